@@ -281,8 +281,9 @@ class Team:
         life.started_s = self.history.now_s
 
     async def _end(self, *lives: Life) -> None:
-        # A simulated kill cannot close a job's coroutine that was created in the same instant.
         await asyncio.sleep(self._rng.uniform(0.001, 0.002))
+        if not all(map(self._has_begun_its_jobs, lives)):
+            await self.history.cluster.until(lambda: all(map(self._has_begun_its_jobs, lives)))
         for life in lives:
             life.ending_s, life.was_killed = self.history.now_s, self._rng.random() < 0.25
             self.tell(f"{'kills' if life.was_killed else 'stops'} {life.worker.process.name}")
@@ -294,6 +295,11 @@ class Team:
             if not life.was_killed:
                 await life.worker.task
             life.ended_s = self.history.now_s
+
+    def _has_begun_its_jobs(self, life: Life) -> bool:
+        """A simulated kill cannot close the coroutine of a job that has not begun."""
+        attempts = self.history.attempts
+        return life.worker.running <= sum(e.life is life and not e.has_returned for e in attempts)
 
     async def _pin(self, release: Release | None) -> None:
         asked_s, apps = self.history.now_s, self.client.apps
@@ -429,6 +435,9 @@ class History:
             try:
                 await self._play()
                 await self._read_results(admin)
+                for life in (life for team in self.teams for life in team.live):
+                    life.worker.stop()  # An abort could leave a job's coroutine unawaited.
+                    await life.worker.task
             finally:
                 for team in self.teams:
                     for each in (team.client, *team.apps.values()):
@@ -462,6 +471,9 @@ class History:
             from_s, index = self.now_s, cluster.world.cluster.members.index(cluster.leader)
             cluster.world.tell("the leader changes")
             if self.rng.random() < 0.3:
+                # The simulated log stalls if its leader dies during a commit without latency.
+                cluster.world.cluster.ledger.record_fault()
+                await asyncio.sleep(0.01)
                 cluster.kill(index)
                 await cluster.until(cluster.world.cluster.leader)
                 cluster.restart(index)

@@ -422,12 +422,13 @@ async def test_the_job_of_a_rule_stays_with_an_application_that_has_renamed_its_
     assert "the code has no task forget" in text
 
 
-async def test_a_plan_checks_the_arguments_in_a_shared_queue_that_the_task_has_left(
-    site: Site,
+@pytest.mark.parametrize("old_queue", ["default", "low"])
+async def test_a_plan_checks_the_arguments_in_every_queue_that_the_workers_serve(
+    site: Site, old_queue: str
 ) -> None:
-    await site.start(site.ticking("bank", "bank"))
-    await site.start(old := site.ticking("shop"))
-    job = await old.tasks["cleanup"].submit("text", delay="1h")
+    await site.start(bank := site.ticking("bank", "bank"))
+    await site.start(site.ticking("shop", queue=old_queue))
+    job = await bank.tasks["cleanup"].submit("text", delay="1h")
 
     @(new := site.app()).task(queue="low")
     async def cleanup(value: int) -> None: ...

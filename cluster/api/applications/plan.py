@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from cluster.actors.applications.code_fit import CodeFit
 from cluster.actors.applications.graph_differences import describe_change
 from cluster.actors.applications.live_versions import has_workers
-from cluster.actors.applications.stranded_work import Footprint, jobs_by_lane
+from cluster.actors.applications.stranded_work import ANY_QUEUE, Footprint, jobs_by_lane
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
@@ -211,7 +211,7 @@ class _Survey:
     def _lanes(self) -> Yielding[None]:
         for (queue, task), jobs in sorted(jobs_by_lane(self._state).items()):
             problem = self._problem(queue, task)
-            is_checked = task in self._version.outline.tasks and self._is_own_lane(queue, task)
+            is_checked = task in self._version.outline.tasks and self._is_served(queue)
             if jobs and (problem or is_checked):
                 may_not_fit = task in self._narrowed
                 lane = wire.PlannedLaneView(
@@ -220,19 +220,11 @@ class _Survey:
                 self.lanes.append(lane)
             yield
 
-    def _is_own_lane(self, queue: str, task: str) -> bool:
-        """Every application serves `default`, but a job there is for the one that declares it."""
-        if not PRINCIPAL.get().sees(queue) or not self._footprint.has(queue, task):
-            return False
-        own = (each.outline for each in self._state.tables.versions.of(self._row.name))
-        codes = (each.tasks.get(task) for each in (self._version.outline, *own))
-        if any(each is not None and each.queue == queue for each in codes):
-            return True
-        others = (
-            row for row in self._state.tables.applications.rows() if row.name != self._row.name
-        )
-        outlines = (each.outline for row in others if (each := self._fit.current_version(row.name)))
-        return all(task not in each.tasks or each.tasks[task].queue != queue for each in outlines)
+    def _is_served(self, queue: str) -> bool:
+        """A worker takes every submitted job of its tasks in its queues, even one that is meant for
+        another application."""
+        queues = {*self._version.outline.queues, *self._version.served}
+        return PRINCIPAL.get().sees(queue) and (queue in queues or ANY_QUEUE in queues)
 
     def _runs(self) -> Yielding[None]:
         tables = self._state.tables
