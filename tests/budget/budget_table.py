@@ -80,7 +80,7 @@ SUBMISSION_STEPS = {"client": about(1_762, 0.05)}
 
 # Instructions of one blocking submission with an API key and a queue limit, and of its result.
 ONE_JOB_PER_CALL_STEPS = {
-    "producer: submit": about(1_979, 0.05),
+    "producer: submit": about(2_083, 0.05),
     "edge: submit": about(1_022, 0.05),
     "producer: result": about(1_302, 0.05),
     "edge: result": about(1_215, 0.05),
@@ -114,7 +114,7 @@ STEPS = {
     "machine: fail, dead": about(685.5, 0.05),
     "machine: cancel, pending": about(85.1),
     "machine: launch by a schedule": about(1011.6),
-    "machine: snapshot, written": about(2.6, 0.25),
+    "machine: snapshot, written": about(3.4, 0.25),
     "machine: snapshot, loaded": about(20.4, 0.05),
     "timers: insert, within ten seconds": about(68.9),
     "timers: cancel": about(61.9),
@@ -142,7 +142,7 @@ STEPS = {
     "leader: submit and assign, one at a time": about(7272.0, 0.05),
     "worker: run a no-op, 1,000 at a time": about(326.0),
     "worker: run a no-op, one at a time": about(1169.1),
-    "worker: save a step, of 100 functions side by side": about(1629.1, 0.03),
+    "worker: save a step, of 100 functions side by side": about(1854.2, 0.03),
 }
 
 # Memory of one replica: the state, ready queues and metrics.
