@@ -95,7 +95,19 @@ def _shape(kind: Any, enclosing: tuple[type, ...]) -> object:
     if issubclass(kind, enum.Enum):
         return [repr(each.value) for each in kind]
     fields = [(name, _shape(hint, (*enclosing, kind))) for name, hint in _fields(kind).items()]
-    return fields or kind.__name__
+    return (fields, _required_fields(kind)) if fields else kind.__name__
+
+
+def _required_fields(kind: type) -> list[str]:
+    if (model_fields := getattr(kind, "model_fields", None)) is not None:  # pydantic
+        return [name for name, each in model_fields.items() if each.is_required()]
+    if issubclass(kind, dict):
+        return sorted(getattr(kind, "__required_keys__", ()))
+    try:
+        parameters = inspect.signature(kind).parameters
+    except (TypeError, ValueError):
+        return []
+    return [name for name, each in parameters.items() if each.default is each.empty]
 
 
 def _fields(kind: type) -> Mapping[str, Any]:

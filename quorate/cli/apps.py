@@ -206,6 +206,6 @@ def _change_lines(change: PlannedChangeView) -> Iterator[str]:
 
 def _affected_text(work: AffectedWorkView) -> str:
     if work.kind not in NOUNS:
-        return f"{work.kind} {work.name} would start jobs that cannot run: {work.problem}"
+        return f"{work.kind} {work.name} would not work as before: {work.problem}"
     ids = ", ".join(work.ids[:IDS_SHOWN_MAX]) + ", ..." * (len(work.ids) > IDS_SHOWN_MAX)
     return f"{format_count(len(work.ids), NOUNS[work.kind])} of {work.name} ({ids}): {work.problem}"

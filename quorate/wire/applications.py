@@ -168,7 +168,7 @@ class PlannedChangeView(Answer):
 class AffectedWorkView(Answer):
     """Stored work that a deploy would stop or fail, and the reason."""
 
-    kind: Annotated[str, choice("jobs", "run", "function", "schedule", "rule")]
+    kind: Annotated[str, choice("jobs", "run", "function", "schedule", "rule", "hook")]
     name: str = ""
     problem: str = ""
     ids: list[str] = []

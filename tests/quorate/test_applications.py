@@ -9,7 +9,7 @@ import types
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from itertools import pairwise
 from typing import Any
 
@@ -568,6 +568,13 @@ async def test_prune_spares_what_a_connected_worker_declares(site: Site) -> None
     await site.stop(other)
 
 
+async def test_prune_deletes_a_schedule_that_left_the_code_when_it_got_its_name(site: Site) -> None:
+    await site.stop(await site.start(app := unnamed(site, "cleanup")))
+    site.task(named := site.app(), "cleanup", "new")
+    await site.start(named)
+    assert await declaration_sync.prune(unnamed(site, "cleanup", is_scheduled=False), app.client)
+
+
 async def test_prune_spares_the_schedules_of_tenants(site: Site) -> None:
     key = (await site.client.access.init()).key
     app = unnamed(site, "daily", key)
@@ -600,3 +607,70 @@ async def test_replacing_a_different_definition_is_logged(
         await app.sync_schedules()
     assert "schedule cleanup has replaced a different definition (queue)" in caplog.text
     assert "event rule rule has replaced" in caplog.text
+
+
+# -- what a plan cannot read -----------------------------------------------------------------------
+
+
+def refunding(site: Site, *, needs_reason: bool) -> Scheduler:
+    """Returns a release whose task `refund` takes a dataclass with one field."""
+    app = site.app()
+    site.task(app, "charge", "charge")
+    reason = ("reason", str) if needs_reason else ("reason", str, "")
+
+    async def refund(body: Any) -> None: ...
+
+    refund.__annotations__["body"] = make_dataclass("Refund", [reason])
+    app.task()(refund)
+    return app
+
+
+async def test_a_plan_names_future_jobs_whose_arguments_may_not_fit(site: Site) -> None:
+    old, new = refunding(site, needs_reason=False), refunding(site, needs_reason=True)
+    worker, client, call = await site.start(old), site.client, {"name": "refund", "payload": {}}
+    await client.submit("charge", delay="1h", on_failure="refund")
+    await client.schedules.put("nightly", "refund", payload={}, every="1d")
+    await client.rules.set("returned", "returned", {"name": "refund"})
+    hook = {"sender": "token", "secret": "x" * 16, "job": {"name": "refund"}}
+    await client.transport.request("PUT", "/v1/hooks/bank", json.dumps(hook).encode())
+    steps = [
+        {"id": "wait", "wait_for": {"event": "never"}},
+        {"id": "a", "name": "charge", "undo": call},
+    ]
+    flow = json.dumps({"name": "saga", "steps": steps}).encode()
+    await client.transport.request("POST", "/v1/workflows", flow)
+    await asyncio.sleep(1)
+
+    assert not (await plan_deploy(old, client)).affected
+    affected = (await plan_deploy(new, client)).affected
+    assert {each.kind for each in affected} == {"jobs", "schedule", "rule", "hook", "run"}
+
+    await site.start(new)
+    await site.stop(worker)
+    assert not (await plan_deploy(new, client)).affected  # This deploy would change nothing.
+
+
+async def test_a_run_of_a_renamed_workflow_does_not_continue(site: Site) -> None:
+    def release(name: str) -> Flow:
+        flow = site.app().workflow(name)
+        site.task(flow._app, "load", "load")
+        flow.add("load", "load", payload=name, after=flow.wait("go", event="go"))
+        return flow
+
+    old, new = release("old"), release("new")
+    worker = await site.start(old._app)
+    run = await old.submit()
+    (affected,) = (await plan_deploy(new._app, site.client)).affected
+    assert (affected.ids, affected.problem) == ([run.id], "the code has no workflow old")
+    await site.start(new._app)
+    await site.stop(worker)
+    await site.client.events.send("go")
+    assert await site.during(10) == {}
+    assert (await site.client.workflows.get(run.id)).status == "failed"
+
+
+async def test_a_plan_warns_if_a_new_name_comes_with_a_renamed_queue(site: Site) -> None:
+    await site.start(site.ticking("old", None, queue="low"))
+    (doubt,) = (await plan_deploy(site.ticking("new", queue="high"), site.client)).affected
+    assert (doubt.kind, doubt.name) == ("schedule", "cleanup")
+    assert "would run beside the new one" in doubt.problem

@@ -211,8 +211,9 @@ class CodeFit:
         if flow.id in self._state().tables[ChosenGraphs].by_id:
             return ""
         if (graph := version.outline.graphs.get(flow.name)) is None:
-            # Another program may define a workflow and submit it. A schedule's is in the code.
-            return f"the code has no workflow {flow.name}" if flow.schedule_id else ""
+            # A later run may come from another program, to which the workflow has moved.
+            is_removed = flow.schedule_id or flow.created_ms <= version.created_ms
+            return f"the code has no workflow {flow.name}" if is_removed else ""
         return self.differences(version, flow, graph).in_rest_of(flow, graph)
 
     def differences(self, version: Version, flow: Workflow, graph: Graph) -> Differences:

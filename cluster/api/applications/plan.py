@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from cluster.actors.applications.code_fit import CodeFit
 from cluster.actors.applications.graph_differences import describe_change
-from cluster.actors.applications.live_versions import has_workers
+from cluster.actors.applications.live_versions import active_workers, has_workers
 from cluster.actors.applications.stranded_work import ANY_QUEUE, Footprint, jobs_by_lane
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
@@ -22,7 +22,8 @@ from cluster.api.hooks.triggered_jobs import decrypted, job_for_response
 from cluster.api.job_rendering import time_field
 from cluster.machine.applications.tables import Application, Outline, Parameter, StepCode, Version
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.event_rules import event_rule_table
+from cluster.machine.event_rules import Rule, event_rule_table
+from cluster.machine.incoming_webhooks import Hook, hooks
 from cluster.machine.jobs.links.commands import Callback
 from cluster.machine.schedules.following_runs import has_no_results, has_progress, is_unstarted
 from cluster.machine.workflows.table import Workflow
@@ -47,7 +48,9 @@ async def plan_deploy(
     if current is not None and not request.queues:  # The workers' flags are not in the code.
         beyond_code = (each for each in current.served if each not in current.outline.queues)
         version = replace(version, served=tuple(beyond_code))
-    version = replace(version, outline=outline)
+    known = state.tables.versions.find(version.name)
+    created_ms = services.clock.now_ms() if known is None else known.created_ms
+    version = replace(version, outline=outline, created_ms=created_ms)
     switch = Switch(services, row, version)
     await switch.build(declared)
     changes = [*_code_changes(Outline() if current is None else current.outline, outline)]
@@ -58,7 +61,7 @@ async def plan_deploy(
     notes += _when_it_takes_effect(services, row, version, current)
     return wire.DeployPlanView(
         name, version.id, version.release or None, None if current is None else current.id, changes,
-        survey.affected, notes, survey.lanes, survey.following,
+        [*survey.affected, *switch.doubts], notes, survey.lanes, survey.following,
     )  # fmt: skip
 
 
@@ -169,9 +172,7 @@ class _Survey:
         self._narrowed = {
             name
             for earlier in self._state.tables.versions.of(row.name)
-            if earlier.name == row.current
-            or earlier.completed
-            or has_workers(self._state, row.name)
+            if earlier.name == row.current or any(active_workers(self._state, earlier))
             for name, task in earlier.outline.tasks.items()
             if name in version.outline.tasks
             if not _accepts(version.outline.tasks[name].parameters, task.parameters)
@@ -201,9 +202,15 @@ class _Survey:
             self._problems[key] = problem
         return self._problems[key]
 
+    def _future_problem(self, queue: str, task: str) -> str:
+        """Returns why a job that does not exist yet would fail. Its arguments cannot be checked."""
+        is_doubtful = task in self._narrowed and self._is_served(queue)
+        doubt = f"its arguments may not fit the new parameters of {task}" if is_doubtful else ""
+        return self._problem(queue, task) or doubt
+
     def _callback_problem(self, *callbacks: Callback | None) -> str:
         for each in filter(None, callbacks):
-            problem = self._problem(each.spec.queue, each.spec.name)
+            problem = self._future_problem(each.spec.queue, each.spec.name)
             if problem := problem or self._callback_problem(each.on_success, each.on_failure):
                 return problem
         return ""
@@ -292,7 +299,8 @@ class _Survey:
                     else [p.spec for p in scheduled.steps if p.has_job]
                 )
                 problem = next(
-                    filter(None, (self._problem(each.queue, each.name) for each in specs)), ""
+                    filter(None, (self._future_problem(each.queue, each.name) for each in specs)),
+                    "",
                 )
                 self._note("schedule", without_tenant(row.id), problem, without_tenant(row.id))
             yield
@@ -332,11 +340,19 @@ class _Survey:
 
     def _rules(self) -> Yielding[None]:
         owners = self._state.tables.applications.owners
-        for row in [*event_rule_table(self._state).rows()]:
-            if row.tenant == PRINCIPAL.get().tenant and ("rule", row.name) not in owners:
-                job, _ = job_for_response(decrypted(self._services, row))
-                problem = self._problem(
-                    with_tenant(job.get("queue", "default")), job.get("name", "")
-                )
-                self._note("rule", without_tenant(row.name), problem, without_tenant(row.name))
+        for rule in [*event_rule_table(self._state).rows()]:
+            if rule.tenant == PRINCIPAL.get().tenant and ("rule", rule.name) not in owners:
+                self._note_trigger("rule", decrypted(self._services, rule))
             yield
+        for hook in [*hooks(self._state).rows()]:
+            if hook.tenant == PRINCIPAL.get().tenant:
+                self._note_trigger("hook", decrypted(self._services, hook))
+            yield
+
+    def _note_trigger(self, kind: str, row: Rule | Hook) -> None:
+        job, _ = job_for_response(row)
+        task, name = job.get("name", ""), without_tenant(row.name)
+        declared = self._version.outline.tasks.get(task)
+        usual_queue = with_tenant("default") if declared is None else declared.queue
+        queue = with_tenant(job["queue"]) if "queue" in job else usual_queue
+        self._note(kind, name, self._future_problem(queue, task), name)

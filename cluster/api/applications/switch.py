@@ -8,7 +8,7 @@ starts one of the application's tasks or workflows in one of its queues.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from msgspec import json
@@ -47,7 +47,7 @@ from cluster.machine.event_rules import DeleteRule, PutRule, event_rule_table
 from cluster.machine.schedules.commands import PauseSchedule, PutSchedule, ResumeSchedule
 from cluster.machine.templates import StoreTemplate, templates
 from cluster.machine.views import ScheduleView
-from quorate.wire.applications import PlannedChangeView
+from quorate.wire.applications import AffectedWorkView, PlannedChangeView
 from quorate.wire.event_rules import RuleRequest
 from quorate.wire.parsing.encoded_attributes import RULE_TAG
 from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX
@@ -64,6 +64,9 @@ SHOWN_FIELDS = frozenset({
     "timeout_seconds",
 })  # fmt: skip
 
+# Returns the task or workflow, and the queue, of what a stored definition starts.
+WorkOf = Callable[[str], Iterable[tuple[str, str]]]
+
 
 class Switch:
     """The comparison of one version with what is stored. `described` has the changes for people,
@@ -78,6 +81,7 @@ class Switch:
         self.described: list[PlannedChangeView] = []
         self.timings: dict[str, tuple[str, TimingPlan]] = {}
         self.warnings: list[str] = []
+        self.doubts: list[AffectedWorkView] = []  # definitions that may be stored twice
 
     @property
     def command(self) -> SwitchVersion:
@@ -114,21 +118,21 @@ class Switch:
 
     # -- names -----------------------------------------------------------------------------------
 
-    def _take(self, kind: OwnedKind, name: str, is_own: Callable[[str], bool]) -> tuple[str, str]:
+    def _take(self, kind: OwnedKind, name: str, work_of: WorkOf) -> tuple[str, str]:
         """Chooses the stored name of a declaration. Returns it, and the action if it is changed."""
         state, earlier = self._services.raft.state, self._earlier.get((kind, name))
         if earlier is not None:
             stored_as, action = earlier.stored_as, "restore" if earlier.stopped_ms else "change"
         else:
-            stored_as = self._free_name(kind, name, is_own)
+            stored_as = self._free_name(kind, name, work_of)
             action = "adopt"
         stamp = stamp_of(state, kind, stored_as)
         self._read.append(ReadRow(kind, stored_as, stamp))
         self._owned[kind, stored_as] = Owned(kind, name, stored_as)
         return stored_as, action if stamp else "add"
 
-    def _free_name(self, kind: OwnedKind, name: str, is_own: Callable[[str], bool]) -> str:
-        state = self._services.raft.state
+    def _free_name(self, kind: OwnedKind, name: str, work_of: WorkOf) -> str:
+        state, outline = self._services.raft.state, self._version.outline
         qualified = f"{without_tenant(self._row.name)}:{name}"
         for candidate in (name, qualified):
             key = kind, with_tenant(candidate)
@@ -136,18 +140,32 @@ class Switch:
                 continue
             if len(candidate) > LABEL_CHARACTERS_MAX - len(RULE_TAG) * (kind == "rule"):
                 continue
-            if not stamp_of(state, *key) or is_own(key[1]):
+            is_taken = bool(stamp_of(state, *key))
+            work = work_of(key[1]) if is_taken else ()
+            queues = [
+                queue for each, queue in work if each in outline.tasks or each in outline.graphs
+            ]
+            if not is_taken or any(queue in outline.queues for queue in queues):
                 if candidate != name:
                     self.warnings.append(
                         f"another program has a {kind} named {name}, so this one is stored as "
                         f"{qualified}"
                     )
                 return key[1]
+            if queues and kind != "template":
+                self._note_doubt(kind, candidate, without_tenant(queues[0]))
         raise ProblemError("conflict", "its name is taken or too long: give it another id")
 
-    def _runs(self, name: object, queue: object) -> bool:
-        outline = self._version.outline
-        return (name in outline.tasks or name in outline.graphs) and queue in outline.queues
+    def _note_doubt(self, kind: OwnedKind, name: str, queue: str) -> None:
+        """A definition of the same work in another queue is either another service's, or this
+        application's from before it renamed the queue. Only a person can tell."""
+        problem = (
+            f"the stored {kind} starts the same work in the queue {queue}, and would run beside "
+            f"the new one. If the stored {kind} is this application's, delete it, or add the "
+            "application's name in a deploy that renames no queue"
+        )
+        self.doubts.append(AffectedWorkView(kind, name, problem, [name]))
+        self.warnings.append(f"{kind} {name}: {problem}")
 
     def _describe(self, kind: OwnedKind, name: str, action: str, detail: str = "") -> None:
         self.described.append(PlannedChangeView(kind, name, action, detail))
@@ -159,7 +177,7 @@ class Switch:
         if not re.match(SCHEDULE_ID, name):
             raise ProblemError("validation", f"its id is not valid: write {SCHEDULE_ID_RULE}")
         stored_as, action = self._take(
-            "schedule", name, lambda each: self._runs(rows[each].spec.name, rows[each].spec.queue)
+            "schedule", name, lambda each: [(rows[each].spec.name, rows[each].spec.queue)]
         )
         before = schedules.find_or_none(services, stored_as)
         draft = await schedules.draft_command(services, request, stored_as, before)
@@ -191,14 +209,14 @@ class Switch:
     async def _rule(self, name: str, request: RuleRequest) -> None:
         services, table = self._services, event_rule_table(self._services.raft.state)
 
-        def is_own(stored_as: str) -> bool:
+        def work_of(stored_as: str) -> list[tuple[str, str]]:
             row = table.find(stored_as)
             assert row is not None
             job, _ = job_for_response(decrypted(services, row))
             queue = with_tenant(job.get("queue", DEFAULT_QUEUE))
-            return row.tenant == PRINCIPAL.get().tenant and self._runs(job.get("name"), queue)
+            return [(job.get("name", ""), queue)] if row.tenant == PRINCIPAL.get().tenant else []
 
-        stored_as, action = self._take("rule", name, is_own)
+        stored_as, action = self._take("rule", name, work_of)
         require_own_rule(services, stored_as, table.find(stored_as))
         if (row := changed_rule(services, stored_as, request)) is not None:
             self._changes.append(PutRule(row))
@@ -209,7 +227,7 @@ class Switch:
 
     async def _template(self, name: str, request: TemplateContent) -> None:
         services, table = self._services, templates(self._services.raft.state)
-        stored_as, action = self._take("template", name, self._is_own_template)
+        stored_as, action = self._take("template", name, self._work_of_template)
         content = template_content.stored_template(request)
         digest = await template_content.run_off_loop(len(content), content_digest, content)
         source, old = DECLARED + without_tenant(self._row.name), table.find(stored_as)
@@ -227,7 +245,7 @@ class Switch:
         if is_changed or action != "change":
             self._describe("template", name, action)
 
-    def _is_own_template(self, stored_as: str) -> bool:
+    def _work_of_template(self, stored_as: str) -> Iterator[tuple[str, str]]:
         row = templates(self._services.raft.state).find(stored_as)
         assert row is not None
         for tag, number in row.tags.items():
@@ -236,9 +254,7 @@ class Switch:
                 work = getattr(content, kind_of(content))
                 first = next(iter(work.get("steps") or ()), work)
                 queue = first.get("queue", DEFAULT_QUEUE) if isinstance(first, dict) else None
-                if self._runs(str(work.get("name")), with_tenant(str(queue))):
-                    return True
-        return False
+                yield str(work.get("name")), with_tenant(str(queue))
 
     # -- what has left the code ------------------------------------------------------------------
 

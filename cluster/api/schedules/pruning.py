@@ -17,7 +17,7 @@ from cluster.api.schedules.inherited_task_options import omitted_options
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.views import ScheduleView
 from quorate.wire import decoders
-from quorate.wire.applications import SCHEDULES_LABEL
+from quorate.wire.applications import SCHEDULES_LABEL, VERSION_LABEL
 from quorate.wire.templates import DECLARED
 from quorate.wire.workers import BUILT_IN_TASKS
 
@@ -39,7 +39,7 @@ class WorkerClaims:
         self._declared, self._offers = set[str](), set[tuple[tuple[str, ...], tuple[str, ...]]]()
         tenant, texts = PRINCIPAL.get().tenant, set[str]()
         for row in services.raft.state.tables.workers.values():
-            if row.draining:
+            if row.draining or VERSION_LABEL in row.spec.labels:  # A name owns its schedules.
                 continue
             if SCHEDULES_LABEL not in row.spec.labels:
                 self._offers.add((row.spec.queues, row.spec.tasks))
