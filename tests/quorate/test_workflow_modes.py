@@ -7,10 +7,12 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
+import msgspec
 import pytest
 
 from quorate import Conflict, Scheduler, ValidationError, Worker
 from quorate.application.workflow_functions import Flow
+from quorate.clients.failure_rule import with_fallbacks
 from quorate.clients.resources.workflows import Run
 from quorate.clients.transport import Transport
 from quorate.testing import eager, local_node
@@ -67,8 +69,9 @@ async def test_the_mode_decides_whether_a_step_is_a_fallback(strict: bool, level
         assert await statuses(app, order(app)) == {"failed" if strict else "completed"}
 
 
-async def test_an_older_node_gets_the_workflow_without_its_rule(
-    monkeypatch: pytest.MonkeyPatch,
+@pytest.mark.parametrize(("release", "level"), [("0.2.0", 12), ("0.3.0", 12), ("0.3.0", 13)])
+async def test_a_fallback_stays_a_fallback_on_an_older_node(
+    monkeypatch: pytest.MonkeyPatch, release: str, level: int
 ) -> None:
     request, refused = Transport.request, set[str]()
 
@@ -79,12 +82,41 @@ async def test_an_older_node_gets_the_workflow_without_its_rule(
             refused.add(path.split("/")[2])
             pointer = "/failure_rule" if path == "/v1/workflows" else "/workflow/failure_rule"
             raise ValidationError("there is no field `failure_rule`", pointer=pointer)
+        if body and b"handles_failure" in (body[0] or b"") and level == 12:
+            if release == "0.2.0":
+                raise ValidationError("there is no field `handles_failure`")
+            message = "`handles_failure` and teardown steps need feature level 13"
+            raise Conflict(message, code="feature_level")
         return await request(self, method, path, *body, **options)
 
     monkeypatch.setattr(Transport, "request", as_older_node)
-    async with local_node(feature_level_max=12) as url, application(url) as app:
+    async with local_node(feature_level_max=level) as url, application(url) as app:
         assert await statuses(app, order(app)) == {"completed"}
     assert refused == {"workflows", "schedules", "templates"}
+
+
+@pytest.mark.parametrize(
+    ("fields", "flag"),
+    [
+        ({"payload": {"$output": "a"}}, True),
+        ({"each": [1]}, True),
+        ({"command": ["true"]}, True),
+        ({"wait_for": {"seconds": 1}}, True),
+        ({"workflow": [{"id": "c"}], "payload": {"$outcome": "a"}}, True),
+        ({}, None),
+        ({"payload": [{"$outcome": "a"}]}, None),
+        ({"payload": 1, "handles_failure": False}, False),
+        ({"payload": 1, "after": ["a"]}, None),
+        ({"payload": 1, "after": [{"step": "a", "on": "ended"}]}, None),
+        ({"payload": 1, "after": [{"step": "a.inner", "on": "failure"}]}, None),
+        ({"workflow": {"$param": "steps"}, "after": {"$param": "after"}}, None),
+    ],
+)
+def test_only_implied_fallbacks_are_declared(fields: dict[str, Any], flag: bool | None) -> None:
+    step = {"id": "b", "after": [{"step": "a", "on": "failure"}], **fields}
+    sent = msgspec.json.decode(with_fallbacks([{"id": "n", "workflow": [{"id": "a"}, step]}]))
+    expected = step if flag is None else {**step, "handles_failure": flag}
+    assert sent == [{"id": "n", "workflow": [{"id": "a"}, expected]}]
 
 
 async def test_a_step_that_cannot_work_does_not_stop_a_program_that_never_reaches_it(

@@ -79,7 +79,13 @@ class Resource(Generic[V]):
         except ValidationError as error:
             if not (failure_rule.is_rule_unknown(error) and "workflow" in body):
                 raise
-        return await self._request(view, method, path, failure_rule.without_rule(body), **options)
+        plain = failure_rule.without_rule(body)
+        if body["workflow"].get(failure_rule.FIELD) == "implicit":
+            steps = failure_rule.with_fallbacks(plain["workflow"].get("steps"))
+            declared = {**plain, "workflow": {**plain["workflow"], "steps": steps}}
+            with failure_rule.suppress_refused_fallbacks():
+                return await self._request(view, method, path, declared, **options)
+        return await self._request(view, method, path, plain, **options)
 
     async def _get(self, name: str, consistency: Consistency | None) -> V:
         return await self._request(

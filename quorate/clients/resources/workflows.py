@@ -50,7 +50,7 @@ from ..current_job import (
     waiting_for_others,
 )
 from ..durations import Duration, to_seconds
-from ..failure_rule import is_rule_unknown, rule_of
+from ..failure_rule import is_rule_unknown, rule_of, suppress_refused_fallbacks, with_fallbacks
 from ..job_request_builder import MOST_URGENT, JobRequest
 from ..large_outputs import LargeOutputStore
 from ..large_payloads import LargePayloads
@@ -161,7 +161,12 @@ class Workflows(Resource[WorkflowView]):
             if body.traceparent is not None and is_traceparent_error(error):
                 body.traceparent = None
             elif body.failure_rule is not None and is_rule_unknown(error):
-                body.failure_rule = None
+                rule, steps, body.failure_rule = body.failure_rule, body.steps, None
+                if rule == "implicit":
+                    body.steps = with_fallbacks(steps)
+                    with suppress_refused_fallbacks():
+                        return await self._post(body)
+                    body.steps = steps
             else:
                 raise
         return await self._post(body)
