@@ -39,6 +39,11 @@ class FrameworkScheduler(Scheduler):
             self._flows.update(member._flows)
 
     @staticmethod
+    def names_of(members: Iterable[Scheduler]) -> set[str]:
+        """Returns the names that these applications were given with `Scheduler(name=...)`."""
+        return {member.name for member in members if member._is_named}
+
+    @staticmethod
     def connection_options(app: Scheduler) -> dict[str, Any]:
         """Returns the keyword arguments with which a new Scheduler connects as `app` does."""
         return {

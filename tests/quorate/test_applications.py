@@ -7,86 +7,23 @@ import json
 import sys
 import types
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
-from contextlib import AsyncExitStack
+from collections.abc import Callable
 from dataclasses import dataclass, make_dataclass
 from itertools import pairwise
 from typing import Any
 
 import pytest
 
-from quorate import Client, Conflict, Context, Scheduler, Worker
+from quorate import Client, Conflict, Context, Scheduler
 from quorate.application import declaration_sync
 from quorate.application.workflow_functions import Flow
 from quorate.cli import main
 from quorate.clients.resources.workflows import Run
 from quorate.errors import WorkerRefused
-from quorate.testing import local_node
 from quorate.testing.deploy_plan import plan_deploy
+from tests.quorate.application_site import Site, site
 
-
-class Site:
-    """A node, and the releases that run on it. `ran` lists what their tasks have done."""
-
-    def __init__(self, url: str, stack: AsyncExitStack) -> None:
-        self.url, self._stack = url, stack
-        self.client = self.app(None).client
-        self.ran: list[Any] = []
-        self.workers: list[Worker] = []
-
-    def app(self, name: str | None = "shop", key: str | None = None) -> Scheduler:
-        app = Scheduler(self.url, name=name, key=key)
-        self._stack.push_async_callback(app.close)
-        return app
-
-    def task(self, app: Scheduler, name: str, mark: str, **options: Any) -> Any:
-        async def run(value: Any = None) -> None:
-            self.ran.append(mark if value is None else (mark, value))
-
-        return app.task(name, **options)(run)
-
-    def ticking(
-        self, mark: str, name: str | None = "shop", payload: Any = None, **options: Any
-    ) -> Scheduler:
-        """Returns a release with the task `cleanup`, which runs every two seconds."""
-        app = self.app(name, options.pop("key", None))
-        task = self.task(app, options.pop("task", "cleanup"), mark, **options)
-        app.every("2s", id="cleanup", **({} if payload is None else {"payload": payload}))(task)
-        return app
-
-    async def start(self, app: Scheduler, **options: Any) -> Worker:
-        worker = await Worker(app, **options).__aenter__()
-        self.workers.append(worker)
-        registered = asyncio.ensure_future(worker.registered.wait())
-        assert worker._task is not None
-        await asyncio.wait([registered, worker._task], return_when=asyncio.FIRST_COMPLETED)
-        registered.cancel()
-        if worker._task.done():
-            await self.stop(worker)
-        await asyncio.sleep(0.05)
-        return worker
-
-    async def stop(self, worker: Worker) -> None:
-        self.workers.remove(worker)
-        await worker.__aexit__()
-
-    async def release(self) -> str | None:
-        app = await self.client.apps.get("shop")
-        return next(each.release for each in app.versions if each.id == app.current)
-
-    async def during(self, seconds: float) -> Counter[Any]:
-        self.ran.clear()
-        await asyncio.sleep(seconds)
-        return Counter(self.ran)
-
-
-@pytest.fixture
-async def site() -> AsyncIterator[Site]:
-    async with local_node(deploy_wait_seconds=2) as url, AsyncExitStack() as stack:
-        found = Site(url, stack)
-        yield found
-        for worker in [*found.workers]:
-            await found.stop(worker)
+__all__ = ["site"]  # a fixture
 
 
 # -- ownership -------------------------------------------------------------------------------------

@@ -27,6 +27,7 @@ import pytest
 from quorate import Scheduler
 from quorate.testing.deploy_plan import plan_deploy
 from tests.nightly import first
+from tests.quorate.application_site import Site, site
 from tests.quorate.deploy_histories import (
     ACCEPTS,
     FLOW,
@@ -41,7 +42,6 @@ from tests.quorate.deploy_histories import (
     Team,
 )
 from tests.quorate.observed_nodes import ObservedCluster, simulation
-from tests.quorate.test_applications import Site, site
 
 __all__ = ["site"]  # a fixture
 

@@ -18,7 +18,6 @@ from django.conf import settings
 from ...application.app import Scheduler
 from ...errors import TaskDefinitionError
 from ...extend import FrameworkScheduler, Hooks, WorkerDefaults, WorkerFlags
-from ...wire.compatibility import VERSIONED_CODE
 from ..outbox import Relay
 from . import shared_client
 from .backend import TaskBackend
@@ -85,7 +84,7 @@ class Project(FrameworkScheduler):
 
     def _own_name(self) -> str | None:
         """Returns the name that the project's Schedulers give it, if the settings give none."""
-        names = {each.name for each in self.members if VERSIONED_CODE.applies_to(each._mode)}
+        names = self.names_of(self.members)
         if len(names) > 1:
             raise TaskDefinitionError(
                 f"the project has the applications {', '.join(sorted(names))}: give them "
