@@ -161,12 +161,7 @@ def clean_up_after_deadline(state: State, job: Job) -> bool:
     cancel the function, remove the deadline and return True. The caller then lets the job run."""
     table, extra = state.tables.functions, job.extra
     row = table.find(job.id)
-    if (
-        row is None
-        or extra is None
-        or not extra.deadline_ms
-        or not table.cleans_up(job, state)
-    ):
+    if row is None or extra is None or not extra.deadline_ms or not table.cleans_up(job, state):
         return False
     if row.cancellation() is None:
         record = row.new_cancellation(DEADLINE_TEXT, state.now_ms, job.attempt)
