@@ -28,7 +28,6 @@ from cluster.actors.history.needed_results import is_result_needed
 from cluster.actors.history.recorder import HistoryRecorder
 from cluster.actors.leader_metrics import LeaderMetrics
 from cluster.actors.maintenance import backup_scheduler_of
-from cluster.actors.maintenance.backup_destination_check import require_destinations
 from cluster.actors.maintenance.dead_letter_pruner import DeadLetterPruner, DeadStepPruner
 from cluster.actors.maintenance.feature_level_upgrader import FeatureLevelUpgrader
 from cluster.actors.maintenance.missing_leader_logging import LeaderMonitor
@@ -45,6 +44,7 @@ from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.services_for_api import CellHooks, Services
 from cluster.actors.storage.account import StorageAccount
 from cluster.actors.storage.item_result_eviction import ItemResultEvictor
+from cluster.actors.storage.room_gate import RoomGate
 from cluster.actors.supervisor import Supervisor
 from cluster.actors.time.clock_skew_monitor import ClockSkewMonitor
 from cluster.actors.time.time_corrector import TimeCorrector
@@ -208,7 +208,7 @@ class Node:
             background_actors.append(backup_scheduler)
             self.metrics.add_gauges(backup_scheduler.gauges)
         sealer = PayloadSealer(self.raft, settings)
-        self.proposer = Proposer(self.raft, settings.overload_wait_seconds, sealer)
+        self.proposer = Proposer(self.raft, settings.overload_wait_seconds, sealer, self.room)
         region_watch = self._watch_regions(background_actors)
         self.watches = Supervisor(
             background_actors,
@@ -247,7 +247,7 @@ class Node:
             FireTimeCalculator(self.raft, clock),
             SubmissionBatcher(self.proposer, self.immediate), source, self.upgrades, self.vitals,
             self.fetcher, RemovalCheck(self.raft, self.history, self.fetcher), self.corrector,
-            self.ready_queues, self.series, self.pause_intervals, self.account,
+            self.ready_queues, self.series, self.pause_intervals, self.account, self.room,
             backup_scheduler=backup_scheduler, region_watch=region_watch,
         )  # fmt: skip
         self.serving = ApiServers(self.services)
@@ -274,6 +274,7 @@ class Node:
         self.raft.copy_allowance = self.vitals.copy_allowance
         self.account = StorageAccount(self.raft, self.vitals, self.clock)
         self.account.add_metrics(self.metrics)
+        self.room = RoomGate(self.raft, self.vitals, self.account, self.clock)
 
     def _watch_regions(self, background_actors: list[Actor]) -> RegionMonitor:
         watch = RegionMonitor(self.raft, self.proposer, self.settings)
@@ -449,7 +450,7 @@ class Node:
         require_free_address(self.settings.http, "http")
         require_store(self.settings.backup_store)
         try:
-            await require_destinations(self.settings)
+            await _require_backup_destinations(self.settings)
         except BackupError as error:
             raise NodeStartError(str(error)) from error
         prepare_folder(self._consensus_config())
@@ -650,6 +651,14 @@ class Node:
 
     async def __aexit__(self, *error: object) -> None:
         await self.stop()
+
+
+async def _require_backup_destinations(settings: Settings) -> None:
+    """Raises BackupError. A node without scheduled backups does not load the check."""
+    if settings.backup_folder is not None:
+        from cluster.actors.maintenance.backup_destination_check import require_destinations
+
+        await require_destinations(settings)
 
 
 def _trace_exporters(raft: RaftState, settings: Settings) -> list[Actor]:

@@ -13,9 +13,7 @@ Nothing here is replicated. Workers learn the decision from the responses to the
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Callable
-from contextlib import suppress
 from typing import NamedTuple
 
 from cluster.machine.base.feature_levels import LEVEL_12
@@ -24,14 +22,13 @@ from cluster.machine.durable.step_journal import Function
 from cluster.machine.durable.table import FREE_SPACE_FACTOR
 from cluster.machine.state import State
 from cluster.settings import Settings
+from cluster.vitals.vitals import HARD_LIMIT_SHARE, REFUSE_SHARE
 
 NEW_FUNCTIONS_MARK = 13 / 16  # of the limit
 ALL_STEPS_MARK = 15 / 16
 PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX = 5.0, 300.0
 ATTEMPTS_PER_SECOND = 100  # The total rate at which waiting functions may ask for space.
-FREE_DISK_FACTOR = 2  # The disk must have room for this many further copies of all records.
-DISK_CHECK_MIN_BYTES = 256 << 20  # The disk is checked only when all records together exceed this.
-DISK_CHECK_MS = 1_000
+CRITICAL_FILL = HARD_LIMIT_SHARE / REFUSE_SHARE  # of the node's account
 PERMITS_MAX = 8  # Functions per tenant that may continue above the second watermark.
 PERMIT_BYTES = 64 << 20  # Exceeds one result of the maximum size for each of those functions.
 PERMIT_IDLE_MS = 60_000  # A function that saves nothing for so long loses its permit.
@@ -52,11 +49,15 @@ class StepCapacity:
     """Decides from the local state whether there is space for more step results. The state machine
     limits the bytes in memory, and the setting `step_results_max_mb` limits the total."""
 
-    def __init__(self, state: Callable[[], State], settings: Settings) -> None:
+    def __init__(
+        self,
+        state: Callable[[], State],
+        settings: Settings,
+        account_fill: Callable[[], float] = float,
+    ) -> None:
         self._state = state
         self._limit_bytes = settings.step_results_max_mb << 20
-        self._folder = settings.data
-        self._free_bytes, self._free_at_ms = 0, -DISK_CHECK_MS
+        self._account_fill = account_fill
         self._permits: dict[str, dict[int, StepSavePermit]] = {}  # by tenant and job
 
     def fraction_used(self, size: int, large: int) -> float:
@@ -66,10 +67,10 @@ class StepCapacity:
         return max(in_memory / table.BYTES_MAX, size / self._limit_bytes)
 
     def fill(self, tenant: str | None = None) -> float:
-        """Return how full the space for step results is: `limit_fill`, or more if the disk is short
-        of space.
+        """Return how full the space for step results is: `limit_fill`, or more if the node is short
+        of memory or disk.
         """
-        return max(self._disk_fill(), self.limit_fill(tenant))
+        return max(self._node_fill(), self.limit_fill(tenant))
 
     def limit_fill(self, tenant: str | None = None) -> float:
         """Return the fraction of its space for step results that a tenant uses (by default, the
@@ -86,18 +87,11 @@ class StepCapacity:
         )
         return max(fills, default=0.0)
 
-    def _disk_fill(self) -> float:
-        """Return a fill level that makes new functions wait if the next snapshots might not fit on
-        the disk. Started functions continue, because they free space only by finishing."""
-        state = self._state()
-        size = state.tables.functions.size_bytes
-        if size < DISK_CHECK_MIN_BYTES:
-            return 0.0
-        if abs(state.now_ms - self._free_at_ms) >= DISK_CHECK_MS:
-            with suppress(OSError):
-                self._free_bytes = shutil.disk_usage(self._folder).free
-            self._free_at_ms = state.now_ms
-        return NEW_FUNCTIONS_MARK * min(FREE_DISK_FACTOR * size / max(self._free_bytes, 1), 1.0)
+    def _node_fill(self) -> float:
+        """Convert the account's fill. New functions wait when the node is full. Started functions
+        continue until it is critical, because they free space only by finishing."""
+        fill = self._account_fill()
+        return ALL_STEPS_MARK if fill >= CRITICAL_FILL else NEW_FUNCTIONS_MARK * min(fill, 1.0)
 
     @property
     def is_below_watermarks(self) -> bool:
@@ -106,7 +100,7 @@ class StepCapacity:
         """
         functions = self._state().tables.functions
         used = self.fraction_used(functions.size_bytes, functions.large_usage.total)
-        return max(used + used / FREE_SPACE_FACTOR, self._disk_fill()) < NEW_FUNCTIONS_MARK
+        return max(used + used / FREE_SPACE_FACTOR, self._node_fill()) < NEW_FUNCTIONS_MARK
 
     def pause_seconds(self, job_id: int, *, takes_permit: bool = True) -> float:
         """Return how long this job's function must wait before it asks again, or 0 if it may start
@@ -181,7 +175,7 @@ class StepCapacity:
         if fill >= ALL_STEPS_MARK:
             consequence = "no further step starts, except in a few functions at a time"
         return [
-            f"Step results are near a tenant's limit or the disk's, so {consequence}. {ADVICE}."
+            f"Step results are near a tenant's limit or the node's, so {consequence}. {ADVICE}."
         ]
 
     def gauges(self) -> dict[str, float]:

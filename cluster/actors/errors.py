@@ -22,6 +22,16 @@ class DiskFull(Overloaded):
     """The disk of the leader, or the disks of a majority, are full. Nothing was changed."""
 
 
+class NoRoom(Overloaded):
+    """The leader has no memory or disk for more state, and nothing was changed. `code` is the
+    API's error code. `large_queue` is a queue of the request that holds much of that state."""
+
+    def __init__(self, code: str, reason: str, large_queue: str) -> None:
+        super().__init__(reason)
+        self.code = code
+        self.large_queue = large_queue
+
+
 class OutcomeUnknown(Exception):
     """The proposal may or may not commit; retry with the same idempotency key."""
 

@@ -1,23 +1,17 @@
-"""The interface between the HTTP API (`cluster.api`) and the rest of a node.
-
-`QueueMemoryEstimate` tells the API which queues to throttle when memory runs short.
-"""
+"""The interface between the HTTP API (`cluster.api`) and the rest of a node."""
 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, OrderedDict
+from collections import OrderedDict
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol
 from weakref import WeakValueDictionary
 
 from cluster.actors.durable_step_backpressure import StepCapacity
 from cluster.actors.proposals.quota_reservations import QuotaReservations
-from cluster.actors.time_slicing import TimeSlicer
 from cluster.clock import Clock
 from cluster.insight.scaling.recommendation_service import ScalingService
-from cluster.machine.jobs.storage.memory_per_queue import ROW_BYTES, bytes_per_queue
-from cluster.machine.state import State
 
 if TYPE_CHECKING:
     from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
@@ -32,13 +26,13 @@ if TYPE_CHECKING:
     from cluster.actors.proposals.submission_merging import SubmissionBatcher
     from cluster.actors.schedules.fire_time_calculator import FireTimeCalculator
     from cluster.actors.storage.account import StorageAccount
+    from cluster.actors.storage.room_gate import RoomGate
     from cluster.actors.time.clock_skew_monitor import ClockSkewMonitor
     from cluster.actors.time.time_corrector import TimeCorrector
     from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
     from cluster.actors.workers.long_polls import PollingWorkers
     from cluster.actors.workers.registry import WorkerRegistry
     from cluster.backup.node_interface import BackupSource
-    from cluster.clock import Clock
     from cluster.history import History
     from cluster.projections.metrics import Metrics
     from cluster.projections.pause_intervals import PauseIntervals
@@ -46,43 +40,6 @@ if TYPE_CHECKING:
     from cluster.raft_state import RaftState
     from cluster.settings import Settings
     from cluster.vitals import Vitals
-
-BACKLOG_SCAN_PAUSE_MS = 2_000
-BACKLOG_SCAN_IDLE_FACTOR = 20  # Scanning takes at most a twentieth of the time.
-
-
-class QueueMemoryEstimate:
-    """A cached estimate of which queues use most of the leader's memory.
-
-    When memory runs short, submissions to those queues are rejected first. The estimate is
-    refreshed only during a shortage, with a pause between scans.
-    """
-
-    def __init__(self) -> None:
-        self._sizes: Counter[str] = Counter()
-        self._total = 0
-        self._due_ms = 0
-        self._scan_task: asyncio.Task[None] | None = None
-
-    def refresh(self, state: State, clock: Clock) -> None:
-        """Start a background scan, unless the last scan was too recent."""
-        if self._scan_task is None and clock.monotonic_ms() >= self._due_ms:
-            self._scan_task = asyncio.create_task(self._scan(state, clock))
-
-    async def _scan(self, state: State, clock: Clock) -> None:
-        slicer = TimeSlicer(clock)
-        try:
-            self._sizes = await slicer.run(bytes_per_queue(state))
-            self._total = self._sizes.total()
-        finally:
-            pause_ms = max(BACKLOG_SCAN_PAUSE_MS, BACKLOG_SCAN_IDLE_FACTOR * slicer.worked_ms)
-            self._due_ms, self._scan_task = clock.monotonic_ms() + pause_ms, None
-
-    def is_large(self, queue: str, jobs: int) -> bool:
-        """Return whether a queue with `jobs` jobs is at least as large as the average backlog.
-        Before the first scan, every queue counts as large."""
-        size = max(self._sizes[queue], jobs * ROW_BYTES)
-        return size * len(self._sizes) >= self._total
 
 
 class CellHooks(Protocol):
@@ -131,8 +88,8 @@ class Services:
     series: TimeSeries
     pause_intervals: PauseIntervals
     storage: StorageAccount
+    room: RoomGate
     quota_reservations: QuotaReservations = field(default_factory=QuotaReservations)
-    backlogs: QueueMemoryEstimate = field(default_factory=QueueMemoryEstimate)
     # Held during a full scan of the state.
     full_scan_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     # Held while a pool is scaled in, so that concurrent requests do not choose the same workers.
@@ -149,7 +106,9 @@ class Services:
     region_watch: RegionMonitor | None = None
 
     def __post_init__(self) -> None:
-        self.step_capacity = StepCapacity(lambda: self.raft.state, self.settings)
+        self.step_capacity = StepCapacity(
+            lambda: self.raft.state, self.settings, self.storage.fill_for_steps
+        )
         self.metrics.add_gauges(self.step_capacity.gauges)
         self.scaling = ScalingService(
             self.raft, self.ready, self.clock, self.history.totals,

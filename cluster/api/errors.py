@@ -14,7 +14,14 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, Struct, UnsetType
 
-from cluster.actors.errors import DiskFull, LevelTooLow, NotLeader, OutcomeUnknown, Overloaded
+from cluster.actors.errors import (
+    DiskFull,
+    LevelTooLow,
+    NoRoom,
+    NotLeader,
+    OutcomeUnknown,
+    Overloaded,
+)
 from cluster.actors.payloads.tenant_key_cache import TenantsMixed
 from cluster.history import HistoryError
 from cluster.machine.command_results import Rejected
@@ -271,6 +278,8 @@ def problem_from_exception(error: BaseException) -> ProblemError | None:
         return ProblemError(
             "disk_full", f"{error}; nothing was applied, so free space on that disk and try again"
         )
+    if isinstance(error, NoRoom):
+        return ProblemError(error.code, str(error))
     if isinstance(error, Overloaded):
         return ProblemError("overloaded", str(error), retry_after_s=error.retry_after_s)
     if isinstance(error, TenantsMixed):

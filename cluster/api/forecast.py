@@ -32,6 +32,7 @@ from cluster.insight.forecast.results_and_slot_search import (
 )
 from cluster.insight.forecast.worker_pools import CallerVisibility, RequestedSize, UnknownPoolError
 from cluster.machine.access.tenant_task_names import qualified_task_name
+from cluster.vitals.vitals import WARN_SHARE
 from quorate.wire import forecast as wire
 from quorate.wire.base import Time
 
@@ -83,7 +84,8 @@ async def _compute(
 ) -> ForecastResult:
     services = call.services
     memory = services.vitals.memory  # The forecast's fork may copy the whole state.
-    if memory.is_warned or 0 < memory.limit < memory.used + services.storage.state_memory:
+    is_short = memory.real_share >= WARN_SHARE
+    if is_short or 0 < memory.limit < memory.used + services.storage.state_memory:
         raise ProblemError(
             "overloaded",
             f"too little memory is free for a forecast: {memory.describe()}",

@@ -158,7 +158,7 @@ def _problems(endpoint: Endpoint) -> set[str]:
         ):  # PUT creates it
             codes.add(f"unknown_{resource}")
     if endpoint.is_leader_only:
-        codes |= {"no_quorum", "overloaded", "disk_full", "outcome_unknown"}
+        codes |= {"no_quorum", "overloaded", "memory_full", "disk_full", "outcome_unknown"}
     elif issubclass(endpoint.query, ReadQuery):
         codes.add("no_quorum")
     return codes

@@ -41,11 +41,10 @@ def _cgroup_limits(proc: Path, cgroups: Path) -> Iterator[MemoryLimit]:
         hierarchy_id, controllers, path = [*line.split(":", 2), "", ""][:3]
         if hierarchy_id == "0" and not controllers:
             for folder in _folder_and_ancestors(cgroups, path):
-                yield MemoryLimit(
-                    _read_int(folder / "memory.max"),
-                    str(folder),
-                    _anonymous_memory_stat(folder, "anon"),
-                )
+                usage = _anonymous_memory_stat(folder, "anon")
+                # Above `memory.high`, the kernel throttles a process until it stands still.
+                for name in ("memory.max", "memory.high"):
+                    yield MemoryLimit(_read_int(folder / name), str(folder), usage)
         elif "memory" in controllers.split(","):
             for folder in _folder_and_ancestors(cgroups / "memory", path):
                 limit = _read_int(folder / "memory.limit_in_bytes")

@@ -5,7 +5,6 @@ diagnostics."""
 from __future__ import annotations
 
 import logging
-import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -18,12 +17,11 @@ from .event_loop_watchdog import LoopWatchdog
 log = logging.getLogger("quorate.vitals")
 
 ROOT_LOGGER = "quorate"
-RESUME_JOBS_SHARE = 0.8
 HARD_LIMIT_SHARE = 0.97  # Above this share of the memory limit, all new work is refused.
 LARGE_BYTES = 64 << 10  # Smaller requests skip the memory check.
 # Memory that a request needs, as multiples of its size: while it is handled, and afterwards.
 WORK_FACTOR, RETAINED_FACTOR = 6, 2
-QUEUE_JOB_BYTES = 512  # At this rate, a full queue of the smallest jobs takes half of the memory.
+ROW_FACTOR = 8  # Small rows take up to this multiple of their size in the log.
 CHECK_SHARE = 0.01  # Memory is measured at once after admitting this share of the limit.
 SMALL_HEADROOM_BYTES = 256 << 20  # With less room than this, holes in the heap matter.
 CHECK_FACTOR = 50  # Walking the heap may take at most 1/50 of the time.
@@ -53,7 +51,7 @@ class Vitals:
         self.recent = RecentLogHandler()
         self.queues: Callable[[], dict[str, int]] = dict  # Returns the sizes of internal queues.
         self.on_measured: Callable[[], object] | None = None  # Called in the watchdog's thread.
-        self._at_exhaustion: tuple[int, int] | None = None  # live jobs, and bytes of the state
+        self._memory_limit_mb = memory_limit_mb
         self._memory_limit = memory.effective_limit(memory_limit_mb)
         self.memory = ResourceUsage(
             "MiB of memory",
@@ -63,7 +61,7 @@ class Vitals:
         )
         self._next_heap_walk_s = 0.0
         self._fork_bytes = 0
-        # Bytes of large requests: in flight, and since the last memory check.
+        # The bytes of large requests in flight, and of log entries since the last memory check.
         self._in_flight_bytes = self._bytes_since_check = 0
         self.files = ResourceUsage(
             "file descriptors", 1, file_descriptors.limit(), "raise the limit (ulimit -n)"
@@ -91,7 +89,18 @@ class Vitals:
             files.note(number + 1)
         return not files.is_exhausted
 
+    def _read_limit(self) -> None:
+        """Follow a change of the container's limit, such as an in-place resize of a pod."""
+        bound = memory.effective_limit(self._memory_limit_mb)
+        if bound.limit != self._memory_limit.limit:
+            log.info(
+                "the memory limit is now %s", f"{bound.limit >> 20:,} MiB" if bound.limit else "off"
+            )
+            self.memory.limit = self.budgets.memory_limit = bound.limit
+        self._memory_limit = bound
+
     def _check_all(self) -> None:
+        self._read_limit()
         self._fork_bytes = memory.fork_bytes() if self.copy_allowance() else 0
         self.check()
         if 0 < self.memory.limit < self.memory.used + SMALL_HEADROOM_BYTES:
@@ -105,7 +114,7 @@ class Vitals:
         """Return how much a fork may copy at a time, or 0 if a copy of the whole node fits."""
         if not self.memory.used:  # The node is starting, and has not measured itself yet.
             return self.budgets.copy_bytes
-        return self.budgets.copy_bytes if 2 * self.memory.share >= WARN_SHARE else 0
+        return self.budgets.copy_bytes if 2 * self.memory.real_share >= WARN_SHARE else 0
 
     def check(self) -> None:
         """Measure memory and descriptor use. Called about once a second, from any thread."""
@@ -123,10 +132,11 @@ class Vitals:
         if self.files.is_warned:
             self.files.note(file_descriptors.count())
 
-    @property
-    def queue_jobs_max(self) -> int:
-        """The default limit on jobs per queue, which keeps one queue from using all memory."""
-        return self.memory.limit // QUEUE_JOB_BYTES or sys.maxsize
+    def note_growth(self, size: int) -> None:
+        """Count the bytes of an applied log entry, and measure at once if they add up."""
+        self._bytes_since_check += size
+        if 0 < self.memory.limit * CHECK_SHARE < self._bytes_since_check * ROW_FACTOR:
+            self.check()
 
     @contextmanager
     def reserve_memory(self, size: int) -> Iterator[str | None]:
@@ -151,26 +161,6 @@ class Vitals:
             yield None
         finally:
             self._in_flight_bytes -= size
-            self._bytes_since_check += size
-            if self._bytes_since_check * RETAINED_FACTOR > self.memory.limit * CHECK_SHARE:
-                self.check()
-
-    def refusal(self, live_jobs: int, state_bytes: int = 0) -> str | None:
-        """Return the reason to refuse new work, or None. The process keeps freed memory for reuse,
-        so work is accepted again once the live jobs or the state have shrunk by a fifth."""
-        if not self.memory.is_exhausted:
-            self._at_exhaustion = None
-            return None
-        if self._at_exhaustion is None:
-            self._at_exhaustion = live_jobs, state_bytes
-        jobs_then, bytes_then = self._at_exhaustion
-        has_room = (
-            live_jobs < jobs_then * RESUME_JOBS_SHARE
-            or state_bytes < bytes_then * RESUME_JOBS_SHARE
-        )
-        if has_room and self.memory.share < HARD_LIMIT_SHARE:
-            return None
-        return self.memory.describe()
 
     def warnings(self, memory_holders: str = "") -> list[str]:
         """Return one sentence for each resource that is running low."""
@@ -211,6 +201,8 @@ class ResourceUsage:
         self.limit = limit
         self.used = 0
         self.reserved = 0  # Kept free, so it counts towards the thresholds.
+        self.charged = 0  # Kept free too, for accepted work that may grow.
+        self.reusable = 0  # The part of `used` that the process has freed and kept.
         self.is_warned = False
         self.is_exhausted = False
         self._description = description
@@ -220,8 +212,6 @@ class ResourceUsage:
     def note(self, used: int) -> None:
         """Record the current use, and update `is_warned` and `is_exhausted`."""
         self.used = used
-        if not self.limit:
-            return
         share = self.share
         if share >= WARN_SHARE and not self.is_warned:
             self.is_warned = True
@@ -239,14 +229,26 @@ class ResourceUsage:
 
     @property
     def share(self) -> float:
-        """The fraction of the limit that is in use or reserved, or 0.0 without a limit."""
+        """The fraction of the limit that is needed, or 0.0 without a limit."""
+        return self.demand / self.limit if self.limit else 0.0
+
+    @property
+    def demand(self) -> int:
+        return self.used - self.reusable + self.reserved + self.charged
+
+    @property
+    def real_share(self) -> float:
+        """Like `share`, but without the estimates `charged` and `reusable`."""
         return (self.used + self.reserved) / self.limit if self.limit else 0.0
 
     def describe(self) -> str:
         """Describe the current use and the limit in one sentence."""
         used, limit = self.used // self._divisor, self.limit // self._divisor
         reserved = f" and {self.reserved // self._divisor:,} are reserved" if self.reserved else ""
-        return f"{used:,} of {limit:,} {self._description} are in use{reserved}"
+        text = f"{used:,} of {limit:,} {self._description} are in use{reserved}"
+        if charged := self.charged // self._divisor:
+            text += f", and accepted jobs need {charged:,} more if they fail"
+        return text
 
 
 class RecentLogHandler(logging.Handler):

@@ -48,6 +48,11 @@ def test_the_tightest_of_nested_cgroups_counts(tmp_path: Path) -> None:
     assert used_bytes(bound) == 700
 
 
+def test_the_threshold_for_throttling_is_a_limit_too(tmp_path: Path) -> None:
+    files = {"a/memory.max": f"{2 * GIB}\n", "a/memory.high": f"{GIB}\n"}
+    assert effective_limit(0, *groups(tmp_path, "0::/a\n", files)).limit == GIB
+
+
 def test_in_a_container_the_own_group_may_look_like_the_root(tmp_path: Path) -> None:
     files = {"memory.max": f"{2 * GIB}\n", "memory.stat": "anon 9\n"}
     bound = effective_limit(0, *groups(tmp_path, "0::/docker/abc\n", files))

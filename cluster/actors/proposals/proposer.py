@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
-from typing import Generic, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Generic, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
@@ -28,6 +28,9 @@ from cluster.machine.commands import Command, JobGroup, SubmitJobs
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, highest_level_needed, level_needed
 from cluster.policy.load_shedding import STAGES, LoadShedder
 from cluster.raft_state import RaftState
+
+if TYPE_CHECKING:
+    from cluster.actors.storage.room_gate import RoomGate
 
 log = logging.getLogger("quorate.proposer")
 
@@ -104,14 +107,20 @@ class QueuedCommands(NamedTuple):
     callbacks: list[ResultCallback | None]
     size: int
     deadline: float
+    jobs: int = 0  # as counted by `RoomGate.admit`
 
 
 class Proposer:
     """Batches commands into log entries, and passes each result to its caller."""
 
     def __init__(
-        self, raft: RaftState, overload_wait_s: float = 0.0, sealer: PayloadSealer | None = None
+        self,
+        raft: RaftState,
+        overload_wait_s: float = 0.0,
+        sealer: PayloadSealer | None = None,
+        room: RoomGate | None = None,
     ) -> None:
+        self.room = room
         self._raft = raft
         self.sealer = sealer or PayloadSealer(raft)
         self.overload = LoadShedder(overload_wait_s)
@@ -150,16 +159,16 @@ class Proposer:
         self._require_leader_and_capacity()
         if self._raft.feature_level < HIGHEST_LEVEL:
             self._require_level(commands)  # Check before encryption and signing wrap the commands.
+        jobs = self.room.admit(commands) if self.room else 0
         if self.sealer.is_on and not is_sealed:
             commands = [*map(self.sealer.command, commands)]
         if SIGNER.get():
             commands = [*map(with_audit_identity, commands)]
         callback: FutureCallback[Result] = FutureCallback()
-        deadline, last = asyncio.get_running_loop().time() + QUEUE_WAIT_S, commands[-1]
-        for command in commands:
-            self._enqueue(
-                _encode_proposals([(command, callback if command is last else None)], deadline)
-            )
+        deadline = asyncio.get_running_loop().time() + QUEUE_WAIT_S
+        for command in commands[:-1]:
+            self._enqueue(_encode_proposals([(command, None)], deadline))
+        self._enqueue(_encode_proposals([(commands[-1], callback)], deadline, jobs))
         self._on_enqueued()
         return callback.future
 
@@ -167,6 +176,7 @@ class Proposer:
         """Propose commands atomically: they are adjacent in one entry, or none is logged. Pass
         `is_sealed` if their payloads are already encrypted. Raises the same errors as `propose`."""
         self._require_leader_and_capacity()
+        jobs = self.room.admit([command for command, _ in proposals]) if self.room else 0
         if self.sealer.is_on and not is_sealed:
             proposals = [
                 (self.sealer.command(command), callback) for command, callback in proposals
@@ -174,13 +184,14 @@ class Proposer:
         if self._raft.feature_level < HIGHEST_LEVEL:
             self._require_level([command for command, _ in proposals])
         self._enqueue(
-            _encode_proposals(proposals, asyncio.get_running_loop().time() + QUEUE_WAIT_S)
+            _encode_proposals(proposals, asyncio.get_running_loop().time() + QUEUE_WAIT_S, jobs)
         )
         self._on_enqueued()
 
     def propose_lazily(self, lazy: LazyProposals) -> None:
         """Propose like `propose_together`, but build the commands only when their entry is built.
-        The caller must encrypt their payloads and check their feature level."""
+        The caller must encrypt their payloads, check their feature level, and ask `room` for
+        new jobs."""
         self._require_leader_and_capacity()
         deadline = asyncio.get_running_loop().time() + QUEUE_WAIT_S
         self._enqueue(QueuedCommands(lazy, [], [], 0, deadline))
@@ -191,6 +202,8 @@ class Proposer:
         if pending is not None and pending.command is not None:
             record, pending.command = pending.command, None
             queued = self._prepend_idempotency_record(record, queued)
+        if queued.jobs and self.room:
+            self.room.note_queued(queued.jobs)
         self._queue.append(queued)
         self._queue_bytes += queued.size
 
@@ -202,7 +215,7 @@ class Proposer:
             self._enqueue(first)
             return queued
         encoded, callbacks = first.encoded + queued.encoded, first.callbacks + queued.callbacks
-        return QueuedCommands(None, encoded, callbacks, first.size + queued.size, queued.deadline)
+        return queued._replace(encoded=encoded, callbacks=callbacks, size=first.size + queued.size)
 
     def _require_leader_and_capacity(self) -> None:
         if not self._raft.is_leader:
@@ -279,21 +292,22 @@ class Proposer:
         waited_s = now_s + QUEUE_WAIT_S - self._queue[0].deadline if self._queue else 0.0
         if self.overload.note(waited_s, now_s):
             self._log_overload_stage(waited_s)
-        encoded, callbacks = self._take_queued()
+        encoded, callbacks, jobs, size = self._take_queued()
         self._in_flight += 1
         self.batches_total += 1
         self.commands_total += len(encoded)
         on_outcome = partial(
-            self._on_entry_outcome, callbacks, self.batches_total, self._raft.epoch
+            self._on_entry_outcome, callbacks, self.batches_total, self._raft.epoch, jobs, size
         )
         self._raft.propose_raw(encoded, on_outcome)
         if self._queue:
             self._on_enqueued()  # Commands that did not fit also need a timeout.
 
-    def _take_queued(self) -> tuple[list[msgspec.Raw], list[ResultCallback | None]]:
+    def _take_queued(self) -> tuple[list[msgspec.Raw], list[ResultCallback | None], int, int]:
+        """Return the commands of the next entry, their callbacks, their jobs and their size."""
         encoded: list[msgspec.Raw] = []
         callbacks: list[ResultCallback | None] = []
-        queue, size = self._queue, 0
+        queue, jobs, size = self._queue, 0, 0
         while queue:
             queued = queue[0]
             if queued.lazy is not None:
@@ -303,22 +317,27 @@ class Proposer:
             if encoded and (count > BATCH_COMMANDS_MAX or size + queued.size > BATCH_BYTES_TARGET):
                 break
             queue.popleft()
+            jobs += queued.jobs
             size += queued.size
             self._queue_bytes -= queued.size
             encoded += queued.encoded
             callbacks += queued.callbacks
-        return encoded, callbacks
+        return encoded, callbacks, jobs, size
 
     def _on_entry_outcome(
         self,
         callbacks: list[ResultCallback | None],
         batch_number: int,
         epoch: int,
+        jobs: int,
+        size: int,
         outcome: ProposalOutcome,
         results: object,
     ) -> None:
         """Handle the outcome of an entry. Raft calls this after the entry is applied or lost."""
         self._in_flight -= 1
+        if self.room:
+            self.room.note_settled(jobs, size)
         # The next entry no longer has to wait for this one.
         if self._scheduled_entry is not None:
             self._scheduled_entry.cancel()
@@ -372,7 +391,7 @@ class Proposer:
         while self._queue and self._queue[0].deadline <= loop.time():
             queued = self._queue.popleft()
             self._queue_bytes -= queued.size
-            _refuse(
+            self._refuse(
                 queued,
                 CommitsStalled(
                     "earlier writes are not being committed, so this request was not started"
@@ -389,7 +408,15 @@ class Proposer:
         queued, self._queue, self._queue_bytes = self._queue, deque(), 0
         error = NotLeader(self._raft.leader_http)
         for each in queued:
-            _refuse(each, error)
+            self._refuse(each, error)
+
+    def _refuse(self, queued: QueuedCommands, error: Exception) -> None:
+        """Fail queued commands that were never proposed."""
+        if self.room:
+            self.room.note_settled(queued.jobs, 0)
+        if queued.lazy is not None:
+            queued.lazy.on_failed(error)
+        _fail(queued.callbacks, error)
 
 
 def _is_applied_in_own_epoch(results: object) -> bool:
@@ -398,21 +425,16 @@ def _is_applied_in_own_epoch(results: object) -> bool:
     return isinstance(results, list) and bool(results) and results[0] is not Rejected.STALE_EPOCH
 
 
-def _encode_proposals(proposals: Sequence[Proposal], deadline: float) -> QueuedCommands:
+def _encode_proposals(
+    proposals: Sequence[Proposal], deadline: float, jobs: int = 0
+) -> QueuedCommands:
     encoded, callbacks, size = list[msgspec.Raw](), list[ResultCallback | None](), 0
     for command, callback in proposals:
         raw = _encode(command)
         size += len(raw)
         encoded.append(msgspec.Raw(raw))
         callbacks.append(callback)
-    return QueuedCommands(None, encoded, callbacks, size, deadline)
-
-
-def _refuse(queued: QueuedCommands, error: Exception) -> None:
-    """Fail queued commands that were never proposed."""
-    if queued.lazy is not None:
-        queued.lazy.on_failed(error)
-    _fail(queued.callbacks, error)
+    return QueuedCommands(None, encoded, callbacks, size, deadline, jobs)
 
 
 def _fail(callbacks: Sequence[ResultCallback | None], error: Exception) -> None:

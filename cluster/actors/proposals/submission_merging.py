@@ -109,6 +109,8 @@ class SubmissionBatcher:
     def submit(self, group: JobGroup) -> asyncio.Future[Submitted | Rejected]:
         """Submit a group in a shared command. Errors are the same as for `Proposer.propose`."""
         assert is_mergeable(group)
+        if (room := self._proposer.room) and room.is_short:
+            room.admit([SubmitJobs([group])])
         if HAS_LATER_OPTIONS:
             self._proposer.require_known_options(group)
         if self._proposer.sealer.is_on:
@@ -153,6 +155,8 @@ class SubmissionBatcher:
         if not self._immediate.has_submit_each:
             self._submit_each_separately(options, jobs, on_done)
             return
+        if (room := self._proposer.room) and room.is_short:
+            room.admit([job.submission(options) for job in jobs])
         if HAS_LATER_OPTIONS:
             self._proposer.require_known_options(options)
         if self._proposer.sealer.is_on:

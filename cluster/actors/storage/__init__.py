@@ -2,7 +2,9 @@
 
 * `object_sizes` estimates the size of any Python object from a sample.
 * `state_sizes` applies that to the tables of the state, by the kinds that resource types declare.
-* `account` adds the node's files, and reports the result to admission, status and metrics.
+* `job_charges` adds the memory that accepted jobs will need if they fail.
+* `account` adds the node's files, and reports the result to the gate, the status and the metrics.
+* `room_gate` refuses commands on a full node, by what `command_growth` declares for each.
 
 Nothing here is replicated, and no reducer counts bytes, so jobs pay nothing for the account.
 """

@@ -19,6 +19,8 @@ from cluster.vitals.budgets import MIB
 from cluster.vitals.vitals import REFUSE_SHARE, WARN_SHARE
 from quorate.wire.cluster import SpaceView, StorageView
 
+from .job_charges import JOB_BYTES, JobCharges, measure_charges
+from .object_sizes import Size
 from .state_sizes import StateSizes, measure_state
 
 PAUSE_MS_MIN, PAUSE_MS_MAX = 2_000, 30_000
@@ -29,6 +31,7 @@ TREND_STEPS_MIN, TREND_STEPS_MAX = 6, 60
 GROWTH_SHARE_MIN = 0.02  # Less growth than this may be an error of the sample.
 WARN_AHEAD_S = 6 * 3600
 HOLDERS_SHOWN = 3
+STEPS_SHARE_MIN = 1 / 32
 NAMES = {
     "jobs": "unfinished jobs",
     "keys": "unique and idempotency keys",
@@ -43,6 +46,9 @@ REMEDIES = {
     "keys": "shorten key_ttl",
     "events": "shorten the ttl of events",
     "celery_results": "shorten result_expires",
+    "schedules": "delete schedules",
+    "workflows": "start more workers or cancel workflows",
+    "mailboxes": "cancel the jobs that do not read their messages",
     "history": "shorten the history's retention",
 }
 
@@ -98,14 +104,19 @@ class StorageAccount(Actor):
         super().__init__()
         self._raft, self._vitals, self._budgets, self._clock = raft, vitals, vitals.budgets, clock
         self._sizes = StateSizes({})
+        self._charges = JobCharges()
+        self._peak_state = self._process_at_peak = 0  # see `_update_reusable`
+        self._memory_limit = self._budgets.memory_limit
         self._measured_at = -1, 0
         self._due_ms = self._free_when_measured = 0
         self._memory_trend, self._disk_trend = Trend(), Trend()
         self._snapshot_forecast = SnapshotForecast()
         self.is_making_room = False  # A snapshot must free disk space before more jobs fit.
         self.state_memory = 0
+        self.unapplied_jobs = 0  # They are admitted, and wait for their log entry.
         self.other_memory: dict[str, Callable[[], int]] = {}  # by kind, outside of the state
         self.disk_share = 0.0  # At 1, the volume has no room for a larger state.
+        self._step_memory = self._step_disk_share = 0.0
 
     async def on_start(self) -> None:
         loop = asyncio.get_running_loop()
@@ -121,9 +132,15 @@ class StorageAccount(Actor):
         is_due = is_urgent or now_ms >= self._due_ms
         if is_due and self._position() != self._measured_at:
             await self.measure()
+        if self._memory_limit != self._budgets.memory_limit:
+            self._memory_limit = self._budgets.memory_limit
+            self._raft.spiller.set_budget(self._budgets.cold_memory_bytes)
+            await self.measure()
+        self._update_reusable()
+        self.update_charge()
         self._update_disk_share()
         if self._raft.caught_up:
-            self._memory_trend.note(now_ms, self.state_memory)
+            self._memory_trend.note(now_ms, self.state_memory + self._vitals.memory.charged)
             self._disk_trend.note(now_ms, sum(self._disk_demands().values()))
 
     async def measure(self) -> None:
@@ -131,6 +148,7 @@ class StorageAccount(Actor):
         self._free_when_measured = self._budgets.disk.free
         slicer = TimeSlicer(self._clock)
         self._sizes = await slicer.run(measure_state(self._raft.state))
+        self._charges = await slicer.run(measure_charges(self._raft.state))
         self._sizes.correct_scratch(self._raft.spiller.live_bytes)
         sizes = self._sizes.by_kind.values()
         self.state_memory = round(sum(size.memory for size in sizes))
@@ -147,10 +165,30 @@ class StorageAccount(Actor):
         self._vitals.memory.reserved = self._budgets.snapshot_memory_bytes(
             self.state_memory, self._sizes.copied_whole
         )
+        self._update_reusable()
+        self.update_charge()
         self._update_disk_share()
         is_short = self._vitals.memory.is_warned or self.disk_share >= WARN_SHARE
         pause_ms = 0 if is_short else min(slicer.worked_ms * IDLE_FACTOR, PAUSE_MS_MAX)
         self._due_ms = self._clock.monotonic_ms() + max(pause_ms, PAUSE_MS_MIN)
+
+    def update_charge(self) -> None:
+        """Follow the number of jobs, which changes much faster than the state is measured."""
+        memory = self._vitals.memory
+        if memory.limit:
+            unapplied = self.unapplied_jobs * JOB_BYTES
+            memory.charged = self._charges.total_bytes(self._raft.state) + unapplied
+            memory.note(memory.used)
+
+    def _update_reusable(self) -> None:
+        """Estimate the memory that the state has freed, but the process has not given back. It is
+        what the process has gained apart from the state, since the state was largest."""
+        memory = self._vitals.memory
+        process = memory.used - self.state_memory - self._raft_figure("log_memory_bytes")
+        if self.state_memory >= self._peak_state:
+            self._peak_state, self._process_at_peak = self.state_memory, process
+        freed = self._peak_state - self.state_memory
+        memory.reusable = min(max(process - self._process_at_peak, 0), freed)
 
     # -- figures ---------------------------------------------------------------------------------
 
@@ -172,13 +210,27 @@ class StorageAccount(Actor):
         return demands if budgets.history_yields else demands | {"history": budgets.disk.history}
 
     def _update_disk_share(self) -> None:
-        self.disk_share = sum(self._disk_demands().values()) / max(self._budgets.work_bytes, 1)
+        demands, work_bytes = self._disk_demands(), max(self._budgets.work_bytes, 1)
+        self.disk_share = sum(demands.values()) / work_bytes
+        self._step_memory = self._sizes.by_kind.get("steps", Size()).memory
+        self._step_disk_share = demands.get("steps", 0) / work_bytes
 
-    @property
-    def is_mostly_jobs(self) -> bool:
-        """Whether unfinished jobs and dead letters are at least half of the state."""
+    def fill_for_steps(self) -> float:
+        """Return how full the memory or the disk is. A resource counts only if step results take a
+        notable part of it. Otherwise no function could end and make room for those that wait."""
+        memory = self._vitals.memory
+        fill = self.disk_share if self._step_disk_share > STEPS_SHARE_MIN else 0.0
+        if self._step_memory > STEPS_SHARE_MIN * memory.limit:
+            return max(fill, memory.share / REFUSE_SHARE)
+        return fill
+
+    def share_of(self, *kinds: str) -> float:
+        """Return the part of the state that these kinds hold, or 1 before the first measurement."""
         sizes = {kind: size.memory + size.scratch for kind, size in self._sizes.by_kind.items()}
-        return 2 * (sizes.get("jobs", 0) + sizes.get("dead_letters", 0)) >= sum(sizes.values())
+        if not sizes:
+            return 1.0
+        sizes["jobs"] += self._vitals.memory.charged
+        return sum([sizes[kind] for kind in kinds]) / max(sum(sizes.values()), 1)
 
     def _memory_by_kind(self) -> dict[str, int]:
         kinds = {kind: round(size.memory) for kind, size in self._sizes.by_kind.items()}
@@ -188,11 +240,11 @@ class StorageAccount(Actor):
 
     def _memory_view(self) -> SpaceView:
         memory = self._vitals.memory
-        budget, demand = memory.limit * REFUSE_SHARE, memory.used + memory.reserved
+        budget, demand = memory.limit * REFUSE_SHARE, memory.demand
         return SpaceView(
             limit_bytes=memory.limit or None,
             used_bytes=memory.used,
-            reserved_bytes=memory.reserved,
+            reserved_bytes=memory.reserved + memory.charged,
             fill_ratio=round(demand / budget, 3) if budget else None,
             full_in_seconds=self._memory_trend.seconds_until_used(budget - demand)
             if budget
@@ -263,7 +315,7 @@ class StorageAccount(Actor):
             metrics.add_gauge(f"quorate_storage_{name}_bytes", text, "kind", samples)
         for field, text in {
             "limit_bytes": "The memory limit, and the size of the volume",
-            "reserved_bytes": "Space that is kept free for a snapshot and a backup",
+            "reserved_bytes": "Space that is kept free for a snapshot, a backup and jobs that fail",
             "fill_ratio": "How full the node is; it refuses new jobs at 1",
             "full_in_seconds": "Time until the node refuses new jobs; absent without growth",
         }.items():

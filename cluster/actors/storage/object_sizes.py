@@ -63,7 +63,7 @@ def _spread(positions: range, count: int) -> Sequence[int]:
     return [positions[int((part + part * GOLDEN_RATIO % 1) * step)] for part in range(count)]
 
 
-def _sample(value: Any, count: int) -> list[Any]:
+def sample_of(value: Any, count: int) -> list[Any]:
     """Return `count` items of a container. An item of a dict is a key and a value."""
     if isinstance(value, dict):
         if count == len(value):
@@ -115,7 +115,7 @@ class SizeEstimator:
         yield
         if isinstance(value, dict | list | tuple | deque | set | frozenset):
             if count := min(len(value), max(effort, SAMPLE_SIZE_MIN)):
-                scale, items = len(value) / count, _sample(value, count)
+                scale, items = len(value) / count, sample_of(value, count)
                 size.add((yield from self._shares(items, effort // count, depth)), scale)
         else:
             fields = [*astuple(value)] if isinstance(value, Struct) else _slots(value)

@@ -7,23 +7,23 @@ from collections.abc import Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 
+from cluster.actors.errors import NoRoom
 from cluster.actors.proposals.quota_reservations import QuotaDemand
 from cluster.actors.services_for_api import Services
+from cluster.actors.storage.room_gate import NEW_JOBS
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import queue_access_error
 from cluster.api.access.quota_enforcement import jobs_quota
 from cluster.api.access.sending_job import SENDING_JOB
 from cluster.api.access.tenant_name_prefixes import without_tenant
-from cluster.api.errors import ProblemError
+from cluster.api.errors import ProblemError, problem_from_exception
 from cluster.machine import views
 from cluster.machine.base.yielding_generators import Yielding, run_to_end
 from cluster.machine.commands import JobGroup
 from cluster.settings import Settings
-from cluster.vitals.vitals import HARD_LIMIT_SHARE, WARN_SHARE
 from quorate.wire.load_shedding import STAGE_MAX
 
 QUEUE_JOBS_MAX = Settings().queue_jobs_max  # the default value of the setting
-DISK_HARD_SHARE = 1.25  # Small queues may use the space that a node gains by keeping one snapshot.
 QUEUES_AT_ONCE = 64  # Queues checked between yields. A batch may name thousands.
 
 
@@ -52,6 +52,12 @@ def admission_errors(
 def admit(services: Services, jobs_by_queue: Mapping[str, int]) -> None:
     """Raises the error of the first queue that cannot accept its jobs."""
     for problem in run_to_end(admission_errors(services, jobs_by_queue)).values():
+        raise problem
+
+
+def admit_call(services: Services, queue: str) -> None:
+    """Does what `admit` does, for one job that a running function waits for."""
+    if problem := queue_access_error(queue) or capacity_error(services, queue, 1, is_awaited=True):
         raise problem
 
 
@@ -117,7 +123,9 @@ def admission_error(services: Services, queue: str, count: int) -> ProblemError 
     return queue_access_error(queue) or capacity_error(services, queue, count)
 
 
-def capacity_error(services: Services, queue: str, count: int) -> ProblemError | None:
+def capacity_error(
+    services: Services, queue: str, count: int, is_awaited: bool = False
+) -> ProblemError | None:
     """Does what `admission_error` does, for a caller who may use the queue."""
     if services.cells is not None:
         problem: ProblemError | None = services.cells.problem_with(queue)
@@ -128,16 +136,10 @@ def capacity_error(services: Services, queue: str, count: int) -> ProblemError |
         text = "the cluster is overloaded and temporarily rejects new jobs; try again later"
         raise ProblemError("too_busy", text, retry_after_s=overload.retry_after_s)
     state, maximum = services.raft.state, services.settings.queue_jobs_max
-    if maximum == QUEUE_JOBS_MAX:
-        maximum = min(maximum, services.vitals.queue_jobs_max)
     if (control := state.tables.controls.queues.get(queue)) and control.jobs_max:
         maximum = min(maximum, control.jobs_max)
     pending = views.pending_in_queue(state, queue)
-    if services.storage.is_making_room:
-        text = "the leader's disk is nearly full until a snapshot is written; try again later"
-        raise ProblemError("overloaded", text, retry_after_s=1)
-    is_short = services.vitals.memory.is_warned or services.storage.disk_share >= WARN_SHARE
-    if is_short and (problem := _shortage(services, queue, pending + count)) is not None:
+    if services.room.is_short and (problem := _room_error(services, queue, count, is_awaited)):
         return problem
     return None if pending + count <= maximum else _queue_full_error(queue, pending, count, maximum)
 
@@ -150,21 +152,12 @@ def _queue_full_error(queue: str, pending: int, count: int, maximum: int) -> Pro
     )
 
 
-def _shortage(services: Services, queue: str, jobs: int) -> ProblemError | None:
-    """Returns an error if the leader has no memory or disk for `jobs` jobs in this queue. The last
-    free space is reserved for queues with a small backlog."""
-    vitals, storage, state = services.vitals, services.storage, services.raft.state
-    services.backlogs.refresh(state, services.clock)
-    is_large = services.backlogs.is_large(queue, jobs)
-    reason = vitals.refusal(views.job_count(state), storage.state_memory)
-    if reason is not None and (is_large or vitals.memory.share >= HARD_LIMIT_SHARE):
-        code, reason = "memory_full", reason + storage.memory_holders()
-    elif storage.disk_share >= (1 if is_large else DISK_HARD_SHARE):
-        code, reason = "disk_full", storage.describe_disk()
-    else:
-        return None
-    if is_large and storage.is_mostly_jobs:
-        reason += f". Queue {without_tenant(queue)!r} has a large part of the jobs"
-    return ProblemError(
-        code, f"the jobs were refused and nothing was applied, because on the leader {reason}"
-    )
+def _room_error(
+    services: Services, queue: str, count: int, is_awaited: bool
+) -> ProblemError | None:
+    """Asks the proposer's gate in advance, so that a batch loses only the jobs of this queue."""
+    error = services.room.refusal(NEW_JOBS, {queue: count}, is_awaited=is_awaited)
+    if isinstance(error, NoRoom) and error.large_queue:
+        text = f"{error}. Queue {without_tenant(queue)!r} has a large part of the jobs"
+        return ProblemError(error.code, text)
+    return None if error is None else problem_from_exception(error)

@@ -138,19 +138,6 @@ async def test_without_memory_new_work_is_refused_and_old_work_goes_on(api, node
     await api.submit()
 
 
-async def test_memory_freed_by_jobs_is_available_to_new_jobs(api, node):
-    """Freed memory stays with the process, so its resident size does not go down."""
-    await api("POST", "/v1/jobs/batch", [{"name": "t"}] * 10)
-    memory = node.services.vitals.memory
-    memory.limit = 1000 << 20
-    memory.note(910 << 20)
-    assert (await api("POST", "/v1/jobs", {"name": "t"})).code == "memory_full"
-    await api("POST", "/v1/jobs/cancel", {"ids": ["1", "2", "3"]})
-    await api.submit()
-    memory.note(970 << 20)
-    assert (await api("POST", "/v1/jobs", {"name": "t"})).code == "memory_full"
-
-
 async def test_the_largest_backlog_is_refused_first_and_the_rest_goes_on(api, node):
     payload = "x" * 5_000
     await api("POST", "/v1/jobs/batch", [{"name": "t", "queue": "big", "payload": payload}] * 10)
@@ -181,13 +168,6 @@ async def test_a_large_batch_is_refused_before_it_is_read(api, node):
         "memory_full", True
     )  # fmt: skip
     assert (await api("POST", "/v1/jobs/batch", b"[" * (1 << 20))).code != "memory_full"
-
-
-async def test_a_queue_holds_what_fits_into_half_of_the_memory(api, node):
-    node.services.vitals.memory.limit = 4 * 512
-    jobs = [{"name": "t"}] * 5
-    assert (await api("POST", "/v1/jobs/batch", jobs)).code == "queue_full"
-    assert (await api("POST", "/v1/jobs/batch", jobs[1:])).status == 201
 
 
 async def test_the_cluster_is_shown(api, node):

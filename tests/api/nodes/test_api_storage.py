@@ -2,10 +2,140 @@
 
 from __future__ import annotations
 
-from cluster.machine.commands import CancelJobs
+import asyncio
+from collections import Counter
+
+import pytest
+
+from cluster.actors.storage.command_growth import GROWTH
+from cluster.actors.storage.job_charges import JOB_BYTES
+from cluster.machine.commands import COMMANDS, CancelJobs
+from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Record, Save
+from cluster.vitals import memory as kernel
 from cluster.vitals.budgets import MIB, DiskUse
 
 BIG = [{"name": "t", "queue": "big", "payload": f"{n}" + "x" * 100_000} for n in range(30)]
+SMALL = [{"name": "t", "max_retries": 0}] * 2_000
+TEXT = "x" * 20_000
+WRITES = {
+    "schedule": ("POST", "/v1/schedules", {"name": "t", "schedule": "0 0 1 1 *"}),
+    "message": ("POST", "/v1/jobs/1/messages", {"topic": "t", "payload": 1}),
+    "event": ("POST", "/v1/events/paid", {"payload": 1}),
+    "workflow": ("POST", "/v1/workflows", {"name": "w", "steps": [{"id": "a", "name": "t"}]}),
+    "rule": ("PUT", "/v1/rules/r", {"event": "paid", "job": {"name": "t"}}),
+    "change": ("PATCH", "/v1/jobs/1", {"payload": TEXT}),
+}
+
+
+@pytest.fixture
+def use(node, monkeypatch):
+    """Gives the node a limit of 100 MiB. Returns a function that sets the MiB in use."""
+    vitals = node.services.vitals
+    vitals.memory.limit = 100 * MIB
+
+    def set_use(mib: float) -> None:
+        monkeypatch.setattr(kernel, "used_bytes", lambda bound: round(mib * MIB))
+        vitals.check()
+
+    return set_use
+
+
+def test_every_command_declares_what_it_can_add():
+    wrong = {command.__name__ for command in COMMANDS} ^ GROWTH.keys()
+    assert not wrong, f"add {wrong} to GROWTH in cluster/actors/storage/command_growth.py"
+
+
+@pytest.mark.parametrize("write", WRITES)
+async def test_a_full_node_refuses_every_write_that_adds_state(api, node, use, write):
+    await api.submit()
+    use(98)
+    before = node.services.raft.state.digest
+    refused = await api(*WRITES[write])
+    assert (refused.status, refused.code) == (503, "memory_full")
+    assert node.services.raft.state.digest == before
+    use(50)
+    assert (await api(*WRITES[write])).status < 300
+
+
+async def test_the_kind_that_fills_the_node_is_refused_first(api, node, use):
+    await api.submit()
+    method, path, schedule = WRITES["schedule"]
+    for _ in range(20):
+        await api(method, path, schedule | {"payload": TEXT})
+    use(92)
+    await node.services.storage.measure()
+    assert (await api(method, path, schedule)).code == "memory_full"
+    assert (await api(*WRITES["message"])).status < 300
+
+
+async def test_a_node_over_its_limit_runs_jobs_and_serves_an_operator(api, node, use):
+    dead = await api.bury()
+    await api("POST", "/v1/jobs/batch", SMALL[:2])
+    first = await api(*WRITES["event"], Idempotency_Key="once")
+    use(150)
+    assert (await api(*WRITES["event"], Idempotency_Key="once")).status == first.status < 300
+    purge = await api("POST", "/v1/dlq/purge", {"ids": [dead]}, Idempotency_Key="purge")
+    assert purge.json["count"] == 1
+    assert (await api("POST", "/v1/jobs/cancel", {"ids": ["2"]})).status == 200
+    worker = await api.worker()
+    (job,) = await worker.take()
+    assert await node.registry.complete(worker.id, [job.job_id], [job.attempt], None, None) == []
+    tables = node.services.raft.state.tables
+    assert (len(tables.jobs), len(tables.dead)) == (0, 0)
+
+
+async def test_jobs_are_charged_for_their_failure_even_in_concurrent_requests(api, node, use):
+    use(85)
+    answers = await asyncio.gather(*(api("POST", "/v1/jobs/batch", SMALL) for _ in range(8)))
+    assert Counter(answer.status for answer in answers) == {201: 3, 503: 5}
+    assert node.services.vitals.memory.charged == 3 * len(SMALL) * JOB_BYTES
+    assert "accepted jobs need 5 more if they fail" in answers[-1].json["detail"]
+    await node.services.proposer.propose(CancelJobs([*range(1, 3 * len(SMALL) + 1)]))
+    use(84)
+    await api.submit()
+
+
+async def test_a_batch_that_cannot_fit_is_refused_by_a_node_that_does_not_warn(api, node, use):
+    node.services.vitals.memory.limit = 40 * MIB
+    use(31)
+    refused = await api("POST", "/v1/jobs/batch", SMALL * 5)
+    assert refused.code == "memory_full" and "send fewer at a time" in refused.json["detail"]
+
+
+async def test_memory_that_the_process_keeps_is_available_to_new_work(api, node, use):
+    jobs = [{"name": "t", "payload": f"{n}" + TEXT * 5} for n in range(70)]
+    await api("POST", "/v1/jobs/batch", jobs)
+    use(90)
+    await node.services.storage.measure()
+    assert (await api("POST", "/v1/jobs", {"name": "t"})).code == "memory_full"
+    await node.services.proposer.propose(CancelJobs([*range(1, 71)]))
+    await node.services.storage.measure()
+    await api.submit()
+    use(97)
+    assert (await api("POST", "/v1/jobs", {"name": "t"})).code == "memory_full"
+
+
+async def test_functions_wait_for_the_account_and_not_for_a_full_history(api, node):
+    job_id = int(await api.submit())
+    await (await api.worker()).take()
+    save = Save(job_id, 1, 1, Record(b'"s"', COMPLETED, b'"%b"' % (b"x" * 2 * MIB)))
+    await node.services.proposer.propose(AdvanceFunctions(0, [save]))
+    new_id, capacity = int(await api.submit()), node.services.step_capacity
+    node.budgets.disk = DiskUse(volume=100 * MIB, free=MIB, history=99 * MIB)
+    await node.services.storage.measure()
+    assert capacity.pause_seconds(new_id) == 0
+    node.budgets.disk = DiskUse(volume=20 * MIB, free=20 * MIB)
+    await node.services.storage.measure()
+    assert capacity.pause_seconds(new_id) > 0 == capacity.pause_seconds(job_id)
+
+
+async def test_a_full_node_follows_a_larger_limit(api, node, use, monkeypatch):
+    use(98)
+    assert (await api("POST", "/v1/jobs", {"name": "t"})).code == "memory_full"
+    monkeypatch.setattr(kernel, "effective_limit", lambda setting: kernel.MemoryLimit(400 * MIB))
+    node.services.vitals._check_all()
+    await api.submit()
+    assert node.budgets.memory_limit == 400 * MIB
 
 
 async def test_a_refusal_and_the_status_name_what_holds_the_memory(api, node):

@@ -1,4 +1,4 @@
-"""Estimates how much memory the jobs of each queue use. The node asks when memory is low.
+"""Estimates how much memory the jobs of each queue use, and how many jobs have failed before.
 
 Large tables are sampled. Reading every row during a snapshot would make the kernel copy them all.
 """
@@ -6,12 +6,15 @@ Large tables are sampled. Reading every row during a snapshot would make the ker
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from cluster.machine.base.dict_with_sorted_index import YieldingSearch
+from cluster.machine.jobs.storage.rows import Job
 from cluster.machine.jobs.storage.sharded_id_dict import PAGE_BITS
 
 if TYPE_CHECKING:
+    from cluster.machine.jobs.storage.table import JobTable
     from cluster.machine.state import State
 
 CHUNK_SIZE = 500
@@ -28,12 +31,8 @@ def bytes_per_queue(state: State) -> YieldingSearch[Counter[str]]:
         if not count % CHUNK_SIZE:
             yield
     step = (len(jobs) - jobs.in_blocks + len(dead)) // SAMPLE_SIZE + 1
-    for number, page in [*jobs.rows.by_number.items(), *jobs.unordered.by_number.items()]:
-        if len(page) <= SAMPLE_SIZE or step < STEP_MIN:
-            ids, weight = [*page], 1
-        else:
-            ids, weight = _sample(number << PAGE_BITS, 1 << PAGE_BITS, step), step
-        for job in jobs.rows_of([*filter(page.__contains__, ids)]):
+    for rows, weight in _sampled_rows(jobs, step):
+        for job in rows:
             bytes_by_queue[job.spec_row.queue.name] += weight * (ROW_BYTES + len(job.payload))
         yield
     for position in _sample(0, len(dead), step):
@@ -46,6 +45,31 @@ def bytes_per_queue(state: State) -> YieldingSearch[Counter[str]]:
         if not count % CHUNK_SIZE:
             yield
     return bytes_by_queue
+
+
+def jobs_without_rows(state: State) -> int:
+    """Return how many live jobs are stored as columns."""
+    return state.tables.jobs.in_blocks + state.tables.jobs.unordered.in_slices
+
+
+def rows_with_attempts(state: State) -> YieldingSearch[int]:
+    """Estimate how many live jobs have past attempts."""
+    jobs, count = state.tables.jobs, 0
+    for rows, weight in _sampled_rows(jobs, (len(jobs) - jobs.in_blocks) // SAMPLE_SIZE + 1):
+        count += weight * sum([bool(job.extra and job.extra.attempts) for job in rows])
+        yield
+    return count
+
+
+def _sampled_rows(jobs: JobTable, step: int) -> Iterator[tuple[list[Job], int]]:
+    """Yield about one of every `step` rows, in lists with the number that each row stands for.
+    Jobs that run in slices are left out, because a lookup would create their rows."""
+    for number, page in [*jobs.rows.pages.items(), *jobs.unordered.pages.items()]:
+        if len(page) <= SAMPLE_SIZE or step < STEP_MIN:
+            ids, weight = [*page], 1
+        else:
+            ids, weight = _sample(number << PAGE_BITS, 1 << PAGE_BITS, step), step
+        yield [row for row in map(page.get, ids) if isinstance(row, Job)], weight
 
 
 def _sample(first: int, count: int, step: int) -> list[int]:

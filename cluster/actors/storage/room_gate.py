@@ -1,0 +1,173 @@
+"""The one gate that decides whether the leader has memory and disk for a command.
+
+The proposer asks it for every command. Those who hold most of the state are refused first, and the
+last space goes to small queues and small kinds of state. So a backlog does not stop the messages
+that its jobs wait for, and one queue does not stop the others.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterable, Mapping
+
+from cluster.actors.errors import NoRoom, Overloaded
+from cluster.actors.time_slicing import TimeSlicer
+from cluster.clock import Clock
+from cluster.machine import views
+from cluster.machine.commands import Command
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import RECEIPT_PREFIX
+from cluster.machine.jobs.storage.memory_per_queue import ROW_BYTES, bytes_per_queue
+from cluster.machine.state import State
+from cluster.raft_state import RaftState
+from cluster.vitals import Vitals
+from cluster.vitals.vitals import HARD_LIMIT_SHARE, WARN_SHARE
+
+from .account import StorageAccount
+from .command_growth import GROWTH, Growth
+from .job_charges import JOB_BYTES
+
+NEW_JOBS = Growth("jobs")
+DISK_HARD_SHARE = 1.25  # Small queues may use the space that a node gains by keeping one snapshot.
+LARGE_KIND_SHARE = 0.25  # of the state
+FEW_JOBS = 500  # So many jobs fit into any node that does not warn yet.
+BACKLOG_SCAN_PAUSE_MS = 2_000
+BACKLOG_SCAN_IDLE_FACTOR = 20  # Scanning takes at most a twentieth of the time.
+
+
+class RoomGate:
+    """Admits commands by their line in `GROWTH` and by the node's account."""
+
+    def __init__(
+        self, raft: RaftState, vitals: Vitals, account: StorageAccount, clock: Clock
+    ) -> None:
+        self._raft = raft
+        self._vitals = vitals
+        self._memory = vitals.memory
+        self._account = account
+        self._clock = clock
+        self._backlogs = QueueMemoryEstimate()
+
+    @property
+    def is_short(self) -> bool:
+        """Whether the gate might refuse a command with up to FEW_JOBS jobs."""
+        memory, account = self._memory, self._account
+        if memory.is_warned or account.is_making_room or account.disk_share >= WARN_SHARE:
+            return True
+        return memory.reusable > 0 and memory.real_share >= HARD_LIMIT_SHARE
+
+    def admit(self, commands: Iterable[Command]) -> int:
+        """Return how many jobs the commands list. Raises Overloaded, which is usually NoRoom."""
+        total = 0
+        for command in commands:
+            growth = GROWTH.get(type(command).__name__)
+            if not isinstance(growth, Growth):
+                continue
+            jobs_by_queue = growth.jobs_of(command) if growth.jobs_of else {}
+            jobs = sum(jobs_by_queue.values())
+            if growth.jobs_of and growth.kind == "jobs" and not jobs:
+                continue  # It only records or looks up an idempotency key.
+            total += jobs
+            if self.is_short or jobs > FEW_JOBS:
+                error = self.refusal(growth, jobs_by_queue)
+                if error is not None and not _is_repeated(self._raft.state, command):
+                    raise error
+        return total
+
+    def note_queued(self, jobs: int) -> None:
+        """Charge for admitted jobs until `note_settled`, because the state does not have them."""
+        self._account.unapplied_jobs += jobs
+        self._account.update_charge()
+
+    def note_settled(self, jobs: int, size: int) -> None:
+        """Note that commands were applied or dropped. `size` is that of their log entry."""
+        self._account.unapplied_jobs -= jobs
+        if self._memory.limit:
+            self._account.update_charge()
+            self._vitals.note_growth(size)
+
+    def refusal(
+        self, growth: Growth, jobs_by_queue: Mapping[str, int], *, is_awaited: bool = False
+    ) -> Overloaded | None:
+        """Return the error with which the gate would refuse this growth now. Jobs that a running
+        job awaits may use the last space, or else a backlog of their callers would never end."""
+        memory, account = self._memory, self._account
+        if account.is_making_room and not growth.is_essential:
+            text = "the leader's disk is nearly full until a snapshot is written; try again later"
+            return Overloaded(text)
+        large_queue = "" if is_awaited else self._large_queue(jobs_by_queue)
+        is_large_kind = growth.kind != "jobs" and account.share_of(growth.kind) >= LARGE_KIND_SHARE
+        is_large = is_large_kind or bool(large_queue)
+        jobs = sum(jobs_by_queue.values())
+        needed = 0 if growth.is_essential else memory.demand + jobs * JOB_BYTES
+        is_critical = 0 < HARD_LIMIT_SHARE * memory.limit <= needed
+        disk_share_max = 1 if is_large else DISK_HARD_SHARE
+        if (
+            memory.real_share >= HARD_LIMIT_SHARE
+            or is_critical
+            or (is_large and memory.is_exhausted)
+        ):
+            code, reason = "memory_full", memory.describe() + account.memory_holders()
+            if jobs > FEW_JOBS and not memory.is_exhausted:
+                reason += (
+                    f". {jobs:,} jobs need {jobs * JOB_BYTES >> 20:,} MiB: send fewer at a time"
+                )
+        elif account.disk_share >= disk_share_max and (is_large or not growth.is_essential):
+            code, reason = "disk_full", account.describe_disk()
+        else:
+            return None
+        is_mostly_jobs = 2 * account.share_of("jobs", "dead_letters") >= 1
+        subject = "the jobs were" if jobs else "the request was"
+        text = f"{subject} refused and nothing was applied, because on the leader {reason}"
+        return NoRoom(code, text, large_queue if is_mostly_jobs else "")
+
+    def _large_queue(self, jobs_by_queue: Mapping[str, int]) -> str:
+        """Return one of these queues that has a large backlog, or an empty text."""
+        if not jobs_by_queue or not self.is_short:
+            return ""
+        state = self._raft.state
+        self._backlogs.refresh(state, self._clock)
+        for queue, count in jobs_by_queue.items():
+            if self._backlogs.is_large(queue, views.pending_in_queue(state, queue) + count):
+                return queue
+        return ""
+
+
+def _is_repeated(state: State, command: Command) -> bool:
+    """Return whether the state machine will only answer the command with its earlier result."""
+    key, requests = getattr(command, "request_key", ""), state.tables.requests
+    return bool(key) and (key in requests or RECEIPT_PREFIX + key in requests)
+
+
+class QueueMemoryEstimate:
+    """A cached estimate of which queues use most of the leader's memory.
+
+    When memory runs short, submissions to those queues are rejected first. The estimate is
+    refreshed only during a shortage, with a pause between scans.
+    """
+
+    def __init__(self) -> None:
+        self._sizes: Counter[str] = Counter()
+        self._total = 0
+        self._due_ms = 0
+        self._scan_task: asyncio.Task[None] | None = None
+
+    def refresh(self, state: State, clock: Clock) -> None:
+        """Start a background scan, unless the last scan was too recent."""
+        if self._scan_task is None and clock.monotonic_ms() >= self._due_ms:
+            self._scan_task = asyncio.create_task(self._scan(state, clock))
+
+    async def _scan(self, state: State, clock: Clock) -> None:
+        slicer = TimeSlicer(clock)
+        try:
+            self._sizes = await slicer.run(bytes_per_queue(state))
+            self._total = self._sizes.total()
+        finally:
+            pause_ms = max(BACKLOG_SCAN_PAUSE_MS, BACKLOG_SCAN_IDLE_FACTOR * slicer.worked_ms)
+            self._due_ms, self._scan_task = clock.monotonic_ms() + pause_ms, None
+
+    def is_large(self, queue: str, jobs: int) -> bool:
+        """Return whether a queue with `jobs` jobs is at least as large as the average backlog.
+        Before the first scan, every queue counts as large."""
+        size = max(self._sizes[queue], jobs * ROW_BYTES)
+        return size * len(self._sizes) >= self._total
