@@ -12,6 +12,7 @@ import os
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from datetime import UTC, datetime
 from functools import partial
+from secrets import token_hex
 from typing import Any
 
 import msgspec
@@ -31,7 +32,7 @@ from cluster.machine import cell_split_table
 from cluster.machine import snapshot as machine_snapshot
 from cluster.machine.apply import Strictness, apply_batch_in_steps
 from cluster.machine.audit.trail import NoteAct
-from cluster.machine.base.feature_levels import LEVEL_13
+from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14
 from cluster.machine.base.incremental_entry_decoding import LARGE_BYTES, decode_in_steps
 from cluster.machine.base.yielding_generators import Yielding, run_to_end
 from cluster.machine.command_results import DONE, Rejected
@@ -55,6 +56,7 @@ from cluster.machine.feature_level_support import (
 )
 from cluster.machine.ids_after_restore import failover_command, initial_commands
 from cluster.machine.state import State
+from cluster.machine.upgrade_restore_clock_commands import SetPublicIdSecret
 from cluster.startup.consensus_settings import api_url, members_of
 from cluster.state_memory.bounded_copying import encode_in_readers
 from cluster.state_memory.spilling import Spiller
@@ -477,9 +479,16 @@ class RaftState:
         commands = initial_commands(self.state, incarnation, self._clock.now_ms())
         if level > self.feature_level:
             commands.append(RaiseLevel(level))
+        commands += self.missing_secret(level)
         if is_founding:  # Only one batch opens a generation, so the failover is audited once.
             commands += self._audit_of_failover()
         self.propose_raw([msgspec.Raw(_encode(command)) for command in commands], on_outcome)
+
+    def missing_secret(self, level: int) -> list[SetPublicIdSecret]:
+        """Return the command that enables public ids, if a cluster at this level still needs it."""
+        if level < LEVEL_14 or self.state.public_id_secret:
+            return []
+        return [SetPublicIdSecret(token_hex(16))]
 
     @property
     def is_new(self) -> bool:

@@ -31,16 +31,16 @@ def ship(order_id: str, ctx: Context) -> str:
 def order(request: HttpRequest, order_id: str) -> JsonResponse:
     try:
         job = ship.submit_sync(order_id, key=f"order-{order_id}")
-        return JsonResponse({"job": job.id, "result": job.result(timeout=30)})
+        return JsonResponse({"job": job.public_id(), "result": job.result(timeout=30)})
     except Unavailable as error:  # the node starts, or moves to the next process
         return JsonResponse({"error": str(error)}, status=503)
 
 
-def show(request: HttpRequest, job_id: str) -> JsonResponse:
+def show(request: HttpRequest, public_id: str) -> JsonResponse:
     try:
-        return JsonResponse({"status": app.handle_sync(job_id).status()})
-    except NotFound as error:
-        return JsonResponse({"error": str(error)}, status=404)
+        return JsonResponse({"status": app.handle_sync(public_id=public_id).status()})
+    except NotFound:
+        return JsonResponse({"error": "no such job"}, status=404)
 
 
 def health(request: HttpRequest) -> JsonResponse:
@@ -50,7 +50,7 @@ def health(request: HttpRequest) -> JsonResponse:
 
 urlpatterns = [
     path("orders/<order_id>", order),
-    path("jobs/<job_id>", show),
+    path("jobs/<public_id>", show),
     path("health", health),
 ]
 application = get_wsgi_application()

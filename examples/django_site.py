@@ -4,7 +4,7 @@ the ORM.
     pip install django
     cd examples && python django_site.py migrate
     python django_site.py runserver 8090        # then: curl -X POST localhost:8090/users/ann
-    quorate worker django_site:app              # and open http://localhost:8090/jobs/1/page
+    quorate worker django_site:app              # and open http://localhost:8090/jobs/JOB/page
 
 A project of several files has `manage.py quorate_worker`, which runs Django's own tasks, too:
 docs/move/django.md.
@@ -18,6 +18,7 @@ import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from uuid import UUID
 
 import django
 from django.conf import settings
@@ -72,34 +73,34 @@ def newsletter(seconds: float, ctx: Context) -> int:
 def users(request: HttpRequest, name: str) -> JsonResponse:
     user, _ = User.objects.get_or_create(username=name)
     job = welcome.submit_sync(user.id, key=f"welcome-{user.id}")
-    return JsonResponse({"job": job.id}, status=202)
+    return JsonResponse({"job": job.public_id()}, status=202)
 
 
 def newsletters(request: HttpRequest) -> JsonResponse:
-    return JsonResponse({"job": newsletter.submit_sync(30.0).id}, status=202)
+    return JsonResponse({"job": newsletter.submit_sync(30.0).public_id()}, status=202)
 
 
-def look(request: HttpRequest, job_id: str) -> JsonResponse:
+def look(request: HttpRequest, public_id: UUID) -> JsonResponse:
     try:
-        job = app.handle_sync(job_id).job()
-    except NotFound as error:
-        return JsonResponse({"error": str(error)}, status=404)
+        job = app.handle_sync(public_id=public_id).job()
+    except NotFound:
+        return JsonResponse({"error": "no such job"}, status=404)
     return JsonResponse({"status": job.status, "output": job.output})
 
 
-def cancel(request: HttpRequest, job_id: str) -> JsonResponse:
+def cancel(request: HttpRequest, public_id: UUID) -> JsonResponse:
     try:
-        return JsonResponse({"status": app.handle_sync(job_id).cancel().status})
+        return JsonResponse({"status": app.handle_sync(public_id=public_id).cancel().status})
     except Conflict as error:  # it is over
         return JsonResponse({"error": str(error)}, status=409)
 
 
-def events(request: HttpRequest, job_id: str) -> StreamingHttpResponse:
+def events(request: HttpRequest, public_id: UUID) -> StreamingHttpResponse:
     """For a page: the browser needs neither the address of a node nor a key. Each page that is
     open takes a thread of the server, so give gunicorn `--threads 50`."""
 
     def told() -> Iterator[str]:
-        for event in app.handle_sync(job_id).events():
+        for event in app.handle_sync(public_id=public_id).events():
             shown = {"status": event.status, "text": event.text}
             if event.progress is not None:
                 shown["done"] = event.progress.fraction
@@ -121,17 +122,17 @@ hear("end", (told) => { at("status").textContent = told.status; events.close(); 
 </script>"""
 
 
-def page(request: HttpRequest, job_id: str) -> HttpResponse:
+def page(request: HttpRequest, public_id: UUID) -> HttpResponse:
     return HttpResponse(PAGE)
 
 
 urlpatterns = [
     path("users/<str:name>", users),
     path("newsletters", newsletters),
-    path("jobs/<str:job_id>", look),
-    path("jobs/<str:job_id>/cancel", cancel),
-    path("jobs/<str:job_id>/events", events),
-    path("jobs/<str:job_id>/page", page),
+    path("jobs/<uuid:public_id>", look),
+    path("jobs/<uuid:public_id>/cancel", cancel),
+    path("jobs/<uuid:public_id>/events", events),
+    path("jobs/<uuid:public_id>/page", page),
 ]
 
 if __name__ == "__main__":

@@ -18,7 +18,7 @@ from pydantic import BaseModel
 
 from quorate import Context, NotFound, Scheduler
 
-app = Scheduler(strict=True)
+app = Scheduler(name="reports")
 
 
 class Report(BaseModel):
@@ -45,14 +45,14 @@ api = fastapi.FastAPI(lifespan=lifespan)
 @api.post("/reports", status_code=202)
 async def order(report: Report) -> dict[str, str]:
     job = await build.submit(report, key=f"report-{report.year}")
-    return {"job": job.id}
+    return {"job": await job.public_id()}  # `job.id` is a number that anybody can guess.
 
 
-@api.get("/reports/{job_id}")
-async def look(job_id: str) -> dict[str, Any]:
+@api.get("/reports/{public_id}")
+async def look(public_id: str) -> dict[str, Any]:
     try:
-        job = await app.handle(job_id).job()
+        job = await app.handle(public_id=public_id).job()
     except NotFound as error:
-        raise fastapi.HTTPException(404, str(error)) from error
+        raise fastapi.HTTPException(404, "no such report") from error
     done = job.progress.fraction if job.progress else None
     return {"status": job.status, "done": done, "report": job.output}

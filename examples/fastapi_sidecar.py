@@ -44,7 +44,7 @@ async def unavailable(request: Request, error: Exception) -> JSONResponse:
 @service.post("/orders/{order_id}")
 async def order(order_id: str) -> dict[str, str]:
     job = await ship.submit(order_id, key=f"order-{order_id}")
-    return {"job": job.id, "result": await job.result(timeout=30)}
+    return {"job": await job.public_id(), "result": await job.result(timeout=30)}
 
 
 @service.get("/health")

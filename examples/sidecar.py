@@ -39,12 +39,13 @@ async def order(request: web.Request) -> web.Response:
     order_id = request.match_info["order_id"]
     try:
         handle = await ship.submit(order_id, key=f"order-{order_id}")
+        job = await handle.public_id()
     except Unavailable as error:
         return web.json_response({"error": str(error)}, status=503)
     try:
-        return web.json_response({"job": handle.id, "result": await handle.result(timeout=30)})
+        return web.json_response({"job": job, "result": await handle.result(timeout=30)})
     except ResultTimeout:
-        return web.json_response({"job": handle.id}, status=202)
+        return web.json_response({"job": job}, status=202)
 
 
 async def health(request: web.Request) -> web.Response:

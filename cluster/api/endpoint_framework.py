@@ -11,6 +11,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cache, partial
 from importlib import import_module
@@ -61,6 +62,8 @@ HISTORY_TEXT = (
     "still fetching them from other nodes, or no node has them."
 )
 SERVICES = web.AppKey("services", Services)
+# The cluster's secret during a request, with which `job_id_of` reads public ids.
+PUBLIC_ID_SECRET = ContextVar("public_id_secret", default="")
 # The size limit of a body, not counting its payload, except on `large` routes. A body of this size
 # is decoded without a noticeable pause.
 BODY_BYTES_MAX = 2 << 20
@@ -379,6 +382,7 @@ class EndpointHandler:
 
     async def serve(self, request: web.Request) -> web.StreamResponse:
         endpoint = self.endpoint
+        PUBLIC_ID_SECRET.set(self._services.raft.state.public_id_secret)
         if endpoint.path_parameters:
             check_path_parameters(request.match_info, endpoint.path_parameters)
         if endpoint.fills_memory:

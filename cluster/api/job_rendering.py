@@ -76,7 +76,7 @@ def output_json(output: bytes | None) -> msgspec.Raw:
     return NULL if output is None else msgspec.Raw(output_as_json(output))
 
 
-def _total_seconds(view: JobView) -> float | None:
+def total_timeout_seconds(view: JobView) -> float | None:
     """Reconstructs the submitted total timeout. It is rounded, because the deadline was computed a
     few ms before the job was created."""
     if not view.deadline_ms:
@@ -125,7 +125,7 @@ def render_job(
         schedule_id=without_tenant(view.schedule_id) if view.schedule_id else None,
         nominal_at=time_field(view.nominal_ms),
         expires_at=time_field(view.expires_at_ms),
-        total_timeout_seconds=_total_seconds(view),
+        total_timeout_seconds=total_timeout_seconds(view),
         progress=wire.Progress(*progress, time_field(ends_ms)) if progress is not None else None,
         keys={without_tenant(key.name): key.value for key in view.keys} if view.keys else None,
         placement=None if view.wants is None else _placement(view.wants, view.unmet),

@@ -50,6 +50,7 @@ from cluster.machine.state import State
 from quorate.wire import decoders
 from quorate.wire.cluster import CELL_HEADER
 from quorate.wire.cluster_identity import QUEUE_HEADER
+from quorate.wire.public_ids import cell_number_of
 
 ROUTED_TO = "X-Quorate-Routed-To"  # Each node that forwards a request adds the target cell.
 HOPS_MAX = 2
@@ -372,14 +373,17 @@ class CellChoice:
         return is_here and holds_work_of(self._state, name.partition(".")[0])
 
     def id(self, text: object) -> None:
-        match = _ID.match(str(text)) if isinstance(text, str | int) else None
-        if match is None:
+        if not isinstance(text, str | int):
             return
-        number = int(match[1]) >> ID_RANGE_BITS
+        shown = str(text)
+        if (number := cell_number_of(shown)) is None:
+            if (match := _ID.match(shown)) is None:
+                return
+            shown, number = match[1], int(match[1]) >> ID_RANGE_BITS
         if number not in self._by_number:
             self._by_number[number] = self._cells_holding_id(number)
         if cells := self._by_number[number]:
-            self.restrict_to(cells, f"the id {match[1]}")
+            self.restrict_to(cells, f"the id {shown}")
 
     def narrow_by_path_id(self, text: str) -> None:
         """Narrow the choice to the cells that may hold an id from the URL path. Names without a

@@ -21,6 +21,7 @@ from cluster.machine.feature_level_support import (
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import pack_plain_keys
 from cluster.machine.schedules.following_runs import note_changed_schedule
 from cluster.machine.state import State
+from cluster.machine.upgrade_restore_clock_commands import SetPublicIdSecret
 from cluster.machine.workflows.handled_events import protect_topics
 from cluster.machine.workflows.unique_keys import migrate_workflow_keys
 from cluster.machine.workflows.wait_steps import arm_pause_deadline
@@ -56,6 +57,13 @@ def raise_level(state: State, command: RaiseLevel, effects: Effects) -> Yielding
         yield from _migrate_to_level_13(state)
     if old_level < LEVEL_14 <= state.level:
         _migrate_to_level_14(state)
+    return DONE
+
+
+@reduces(SetPublicIdSecret)
+def set_public_id_secret(state: State, command: SetPublicIdSecret, effects: Effects) -> Result:
+    """Keep the first secret, because another one would change the public id of every job."""
+    state.public_id_secret = state.public_id_secret or command.secret
     return DONE
 
 

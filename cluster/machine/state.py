@@ -70,6 +70,7 @@ class State:
         self.first_id_after_restore = 0
         self.first_id_of_level_13 = 0  # 0 if no job or workflow is older than that level
         self.stopped_at_level_13 = False  # set when the cluster leaves that level
+        self.public_id_secret = ""  # see `quorate.wire.public_ids`; empty below level 14
         self.max_deleted_version = 0  # the highest version of any deleted resource
         self.library_releases = (
             ""  # the library releases with which schedules' next runs were computed

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 
 from cluster.machine.access.api_keys import EndGrace
-from cluster.machine.base.feature_levels import BASE_LEVEL, LEVEL_5, LEVEL_6, LEVEL_12
+from cluster.machine.base.feature_levels import BASE_LEVEL, LEVEL_5, LEVEL_6, LEVEL_12, LEVEL_14
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Count, Id, Ms
 
@@ -48,6 +48,12 @@ class BeginGeneration(BeginFencedLife, array_like=True, frozen=True, gc=False, t
     """`BeginFencedLife` after a failover to a standby region, whose state was not restored."""
 
 
+class SetPublicIdSecret(Struct, array_like=True, frozen=True, gc=False, tag=375):
+    """Set the secret from which the jobs' public ids are derived, unless the cluster has one."""
+
+    secret: Annotated[str, Meta(max_length=64)]
+
+
 class SetTimeBack(Struct, array_like=True, frozen=True, gc=False, tag=30):
     """Set replicated time back to `to_ms` after it ran ahead of real time. `setbacks` is the number
     of earlier corrections, so a repeated command takes effect only once."""
@@ -69,8 +75,9 @@ RESOURCE_TYPE = ResourceType(
         LEVEL_5: (BeginLife, SetTimeBack),
         LEVEL_6: (EndGrace,),
         LEVEL_12: (BeginFencedLife, BeginGeneration),
+        LEVEL_14: (SetPublicIdSecret, "Header.public_id_secret"),
     },
-    commands=(BeginLife, BeginFencedLife, BeginGeneration),
+    commands=(BeginLife, BeginFencedLife, BeginGeneration, SetPublicIdSecret),
     audited={RaiseLevel: "upgrade", SetTimeBack: "correct time", EndGrace: "end grace"},
     reducers=(
         "ids_after_restore",

@@ -47,5 +47,6 @@ ROUTINE = frozenset({
     "MoveIncident", "EscalateIncident", "NoteSuccess", "NoteDelivery", "NoteAct", "PutDeclaration",
     "CopyDirectory", "ConfirmDirectory", "EndSplit", "DropMoved", "RecordCellClusters",
     "BeginLife", "BeginFencedLife", "BeginGeneration", "RaiseLevel", "DrainWorker",
+    "SetPublicIdSecret",
     "Signed",  # The command inside it counts.
 })  # fmt: skip

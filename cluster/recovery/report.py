@@ -17,6 +17,11 @@ from cluster.recovery.tail import Tail
 
 Entry = dict[str, Any]
 
+RECREATED_AFTER_START = (
+    "it had started, and the job that replaces it has another id and public id, so other systems "
+    "may not recognise the repetition"
+)
+
 
 def list_losses(tail: Tail, items: list[Item], now_ms: int) -> dict[str, Any]:
     stored = {item.origin.id: item for item in items if isinstance(item, StoredJob)}
@@ -56,6 +61,8 @@ def _job(tail: Tail, job: Job, item: StoredJob | None, now_ms: int) -> Entry:
         entry["reason"] = (
             "the job that replaces it repeats its completed steps with other step keys"
         )
+    elif job.id in tail.recreated and job.attempt:
+        entry["reason"] = RECREATED_AFTER_START
     elif item is not None and job.id in tables.stopping.by_job and (item.callbacks or item.calls):
         entry["reason"] = "it was being cancelled, and its follow-up and undo jobs will not run"
     elif item is not None and item.is_replaceable and item.follows and tail.state.level < LEVEL_13:

@@ -56,6 +56,8 @@ from .tasks import Task, submit_to_outbox, submit_to_outbox_sync
 from .worker_defaults import WorkerDefaults
 
 if TYPE_CHECKING:
+    from uuid import UUID
+
     from ..clients.resources.locks import Lock
     from ..clients.resources.mailbox_messages import Messages
     from ..clients.sync_types import SyncMessages
@@ -546,14 +548,19 @@ class Scheduler:
             return task.request(payload, options)
         return job_request(name, payload, {**(task.options if task else {}), **options})
 
-    def handle(self, job_id: str) -> Handle[Any]:
-        """Returns a handle for the job with this id."""
-        return self.client.handle(job_id)
+    def handle(
+        self, job_id: str | None = None, *, public_id: str | UUID | None = None
+    ) -> Handle[Any]:
+        """Returns a handle for the job with this id. Pass a visitor's input as `public_id`, which
+        raises NotFound for a job's number, because anybody can guess numbers."""
+        return self.client.handle(job_id, public_id=public_id)
 
-    def handle_sync(self, job_id: str) -> SyncHandle[Any]:
+    def handle_sync(
+        self, job_id: str | None = None, *, public_id: str | UUID | None = None
+    ) -> SyncHandle[Any]:
         """Returns a job's handle like `handle`, for code without an event loop."""
         client, thread = self.sync_parts()
-        return SyncHandle(client.handle(job_id), thread)
+        return SyncHandle(client.handle(job_id, public_id=public_id), thread)
 
     @property
     def messages(self) -> Messages:

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextvars import ContextVar
 from datetime import UTC, date, datetime
 from typing import TYPE_CHECKING, Any, Literal, Protocol, cast
 
 from ..clients import current_job
 from ..clients.current_job import comes_first, waiting_for_others
+from ..errors import QuorateError
 from ..wire.compatibility import UNCHANGED, Mode
 from ..wire.parsing.size_limits import PROGRESS_CHARS_MAX
 from ..wire.parsing.trace_ids import traceparent
@@ -44,6 +45,8 @@ __all__ = [
 ]
 
 StopReason = Literal["timeout", "cancelled", "shutdown", "lost", "waiting"]
+# The source of `Context.public_id`: the cluster's secret, or public ids by job number.
+PublicIds = str | Mapping[int, str]
 
 WAITING_MAX = 1_000  # jobs per worker that may wait for other jobs without holding a slot
 # Once so many wait, jobs that are submitted from this worker's jobs are dispatched first.
@@ -118,6 +121,7 @@ class Context(DurableMethods):
         "name",
         "offspring",
         "origin",
+        "public_ids",
         "queue",
         "shields",
         "stop_at",
@@ -150,6 +154,7 @@ class Context(DurableMethods):
         self.stop_at = stop_at  # on the monotonic clock; 0 = none
         self.origin = origin  # the W3C traceparent of the span that submitted the job
         self.logical_time: LogicalTime | None = None  # set for the jobs of a scheduled run
+        self.public_ids: PublicIds | None = None  # None outside a worker
         self._port: Port = port or _NoPort()
         self._cancelled = False
         # Why `cancelled` is true: "timeout", "cancelled", "shutdown" (the job is handed back),
@@ -177,6 +182,35 @@ class Context(DurableMethods):
     def job_id(self) -> str:
         """The id of the job, as the API and the CLI show it."""
         return str(self.job_number)
+
+    @property
+    def public_id(self) -> str:
+        """A UUID for the job that is safe to show, and that no job of any other cluster has. Pass
+        it to other systems as their idempotency key. It is the same in all attempts, also after a
+        failover or a restore.
+
+        Raises:
+            QuorateError: The cluster is below feature level 14.
+        """
+        if (public_id := self.find_public_id()) is None:
+            raise QuorateError(
+                "this job has no public id, because public ids need feature level 14: upgrade all "
+                "nodes, and run `quorate cluster upgrade`",
+                code="feature_level",
+            )
+        return public_id
+
+    def find_public_id(self) -> str | None:
+        """Returns `public_id`, or None if the cluster has none."""
+        if isinstance(self.public_ids, str):
+            from ..wire.public_ids import cipher_of
+
+            return cipher_of(self.public_ids).get(self.job_number)
+        if self.public_ids is None:  # Each direct call of a task is new work.
+            from uuid import uuid4
+
+            self.public_ids = {self.job_number: str(uuid4())}
+        return self.public_ids.get(self.job_number)
 
     @property
     def key(self) -> tuple[int, int]:

@@ -74,10 +74,11 @@ def _add_address(parser: ArgumentParser) -> None:
 
 def _address(args: Namespace) -> Address:
     from ..clients.resources.mailbox_messages import ByKey
+    from ..wire.public_ids import is_public_id
 
     if args.unique_key is not None:
         return ByKey(args.job, args.unique_key, args.queue)
-    if args.queue is not None or not args.job.isdecimal():
+    if args.queue is not None or not (args.job.isdecimal() or is_public_id(args.job)):
         raise UsageError("Give the id of a job, or the name of a task and --unique-key.")
     return str(args.job)
 

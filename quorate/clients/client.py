@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Self, Unpack
 
 from msgspec import UNSET
 
-from ..errors import BatchRefused
+from ..errors import BatchRefused, NotFound
 from ..wire.cluster import TransferRequest, UpgradeRequest
 from ..wire.compatibility import UNCHANGED
 from ..wire.fork_safety import import_module
@@ -32,6 +32,8 @@ from .transport import Consistency, Transport
 from .wait_for_many import BlockingJobWaiter, JobWaiter
 
 if TYPE_CHECKING:
+    from uuid import UUID
+
     from .resources.access import Access
     from .resources.alerts import Alerts, Channels
     from .resources.apps import Apps
@@ -234,9 +236,28 @@ class Client:
         ids = await register_child_jobs(self.jobs, self.transport, sent, ids)
         return [Handle(self, job_id, None, type(job_id) is not ExistingJobId) for job_id in ids]
 
-    def handle(self, job_id: str) -> Handle[Any]:
-        """Returns a handle for an existing job, without contacting the cluster."""
-        return Handle(self, job_id)
+    def handle(
+        self, job_id: str | None = None, *, public_id: str | UUID | None = None
+    ) -> Handle[Any]:
+        """Returns a handle for an existing job, without contacting the cluster.
+
+        Args:
+            job_id: The job's id or its public id.
+            public_id: Only a public id. Pass a visitor's input here, because ids are consecutive
+                numbers that anybody can guess.
+
+        Raises:
+            NotFound: `public_id` does not have the form of a public id.
+        """
+        if job_id is not None and public_id is None:
+            return Handle(self, job_id)
+        if job_id is not None or public_id is None:
+            raise TypeError("handle() needs either a job's id or `public_id=`")
+        from ..wire.public_ids import is_public_id
+
+        if not is_public_id(text := str(public_id)):
+            raise NotFound(f"no job has the public id {text:.40}", code="unknown_job", status=404)
+        return Handle(self, text)
 
     async def cluster(self, *, consistency: Consistency | None = None) -> dict[str, Any]:
         """Returns the cluster's members, leader, term and health. By default this is the view of

@@ -77,6 +77,11 @@ class Handle(msgspec.Struct, Generic[R], eq=False, gc=False):
         """Fetches the job's current state."""
         return await self.client.jobs.get(self.id, consistency=consistency)
 
+    async def public_id(self) -> str:
+        """Fetches the job's public id, a UUID that cannot be guessed. Show it to visitors instead
+        of `id`, and look it up with `app.handle(public_id=...)`. It needs feature level 14."""
+        return await self.client.jobs.public_id(self.id)
+
     async def status(self, *, consistency: Consistency | None = None) -> str:
         """Returns the status: pending, running, completed, failed, cancelled or skipped."""
         return (await self.job(consistency=consistency)).status

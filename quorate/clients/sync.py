@@ -37,6 +37,8 @@ from .response_types import JobView, Why
 from .transport import Consistency
 
 if TYPE_CHECKING:
+    from uuid import UUID
+
     from ..wire.durable import Name
     from ..wire.mailboxes import SentMessage
     from .client import Client
@@ -390,6 +392,10 @@ class SyncHandle(Generic[R]):
         """Fetches the job's current state."""
         return self._thread.call(self._handle.job(consistency=consistency))
 
+    def public_id(self) -> str:
+        """Fetches the job's public id; see `Handle.public_id`."""
+        return self._thread.call(self._handle.public_id())
+
     def status(self, *, consistency: Consistency | None = None) -> str:
         """Returns the status: pending, running, completed, failed, cancelled or skipped."""
         return self._thread.call(self._handle.status(consistency=consistency))
@@ -612,9 +618,11 @@ class SyncClient(_SyncView, _Calls):
             )
         )
 
-    def handle(self, job_id: str) -> SyncHandle[Any]:
-        """Returns a handle for an existing job, without contacting the cluster."""
-        return SyncHandle(self._own.client.handle(job_id), self._own.thread)
+    def handle(
+        self, job_id: str | None = None, *, public_id: str | UUID | None = None
+    ) -> SyncHandle[Any]:
+        """Returns a handle for an existing job; see `Client.handle`."""
+        return SyncHandle(self._own.client.handle(job_id, public_id=public_id), self._own.thread)
 
     def __enter__(self) -> Self:
         return self

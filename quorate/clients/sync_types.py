@@ -685,6 +685,9 @@ class SyncJobs:
     def why(self, job_id: str) -> Why:
         """Explains why a job has not started, or why it started when it did."""
         ...
+    def public_id(self, job_id: str) -> str:
+        """Returns a job's public id, a UUID that cannot be guessed. It needs feature level 14."""
+        ...
     def timeline(self, job_id: str, *, consistency: Consistency | None=None) -> Sequence[TimelineEvent]:
         """Returns the events in a job's life, oldest first."""
         ...

@@ -253,6 +253,7 @@ class Process:
             origin=job.origin,
         )
         context.logical_time = job.logical_time
+        context.public_ids = {job.job_number: job.public_id} if job.public_id else {}
         self._mask.add(job.secrets)
         meter = ProcessMeter() if self._measures else None
         token = CURRENT.set(lambda: context)

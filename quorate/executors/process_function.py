@@ -138,6 +138,7 @@ class ProcessFunction(Executor):
                 context.trace_below,
                 context.origin,
                 context.logical_time,
+                context.find_public_id(),
             )
         )
         stop_task = asyncio.create_task(self._forward_stop(process, context))

@@ -56,6 +56,7 @@ class Run(msgspec.Struct, array_like=True, tag="run"):
     trace_below: int = 0
     origin: str = ""
     logical_time: LogicalTime | None = None
+    public_id: str | None = None
 
 
 class Stop(msgspec.Struct, array_like=True, tag="stop"):

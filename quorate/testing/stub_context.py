@@ -188,6 +188,7 @@ class ContextStub(Context):
             port=self.recorder,
             checkpoint=earlier_checkpoints[-1] if earlier_checkpoints else b"",
         )
+        self.public_ids = "test" if after is None else after.public_ids
         if nominal_at is not None:
             self.logical_time = _logical_time(nominal_at, interval_start)
         elif after is not None:

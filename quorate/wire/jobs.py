@@ -48,7 +48,7 @@ UniqueKey = Annotated[
 AttemptNumber = Annotated[
     int, Meta(ge=1, le=COUNT_MAX, description="The attempt's number. An outdated one is refused.")
 ]
-JobId = Annotated[str, Meta(min_length=1, max_length=20)] | int
+JobId = Annotated[str, Meta(min_length=1, max_length=36)] | int  # a number or a public id
 
 
 OnConflict = Annotated[
@@ -368,6 +368,13 @@ class ResultAnswer(Answer):
     output: JsonValue = None
     error_type: str | None = None
     error_message: str | None = None
+
+
+class PublicIdAnswer(Answer):
+    """`public_id` is a UUID that cannot be guessed. It is accepted wherever the job's id is."""
+
+    job_id: str
+    public_id: str
 
 
 class TimelineEvent(Answer):

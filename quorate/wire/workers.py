@@ -183,6 +183,9 @@ class AssignmentAnswer(Answer):
             "interval_end, interval_start_date, timezone and schedule_id."
         ),
     ] = UNSET
+    public_id: Annotated[
+        str | UnsetType, Meta(description="The job's public id, from feature level 14 on.")
+    ] = UNSET
 
 
 class PollAnswer(Answer):

@@ -16,6 +16,7 @@ from ..wire.frames import (
     NULLS,
     ORIGINS,
     PIECES,
+    PUBLIC_IDS,
     SECRETS,
     STEPS,
     STORED,
@@ -28,7 +29,7 @@ from ..wire.parsing.trace_ids import TRACES
 
 CAPABILITIES = [
     COLUMNS, NULLS, MEMBERS, CHECKPOINTS, WHOLE_LOGS, TRACES, ORIGINS, WAKING, PIECES, MEASURES,
-    STEPS, CAP_USAGE, SECRETS, STORED,
+    STEPS, CAP_USAGE, SECRETS, STORED, PUBLIC_IDS,
 ]  # fmt: skip
 
 AttemptKey = Attempt

@@ -267,6 +267,9 @@ class PollLink:
                 poll_request.cancel()
         if poll_request.done() and not poll_request.cancelled():
             polled = read(poll_request.result().body, PollAnswer)
+            runner.public_ids = {
+                int(job.job_id): job.public_id for job in polled.jobs if job.public_id
+            }
             runner.start([*map(_assignment, polled.jobs)])
 
     async def _heartbeat(self) -> None:

@@ -15,6 +15,7 @@ from itertools import repeat
 from pathlib import Path
 from types import FrameType
 
+from ..application.context import PublicIds
 from ..executors import Executor, cpu_and_memory_metering
 from ..wire.frames.from_node import Assignment, HomogeneousJobs
 from ..wire.parsing.fast_byte_search import any_contains
@@ -58,6 +59,7 @@ class Runner(AttemptTasks):
     def __init__(self, executors: Mapping[str, Executor], outbox: ReportQueue, slots: int) -> None:
         super().__init__(outbox, self.release_slots)
         self.slots = slots
+        self.public_ids: PublicIds = {}  # The link sets them for the jobs that it starts next.
         self._restart_tasks = set()
         outbox.stream_chunks.is_running = lambda key: key in self.running
         self._released_slots = 0
@@ -182,6 +184,7 @@ class Runner(AttemptTasks):
             self,
             has_references,
             logical,
+            self.public_ids,
         )
         running, unacknowledged = self._running, self._reports.held
         launch = self._run_in_own_task if executor.waits else self._queue.append

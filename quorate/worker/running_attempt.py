@@ -11,7 +11,7 @@ import threading
 import msgspec
 
 from ..application.attempts.log_and_print_capture import flush_partial_line
-from ..application.context import Context, Port, StopReason
+from ..application.context import Context, Port, PublicIds, StopReason
 from ..executors import Executor
 from ..wire.schedule_logical_time import LogicalTime
 from .frame_decoding import AttemptKey
@@ -44,6 +44,7 @@ class JobDefinition(msgspec.Struct):
     port: Port
     has_references: bool = False  # payloads may refer to secrets, large outputs or a trace
     logical: LogicalTime | None = None
+    public_ids: PublicIds | None = None
 
 
 class RunningAttempt(msgspec.Struct, eq=False):
@@ -92,6 +93,7 @@ class RunningAttempt(msgspec.Struct, eq=False):
             origin=self.origin,
         )
         context.logical_time = definition.logical
+        context.public_ids = definition.public_ids
         if self.stop_reason is not None:
             context.mark_stopped(STOP_REASONS[self.stop_reason])
         if self.has_steps:

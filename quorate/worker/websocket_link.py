@@ -204,6 +204,7 @@ class WebSocketLink:
             )
         identity.worker_id = parts.runner.worker_id = answer.worker_id
         parts.runner.trace_seed, parts.runner.trace_below = traces.from_capabilities(answer.speaks)
+        parts.runner.public_ids = {}  # This may be another cluster.
         self._ttl_seconds = max(0.3, answer.ttl_seconds)
         self._drain_sent = False
         self._registered = True
@@ -298,6 +299,8 @@ class WebSocketLink:
                 runner.start(frame.jobs)
             elif isinstance(frame, from_node.Ack):
                 reports.ack(frame.seq)
+            elif isinstance(frame, from_node.PublicIds):
+                runner.public_ids = frame.secret or frame.by_job
             elif isinstance(frame, from_node.Saved | from_node.Begun):
                 reports.steps.take(frame)
             elif isinstance(frame, from_node.Cancel):

@@ -51,11 +51,13 @@ async def test_a_service_with_a_node_inside(tmp_path: Path) -> None:
                     return False
 
             await LocalCluster(tmp_path, nodes=1).until(answers, "the service to be up")
-            for _ in range(2):  # the key makes the second order the same job
+            jobs = set()
+            for _ in range(2):
                 url = f"http://127.0.0.1:{service}/orders/42"
                 async with session.post(url) as response:
                     answer = await response.json()
                     assert answer["result"] == "order 42 shipped at attempt 1"
-                    assert answer["job"] == "1"
+                    jobs.add(answer["job"])
+            assert len(jobs) == 1  # The key makes the second order the same job.
     finally:
         assert await child.stop() == 0, child.log_text()

@@ -112,7 +112,11 @@ from cluster.machine.templates import (
     TagTemplate,
 )
 from cluster.machine.undo.log import BeginUndo, Undo
-from cluster.machine.upgrade_restore_clock_commands import BeginFencedLife, BeginGeneration
+from cluster.machine.upgrade_restore_clock_commands import (
+    BeginFencedLife,
+    BeginGeneration,
+    SetPublicIdSecret,
+)
 from cluster.machine.workers.job_requirements import Wants
 from cluster.machine.workflows.commands import (
     CancelWorkflow,
@@ -226,6 +230,7 @@ SAMPLES: list[Command] = [
     c.BeginLife(5_000_000, 5_000),
     BeginFencedLife(5_000_000, 5_000, 31_000_000, 1_800_000_000_000_000),
     BeginGeneration(10**10, 10**6, 31_000_000, 1_800_000_000_000_000),
+    SetPublicIdSecret("ab" * 16),
     c.SetTimeBack(1, 2),
     c.SetControl("queue", "mail", True, "why", 3),
     api_keys.OpenAccess(KEY, b"nodes", 7),

@@ -47,7 +47,7 @@ from cluster.machine.alerts.table import (
     SetEscalatingAlert,
 )
 from cluster.machine.audit import trail
-from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13, LEVEL_14
 from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.broker_records import DeleteRecords, PutRecord
 from cluster.machine.checkins import Checkin, CheckinSignal, DeleteCheckin, HearCheckin, PutCheckin
@@ -80,7 +80,11 @@ from cluster.machine.task_declarations import (
     PutDeclaration,
     row_name,
 )
-from cluster.machine.upgrade_restore_clock_commands import BeginFencedLife, BeginGeneration
+from cluster.machine.upgrade_restore_clock_commands import (
+    BeginFencedLife,
+    BeginGeneration,
+    SetPublicIdSecret,
+)
 from cluster.machine.workers.job_requirements import Wants
 from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 
@@ -306,6 +310,8 @@ def _remove(state: State, m: Move) -> c.Command:
 
 def pass_time(state: State, m: Move) -> c.Command | None:
     """Usually returns nothing, but sometimes raises the feature level or begins an incarnation."""
+    if m.a == NUMBER_MAX - 2 and state.level >= LEVEL_14:
+        return SetPublicIdSecret(f"{m.b:032x}")
     if m.a == NUMBER_MAX - 1:
         fenced = BeginFencedLife if m.d % 4 else BeginGeneration
         return c.BeginLife(m.b, m.c) if m.d % 2 else fenced(m.b, m.c, m.d, m.b)

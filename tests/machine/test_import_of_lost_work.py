@@ -16,8 +16,10 @@ from cluster.machine.ids_after_restore import failover_command
 from cluster.machine.imports import receipts
 from cluster.machine.imports.commands import Item, StoredJob
 from cluster.machine.invariants import check_invariants
+from cluster.machine.jobs.links.commands import Callback, LinkedGroup, SubmitLinked
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
+from cluster.machine.workers.table import WorkerSpec
 from cluster.recovery import command_kinds
 from cluster.recovery.report import list_losses
 from cluster.recovery.stored_items import import_commands, stored_items
@@ -124,3 +126,18 @@ def test_an_import_that_a_second_failover_loses_is_recovered_from_either_log() -
     tell(state, failover_command(state, 0))
     assert import_all(state, second, stored_items(second, with_finished=False)) == [1]
     assert (import_all(state, first, items), state.totals.submitted) == ([1], 1)
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+def test_a_job_that_runs_again_under_another_id_is_reported(has_started: bool) -> None:
+    state = new_state()
+    follow_up = Callback(JobSpec("charge", "default"))
+    tell(state, SubmitLinked([LinkedGroup(JobSpec("t", "default"), [b"1"], on_success=follow_up)]))
+    tell(state, c.RegisterWorker(WorkerSpec("w", 2, ("default",), ("t", "charge"), {}, 10_000)))
+    tail = Tail(copy_of(state))
+    commands: list[c.Command] = [c.AssignJobs(1, [1]), c.CompleteJobs(1, [1], [1], [b"1"])]
+    for command in [*commands, c.AssignJobs(1, [2])] if has_started else commands:
+        tail.apply(c.Batch(1, state.now_ms, [command]))
+    charge = list_losses(tail, stored_items(tail, with_finished=False), 0)["jobs"][-1]
+    assert (charge["name"], charge["action"]) == ("charge", "recreated")
+    assert ("reason" in charge) == has_started

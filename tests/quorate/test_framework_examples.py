@@ -51,7 +51,7 @@ async def test_django(
     await asyncio.to_thread(call_command, "migrate", verbosity=0)
     await start_worker(site.app)
     answer = await asyncio.to_thread(Client().post, "/users/ann")
-    await observed.finished(answer.json()["job"])
+    await site.app.handle(answer.json()["job"]).wait(30)
     answer = await asyncio.to_thread(Client().get, f"/jobs/{answer.json()['job']}")
     assert answer.json() == {"status": "completed", "output": "welcome, Ann"}
 
@@ -97,8 +97,10 @@ async def test_fastapi(observed: ObservedNode, start_worker: StartWorker) -> Non
     await start_worker(service.app)
     async with service.lifespan(service.api):
         job_id = (await service.order(service.Report(year=2026)))["job"]
-        await observed.finished(job_id)
+        number = (await service.app.handle(job_id).wait(30)).id
         assert (await service.look(job_id))["report"] == "report-2026.pdf"
+        with pytest.raises(service.fastapi.HTTPException, match="404"):
+            await service.look(number)
 
 
 @pytest.mark.real

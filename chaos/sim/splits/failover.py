@@ -36,6 +36,7 @@ from cluster.machine.cells import HOME
 from cluster.machine.effects import Effects
 from cluster.raft_state import RaftState
 from cluster.recovery.__main__ import read_losses
+from cluster.recovery.report import RECREATED_AFTER_START
 from quorate import Client
 from quorate.cli.cluster.lost_work import failover_arguments, import_losses, unrecovered
 from quorate.clients.switchover_and_failover import fail_over
@@ -214,7 +215,8 @@ class FailoverWorld(World):
         return report
 
     async def _check(self, report: dict[str, Any]) -> None:
-        left = {text: OUT_OF_ORDER.match(text) for text in unrecovered(report)}
+        texts = [text for text in unrecovered(report) if RECREATED_AFTER_START not in text]
+        left = {text: OUT_OF_ORDER.match(text) for text in texts}
         assert all(left.values()), [*left]
         again = {job["job_id"] for job in report["jobs"] if job["action"] == "runs_again"}
         assert {*map(int, again)} <= self._inherited_jobs, f"not all of {again} were replicated"

@@ -94,14 +94,14 @@ class FeatureLevelUpgrader(Actor):
         self._pending_level = 0
 
     async def receive(self, message: Any) -> None:
-        if self._raft.feature_level >= self._raft.support.highest_allowed:
-            return  # This release allows no higher level, so stop checking.
-        target = self._due_level()
-        if target:
-            try:
+        try:
+            await self._create_secret()
+            if self._raft.feature_level >= self._raft.support.highest_allowed:
+                return  # This release allows no higher level, so stop checking.
+            if target := self._due_level():
                 await self._raise_level(target)
-            except (NotLeader, OutcomeUnknown, Overloaded) as error:
-                log.debug("feature level %d was not raised: %s", target, error)
+        except (NotLeader, OutcomeUnknown, Overloaded) as error:
+            log.debug("the feature level was not raised: %s", error)
         self._call_in(CHECK_INTERVAL_S, self.tell, "check")
 
     def _due_level(self) -> int:
@@ -129,6 +129,11 @@ class FeatureLevelUpgrader(Actor):
     async def _raise_level(self, to: int) -> None:
         await self._proposer.propose(RaiseLevel(to))
         log.info("the cluster was raised to feature level %d: %s", to, LEVELS[to])
+        await self._create_secret()
+
+    async def _create_secret(self) -> None:
+        for command in self._raft.missing_secret(self._raft.feature_level):
+            await self._proposer.propose(command)
 
     # -- by hand ---------------------------------------------------------------------------------
 

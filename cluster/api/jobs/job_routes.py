@@ -26,7 +26,7 @@ from cluster.api.endpoint_framework import ApiRequest, ExtraResponse, Query, Rou
 from cluster.api.errors import ProblemError, outcome_unknown, problem_from_rejection, require_level
 from cluster.api.http.client_disconnect import while_connected
 from cluster.api.http.idempotency import REPLAYED
-from cluster.api.job_rendering import output_json, timeline
+from cluster.api.job_rendering import output_json, timeline, total_timeout_seconds
 from cluster.api.jobs.admission import reserve_job_quota
 from cluster.api.jobs.description_and_metadata import (
     build_notes_search,
@@ -58,6 +58,7 @@ from cluster.api.jobs.lookup_and_listing import (
     list_jobs_page,
     parse_job_id,
     parse_worker_id,
+    public_id_of,
     require_visible,
 )
 from cluster.api.jobs.request_to_job_groups import check_payload, payload_of, single_job_group
@@ -91,7 +92,7 @@ from cluster.api.undo.begin_undoable_operation import (
 )
 from cluster.history import HistoryError
 from cluster.machine import views
-from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13, LEVEL_14
 from cluster.machine.command_results import PerJobCodes, Rejected, Submitted
 from cluster.machine.commands import CancelJobs, JobGroup, RetryJobs
 from cluster.machine.durable.steps_kept_on_retry import KEEP, REPEAT
@@ -302,6 +303,21 @@ async def get_timeline(call: ApiRequest[None, Query]) -> wire.Timeline:
     return wire.Timeline([_with_version(call.services, each) for each in events])
 
 
+@routes.add(
+    "GET",
+    "/v1/jobs/{job_id}/public-id",
+    "Show a job's public id, which is safe to show to others",
+    need=READ_QUEUE,
+    problems=("feature_level",),
+)
+async def get_public_id(call: ApiRequest[None, Query]) -> wire.PublicIdAnswer:
+    view = await find_job(call.services, parse_job_id(call.path("job_id")))
+    require_level(call.services.raft.feature_level, LEVEL_14, "public ids need")
+    if (public_id := public_id_of(call.services, view.id)) is None:
+        raise ProblemError("not_ready", "the cluster is about to enable public ids: try again")
+    return wire.PublicIdAnswer(str(view.id), public_id)
+
+
 def _with_version(services: Services, event: wire.TimelineEvent) -> wire.TimelineEvent:
     version = event.worker_id and version_of_attempt(services, parse_worker_id(event.worker_id))
     return replace(event, app_version=version) if version else event
@@ -472,8 +488,8 @@ async def clone_job(call: ApiRequest[RepeatRequest, Query]) -> web.Response:
 async def group_for_clone(
     services: Services, view: JobView, changes: JobChangesRequest
 ) -> JobGroup:
-    """Builds the group for a clone of `view`. The unique key, start time, deadlines, dependencies
-    and follow-up jobs are not copied."""
+    """Builds the group for a clone of `view`. The unique key, start time, expiry, dependencies and
+    follow-up jobs are not copied. The total timeout starts anew."""
     command = retry_command(services, [], changes, view)
     job_changes = command.changes
     tenant = tenant_of(view.spec.queue)
@@ -497,6 +513,7 @@ async def group_for_clone(
         ),
         [payload],
         command.run_at_ms,
+        deadline_ms=_clone_deadline_ms(view, services.clock.now_ms(), command.run_at_ms),
     )
     logical = await _logical_time_of(services, view)
     if not view.locks and logical is None:
@@ -505,6 +522,20 @@ async def group_for_clone(
     if logical is not None:
         return DatedGroup(**fields, locks=view.locks, logical=logical)
     return LinkedGroup(**fields, locks=view.locks)
+
+
+def _clone_deadline_ms(view: JobView, now_ms: int, run_at_ms: int) -> int:
+    """Returns the end of a clone's total timeout, or 0. Raises ProblemError."""
+    if (seconds := total_timeout_seconds(view)) is None:
+        return 0
+    if (deadline_ms := now_ms + max(to_ms(seconds), 1)) <= run_at_ms:
+        raise ProblemError(
+            "validation",
+            f"The job's total timeout of {seconds:g} seconds would expire before its clone is due. "
+            "Choose a shorter delay, or submit a new job.",
+            pointer="/delay_seconds",
+        )
+    return deadline_ms
 
 
 async def _logical_time_of(services: Services, view: JobView) -> LogicalTime | None:

@@ -25,7 +25,7 @@ from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import restrict_to_visible
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.tenant_name_prefixes import with_tenant
-from cluster.api.endpoint_framework import HISTORY_HEADER
+from cluster.api.endpoint_framework import HISTORY_HEADER, PUBLIC_ID_SECRET
 from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.job_rendering import render_job
@@ -113,12 +113,15 @@ def unknown_job(
 
 
 def job_id_of(text: str | int) -> int | None:
-    """Parses a job id from user input. Returns None if the input is not a valid id."""
+    """Parses a job's number or public id from user input. Returns None if it is neither."""
     if isinstance(text, int):
         return text if 0 < text < ID_MAX else None
     if text.isascii() and text.isdigit() and len(text) <= ID_DIGITS_MAX:
         return int(text)
-    return None
+    from quorate.wire.public_ids import cipher_of
+
+    secret = PUBLIC_ID_SECRET.get()
+    return cipher_of(secret).number_of(text) if secret else None
 
 
 def parse_job_id(text: str | int) -> int:
@@ -206,6 +209,14 @@ def live_job_response(services: Services, job_id: int) -> wire.JobView | None:
 def job_response(services: Services, view: JobView) -> wire.JobView:
     live = services.live
     return render_job(view, live.progress(view.id), live.ends_ms(view.id))
+
+
+def public_id_of(services: Services, job_id: int) -> str | None:
+    """Returns a job's public id, or None below feature level 14."""
+    from quorate.wire.public_ids import cipher_of
+
+    secret = services.raft.state.public_id_secret
+    return cipher_of(secret).get(job_id) if secret else None
 
 
 def cut_to_preview(services: Services, found: Sequence[JobView], bytes_max: int) -> None:

@@ -25,7 +25,12 @@ from cluster.api.errors import ProblemError
 from cluster.api.http.client_disconnect import on_client_disconnect
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.job_options import to_ms
-from cluster.api.jobs.lookup_and_listing import parse_job_id, parse_worker_id, unknown_job
+from cluster.api.jobs.lookup_and_listing import (
+    parse_job_id,
+    parse_worker_id,
+    public_id_of,
+    unknown_job,
+)
 from cluster.api.jobs.output_limits import TOO_LARGE, OutputChecker
 from cluster.api.workers.capabilities import polling_worker_labels
 from cluster.api.workers.frame_codec import MESSAGE_CHARACTERS_MAX, truncate_log
@@ -98,7 +103,7 @@ async def register_worker(call: ApiRequest[WorkerRequest, Query]) -> web.Respons
     return respond(RegisteredAnswer(f"w{worker_id}", ttl_s), 201, location)
 
 
-def assignment_answer(job: Assignment) -> AssignmentAnswer:
+def assignment_answer(job: Assignment, public_id: str | None) -> AssignmentAnswer:
     payload, traceparent = split_traceparent(job.payload)
     return AssignmentAnswer(
         str(job.job_id),
@@ -114,6 +119,7 @@ def assignment_answer(job: Assignment) -> AssignmentAnswer:
         _checkpoint_of(job),
         traceparent or UNSET,
         _logical_time_of(job),
+        public_id or UNSET,
     )
 
 
@@ -156,7 +162,8 @@ async def poll(call: ApiRequest[PollRequest, Query]) -> PollAnswer:
         raise unknown_worker(worker_id) from None
     if jobs:
         call.proof.mark_proven()  # each was assigned by a log entry, and is handed out only once
-    return PollAnswer([assignment_answer(job) for job in jobs])
+    answers = [assignment_answer(job, public_id_of(call.services, job.job_id)) for job in jobs]
+    return PollAnswer(answers)
 
 
 @routes.add(

@@ -133,7 +133,9 @@ class WorkerConnection:
         self._accepts_nulls = False  # The worker distinguishes a null payload from none.
         self._accepts_woken = False  # The worker accepts `woken` frames for durable functions.
         self._accepts_trace_context = False  # The worker accepts trace context in payloads.
+        self._needs_public_ids = False  # The worker accepts them, and does not have their secret.
         self._runs_celery = False  # The worker has the capability `broker`.
+        self._is_limited = bool(PRINCIPAL.get().queues)
         self._member_changes = request.app[MEMBER_CHANGES]
         self._ttl_s = services.settings.worker_ttl_seconds
         self._send_queue = FrameQueue(socket, request.transport, self._ttl_s)
@@ -144,6 +146,8 @@ class WorkerConnection:
     def send_jobs(self, jobs: AssignedJobs) -> None:
         """Sends assigned jobs to the worker, which receives them in `WebSocketLink._read`."""
         groups, rows = self._adapt_to_worker(jobs)
+        if self._needs_public_ids:
+            self._send_public_ids(groups, rows)
         for group in groups:
             if sum(map(len, group.payloads)) <= frame_codec.JOBS_BYTES_MAX:
                 self._send_queue.put(encode(group))
@@ -157,6 +161,26 @@ class WorkerConnection:
             rows
         ):  # encoded on sending, to avoid copies in the queue
             self._send_queue.put_later(partial(frame_codec.encode_jobs, part))
+
+    def _send_public_ids(
+        self, groups: list[from_node.HomogeneousJobs], rows: list[from_node.Assignment]
+    ) -> None:
+        """Sends the secret once, so that further jobs cost nothing. A worker that is limited to
+        some queues gets only the public ids of these jobs, because the secret reveals all ids."""
+        if not (secret := self.services.raft.state.public_id_secret):
+            return
+        if not self._is_limited:
+            self._needs_public_ids = False
+            self._send_queue.put(encode(from_node.PublicIds({}, secret)))
+            return
+        from quorate.wire.public_ids import cipher_of
+
+        job_ids = [row.job_id for row in rows]
+        for group in groups:
+            job_ids += group.job_ids
+        public_ids = map(cipher_of(secret).get, job_ids)
+        by_job = dict(zip(job_ids, public_ids, strict=True))
+        self._send_queue.put(encode(from_node.PublicIds(by_job)))
 
     def _adapt_to_worker(
         self, jobs: AssignedJobs
@@ -327,11 +351,7 @@ class WorkerConnection:
         for batch in frame_codec.decode_running_attempts(offer.running):
             running += batch
             await asyncio.sleep(0)
-        self._accepts_columns = wire.COLUMNS in offer.speaks
-        self._accepts_nulls = wire.NULLS in offer.speaks
-        self._accepts_trace_context = wire.ORIGINS in offer.speaks
-        self._runs_celery = self._send_queue.beats_always = wire.BROKER in offer.speaks
-        self._accepts_woken = wire.WAKING in offer.speaks
+        self._note_capabilities(offer.speaks)
         self.worker_id, attempts_to_drop = await self._registry.register(
             spec, previous_id, running, self
         )
@@ -354,6 +374,14 @@ class WorkerConnection:
             self._send_members()
             self._member_changes.add_listener(self._send_members)
         return True
+
+    def _note_capabilities(self, speaks: list[str]) -> None:
+        self._accepts_columns = wire.COLUMNS in speaks
+        self._accepts_nulls = wire.NULLS in speaks
+        self._accepts_trace_context = wire.ORIGINS in speaks
+        self._runs_celery = self._send_queue.beats_always = wire.BROKER in speaks
+        self._accepts_woken = wire.WAKING in speaks
+        self._needs_public_ids = wire.PUBLIC_IDS in speaks
 
     def _send_members(self) -> None:
         """Sends the members' addresses, so that the worker can fail over."""

@@ -79,5 +79,6 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     "finished work is kept within byte budgets",
     LEVEL_14: "named applications and their versions; a waiting run follows its schedule; "
     "a workflow records its rule for failures; "
+    "jobs have public ids; "
     "a durable function without clean-up is cancelled at once, as below level 13",
 }

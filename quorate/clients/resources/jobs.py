@@ -13,7 +13,16 @@ from ...wire.base import Page
 from ...wire.bulk_operations import BulkAnswer, BulkRequest, ItemResult, JobFilterRequest
 from ...wire.dead_letters import DeadAnswer, PurgeRequest
 from ...wire.durable import Name, SavedStep, name_text
-from ...wire.jobs import FailedSteps, JobView, LogEntry, Logs, Timeline, TimelineEvent, Why
+from ...wire.jobs import (
+    FailedSteps,
+    JobView,
+    LogEntry,
+    Logs,
+    PublicIdAnswer,
+    Timeline,
+    TimelineEvent,
+    Why,
+)
 from .. import payloads
 from ..app_release import resolve_release_strict
 from ..connection.own_retry_conflicts import ignore_own_conflict
@@ -213,6 +222,11 @@ class Jobs(Resource[JobView]):
     async def why(self, job_id: str) -> Why:
         """Explains why a job has not started, or why it started when it did."""
         return await self._request(Why, "GET", self._item_path(job_id, "why"))
+
+    async def public_id(self, job_id: str) -> str:
+        """Returns a job's public id, a UUID that cannot be guessed. It needs feature level 14."""
+        path = self._item_path(job_id, "public-id")
+        return (await self._request(PublicIdAnswer, "GET", path)).public_id
 
     async def timeline(
         self, job_id: str, *, consistency: Consistency | None = None

@@ -25,6 +25,7 @@ CAP_USAGE = "usage"  # frame `usage`
 STEPS = "steps"  # frames `begin`, `begun`, `steps` and `saved`
 WAKING = "waking"  # Frame `woken`. Only workers with this capability get durable functions.
 WHOLE_LOGS = "whole_logs"  # The last field of frame `log`, which replaces earlier lines.
+PUBLIC_IDS = "public_ids"  # frame `public_ids`
 SECRETS = "secrets"  # The worker resolves references to secrets in payloads.
 STORED = "stored"  # The worker resolves references to the external store in payloads.
 ALL_REPORTS = "all_reports"  # A polling worker reports the end of every attempt that it starts.

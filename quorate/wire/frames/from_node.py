@@ -58,6 +58,14 @@ class HomogeneousJobs(Struct, array_like=True, tag="like", frozen=True, gc=False
     failures: list[int] | None = None
 
 
+class PublicIds(Struct, array_like=True, tag="public_ids", gc=False):
+    """Gives the public ids of the jobs that are assigned until the next frame of this type: either
+    by the jobs' numbers, or as the secret from which `quorate.wire.public_ids` derives them."""
+
+    by_job: dict[int, str]
+    secret: str = ""
+
+
 class Cancel(Struct, array_like=True, tag="cancel"):
     """Tells the worker to stop attempts and return their credit, without reporting results."""
 
@@ -141,6 +149,7 @@ Incoming = (
     Registered
     | Jobs
     | HomogeneousJobs
+    | PublicIds
     | Cancel
     | Stop
     | Woken

@@ -229,6 +229,7 @@ async def test_a_key_limited_to_some_queues_cannot_see_or_use_others(api: Api) -
     part = await api("POST", "/v1/jobs/batch", batch, **mine)
     assert (part.status, part.json["errors"][0]["code"]) == (207, "forbidden")
     for verb, method in (("", "GET"), ("/timeline", "GET"), ("/result", "GET"), ("/clone", "POST"),
+                         ("/public-id", "GET"),
                          ("/cancel", "POST"), ("/retry", "POST")):  # fmt: skip
         there = await api(method, f"/v1/jobs/{other}{verb}", **mine)
         missing = await api(method, f"/v1/jobs/999{verb}", **mine)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 from api_fakes import Api
 
@@ -95,3 +97,13 @@ async def test_the_clone_of_a_future_job_keeps_its_run_time(api: Api) -> None:
     assert (remind["reason"], remind["next_run"]) == ("scheduled", later["run_at"])
     assert remind["expires_at"] == later["expires_at"]
     assert after["reason"] != "scheduled"
+
+
+async def test_the_total_timeout_of_a_clone_starts_anew(api: Api) -> None:
+    job_id = await api.submit(total_timeout_seconds=900)
+    await api("POST", f"/v1/jobs/{job_id}/cancel")
+    await asyncio.sleep(1_000)
+    clone = (await api("POST", f"/v1/jobs/{job_id}/clone")).json
+    assert (clone["status"], clone["total_timeout_seconds"]) == ("pending", 900)
+    too_late = await api("POST", f"/v1/jobs/{job_id}/clone", {"delay_seconds": 901})
+    assert (too_late.status, too_late.code) == (422, "validation")

@@ -85,9 +85,9 @@ REQUESTS: dict[str, Body] = {
 }
 FIELDS = {*JobRequest.__struct_fields__} - {"schedule", "timezone"}  # These two create no job.
 START = {"delay_seconds", "run_at", "depends_on"}
-DEADLINES = {"expires_at", "queue_timeout_seconds", "total_timeout_seconds"}
+EXPIRY = {"expires_at", "queue_timeout_seconds"}
 UNIQUE = {"unique_key", "unique_ttl_seconds", "on_conflict", "delay_max_seconds"}
-NOT_CLONED = START | DEADLINES | UNIQUE | {"release", "on_success", "on_failure"}
+NOT_CLONED = START | EXPIRY | UNIQUE | {"release", "on_success", "on_failure"}
 STILL_AHEAD = {"delay_seconds", "run_at", "expires_at", "queue_timeout_seconds"}
 YEARLY = {"schedule": "@yearly"}
 

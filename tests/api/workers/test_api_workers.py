@@ -29,7 +29,7 @@ async def test_a_polling_worker_takes_and_completes_jobs(api):
     jobs = await poll(api, worker_id, max=5, wait=5)
     assert jobs == [
         {
-            "job_id": job_id,
+            **await api.get(f"/v1/jobs/{job_id}/public-id"),
             "attempt": 1,
             "name": "t",
             "queue": "default",
