@@ -3,6 +3,10 @@
 #     docker build -f config/docker/Dockerfile -t quorate .
 #     docker run quorate node --help
 #
+# The image can back up to S3. For another object store, name its fsspec backend:
+#
+#     docker build -f config/docker/Dockerfile --build-arg STORE_PACKAGES="s3fs gcsfs" -t quorate .
+#
 # `quorate` can run as PID 1: it reaps orphans and forwards signals. It exits well within the 10 s of `docker stop`.
 
 FROM python:3.13-slim
@@ -11,7 +15,8 @@ COPY pyproject.toml README.md /src/
 COPY quorate /src/quorate
 COPY quorate-stubs /src/quorate-stubs
 COPY cluster /src/cluster
-RUN pip install --no-cache-dir "/src[secrets,oidc]" \
+ARG STORE_PACKAGES=s3fs
+RUN pip install --no-cache-dir "/src[secrets,oidc,stores]" $STORE_PACKAGES \
  && rm -r /src \
  && useradd --create-home --uid 10001 quorate \
  && install -d -o quorate /data

@@ -54,6 +54,7 @@ spec:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor
           labelSelector: {matchLabels: {app: quorate}}
       containers:
         - name: node

@@ -3,6 +3,8 @@
 # They finish their jobs within `--grace-seconds` of the workers and `terminationGracePeriodSeconds` of the pods.
 #
 #     quorate scaling run --pool default --command 'config/kubernetes/scale.sh {workers} {released}'
+#
+# For a pool of the Helm chart, set `replicas: external` and DEPLOYMENT=quorate-worker-POOL.
 set -efu
 IFS=,
 workers=$1 released=${2-}

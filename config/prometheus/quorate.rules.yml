@@ -11,13 +11,35 @@ groups:
           summary: The cluster has no leader, so it cannot accept or start jobs
           description: Check that a majority of the nodes are running and can reach each other.
 
+      # Standbys are scraped too but do not vote, so a node that knows a leader overrules the count.
+      - alert: QuorateMajorityLost
+        expr: >-
+          sum by (job, cell) (up{job="quorate"}) * 2 <= count by (job, cell) (up{job="quorate"})
+          unless min by (job, cell) (quorate_no_leader_seconds) <= 5
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: At least half of the nodes do not answer, so the cluster cannot accept or start jobs
+          description: Start the nodes again. If their data is gone, follow the runbook "Lost majority".
+
+      # Deleted pods are no targets, so `up` is not even 0. The second part finds one missing cell.
+      - alert: QuorateNodesMissing
+        expr: >-
+          absent(up{job="quorate"})
+          or (count by (job, cell) (max_over_time(up{job="quorate"}[6h])) unless count by (job, cell) (up{job="quorate"}))
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Prometheus finds no node of the cluster
+          description: Check that the nodes exist, and that a scrape job with the name "quorate" selects them.
+
       - alert: QuorateNodeDown
         expr: up{job="quorate"} == 0
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} does not answer"
-          description: The cluster keeps working while a majority of the nodes are up. Restart this node.
+          description: Restart this node. The cluster works only while a majority of its nodes are up.
 
       - alert: QuorateNodeCatchingUp
         expr: quorate_raft_commit_index - quorate_raft_applied_index > 1000
@@ -171,7 +193,7 @@ groups:
           description: The node fetches the affected jobs from the other nodes. Check its disk.
 
       - alert: QuorateCertificateExpires
-        expr: quorate_raft_tls_days_left < 14
+        expr: quorate_raft_tls_days_left < 14 or quorate_http_tls_days_left < 14
         labels: {severity: warning}
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires in {{ $value }} days"

@@ -25,7 +25,7 @@ tests:
           - exp_labels: {severity: warning, job: quorate, instance: b}
             exp_annotations:
               summary: b does not answer
-              description: The cluster keeps working while a majority of the nodes are up. Restart this node.
+              description: Restart this node. The cluster works only while a majority of its nodes are up.
 
   - interval: 1m
     input_series:
@@ -261,3 +261,73 @@ tests:
             exp_annotations:
               summary: The memory of a is 85% full
               description: At 100%, the node refuses new jobs. Run `quorate cluster status` to see what holds the space.
+
+  - name: one node fails, then a second, then the last
+    interval: 1m
+    input_series:
+      - {series: 'up{job="quorate",instance="a"}', values: "0x19"}
+      - {series: 'up{job="quorate",instance="b"}', values: "1x4 0x14"}
+      - {series: 'up{job="quorate",instance="c"}', values: "1x9 0x9"}
+      - {series: 'quorate_no_leader_seconds{job="quorate",instance="c"}', values: "0x4 30+60x4 stale"}
+    alert_rule_test:
+      - {alertname: QuorateMajorityLost, eval_time: 4m}
+      - alertname: QuorateMajorityLost
+        eval_time: 7m
+        exp_alerts: &lost
+          - exp_labels: {severity: critical, job: quorate}
+            exp_annotations:
+              summary: At least half of the nodes do not answer, so the cluster cannot accept or start jobs
+              description: Start the nodes again. If their data is gone, follow the runbook "Lost majority".
+      - {alertname: QuorateMajorityLost, eval_time: 18m, exp_alerts: *lost}
+      - {alertname: QuorateNodesMissing, eval_time: 18m}
+
+  - name: a standby that is down is no lost majority
+    interval: 1m
+    input_series:
+      - {series: 'up{job="quorate",instance="eu"}', values: "1x9"}
+      - {series: 'up{job="quorate",instance="us"}', values: "0x9"}
+      - {series: 'quorate_no_leader_seconds{job="quorate",instance="eu"}', values: "0x9"}
+    alert_rule_test:
+      - {alertname: QuorateMajorityLost, eval_time: 8m}
+
+  - name: the pods of one cell are deleted
+    interval: 1m
+    input_series:
+      - {series: 'up{job="quorate",instance="a"}', values: "1x19"}
+      - {series: 'up{job="quorate",instance="b",cell="c2"}', values: "1x4 stale"}
+    alert_rule_test:
+      - {alertname: QuorateNodesMissing, eval_time: 4m}
+      - alertname: QuorateNodesMissing
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: quorate, cell: c2}
+            exp_annotations:
+              summary: Prometheus finds no node of the cluster
+              description: Check that the nodes exist, and that a scrape job with the name "quorate" selects them.
+
+  - name: all pods are deleted
+    interval: 1m
+    input_series:
+      - {series: 'up{job="quorate",instance="a"}', values: "1x4 stale"}
+    alert_rule_test:
+      - alertname: QuorateNodesMissing
+        eval_time: 7m
+        exp_alerts: &missing
+          - exp_labels: {severity: critical, job: quorate}
+            exp_annotations:
+              summary: Prometheus finds no node of the cluster
+              description: Check that the nodes exist, and that a scrape job with the name "quorate" selects them.
+      - {alertname: QuorateNodesMissing, eval_time: 7h, exp_alerts: *missing}
+
+  - name: only the API has a certificate
+    interval: 1m
+    input_series:
+      - {series: 'quorate_http_tls_days_left{job="quorate",instance="a"}', values: "1x4"}
+    alert_rule_test:
+      - alertname: QuorateCertificateExpires
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: quorate, instance: a}
+            exp_annotations:
+              summary: The certificate of a expires in 1 days
+              description: Replace the certificate files. The node reloads them without a restart.

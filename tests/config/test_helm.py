@@ -12,6 +12,7 @@ import re
 import shutil
 import subprocess
 from base64 import b64decode
+from copy import deepcopy
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -259,6 +260,7 @@ def test_the_values_in_the_manual_render() -> None:
         ({"nodes": {"rejoin": [0, 1, 2]}}, "no cluster left to join"),
         ({"nodes": {"settings": {"peers": "a:1"}}}, "use nodes.count instead"),
         ({"nodes": {"settings": {"encryption_key": "x"}}}, "use keys.encryptionKey instead"),
+        ({"pools": {"gpu": {"replicas": "auto"}}}, "replicas"),
         ({"pools": {"GPU": {}}}, "GPU"),
         ({"pools": {"gpu": {"replica": 1}}}, "replica"),
         ({"workers": {"keda": {"enabled": True, "minReplicas": 21}}}, "greater than keda.max"),
@@ -298,23 +300,9 @@ def test_the_notes_of_a_cell_name_the_pools_that_serve_no_tenant() -> None:
     assert re.findall(r'The pool "(\w+)" has neither', done.stdout) == ["default"]
 
 
-@pytest.mark.parametrize(
-    ("ready", "values", "is_refused"),
-    [
-        (2, "image: {tag: new}", True),
-        (2, "nodes: {settings: {past_hours: 2}, confirmRestart: 7}", True),
-        (2, "nodes: {settings: {past_hours: 2}, confirmRestart: 1}", False),
-        (2, "nodes: {rejoin: [1]}", False),
-        (3, "image: {tag: new}", False),
-        (0, "image: {tag: new}", False),
-    ],
-)
-async def test_nodes_are_not_restarted_while_one_is_not_ready(
-    ready: int, values: str, is_refused: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("KUBECACHEDIR", str(tmp_path))
-    installed = {**render()["StatefulSet/quorate"], "status": {"readyReplicas": ready}}
-    answers = {"/apis/apps/v1/namespaces/shop/statefulsets/quorate": installed}
+async def upgrade(path: str, installed: Any, values: str) -> subprocess.CompletedProcess[str]:
+    """Renders the chart against a stand-in for Kubernetes that has one resource."""
+    answers = {f"/apis/apps/v1/namespaces/shop/{path}": installed}
     groups = {
         "v1": ("ConfigMap", "Secret", "Service"),
         "apps/v1": ("Deployment", "StatefulSet"),
@@ -340,6 +328,62 @@ async def test_nodes_are_not_restarted_while_one_is_not_ready(
     async with test_utils.RawTestServer(kubernetes) as server:
         flags = ["--dry-run=server", "--disable-openapi-validation", "--take-ownership"]
         flags.append(f"--kube-apiserver=http://127.0.0.1:{server.port}")
-        done = await asyncio.to_thread(helm, "template", *flags, "quorate", values=values)
+        return await asyncio.to_thread(helm, "template", *flags, "quorate", values=values)
+
+
+@pytest.mark.parametrize(
+    ("ready", "values", "is_refused"),
+    [
+        (2, "image: {tag: new}", True),
+        (2, "nodes: {settings: {past_hours: 2}, confirmRestart: 7}", True),
+        (2, "nodes: {settings: {past_hours: 2}, confirmRestart: 1}", False),
+        (2, "nodes: {rejoin: [1]}", False),
+        (3, "image: {tag: new}", False),
+        (0, "image: {tag: new}", False),
+    ],
+)
+async def test_nodes_are_not_restarted_while_one_is_not_ready(
+    ready: int, values: str, is_refused: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("KUBECACHEDIR", str(tmp_path))
+    installed = {**render()["StatefulSet/quorate"], "status": {"readyReplicas": ready}}
+    done = await upgrade("statefulsets/quorate", installed, values)
     assert done.returncode == is_refused, done.stderr
     assert ("Only 2 of 3 nodes are ready" in done.stderr) == is_refused
+
+
+@pytest.mark.parametrize(
+    ("operation", "replicas", "is_refused"),
+    [("Apply", 2, True), ("Apply", 5, False), ("Apply", "external", False), ("Update", 2, False)],
+)
+async def test_an_upgrade_never_fails_halfway_on_a_scaled_pool(
+    operation: str,
+    replicas: object,
+    is_refused: bool,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Helm 4 installs with the operation `Apply`, and Helm 3 with `Update`."""
+    monkeypatch.setenv("KUBECACHEDIR", str(tmp_path))
+    scaled = deepcopy(render()["Deployment/quorate-worker-default"])
+    scaled["spec"]["replicas"] = 5
+    scaled["metadata"]["managedFields"] = [
+        {"manager": "helm", "operation": operation},
+        {"manager": "kubectl", "operation": "Update", "fieldsV1": {"f:spec": {"f:replicas": {}}}},
+    ]
+    values = json.dumps({"pools": {"default": {"replicas": replicas}}})
+    done = await upgrade("deployments/quorate-worker-default", scaled, values)
+    assert done.returncode == is_refused, done.stderr
+    assert ("Set pools.default.replicas=external" in done.stderr) == is_refused
+
+
+def test_a_pool_that_a_script_scales_has_no_replicas() -> None:
+    resources = render("workers: {replicas: external}\npools: {fixed: {replicas: 3}}")
+    assert "replicas" not in resources["Deployment/quorate-worker-default"]["spec"]
+    assert resources["Deployment/quorate-worker-fixed"]["spec"]["replicas"] == 3
+
+
+def test_tainted_machines_do_not_keep_nodes_pending() -> None:
+    resources = render("nodes: {spreadOver: [kubernetes.io/hostname, zone]}")
+    constraints = pod_of(resources["StatefulSet/quorate"])["topologySpreadConstraints"]
+    assert [each["nodeTaintsPolicy"] for each in constraints] == ["Honor", "Honor"]

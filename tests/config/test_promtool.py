@@ -25,7 +25,7 @@ KEPT = {
 }
 # Nodes export these only with backups, TLS or a standby region.
 OPTIONAL = {
-    *("backup_failing_seconds", "quorate_raft_tls_days_left"),
+    *("backup_failing_seconds", "quorate_http_tls_days_left", "quorate_raft_tls_days_left"),
     *("quorate_standby_lag_seconds", "quorate_standby_lease_expired"),
 }
 

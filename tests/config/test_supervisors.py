@@ -59,6 +59,22 @@ def test_units_wait_long_enough(unit: Path) -> None:
     assert needs < float(values["TimeoutStopSec"])
 
 
+@pytest.mark.parametrize("unit", UNITS, ids=lambda path: path.stem)
+def test_a_child_process_that_runs_out_of_memory_does_not_stop_the_unit(unit: Path) -> None:
+    assert "OOMPolicy=continue" in unit.read_text().splitlines()
+
+
+def test_git_ignores_the_secrets_of_compose() -> None:
+    ignored = (CONFIG.parent / ".gitignore").read_text().splitlines()
+    assert {f"/config/docker/{each['file']}" for each in COMPOSE["secrets"].values()} <= {*ignored}
+
+
+def test_the_image_has_what_a_backup_to_s3_needs() -> None:
+    text = (CONFIG / "docker/Dockerfile").read_text()
+    assert re.search(r"^RUN pip install .*\bstores\b.* \$STORE_PACKAGES", text, re.MULTILINE)
+    assert "ARG STORE_PACKAGES=s3fs" in text.splitlines()
+
+
 def test_the_systemd_node_can_access_the_paths_in_production_toml() -> None:
     """The unit can write only to these folders, and needs no file that only root may read."""
     unit = (CONFIG / "systemd" / "quorate-node.service").read_text()

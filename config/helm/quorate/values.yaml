@@ -94,7 +94,8 @@ tls:
 # The defaults of all worker pools.
 workers:
   enabled: true
-  replicas: 2 # Ignored while KEDA scales the pool.
+  # Use `external` if a script or your own autoscaler scales the pool. Ignored with KEDA.
+  replicas: 2
   image: "" # A full image reference that contains your tasks. The default is the nodes' image.
   app: "" # module:name of your Scheduler. Without it, workers run only the built-in tasks.
   queues: []

@@ -79,6 +79,25 @@
 {{- fail (join "\n" $lines) -}}
 {{- end -}}
 
+{{- /* Helm 4 applies on the server, which refuses to change a field that somebody else has set. */ -}}
+{{- range $pool, $values := include "quorate.pools" . | fromJson -}}
+{{- $deployment := printf "%s-worker-%s" $name $pool -}}
+{{- with and (include "quorate.setsReplicas" $values) (lookup "apps/v1" "Deployment" $namespace $deployment) -}}
+{{- $isApplied := false -}}
+{{- $isScaled := false -}}
+{{- range dig "metadata" "managedFields" list . -}}
+{{- if eq .manager "helm" -}}
+{{- $isApplied = or $isApplied (eq .operation "Apply") -}}
+{{- else if hasKey (dig "fieldsV1" "f:spec" dict .) "f:replicas" -}}
+{{- $isScaled = true -}}
+{{- end -}}
+{{- end -}}
+{{- if and $isApplied $isScaled (ne (int .spec.replicas) (int $values.replicas)) -}}
+{{- fail (printf "The pool %s was scaled to %d workers outside Helm, so Helm cannot set it to %d. Nothing was changed. Set pools.%s.replicas=external, or run `kubectl -n %s scale deployment %s --replicas=%d` first." $pool (int .spec.replicas) (int $values.replicas) $pool $namespace $deployment (int $values.replicas)) -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+
 {{- with lookup "apps/v1" "StatefulSet" $namespace $name -}}
 {{- $was := dig "metadata" "annotations" "quorate/transport" "" . -}}
 {{- $wanted := include "quorate.transport" $ -}}

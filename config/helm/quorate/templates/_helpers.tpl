@@ -107,3 +107,8 @@ terminationMessagePolicy: FallbackToLogsOnError
 {{- end }}
 {{- end }}
 {{- end -}}
+
+{{/* Takes a pool. The result is empty if something other than Helm scales the pool. */}}
+{{- define "quorate.setsReplicas" -}}
+{{- if not (or .keda.enabled (eq (toString .replicas) "external")) }}true{{ end -}}
+{{- end -}}

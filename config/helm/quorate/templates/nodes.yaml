@@ -77,6 +77,8 @@ spec:
         - maxSkew: 1
           topologyKey: {{ quote . }}
           whenUnsatisfiable: DoNotSchedule
+          # Otherwise a tainted machine counts as an empty place, and keeps further pods Pending.
+          nodeTaintsPolicy: Honor
           labelSelector:
             matchLabels:
               {{- include "quorate.selector" $ | nindent 14 }}

@@ -12,7 +12,7 @@ metadata:
   labels:
     {{- include "quorate.labels" $ | nindent 4 }}
 spec:
-  {{- if not $values.keda.enabled }}
+  {{- if include "quorate.setsReplicas" $values }}
   replicas: {{ int $values.replicas }}
   {{- end }}
   selector:
