@@ -11,6 +11,7 @@ from weakref import WeakValueDictionary
 from cluster.actors.durable_step_backpressure import StepCapacity
 from cluster.actors.proposals.quota_reservations import QuotaReservations
 from cluster.clock import Clock
+from cluster.consensus.network.certificate_files import CertificateFiles
 from cluster.insight.scaling.recommendation_service import ScalingService
 
 if TYPE_CHECKING:
@@ -104,6 +105,7 @@ class Services:
     backup_scheduler: BackupScheduler | None = None  # None if no backup destination is configured.
     cells: CellHooks | None = None  # None unless this cluster is one of several cells.
     region_watch: RegionMonitor | None = None
+    api_certificate: CertificateFiles | None = None  # None without https.
 
     def __post_init__(self) -> None:
         self.step_capacity = StepCapacity(

@@ -51,7 +51,9 @@ class ApiServers:
         """Open the API port. Raises NodeStartError."""
         settings = self._settings
         host, port = parse_address(settings.http, "http")
-        self._tls = ServerCertificate.of(settings)
+        self._tls = self._services.api_certificate = ServerCertificate.of(settings)
+        if self._tls is not None:
+            self._services.metrics.add_gauges(self._tls.gauges)
         first_key = _key_in(settings.access_key_file, FIRST_KEY_SETTING)
         recovery_key = _key_in(settings.access_recovery_key_file, RECOVERY_KEY_SETTING)
         app = build_app(self._services)
@@ -111,6 +113,7 @@ class ApiServers:
     def _refresh_certificate(self) -> None:
         if self._tls is not None:
             self._tls.refresh()
+            self._tls.warn_of_expiry()
             self._refresh_timer = asyncio.get_running_loop().call_later(
                 CHECK_INTERVAL_S, self._refresh_certificate
             )

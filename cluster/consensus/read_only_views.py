@@ -32,6 +32,7 @@ class RaftHealth:
     disk_silent_ms: int = 0
     disk_stall_ms: int = 0  # The threshold at which a leader considers its disk hung.
     snapshot_is_arriving: bool = False
+    tls_days_left: float | None = None  # None without TLS
 
 
 def health_of(consensus: Consensus) -> RaftHealth:
@@ -43,6 +44,7 @@ def health_of(consensus: Consensus) -> RaftHealth:
         round(core.disk_watch.pending_write_s() * 1000),
         core.config.disk_stall_ms,
         receiver is not None and receiver.is_receiving,
+        core.counters.tls_days_left,
     )
 
 

@@ -411,6 +411,7 @@ GAUGE_HELP = {
     "quorate_raft_snapshots_taken": "Snapshots that this node has taken",
     "quorate_raft_step_downs": "How often this node stopped being the leader",
     "quorate_raft_term": "The current Raft term",
+    "quorate_http_tls_days_left": "Days until this node's API certificate expires; only with https",
     "quorate_raft_tls_days_left": "Days until this node's Raft certificate expires; only with TLS",
     "quorate_raft_voters": "Members that vote",
 }

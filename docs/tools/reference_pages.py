@@ -263,8 +263,8 @@ def metrics() -> Iterator[str]:
         for family in asyncio.run(node_families())
         if family.name not in GAUGE_ALIASES
     ]
-    tls = "quorate_raft_tls_days_left"  # Only a node with TLS exports it.
-    rows.append((f"`{tls}`", f"*Gauge.* {sentence(GAUGE_HELP[tls])}"))
+    for tls in ("quorate_http_tls_days_left", "quorate_raft_tls_days_left"):  # only with TLS
+        rows.append((f"`{tls}`", f"*Gauge.* {sentence(GAUGE_HELP[tls])}"))
     groups: dict[str, list[tuple[str, ...]]] = {}
     for row in sorted(rows):
         title = next(title for title, pattern in METRIC_GROUPS if re.search(pattern, row[0]))

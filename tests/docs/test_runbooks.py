@@ -37,6 +37,7 @@ SOME_NODES = {
     *("quorate_cell_ready", "quorate_cell_directory_age_seconds"),
     *("quorate_cell_forwarded_requests", "quorate_raft_tls_days_left"),
     "quorate_backup_place_refused",
+    "quorate_http_tls_days_left",
 }
 CONCERNS_NODES = re.compile(r"^export |node\.py|^quorate node| -- ")
 SERVERS = (["python", "node.py"], ["quorate", "node"])

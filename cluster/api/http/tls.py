@@ -1,35 +1,44 @@
 """TLS for the API: the node's server certificate, and the CAs that it trusts for other nodes.
 
-The certificate is reloaded when its files change. Open connections are not affected.
+Both are reloaded when their files change. Open connections are not affected.
 """
 
 from __future__ import annotations
 
 import logging
 import ssl
+from datetime import datetime
 from pathlib import Path
+from typing import Any
 
-from cluster.consensus.network.tls import read_file_stamps
+from cluster.consensus.network.certificate_files import (
+    CertificateFiles,
+    expiry_of,
+    handshake_in_memory,
+    refuse_password,
+    ssl_error_text,
+)
 from cluster.settings import Settings
 from cluster.startup.preflight import NodeStartError
 
 log = logging.getLogger("quorate.api")
 
 CHECK_INTERVAL_S = 5.0
-Stamps = tuple[tuple[int, int, int], ...]
+VERIFY_NO_CHECK_TIME = 0x200000  # OpenSSL's X509_V_FLAG_NO_CHECK_TIME
 
 
-class ServerCertificate:
-    """The API's reloadable TLS certificate. The constructor raises NodeStartError, which names the
-    setting to fix, if the files are not usable."""
+class ServerCertificate(CertificateFiles):
+    """The API's certificate. `context` is for the listener."""
+
+    error_type = NodeStartError
+    used_by = "the API"
 
     def __init__(self, cert: Path, key: Path) -> None:
         self._cert, self._key = cert, key
-        self._stamps = self._read_stamps()
-        self._logged_error = ""
+        super().__init__({"http_tls_cert": cert, "http_tls_key": key})
         # The listener keeps one context. Loading a certificate with another key type into it would
         # add to the old one instead of replacing it, so each certificate gets its own context.
-        self._current = self.context = self._load()
+        self.context = self._current
         self.context.sni_callback = self._select_current
 
     @classmethod
@@ -38,24 +47,9 @@ class ServerCertificate:
             return None
         return cls(settings.http_tls_cert, settings.http_tls_key)
 
-    def refresh(self) -> None:
-        """Reloads the files if they changed. Invalid files are logged once and ignored."""
-        try:
-            stamps = self._read_stamps()
-            if stamps == self._stamps:
-                return
-            self._current = self._load()
-        except NodeStartError as error:
-            if str(error) != self._logged_error:
-                log.error(
-                    "the changed certificate is not used: %s (the API keeps serving its previous "
-                    "TLS certificate)",
-                    error,
-                )
-            self._logged_error = str(error)
-            return
-        self._stamps, self._logged_error = stamps, ""
-        log.info("the API now serves its new certificate")
+    def gauges(self) -> dict[str, float]:
+        days_left = self.days_left()
+        return {} if days_left is None else {"quorate_http_tls_days_left": days_left}
 
     def _select_current(
         self, connection: ssl.SSLSocket | ssl.SSLObject, name: str | None, context: ssl.SSLContext
@@ -63,43 +57,77 @@ class ServerCertificate:
         """Selects the current certificate. It runs at every handshake, even without SNI."""
         connection.context = self._current
 
-    def _load(self) -> ssl.SSLContext:
+    def _load(self) -> datetime | None:
         context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         try:
-            context.load_cert_chain(self._cert, self._key, _refuse_password)
+            context.load_cert_chain(self._cert, self._key, refuse_password)
         except (OSError, ValueError) as error:
-            text = getattr(error, "strerror", None) or str(error)
             raise NodeStartError(
                 f"http_tls_cert = '{self._cert}' and http_tls_key = '{self._key}' are not a "
-                f"certificate and its key in PEM form ({text}): give two that were made together"
+                f"certificate and its key in PEM form ({ssl_error_text(error)}): give two that "
+                "were made together"
             ) from error
-        return context
+        self._current: ssl.SSLContext = context
+        return self._read_expiry()
 
-    def _read_stamps(self) -> Stamps:
-        files = (("http_tls_cert", self._cert), ("http_tls_key", self._key))
-        return read_file_stamps(files, NodeStartError)
+    def _read_expiry(self) -> datetime | None:
+        """The ssl module decodes only a certificate that it has verified, so this client trusts the
+        certificate itself, whatever its dates are."""
+        client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        client.check_hostname = False
+        client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN | VERIFY_NO_CHECK_TIME
+        try:
+            client.load_verify_locations(self._cert)
+            return expiry_of(handshake_in_memory(self._current, client))
+        except OSError as error:
+            log.warning(
+                "clients may refuse http_tls_cert = '%s', and this node cannot warn of its "
+                "expiry: %s",
+                self._cert,
+                ssl_error_text(error),
+            )
+            return None
 
 
-def _refuse_password() -> str:
-    raise ValueError(
-        "the private key is protected by a password, which nobody can type at a restart; remove "
-        "the password"
-    )
+class PeerAuthorities(CertificateFiles):
+    """The cluster's CAs and the system's CAs."""
+
+    error_type = NodeStartError
+    used_by = "the client for other nodes' APIs"
+
+    def __init__(self, authority: Path) -> None:
+        self._authority = authority
+        super().__init__({"http_tls_ca": authority})
+
+    def _load(self) -> None:
+        context = ssl.create_default_context()
+        try:
+            context.load_verify_locations(self._authority)
+        except (OSError, ValueError) as error:
+            raise NodeStartError(
+                f"http_tls_ca = '{self._authority}' holds no certificate in PEM form: give the "
+                "ca.crt that quorate tls ca has made"
+            ) from error
+        self.context = context
+
+
+class _PeerContext(ssl.SSLContext):
+    """Gives each new connection the current CAs. An aiohttp session keeps one context, and a
+    context cannot forget a CA."""
+
+    authorities: PeerAuthorities
+
+    def wrap_bio(self, *arguments: Any, **options: Any) -> ssl.SSLObject:
+        self.authorities.refresh()
+        return self.authorities.context.wrap_bio(*arguments, **options)
 
 
 def peer_ssl_context(settings: Settings) -> ssl.SSLContext | bool:
-    """Returns aiohttp's `ssl` argument for requests to other nodes. It trusts the cluster's CA and
-    the system's CAs. Raises NodeStartError."""
+    """Returns aiohttp's `ssl` argument for requests to other nodes. Raises NodeStartError."""
     authority = settings.http_tls_ca or settings.raft_tls_ca
     if settings.http_tls_cert is None or authority is None:
         return True
-    context = ssl.create_default_context()
-    try:
-        context.load_verify_locations(authority)
-    except (OSError, ValueError) as error:
-        raise NodeStartError(
-            f"http_tls_ca = '{authority}' holds no certificate in PEM form: give the ca.crt that "
-            "quorate tls ca has made"
-        ) from error
+    context = _PeerContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.authorities = PeerAuthorities(authority)
     return context

@@ -11,6 +11,8 @@ from cluster.api.access.secrets_for_jobs import secret_warnings
 from cluster.api.channels import channel_warnings
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError
+from cluster.consensus.network.certificate_files import expiry_warnings
+from cluster.consensus.network.tls import TlsContexts
 from cluster.machine import views
 from quorate.wire.health import HealthAnswer
 
@@ -29,6 +31,7 @@ def node_warnings(services: Services) -> list[str]:
     return [
         *access_warnings(services),
         *secret_warnings(services),
+        *_certificate_warnings(services),
         *services.clocks.divergence_check.warnings(),
         *services.clocks.warnings(),
         *services.upgrades.warnings(),
@@ -43,6 +46,13 @@ def node_warnings(services: Services) -> list[str]:
         *(services.region_watch.warnings() if services.region_watch is not None else ()),
         *(services.backup_scheduler.warnings() if services.backup_scheduler is not None else ()),
     ]
+
+
+def _certificate_warnings(services: Services) -> list[str]:
+    warnings = expiry_warnings(TlsContexts.used_by, services.raft.health.tls_days_left)
+    if (certificate := services.api_certificate) is not None:
+        warnings += expiry_warnings(certificate.used_by, certificate.days_left())
+    return warnings
 
 
 @routes.add(

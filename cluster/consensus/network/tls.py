@@ -8,21 +8,24 @@ are reloaded, without affecting established links.
 from __future__ import annotations
 
 import logging
-import os
-import re
 import ssl
-from collections.abc import Iterable, Mapping
-from datetime import UTC, datetime, timedelta
-from pathlib import Path
+from collections.abc import Mapping
+from datetime import datetime
 from typing import Any
 from urllib.parse import quote, unquote
 
+from cluster.consensus.network.certificate_files import (
+    CertificateFiles,
+    expiry_of,
+    handshake_in_memory,
+    refuse_password,
+    ssl_error_text,
+)
 from cluster.consensus.public_types import ConsensusStartError, TlsFiles
 
 logger = logging.getLogger("quorate.consensus.tls")
 
 NODE_URI = "quorate://node/"
-EXPIRY_WARNING = timedelta(days=21)
 
 # Maps text in an ssl error to a counter name. The first match wins.
 _REASONS = (
@@ -64,35 +67,18 @@ def check_tls(files: TlsFiles, node_id: str) -> None:
     TlsContexts(files, node_id)
 
 
-def read_file_stamps(
-    files: Iterable[tuple[str, Path | str]], error_type: type[Exception]
-) -> tuple[tuple[int, int, int], ...]:
-    """Return (inode, size, mtime) of each (setting name, path), to detect replaced files."""
-    stamps = []
-    for setting, path in files:
-        try:
-            stat = os.stat(path)  # noqa: PTH116 - symlinks are followed on purpose
-        except OSError as error:
-            raise error_type(
-                f"{setting} = '{path}' cannot be read: {error.strerror}; correct the path, or make "
-                "the file with: quorate tls ca, quorate tls cert"
-            ) from error
-        stamps.append((stat.st_ino, stat.st_size, stat.st_mtime_ns))
-    return tuple(stamps)
-
-
-class TlsContexts:
+class TlsContexts(CertificateFiles):
     """This node's server and client TLS contexts, which are validated together before use."""
 
+    error_type = ConsensusStartError
+    used_by = "Raft"
+
     def __init__(self, files: TlsFiles, node_id: str) -> None:
-        """Load the files. Raises ConsensusStartError, naming the file, the setting and the fix."""
         self._files = files
         self._node_id = node_id
-        self._stamps: tuple[tuple[int, int, int], ...] = ()
-        self._last_error = ""
-        self._warned_at = datetime.min.replace(tzinfo=UTC)
-        self.expires = self._warned_at
-        self._load()
+        super().__init__(
+            {"raft_tls_ca": files.ca, "raft_tls_cert": files.cert, "raft_tls_key": files.key}
+        )
 
     @property
     def server(self) -> ssl.SSLContext:
@@ -102,48 +88,7 @@ class TlsContexts:
     def client(self) -> ssl.SSLContext:
         return self._client
 
-    def refresh(self) -> bool:
-        """Reload changed files and return True. Invalid files are logged once, and the old ones
-        stay."""
-        try:
-            if read_file_stamps(self._files_by_setting(), ConsensusStartError) == self._stamps:
-                return False
-            self._load()
-        except ConsensusStartError as error:
-            if str(error) != self._last_error:
-                logger.error(
-                    "the changed certificate is not used: %s (this node keeps its previous Raft "
-                    "TLS certificate)",
-                    error,
-                )
-            self._last_error = str(error)
-            return False
-        self._last_error = ""
-        logger.info(
-            "the connections between nodes now use a new certificate, valid until %s",
-            f"{self.expires:%Y-%m-%d %H:%M} UTC",
-        )
-        return True
-
-    def days_left(self, now: datetime | None = None) -> float:
-        remaining = self.expires - (now or datetime.now(UTC))
-        return round(remaining / timedelta(days=1), 2)
-
-    def warn_of_expiry(self, now: datetime | None = None) -> bool:
-        """Log a warning, at most once a day, if the certificate expires soon."""
-        now = now or datetime.now(UTC)
-        if self.expires - now > EXPIRY_WARNING or now - self._warned_at < timedelta(days=1):
-            return False
-        self._warned_at = now
-        logger.warning(
-            "%s expires in %.1f days: replace it; the node reloads it without a restart",
-            self._files.cert,
-            self.days_left(now),
-        )
-        return True
-
-    def _load(self) -> None:
-        self._stamps = read_file_stamps(self._files_by_setting(), ConsensusStartError)
+    def _load(self) -> datetime:
         server = self._context(ssl.PROTOCOL_TLS_SERVER)
         client = self._context(ssl.PROTOCOL_TLS_CLIENT)
         certificate = self._handshake_with_self(server, client)
@@ -157,17 +102,8 @@ class TlsContexts:
             logger.warning(
                 "%s can be read by every user of this machine: chmod 600 it", self._files.key
             )
-        expires = ssl.cert_time_to_seconds(certificate["notAfter"])
-        self.expires = datetime.fromtimestamp(expires, UTC)
         self._server, self._client = server, client
-
-    def _files_by_setting(self) -> tuple[tuple[str, Path], ...]:
-        files = self._files
-        return (
-            ("raft_tls_ca", files.ca),
-            ("raft_tls_cert", files.cert),
-            ("raft_tls_key", files.key),
-        )
+        return expiry_of(certificate)
 
     def _context(self, protocol: int) -> ssl.SSLContext:
         context = ssl.SSLContext(protocol)
@@ -181,17 +117,17 @@ class TlsContexts:
             context.load_verify_locations(files.ca)
         except (OSError, ValueError) as error:
             raise ConsensusStartError(
-                f"raft_tls_ca = '{files.ca}' holds no certificate in PEM form ({_text(error)}); "
-                "give the ca.crt that quorate tls ca has made"
+                f"raft_tls_ca = '{files.ca}' holds no certificate in PEM form "
+                f"({ssl_error_text(error)}); give the ca.crt that quorate tls ca has made"
             ) from error
         try:
-            context.load_cert_chain(files.cert, files.key, _refuse_password)
+            context.load_cert_chain(files.cert, files.key, refuse_password)
         except (OSError, ValueError) as error:
             raise ConsensusStartError(self._explain(error)) from error
         return context
 
     def _explain(self, error: Exception) -> str:
-        files, text = self._files, _text(error)
+        files, text = self._files, ssl_error_text(error)
         if isinstance(error, PermissionError):
             return f"raft_tls_key = '{files.key}' cannot be read: {text}; correct its owner or mode"
         if "KEY_VALUES_MISMATCH" in str(error):
@@ -211,39 +147,13 @@ class TlsContexts:
     ) -> dict[str, Any]:
         """Run a handshake with this node's own contexts, in memory, to find what peers would
         reject."""
-        up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
-        listener = server.wrap_bio(up, down, server_side=True)
-        dialer = client.wrap_bio(down, up, server_side=False)
-        waiting = [dialer, listener]
         try:
-            while waiting:
-                for side in tuple(waiting):
-                    try:
-                        side.do_handshake()
-                    except ssl.SSLWantReadError:
-                        continue
-                    waiting.remove(side)
+            return handshake_in_memory(server, client)
         except ssl.SSLError as error:
             fix = "issue a new one with: quorate tls cert"
             if tls_failure_reason(error) == "tls_other_authority":
                 fix = f"it must be signed by raft_tls_ca = '{self._files.ca}'; {fix}"
             raise ConsensusStartError(
                 f"raft_tls_cert = '{self._files.cert}' would be refused by the other nodes: "
-                f"{_text(error)}; {fix}"
+                f"{ssl_error_text(error)}; {fix}"
             ) from error
-        certificate = listener.getpeercert()
-        assert certificate is not None
-        return certificate
-
-
-def _refuse_password() -> str:
-    raise ValueError(
-        "the private key is protected by a password, which cannot be entered at a restart; "
-        "remove the password from the key"
-    )
-
-
-def _text(error: Exception) -> str:
-    """Return an ssl error's text without its library prefix and source location."""
-    text = str(getattr(error, "strerror", None) or error)
-    return re.sub(r"^\[[^]]*\] | \(_ssl\.c.*$", "", text)

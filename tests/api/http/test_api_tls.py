@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import os
 import ssl
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+import aiohttp
 import pytest
 from acceptor_rig import Served, post
 from cryptography import x509
@@ -18,13 +19,15 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cluster.api.http.tls import ServerCertificate, peer_ssl_context
 from cluster.settings import Settings, SettingsError
 from cluster.startup.preflight import NodeStartError
+from quorate import Client
 from quorate.cli.access.certificates import Pair, issue, make_authority
+from quorate.testing import local_node
 
 YEAR = timedelta(days=365)
 
 
-def write(folder: Path, authority: Pair, name: str = "n") -> tuple[Path, Path]:
-    made = issue(authority, ["127.0.0.1:7001"], ["localhost"], timedelta(days=30))
+def write(folder: Path, authority: Pair, name: str = "n", days: float = 30) -> tuple[Path, Path]:
+    made = issue(authority, ["127.0.0.1:7001"], ["localhost"], timedelta(days=days))
     cert, key = folder / f"{name}.crt", folder / f"{name}.key"
     cert.write_bytes(made.certificate_pem())
     key.write_bytes(made.key_pem())
@@ -109,3 +112,65 @@ def test_mismatched_or_missing_tls_files_are_reported(tmp_path: Path) -> None:
         Settings(http_tls_cert=cert)
     with pytest.raises(NodeStartError, match="http_tls_ca"):
         peer_ssl_context(Settings(http_tls_cert=cert, http_tls_key=key, http_tls_ca=key))
+
+
+@pytest.mark.slow
+async def test_new_connections_to_other_nodes_use_the_current_authorities(
+    served: Served, tmp_path: Path
+) -> None:
+    old, new = make_authority(YEAR), make_authority(YEAR)
+    ca = tmp_path / "ca.crt"
+    ca.write_bytes(old.certificate_pem())
+    cert, key = write(tmp_path, new)
+    await served.acceptor.close(0.0)
+    await served.acceptor.open("127.0.0.1", 0, ServerCertificate(cert, key))
+    trusted = peer_ssl_context(Settings(http_tls_cert=cert, http_tls_key=key, http_tls_ca=ca))
+    connector = aiohttp.TCPConnector(ssl=trusted, force_close=True)
+    async with aiohttp.ClientSession(connector=connector) as session:
+
+        async def connects_with(authorities: bytes) -> bool:
+            ca.write_bytes(authorities)
+            try:
+                async with session.get(f"https://127.0.0.1:{served.acceptor.port}/livez"):
+                    return True
+            except aiohttp.ClientConnectorCertificateError:
+                return False
+
+        assert not await connects_with(old.certificate_pem())
+        assert await connects_with(old.certificate_pem() + new.certificate_pem())
+        assert await connects_with(b"half")
+        assert not await connects_with(old.certificate_pem())
+
+
+@pytest.mark.slow
+async def test_a_node_warns_until_its_expiring_api_certificate_is_replaced(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    authority = make_authority(YEAR)
+    ca = tmp_path / "ca.crt"
+    ca.write_bytes(authority.certificate_pem())
+    cert, key = write(tmp_path, authority, days=1)
+    async with (
+        local_node(http_tls_cert=cert, http_tls_key=key, http_tls_ca=ca) as url,
+        Client(url.replace("http:", "https:"), tls_ca=ca) as client,
+    ):
+
+        async def get(path: str) -> str:
+            return (await client.transport.request("GET", path)).body.decode()
+
+        warning = "The TLS certificate of the API expires in 1.0 days"
+        assert warning in await get("/v1/cluster")
+        assert "quorate_http_tls_days_left 1.0" in await get("/metrics")
+        await asyncio.sleep(20)
+        assert caplog.text.count(warning) == 1
+        write(tmp_path, authority)
+        await asyncio.sleep(6)
+        assert "TLS certificate" not in await get("/v1/cluster")
+        assert "quorate_http_tls_days_left 30.0" in await get("/metrics")
+
+
+def test_the_expiry_of_an_expired_certificate_is_known(tmp_path: Path) -> None:
+    cert, key = write(tmp_path, make_authority(YEAR), days=-0.001)
+    expires = ServerCertificate(cert, key).expires
+    assert expires is not None
+    assert expires < datetime.now(UTC)

@@ -29,10 +29,10 @@ from mesh_helpers import (
 )
 
 from cluster.consensus import ConsensusStartError, TlsFiles
+from cluster.consensus.network.certificate_files import EXPIRY_WARNING
 from cluster.consensus.network.mesh import Disconnected, Mesh
 from cluster.consensus.network.message_format import Append, Blob
 from cluster.consensus.network.tls import (
-    EXPIRY_WARNING,
     TlsContexts,
     certificate_node_ids,
     node_uri,
