@@ -3,6 +3,7 @@ outputs can be deleted. Nodes never access that store and need no credentials fo
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 
 from cluster.actors.payloads.referenced_file_scan import StateScanError, used_files
@@ -23,6 +24,9 @@ from quorate.wire.large_value_store import (
     StoredJobsRequest,
     StoreView,
 )
+from quorate.wire.lost_work import IMPORT_DAYS_MAX
+
+log = logging.getLogger("quorate.api")
 
 routes = Routes("jobs")
 
@@ -93,10 +97,19 @@ def _without_live(services: Services, job_ids: Sequence[int]) -> list[int]:
     problems=("overloaded",),
 )
 async def used(call: ApiRequest[StoredFilesRequest, Query]) -> StoredFilesAnswer:
-    """Files that the caller may not clean up are always reported as in use."""
+    """Files that the caller may not clean up are always reported as in use. So are files from
+    before a failover, for as long as its lost work can be imported."""
     services, files = call.services, call.body.files
-    cleanup_prefix = file_prefixes_of(services).cleanup_prefix
-    cleanable = {each for each in files if cleanup_prefix and each.startswith(cleanup_prefix)}
+    prefixes = file_prefixes_of(services)
+    cleanable = {*filter(prefixes.covers, files)}
+    if held := {*filter(prefixes.may_be_of_lost_work, cleanable)}:
+        cleanable -= held
+        log.info(
+            "keeping %d files from before the last failover in the store of large outputs, "
+            "because lost work may refer to them and can be imported for %d days",
+            len(held),
+            IMPORT_DAYS_MAX,
+        )
     keys, in_use = services.data_keys, set[str]()
     try:
         if cleanable:
@@ -106,8 +119,6 @@ async def used(call: ApiRequest[StoredFilesRequest, Query]) -> StoredFilesAnswer
                 )
     except (StateScanError, OSError) as error:
         raise ProblemError("overloaded", str(error)) from None
-    if (
-        file_prefixes_of(services).cleanup_prefix != cleanup_prefix
-    ):  # A split has removed references during the scan.
+    if file_prefixes_of(services) != prefixes:  # A split has removed references during the scan.
         cleanable = set()
     return StoredFilesAnswer([each for each in files if each in in_use or each not in cleanable])

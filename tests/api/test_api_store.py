@@ -8,9 +8,14 @@ from typing import Any
 
 import pytest
 from api_fakes import Api, serving
+from msgspec.structs import replace
 from tenants_rig import Tenants
 
+from cluster.api import payload_store_cleanup
+from cluster.api.payload_store_name_prefixes import KEPT_AFTER_FAILOVER_MS
+from cluster.consensus.members.regions_and_generations import NO_LAYOUT, FailoverRecord
 from cluster.history import History
+from quorate.clients.large_outputs import new_id
 
 
 @pytest.fixture
@@ -84,3 +89,34 @@ async def test_files_of_another_tenant_or_incarnation_are_never_unused(api: Api)
     assert other["mark"] == other["cleans"] == ""
     told = await tenants("cluster", "POST", "/v1/store/files", asked)
     assert told.json["used"] == asked["files"]
+
+
+async def test_files_from_before_a_failover_stay_while_lost_work_can_be_imported(
+    api: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def nothing_used(*_: object) -> set[str]:
+        return set()
+
+    monkeypatch.setattr(payload_store_cleanup, "used_files", nothing_used)  # It would fork.
+    await api.submit()
+    members, now_ms = api.node.log.members(), api.node.raft.state.now_ms
+
+    def fail_over(term: int, at_ms: int) -> None:
+        layout = replace(NO_LAYOUT, foundings=(FailoverRecord(term, ("us",), 1, 1, at_ms=at_ms),))
+        monkeypatch.setattr(api.node.log, "members", lambda: replace(members, layout=layout))
+
+    async def write() -> str:
+        return new_id((await api.get("/v1/store"))["mark"])
+
+    async def kept(*files: str) -> list[str]:
+        return list((await api("POST", "/v1/store/files", {"files": files})).json["used"])
+
+    lost = await write()
+    assert await kept(lost) == []
+    fail_over(7, now_ms)
+    later = await write()
+    assert await kept(lost, later) == [lost]
+    fail_over(9, now_ms)
+    assert await kept(lost, later, await write()) == [lost, later]
+    fail_over(9, now_ms - KEPT_AFTER_FAILOVER_MS)
+    assert await kept(lost, later) == []
