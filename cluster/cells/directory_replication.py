@@ -20,6 +20,7 @@ from typing import Annotated, Any
 
 import msgspec
 from msgspec import Meta, Struct
+from msgspec.structs import astuple
 
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.cells.cluster_registry import KnownClusters
@@ -28,7 +29,10 @@ from cluster.machine import cells as tables
 from cluster.machine import views
 from cluster.machine.access import views as access_views
 from cluster.machine.access.api_keys import Key
+from cluster.machine.access.tenant_records import TenantRecord
+from cluster.machine.access.tenants import CopyTenants
 from cluster.machine.access.trusted_sso_issuers import SignOn
+from cluster.machine.base.feature_levels import LEVEL_14
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.cells import HOME, Cell, CopyDirectory, Placement, PutCell, Urls
 from cluster.machine.commands import Command
@@ -86,7 +90,7 @@ class DirectoryPublisher:
     async def answer(self, request: SyncRequest) -> SyncResponse:
         """Answer a poll, after a wait if the cell is up to date. Raises ProblemError."""
         name = request.cell.name
-        if (command := command_for_newer_rows(self._state(), request)) is not None:
+        for command in commands_for_newer_rows(self._state(), request):
             await self._propose(command)
         row = tables.cells(self._state()).find(name)
         if row is not None and row.urls and request.urls != row.urls:
@@ -111,7 +115,7 @@ class DirectoryPublisher:
             is_confirmed = tables.is_confirmed(self._state())
             await TimeSlicer(self._clock).run(self._directory.refresh(self._state()))
             receipt = f"{self._publisher_id}:{self._directory.generation}"
-            answer = self._directory.answer(request.checksums, receipt)
+            answer = self._directory.answer(request, receipt)
         answer.is_confirmed = is_confirmed
         return answer
 
@@ -175,6 +179,7 @@ class DirectorySubscriber:
         self._receipt = ""
         self._newer_cells: list[Cell] = []
         self._newer_placements: list[Placement] = []
+        self._newer_tenants: list[TenantRecord] = []
         self.synced_s = _now_s()  # When the copy was last known to be current.
         self.is_stuck = False  # The copies differ, and neither has the higher version.
 
@@ -188,16 +193,27 @@ class DirectorySubscriber:
         own_cell = tables.cells(state).find(tables.own_cell(state))
         assert own_cell is not None, "a cell has no row of its own"
         # `home` takes a receipt as proof that it has all rows in which this cell is ahead.
-        receipt = self._receipt if len(self._newer_placements) <= COMMAND_ROWS else ""
-        newer_rows = self._newer_cells, self._newer_placements[:COMMAND_ROWS]
-        answer = await self._send_request(
-            SyncRequest(own_cell, urls, self._directory.checksums, receipt, *newer_rows)
+        placements = self._newer_placements[:COMMAND_ROWS]
+        # Placements go first, because `home` applies the settings of the tenants that live in it.
+        tenants = self._newer_tenants[: COMMAND_ROWS - len(placements)]
+        sends_all = len(self._newer_placements) + len(self._newer_tenants) <= COMMAND_ROWS
+        request = SyncRequest(
+            own_cell,
+            urls,
+            self._directory.checksums,
+            self._receipt if sends_all else "",
+            self._newer_cells,
+            placements,
+            tenants=tenants,
+            tenant_checksums=self._directory.tenant_checksums,
         )
+        answer = await self._send_request(request)
         difference = self._directory.difference(answer)
         for command in difference.commands:
             await self._propose(command)
         self._newer_cells, self._newer_placements = difference.cells, difference.placements
-        has_progressed = difference.commands or self._newer_cells or self._newer_placements
+        self._newer_tenants = difference.tenants
+        has_progressed = any(astuple(difference))
         self.is_stuck = (
             bool(answer.buckets) and not has_progressed and answer.receipt == self._receipt
         )
@@ -214,8 +230,11 @@ class DirectorySubscriber:
 # its checksums to `home`, which returns the rows of the buckets that differ. Neither side keeps a
 # history of changes, so the same exchange works after a restart, an outage or a restore.
 #
-# For API keys and sign-ons `home` is always right. For cells and placements the higher version
-# wins, and the cell returns its newer rows with its next request.
+# For API keys and sign-ons `home` is always right. For cells, placements and the records of tenants
+# the higher version wins, and the cell returns its newer rows with its next request.
+#
+# Each cell has its own feature level. The records of tenants therefore have separate checksums, and
+# are compared only if both sides have reached level 14.
 
 BUCKETS = 256
 ANSWER_ROWS = 5_000  # An answer takes no further bucket once it has this many rows.
@@ -224,21 +243,25 @@ ROWS_PER_YIELD = 200
 _CHECKSUMS = struct.Struct(f"<{BUCKETS}Q")
 _encode = msgspec.msgpack.Encoder().encode
 
-DirectoryRow = Cell | Placement | Key | SignOn
+DirectoryRow = Cell | Placement | TenantRecord | Key | SignOn
+ROW_TYPES = (Cell, Placement, TenantRecord, Key, SignOn)
+Checksums = Annotated[bytes, Meta(min_length=_CHECKSUMS.size, max_length=_CHECKSUMS.size)]
 
 
 class SyncRequest(Struct):
     """What a cell sends to `home`. `cell` is its own row, and `urls` are the present addresses of
-    its nodes. `receipt` is that of the last answer that the cell has committed completely. `cells`
-    and `placements` are the rows in which the cell is ahead of `home`."""
+    its nodes. `receipt` is that of the last answer that the cell has committed completely. `cells`,
+    `placements` and `tenants` are the rows in which the cell is ahead of `home`."""
 
     cell: Cell
     urls: Urls
-    checksums: Annotated[bytes, Meta(min_length=_CHECKSUMS.size, max_length=_CHECKSUMS.size)]
+    checksums: Checksums
     receipt: str = ""
     cells: Annotated[list[Cell], Meta(max_length=tables.CELL_NUMBER_MAX + 1)] = []
     placements: Annotated[list[Placement], Meta(max_length=COMMAND_ROWS)] = []
     clusters: KnownClusters | None = None  # None from an earlier release.
+    tenants: Annotated[list[TenantRecord], Meta(max_length=COMMAND_ROWS)] = []
+    tenant_checksums: Checksums | None = None  # None below feature level 14.
 
 
 class SyncResponse(Struct):
@@ -256,6 +279,7 @@ class SyncResponse(Struct):
     is_confirmed: bool = True
     clusters: KnownClusters | None = None
     is_replaced: bool = False  # The cell that asked must stop serving, and gets no directory.
+    tenants: list[TenantRecord] | None = None  # None if the records were not compared.
 
 
 class DirectoryDiff(Struct):
@@ -263,9 +287,10 @@ class DirectoryDiff(Struct):
     to date, and the rows that are newer in the cell.
     """
 
-    commands: list[CopyDirectory]
+    commands: list[CopyDirectory | CopyTenants]
     cells: list[Cell]
     placements: list[Placement]
+    tenants: list[TenantRecord]
 
 
 def name_of(row: DirectoryRow) -> str:
@@ -276,16 +301,16 @@ def name_of(row: DirectoryRow) -> str:
 
 def bucket_of(row: DirectoryRow) -> int:
     """Return the hash bucket of a directory row. Cells compare directories bucket by bucket. A
-    tenant's keys share the bucket of its placement, so a cell never gets a key before it knows
-    where the tenant lives.
+    tenant's keys share the bucket of its placement and its record, so a cell never gets a key
+    before it knows where the tenant lives and whether it is encrypted.
     """
     name = row.tenant if isinstance(row, Key) and row.tenant else name_of(row)
     return zlib.crc32(name.encode()) % BUCKETS
 
 
 class Directory:
-    """One cell's directory (cells, placements, API keys and sign-ons) in hash buckets with
-    checksums, so that two cells can find their differences cheaply.
+    """One cell's directory (cells, placements, tenants, API keys and sign-ons) in hash buckets
+    with checksums, so that two cells can find their differences cheaply.
 
     It holds the rows as of the last `refresh`. `generation` grows whenever `refresh` finds that the
     directory may have changed.
@@ -294,18 +319,19 @@ class Directory:
     def __init__(self) -> None:
         self.generation = 0
         self._version_token: object = None
-        self._rows_by_type: dict[type, dict[str, Any]] = {
-            Cell: {},
-            Placement: {},
-            Key: {},
-            SignOn: {},
-        }
+        self._rows_by_type: dict[type, dict[str, Any]] = {kind: {} for kind in ROW_TYPES}
         self._buckets: list[dict[tuple[type, str], DirectoryRow]] = [{} for _ in range(BUCKETS)]
         self._checksums = [0] * BUCKETS
+        self._tenant_checksums = [0] * BUCKETS
+        self._has_records = False
 
     @property
     def checksums(self) -> bytes:
         return _CHECKSUMS.pack(*self._checksums)
+
+    @property
+    def tenant_checksums(self) -> bytes | None:
+        return _CHECKSUMS.pack(*self._tenant_checksums) if self._has_records else None
 
     def refresh(self, state: State) -> Yielding[None]:
         """Update the buckets from the replicated state. Only the rows that changed are hashed
@@ -313,13 +339,15 @@ class Directory:
         """
         keys = views.keys(state)
         sign_ons = {row.name: row for row in access_views.sign_ons(state).rows()}
-        version_token = keys.cache_token  # It is also replaced when a cell or a placement changes.
+        version_token = keys.cache_token  # It also covers cells, placements and tenants.
+        self._has_records = state.level >= LEVEL_14
         if version_token is self._version_token and sign_ons == self._rows_by_type[SignOn]:
             return
         self._version_token = None  # The next call starts again if this one is cancelled.
         current: dict[type, dict[str, Any]] = {
             Cell: {row.name: row for row in tables.cells(state).rows()},
             Placement: {row.tenant: row for row in tables.placements(state).rows()},
+            TenantRecord: {row.name: row for row in state.tables.tenant_records.rows()},
             Key: {row.id: row for row in keys.rows()},
             SignOn: sign_ons,
         }
@@ -345,21 +373,25 @@ class Directory:
         """Add a row to the checksum of its bucket, or take it out again. Return the bucket."""
         bucket = bucket_of(row)
         digest = hashlib.blake2b(_encode((type(row).__name__, row)), digest_size=8).digest()
-        self._checksums[bucket] ^= int.from_bytes(digest)
+        checksums = self._tenant_checksums if isinstance(row, TenantRecord) else self._checksums
+        checksums[bucket] ^= int.from_bytes(digest)
         return bucket
 
-    def answer(self, checksums: bytes, receipt: str) -> SyncResponse:
-        """Return the rows that a cell with these checksums lacks. This runs in `home`."""
+    def answer(self, request: SyncRequest, receipt: str) -> SyncResponse:
+        """Return the rows that the polling cell lacks. This runs in `home`."""
         answer, row_count = SyncResponse(receipt=receipt), 0
         lists: dict[type, list[Any]] = {
             Cell: answer.cells,
             Placement: answer.placements,
+            TenantRecord: [],
             Key: answer.keys,
             SignOn: answer.sign_ons,
         }
-        for bucket, their_checksum in enumerate(_CHECKSUMS.unpack(checksums)):
-            if their_checksum == self._checksums[bucket]:
-                continue
+        differing = _differing_buckets(self._checksums, request.checksums)
+        if self._has_records and request.tenant_checksums is not None:
+            answer.tenants = lists[TenantRecord]
+            differing |= _differing_buckets(self._tenant_checksums, request.tenant_checksums)
+        for bucket in sorted(differing):
             if row_count >= ANSWER_ROWS:
                 answer.receipt = ""
                 break
@@ -375,26 +407,29 @@ class Directory:
     def difference(self, answer: SyncResponse) -> DirectoryDiff:
         """Compare `home`'s answer with this copy. This runs in the other cells."""
         rows: Iterable[DirectoryRow] = chain(
-            answer.cells, answer.placements, answer.keys, answer.sign_ons
+            answer.cells, answer.placements, answer.tenants or (), answer.keys, answer.sign_ons
         )
         home_rows = {(type(row), name_of(row)): row for row in rows}
         local_rows = {
             row_key: row
             for bucket in answer.buckets
             for row_key, row in self._buckets[bucket].items()
+            if answer.tenants is not None or not isinstance(row, TenantRecord)
         }
-        to_copy: dict[type, list[Any]] = {Cell: [], Placement: [], Key: [], SignOn: []}
-        local_only: dict[type, list[Any]] = {Cell: [], Placement: [], Key: [], SignOn: []}
+        to_copy: dict[type, list[Any]] = {kind: [] for kind in ROW_TYPES}
+        local_only: dict[type, list[Any]] = {kind: [] for kind in ROW_TYPES}
         for row_key, row in home_rows.items():
             if _supersedes(row, local_rows.get(row_key)):
                 to_copy[type(row)].append(row)
         for row_key, row in local_rows.items():
-            is_versioned = isinstance(row, Cell | Placement)
+            is_versioned = isinstance(row, Cell | Placement | TenantRecord)
             if row_key not in home_rows or (is_versioned and _supersedes(row, home_rows[row_key])):
                 local_only[type(row)].append(row)
-        commands = [CopyDirectory(cells=part) for part in _batches(to_copy[Cell])]
+        commands: list[CopyDirectory | CopyTenants] = []
+        commands += [CopyDirectory(cells=part) for part in _batches(to_copy[Cell])]
         # Placements come before keys, so that no key is ever routed to its tenant's former cell.
         commands += [CopyDirectory(placements=part) for part in _batches(to_copy[Placement])]
+        commands += [CopyTenants(part) for part in _batches(to_copy[TenantRecord])]
         admin = () if answer.admin is None else (answer.admin,)
         revoked = [key.id for key in local_only[Key]]
         commands += [CopyDirectory(keys=admin, revoked=part) for part in _batches(revoked)]
@@ -408,12 +443,21 @@ class Directory:
                 row for row in merged_sign_ons.values() if row not in local_only[SignOn]
             )
             commands.append(CopyDirectory(sign_ons=sign_ons))
-        return DirectoryDiff(commands, local_only[Cell], local_only[Placement])
+        return DirectoryDiff(
+            commands, local_only[Cell], local_only[Placement], local_only[TenantRecord]
+        )
+
+
+def _differing_buckets(own: list[int], packed: bytes) -> set[int]:
+    theirs = _CHECKSUMS.unpack(packed)
+    return {bucket for bucket in range(BUCKETS) if own[bucket] != theirs[bucket]}
 
 
 def _supersedes(row: Any, old: Any) -> bool:
     if old is None:
         return True
+    if isinstance(row, TenantRecord):
+        return bool(row > old)
     return bool(row.version > old.version if isinstance(row, Cell | Placement) else row != old)
 
 
@@ -423,14 +467,17 @@ def _batches(rows: list[Any]) -> Iterator[tuple[Any, ...]]:
     )
 
 
-def command_for_newer_rows(state: State, request: SyncRequest) -> CopyDirectory | None:
-    """Return the command with which `home` stores the directory rows that are newer in the polling
-    cell, or None if there are none.
-    """
+def commands_for_newer_rows(state: State, request: SyncRequest) -> list[Command]:
+    """Return the commands with which `home` stores the rows that are newer in the polling cell."""
     cells, placements = tables.cells(state), tables.placements(state)
     reported = (request.cell, *request.cells)
     command = CopyDirectory(
         tuple(row for row in reported if _supersedes(row, cells.find(row.name))),
         tuple(row for row in request.placements if _supersedes(row, placements.find(row.tenant))),
     )
-    return command if command.cells or command.placements else None
+    commands: list[Command] = [command] if command.cells or command.placements else []
+    records = state.tables.tenant_records
+    newer = tuple(row for row in request.tenants if _supersedes(row, records.find(row.name)))
+    if newer and state.level >= LEVEL_14:
+        commands.append(CopyTenants(newer))
+    return commands

@@ -432,12 +432,12 @@ class CellRuntime:
             self._check_workers()
 
     async def _leftover_copies(self, *, is_forced: bool) -> list[str]:
-        """Return the tenants of other cells for which this cell has accepted nothing since they
-        left. Raises ProblemError if a cell cannot tell, unless `is_forced`."""
+        """Return the tenants that a split has copied to another cell, and for which this cell has
+        accepted nothing since. Raises ProblemError if a cell does not answer, unless `is_forced`.
+        """
         state, awaits_cells = self._raft.state, self._services.settings.restore_awaits_cells
         departed = await TimeSlicer(self._services.clock).run(departed_tenants(state))
-        if not (served := last_served_incarnation(state, awaits_cells=awaits_cells)):
-            return departed
+        served = last_served_incarnation(state, awaits_cells=awaits_cells)
         by_cell, copies = dict[str, set[str]](), set[str]()
         for tenant in departed:
             if cell := split_towards(state, tenant):
@@ -452,12 +452,12 @@ class CellRuntime:
 
     async def _moved_since(self, incarnation: int, cell: str, tenants: set[str]) -> set[str]:
         """Return the tenants that the split into `cell` moved in this incarnation or a later one.
-        A cell that was removed, or runs an earlier release, is assumed to have taken all."""
-        if not self.urls_of(cell) or (reply := await self._send_clusters(cell)).status in (
-            404,
-            405,
-        ):
-            return tenants
+        A cell that was removed, or runs an earlier release, cannot tell, so its tenants stay."""
+        if not self.urls_of(cell):
+            return set()
+        reply = await self._send_clusters(cell)
+        if reply.status in (404, 405):
+            return set()
         if reply.status != 200:
             raise ProblemError("conflict", reply.problem[1])
         split = decoders.decode_msgpack(reply.body, type=KnownClusters).origin

@@ -36,6 +36,7 @@ from cluster.cells.tenant_inventory import resources_of
 from cluster.machine import cells as tables
 from cluster.machine import views
 from cluster.machine.access import views as access_views
+from cluster.machine.access.tenant_records import tenant_names
 from cluster.machine.cell_split_table import splits
 from cluster.machine.cells import (
     HOME,
@@ -109,9 +110,8 @@ def _active_cells(services: Services) -> list[Cell]:
 
 def _tenants_by_cell(services: Services) -> dict[str, list[str]]:
     state = services.raft.state
-    placed = {row.tenant for row in tables.placements(state).rows() if row.cell != HOME}
     by_cell: dict[str, list[str]] = {}
-    for tenant in sorted(placed.union(views.keys(state).tenants)):
+    for tenant in sorted(tables.placed_tenants(state).union(tenant_names(state))):
         by_cell.setdefault(tables.cell_of(state, tenant), []).append(tenant)
     return by_cell
 

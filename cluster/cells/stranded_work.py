@@ -1,9 +1,9 @@
 """Finds the work that a cell holds for tenants that live in other cells.
 
-A backup from before a split brings back a leftover copy of the moved tenants, which is deleted. But
-a cell that has served after a restore or a failover may have accepted new jobs before it learned
-where the tenant lives. Those jobs are *stranded*: they are kept and reported, also after further
-restores and failovers, because no other cell has them.
+A backup from before a split brings back a leftover copy of the moved tenants. It is deleted if the
+new cell confirms that the split has copied it. All other work is *stranded*: that of a tenant that
+was deleted after the backup, and the jobs that a restored cell accepted before it learned where the
+tenant lives. It is kept and reported, also after further restores, because no other cell has it.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from msgspec import Meta, Struct
 
 from cluster.machine.access.role_types import TenantName
-from cluster.machine.access.tenants import TENANTS_MAX
+from cluster.machine.access.tenant_records import TENANTS_MAX
 from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.base.reducer_registry import KeyedTable
 from cluster.machine.base.resource_type import ResourceType
@@ -149,8 +149,8 @@ RESOURCE_TYPE = ResourceType(
         ),
         Rejected.NOT_READY: (
             "conflict",
-            "A split can move only tenants that have an API key and live in the cell that is "
-            "split. See `quorate cells list`.",
+            "A split can move only tenants that live in the cell that is split. Below feature "
+            "level 14, they also need an API key. See `quorate cells list`.",
         ),
         Rejected.UNKNOWN: ("conflict", "No split of this cell is in progress."),
         Rejected.FINISHED: (

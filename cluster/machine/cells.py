@@ -19,6 +19,12 @@ from msgspec.structs import replace
 
 from cluster.machine.access.api_keys import Key, KeyId, Opening
 from cluster.machine.access.role_types import TenantName
+from cluster.machine.access.tenant_records import (
+    TENANTS_MAX,
+    create_tenant,
+    has_room_for_tenant,
+    tenant_names,
+)
 from cluster.machine.access.trusted_sso_issuers import SignOn, SignOns
 from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13
 from cluster.machine.base.reducer_registry import KeyedTable, reduces
@@ -242,7 +248,12 @@ def owner_of(state: State, name: str) -> str | None:
         return None
     if (row := placements(state).find(tenant)) is not None:
         return row.cell
-    return HOME if tenant in state.tables.keys.tenants else None
+    return HOME if tenant in tenant_names(state) else None
+
+
+def placed_tenants(state: State) -> set[str]:
+    """Return the tenants that live in cells other than `home`."""
+    return {row.tenant for row in placements(state).rows() if row.cell != HOME}
 
 
 def first_id(number: int) -> int:
@@ -262,7 +273,7 @@ def is_unused(state: State) -> bool:
     """Return whether this cluster has nothing that it would lose by becoming a cell."""
     tables = state.tables
     has_work = state.totals.submitted or tables.schedules or len(tables.workflows)
-    return not (has_work or tables.keys.tenants or identity(state) or state.first_id_after_restore)
+    return not (has_work or tenant_names(state) or identity(state) or state.first_id_after_restore)
 
 
 def move_tenant(state: State, tenant: str, cell: str, effects: Effects) -> None:
@@ -281,7 +292,7 @@ def become_cell(state: State, cell: Cell, effects: Effects) -> None:
 
 
 def _mark_cells_changed(state: State, effects: Effects) -> None:
-    state.tables.keys.cache_token = object()  # Cached principals include the cell of their tenant.
+    state.tables.keys.mark_changed()  # Cached principals include the cell of their tenant.
     effects.cells_changed = True
 
 
@@ -326,6 +337,10 @@ def place_tenant(state: State, command: PlaceTenant, effects: Effects) -> Result
         return Rejected.NOT_READY
     if table.find(tenant) is None and len(table) >= PLACEMENTS_MAX:
         return Rejected.TOO_MANY
+    if cell.name != HOME:  # A deleted tenant's name returns to `home`.
+        if not has_room_for_tenant(state, tenant):
+            return Rejected.TOO_MANY
+        create_tenant(state, tenant)
     move_tenant(state, tenant, cell.name, effects)
     return DONE
 
@@ -443,8 +458,8 @@ RESOURCE_TYPE = ResourceType(
         ),
         Rejected.TOO_MANY: (
             "conflict",
-            f"The directory holds at most {PLACEMENTS_MAX:,} names of tenants. Reuse the name of "
-            "a deleted tenant.",
+            f"The directory holds at most {TENANTS_MAX:,} tenants, and {PLACEMENTS_MAX:,} names "
+            "of tenants. Delete a tenant, or reuse the name of a deleted tenant.",
         ),
     },
 )

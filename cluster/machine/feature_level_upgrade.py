@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from cluster.machine.access.tenant_records import create_records_of_existing_tenants
 from cluster.machine.base.feature_levels import LEVEL_14
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
+from cluster.machine.cells import placed_tenants
 from cluster.machine.command_results import DONE, Result
 from cluster.machine.commands import RaiseLevel
 from cluster.machine.durable import event_retention as retention
@@ -78,6 +80,7 @@ def _migrate_to_level_13(state: State) -> Yielding[None]:
 
 
 def _migrate_to_level_14(state: State) -> None:
+    create_records_of_existing_tenants(state, placed_tenants(state))
     for schedule_id in sorted(state.tables.runs):  # A run may be stuck in a renamed queue.
         if (row := state.tables.schedules.get(schedule_id)) is not None:
             note_changed_schedule(state, row, row)

@@ -19,6 +19,7 @@ from sortedcontainers import SortedDict
 from cluster.machine.access.api_keys import Keys, Openings
 from cluster.machine.access.payload_encryption_keys import PayloadKeys
 from cluster.machine.access.secrets import Secrets
+from cluster.machine.access.tenant_records import TenantRecords
 from cluster.machine.access.tenant_task_names import tenant_task_name
 from cluster.machine.access.tenants import Tenants
 from cluster.machine.access.trusted_sso_issuers import SignOns
@@ -324,6 +325,7 @@ class Tables:
         self.functions.declarations = self[Declarations]
         self.breakers, self.payload_keys = self[Breakers], self[PayloadKeys]
         self.alerts, self.channels, self.incidents = self[Alerts], self[Channels], self[Incidents]
+        self.tenant_records = self[TenantRecords]
         self.undo_log = self[UndoLog]
         self.warm = self.dead.warm = self.job_notes.warm = self.functions.warm = self.jobs.warm
         self[BrokerRecords].warm = self.warm

@@ -26,6 +26,7 @@ from cluster.raft_state import RaftState
 from cluster.recovery import export
 from cluster.recovery.copies import copies
 from cluster.recovery.folders import find_losses
+from cluster.recovery.lost_signals import list_signals, signal_record, signals_of
 from cluster.recovery.report import list_losses
 from cluster.recovery.stored_items import import_parts, stored_items
 from cluster.recovery.tail import Tail
@@ -39,7 +40,8 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--incarnation", default="", help="the id of the cluster of --foundings")
     parser.add_argument("--parts", type=Path, help="a new file for the requests of the import")
     parser.add_argument("--copies", type=Path, help="a new file for requests that submit copies")
-    for flag in ("--export", "--export-workflows", "--export-messages", "--encryption-key-file"):
+    exports = ("--export", "--export-workflows", "--export-messages", "--export-events")
+    for flag in (*exports, "--encryption-key-file"):
         parser.add_argument(flag, type=Path, help="as for `quorate cluster lost`")
     parser.add_argument("--with-finished", action="store_true")
     return parser
@@ -53,7 +55,7 @@ def read_losses(argv: Sequence[str] | None) -> dict[str, Any]:
     foundings = msgspec.json.decode(args.foundings, type=list[FailoverRecord])
     tail, report = find_losses(args.folders, foundings, args.incarnation)
     items = stored_items(tail, with_finished=args.with_finished)
-    report |= list_losses(tail, items, now_ms)
+    report |= list_losses(tail, items, now_ms) | list_signals(tail)
     report["not_exported"] = _export(args, tail, items, report, now_ms)
     if args.parts is not None:
         parts = import_parts(tail, items, report["incarnation"])
@@ -102,6 +104,8 @@ def _export(
             failed.append(str(item.origin.id))
         else:
             lines[paths[type(item)]].append(line(request))
+    if args.export_events is not None:
+        lines[args.export_events] = [line(signal_record(each)) for each in signals_of(tail)]
     if args.copies is not None:  # With the log's time, every run sends the same requests.
         lines[args.copies] = [*map(line, copies(tail, requests(items, tail.state.now_ms), report))]
     for path, content in lines.items():

@@ -5,13 +5,14 @@ Add a new command's name to exactly one of these sets. A test checks that.
 
 from __future__ import annotations
 
-# The command creates or changes jobs, workflows or messages, and the import brings that back. If it
-# has changed a job or workflow that the new primary has too, it is reported.
+# The command creates or changes jobs, workflows, messages or events, and the import brings that
+# back. If it has changed a job or workflow that the new primary has too, it is reported.
 RECOVERED = frozenset({
     "SubmitEach",
     "SubmitJobs", "SubmitMixed", "SubmitLinked", "SubmitDated", "KeyJobs", "KeyColumns", "NoteJobs",
     "CancelJobs", "CancelWithoutCleanUp", "RetryJobs", "RetryFunctions", "ChangeJob", "RemakeJobs",
     "AdvanceFunctions", "AnswerQuestion", "SendMessage", "ImportLost",
+    "SendEvent", "PublishEvent", "ImportSignals",
     "TriggerSchedule", "TriggerDatedSchedule",
     "SubmitWorkflow", "SubmitDatedWorkflow", "CancelWorkflow", "RetryWorkflow", "PauseWorkflow",
     "RerunSteps", "MarkStep", "RerunWithGraph",
@@ -25,7 +26,7 @@ REPORTED = frozenset({
     "PutCheckin", "DeleteCheckin", "HearCheckin",
     "SetBreaker", "SetLimit", "SetControl", "PurgeDead", "Undo",
     "AcquireLock", "ReleaseLock", "SizeLock",
-    "SendEvent", "PublishEvent", "PutHook", "DeleteHook", "PutRule", "DeleteRule",
+    "PutHook", "DeleteHook", "PutRule", "DeleteRule",
     "PutSchedule", "PutLinkedSchedule", "PutOpenSchedule", "PutPipelineSchedule", "DeleteSchedule",
     "PauseSchedule", "ResumeSchedule", "PutCalendar", "DeleteCalendar",
     "StartBackfill", "StartDatedBackfill", "StopBackfill", "CancelBackfill",
@@ -46,6 +47,7 @@ ROUTINE = frozenset({
     "FireSchedule", "FireDatedSchedule", "ReplanSchedule", "SetReleases", "NoteOmissions",
     "MoveIncident", "EscalateIncident", "NoteSuccess", "NoteDelivery", "NoteAct", "PutDeclaration",
     "CopyDirectory", "ConfirmDirectory", "EndSplit", "DropMoved", "RecordCellClusters",
+    "CopyTenants",
     "BeginLife", "BeginFencedLife", "BeginGeneration", "RaiseLevel", "DrainWorker",
     "SetPublicIdSecret",
     "Signed",  # The command inside it counts.

@@ -5,17 +5,21 @@ from __future__ import annotations
 from base64 import b64encode
 from collections.abc import Iterable, Iterator
 from copy import copy
+from itertools import chain
+from typing import TypeVar
 from zlib import crc32
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from cluster.api.nodes.lost_work_import import Source
 from cluster.machine import cells, views
+from cluster.machine.access.tenant_records import tenant_names
 from cluster.machine.base.cold_values import encode_with_values
 from cluster.machine.durable.step_journal import Function
 from cluster.machine.imports.commands import (
     ITEMS_MAX,
     ImportLost,
+    ImportSignals,
     Item,
     Origin,
     Predecessor,
@@ -33,8 +37,11 @@ from cluster.machine.shared_value_types import Attempt
 from cluster.machine.splitting.cross_tenant_references import queue_of
 from cluster.machine.tables import Job, JobExtra
 from cluster.machine.workflows.table import RUNNING, Step, Workflow
+from cluster.recovery.lost_signals import importable_signals
 from cluster.recovery.tail import Tail
 from quorate.wire.parsing.encoded_attributes import have_different_senders
+
+T = TypeVar("T")
 
 PART_BYTES = 512 << 10
 REQUESTS_PER_JOB_MAX = 1_000
@@ -203,18 +210,30 @@ def _add_progress(tail: Tail, item: StoredJob, *, is_blocked: bool) -> None:
             item.callbacks = tables.callbacks.get(watcher.id)
 
 
+def signal_commands(tail: Tail) -> Iterator[ImportSignals]:
+    """Return the commands that go before those of the items: see `lost_signals`."""
+    for signals in _parts(importable_signals(tail)):
+        empty = _command(tail, [], {signal.owner for signal in signals})
+        yield ImportSignals(**asdict(empty), signals=signals)
+
+
 def import_commands(tail: Tail, items: Iterable[Item]) -> Iterator[ImportLost]:
+    for part in _parts(items):
+        yield _command(tail, part, {key_owner(item.origin.queue) for item in part})
+
+
+def _parts(items: Iterable[T]) -> Iterator[list[T]]:
     """Divide the items among commands. A large item gets its own, so that it fails alone."""
-    part, size = list[Item](), 0
+    part, size = list[T](), 0
     for item in items:
         item_size = len(encode_with_values(item))
         if part and (len(part) == ITEMS_MAX or size + item_size > PART_BYTES):
-            yield _command(tail, part)
+            yield part
             part, size = [], 0
         part.append(item)
         size += item_size
     if part:
-        yield _command(tail, part)
+        yield part
 
 
 def _request_keys(item: Item) -> Iterator[str]:
@@ -224,16 +243,15 @@ def _request_keys(item: Item) -> Iterator[str]:
         yield from (key for key, _ in item.overwritten)
 
 
-def _command(tail: Tail, items: list[Item]) -> ImportLost:
-    tables = tail.state.tables
-    owners = sorted({key_owner(item.origin.queue) for item in items})
+def _command(tail: Tail, items: list[Item], tenants: set[str]) -> ImportLost:
+    tables, owners = tail.state.tables, sorted(tenants)
     return ImportLost(
         items,
         tail.first_id,
         tail.first_ms,
         tail.state.now_ms,
         {key: tail.requests[key] for item in items for key in _request_keys(item) if key},
-        tuple(owner for owner in owners if owner in tables.keys.tenants),
+        tuple(owner for owner in owners if owner in tenant_names(tail.state)),
         tuple(row for row in map(tables.payload_keys.find, owners) if row is not None),
     )
 
@@ -243,6 +261,9 @@ def import_parts(
 ) -> Iterator[dict[str, object]]:
     """Yield the `data` of each request, with the `ids` of its items."""
     source = Source.of(tail.state, incarnation)
-    for command in import_commands(tail, items):
+    for command in chain(signal_commands(tail), import_commands(tail, items)):
         data = b64encode(encode_with_values((source, command))).decode()
-        yield {"ids": [str(item.origin.id) for item in command.items], "data": data}
+        if isinstance(command, ImportSignals):
+            yield {"ids": [each.id for each in command.signals], "data": data, "signals": True}
+        else:
+            yield {"ids": [str(item.origin.id) for item in command.items], "data": data}

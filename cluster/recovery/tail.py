@@ -8,11 +8,16 @@ from typing import Any
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import astuple
 
 from cluster.api.jobs.write_route_helpers import submitted_ids
+from cluster.machine.access.tenant_records import NO_TENANT
+from cluster.machine.access.views import is_tenant
 from cluster.machine.apply import apply
 from cluster.machine.audit.trail import Signed
+from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.command_results import (
+    EventAlreadyDelivered,
     PerJobCodes,
     Rejected,
     Result,
@@ -22,10 +27,22 @@ from cluster.machine.command_results import (
 )
 from cluster.machine.commands import Batch, decode_command
 from cluster.machine.durable.child_call_table import CALLS
+from cluster.machine.durable.questions import AnswerQuestion
 from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Call, Function, Save
 from cluster.machine.durable.table import PastEvents
 from cluster.machine.effects import Effects, Finished
-from cluster.machine.imports.commands import Imported, ImportLost, Origin, StoredJob, StoredMessage
+from cluster.machine.imports.commands import (
+    Imported,
+    ImportLost,
+    ImportSignals,
+    LostAnswer,
+    LostEvent,
+    Origin,
+    Signal,
+    StoredJob,
+    StoredMessage,
+)
+from cluster.machine.imports.reducer import key_owner
 from cluster.machine.jobs.keys.key_table import KeyRecord
 from cluster.machine.jobs.storage.submit_commands import (
     ON_CONFLICT_AFTER,
@@ -34,6 +51,7 @@ from cluster.machine.jobs.storage.submit_commands import (
 )
 from cluster.machine.mailboxes.resource_type import SendMessage
 from cluster.machine.mailboxes.table import Message
+from cluster.machine.published_event_table import PublishEvent, SendEvent
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workflows.commands import SubmitWorkflow
@@ -80,6 +98,7 @@ class Tail:
         self.recreators: set[int] = set()  # the jobs and workflows for which those were created
         self.workflows: dict[int, Workflow] = {}
         self.messages: list[StoredMessage] = []
+        self.signals: list[Signal] = []
         self.requests: dict[str, KeyRecord] = {}
         self.finished: dict[int, Finished] = {}
         self.journals: dict[int, Function] = {}  # of finished jobs
@@ -149,11 +168,15 @@ class Tail:
         if isinstance(command, Signed):
             command = decode_command(msgspec.Raw(command.command))
         name = type(command).__name__
-        if name in ROUTINE:
-            return
-        if name not in RECOVERED:
+        if isinstance(command, SendEvent | AnswerQuestion | ImportSignals):
+            self._note_signals(command, result)
+        elif name in RECOVERED:
+            self._note_work(command, result, first_id)
+        elif name not in ROUTINE:
             self.other_changes[name] += 1
-        elif isinstance(result, SubmittedEach):
+
+    def _note_work(self, command: Any, result: Result, first_id: int) -> None:
+        if isinstance(result, SubmittedEach):
             for at, job, each in zip(command.places, command.jobs, result.results, strict=True):
                 if isinstance(each, Submitted):
                     self._note_command(job.submission(command.options[at]), each, first_id)
@@ -169,20 +192,46 @@ class Tail:
         elif isinstance(result, ScheduleFired) or any(
             each not in self.lost for each in self._changed_ids(command, result)
         ):
-            self.other_changes[name] += 1
+            self.other_changes[type(command).__name__] += 1
             self.edited.update(self._changed_ids(command, result))
 
     def _changed_ids(self, command: Any, result: Result) -> list[int]:
         """Return the existing jobs and workflows that a command has changed."""
         if isinstance(result, PerJobCodes):
             return [i for i, code in zip(command.job_ids, result.codes, strict=True) if not code]
-        if hasattr(command, "question_id"):
-            question = self.state.tables.functions.questions.find(command.question_id)
-            return [0 if question is None else question.job_id]
         ids = [
             getattr(command, name) for name in ("job_id", "workflow_id") if hasattr(command, name)
         ]
         return [*ids, *getattr(command, "job_ids", ()), *getattr(command, "workflow_ids", ())]
+
+    def _note_signals(
+        self, command: SendEvent | AnswerQuestion | ImportSignals, result: Result
+    ) -> None:
+        if isinstance(command, ImportSignals) and isinstance(result, Imported):
+            outcomes = zip(command.signals, result.outcomes, strict=True)
+            self.signals += [signal for signal, refusal in outcomes if not refusal]
+        elif isinstance(command, AnswerQuestion):
+            self._note_answer(command)
+        elif isinstance(command, SendEvent) and not isinstance(result, EventAlreadyDelivered):
+            self._note_event(command)
+
+    def _note_event(self, command: SendEvent) -> None:
+        state, owner = self.state, prefix_owner(command.name)
+        event = command if isinstance(command, PublishEvent) else PublishEvent(*astuple(command))
+        event_id = f"event-{state.now_ms}-{len(self.signals) + 1}"
+        owner = owner if is_tenant(state, owner) else NO_TENANT
+        self.signals.append(LostEvent(event_id, owner, state.now_ms, event))
+
+    def _note_answer(self, command: AnswerQuestion) -> None:
+        question = self.state.tables.functions.questions.find(command.question_id)
+        if question is None:  # Its row was evicted at once.
+            self.other_changes[type(command).__name__] += 1
+        elif question.job_id not in self.lost:  # A lost function has the answer in its steps.
+            answer_id, queue = f"answer-{question.id}", question.queue
+            now_ms = self.state.now_ms
+            self.signals.append(
+                LostAnswer(answer_id, key_owner(queue), now_ms, command, question.job_id, queue)
+            )
 
     def _note_submission(self, command: Any, result: Submitted, first_id: int) -> None:
         key, now_ms, ids = command.request_key, self.state.now_ms, submitted_ids(result)

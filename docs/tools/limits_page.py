@@ -108,7 +108,7 @@ Unfinished backfills of a schedule | | machine.schedules.start_and_stop_backfill
 Days in a calendar | | wire.calendars.DAYS_MAX
 
 ## Locks, templates and secrets
-Name of a lock | characters | machine.locks.NAME_CHARACTERS_MAX
+Name of a lock | characters | wire.parsing.job_fields.LABEL_CHARACTERS_MAX
 Time to live of a lock between renewals | seconds | wire.locks.TTL_SECONDS_MAX
 Places in a lock (semaphore) | | wire.locks.PLACES_MAX
 Waiters for one lock | | machine.locks.WAITERS_MAX
@@ -137,7 +137,7 @@ Queues that an API key is restricted to | | wire.api_keys.QUEUES_MAX
 
 ## Objects in a cluster
 Nodes | | cluster.consensus.members.member_list.MEMBERS_MAX
-Tenants | | machine.access.tenants.TENANTS_MAX
+Tenants | | machine.access.tenant_records.TENANTS_MAX
 Named applications | | machine.applications.tables.Applications.rows_max
 Declared tasks | | machine.task_declarations.Declarations.rows_max
 Concurrency limits and rate limits on keys | | machine.limits.table.LIMITS_MAX

@@ -20,7 +20,13 @@ from typing import Any, TypeVar
 
 from ..wire.cluster import TENANT_HEADER, WARNINGS_HEADER
 from ..wire.cluster_identity import SENDER_HEADER
-from ..wire.compatibility import CALLS_OUTSIDE_JOBS, TENANT_OF_A_JOB, UNCHANGED, Mode
+from ..wire.compatibility import (
+    CALLS_OUTSIDE_JOBS,
+    TENANT_OF_A_JOB,
+    TENANT_WITHOUT_STRICT,
+    UNCHANGED,
+    Mode,
+)
 from ..wire.request_meanings import MEANING_HEADER, NAMES_AS_WRITTEN
 from .current_job import CURRENT
 from .strict_mode import warn_once
@@ -70,13 +76,17 @@ def lacks_job() -> bool:
     return bool(SERVED_TENANTS) and not (_is_outside.get() or _job().queue)
 
 
+def _acts_for_tenant(mode: Mode) -> bool:
+    return TENANT_OF_A_JOB.applies_to(mode) or TENANT_WITHOUT_STRICT.applies_to(mode)
+
+
 def tenant_headers(method: str, path: str, mode: Mode) -> dict[str, str]:
     """Returns the header that tells the node for whom a request acts."""
     if origin := job_tenant():
         if method != "PATCH" and _is_by_id(path):
             return {}  # An id needs no namespace, so a handle works wherever it was made.
         tenant, _, sender = origin.partition(" ")
-        is_strict = any(map(TENANT_OF_A_JOB.applies_to, (mode, _job()._mode)))
+        is_strict = _acts_for_tenant(mode) or _acts_for_tenant(_job()._mode)
         meaning = "strict" if is_strict else "compatible"
         headers = {TENANT_HEADER: f"{tenant}; {meaning}", SENDER_HEADER: sender}
         # A node of release 0.3.0 would take a new mode for "strict", but ignores a new header.

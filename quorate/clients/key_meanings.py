@@ -1,4 +1,4 @@
-"""States in a request what its unique keys mean."""
+"""States in a request what its unique keys and its waits mean."""
 
 from __future__ import annotations
 
@@ -6,11 +6,15 @@ from collections.abc import Mapping
 from functools import cache
 from typing import Any
 
-from ..wire.compatibility import KEYS_IN_TENANTS, LISTS_BY_KEY, Mode
-from ..wire.request_meanings import EXPIRED_KEYS, KEYS_PER_QUEUE
+from ..wire.compatibility import KEYS_IN_TENANTS, LISTS_BY_KEY, WAITS_OF_WORKFLOWS, Mode
+from ..wire.request_meanings import EXPIRED_KEYS, KEYS_PER_QUEUE, WAITS_IN_TENANT
 
-_ROWS = {KEYS_PER_QUEUE: KEYS_IN_TENANTS, EXPIRED_KEYS: LISTS_BY_KEY}
-ALL_KEY_MEANINGS = ",".join(_ROWS)
+_ROWS = {
+    KEYS_PER_QUEUE: KEYS_IN_TENANTS,
+    EXPIRED_KEYS: LISTS_BY_KEY,
+    WAITS_IN_TENANT: WAITS_OF_WORKFLOWS,
+}
+ALL_KEY_MEANINGS = f"{KEYS_PER_QUEUE},{EXPIRED_KEYS}"
 
 
 @cache

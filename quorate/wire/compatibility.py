@@ -220,6 +220,18 @@ CALLS_OUTSIDE_JOBS = Behaviour(
     "It has no tenant, and the worker warns once.",
     "It is refused, except under `outside_tenant()`.",
 )
+TENANT_WITHOUT_STRICT = Behaviour(
+    "The requests of a tenant's job on a shared worker with `strict=False`",
+    "named",
+    "They keep their names, which all tenants share.",
+    "They belong to the job's tenant, as with `strict=True`.",
+)
+WAITS_OF_WORKFLOWS = Behaviour(
+    "The events of a workflow that an API key without a tenant submits to one tenant's queues",
+    "named",
+    "They keep their names, so they belong to no tenant.",
+    "They belong to that tenant.",
+)
 
 # -- deploys ---------------------------------------------------------------------------------------
 

@@ -14,13 +14,14 @@ OTHER_CLUSTER = "the data folders belong to another cluster"
 Refusal = Literal[
     "too_old", "other_cell", "other_data_key", "no_tenant", "tenant_deleted", "parent_missing",
     "dependency_missing", "no_room", "no_recipient", "id_in_use", "key_in_use",
-    "older_request_repeated", "history_missing",
+    "older_request_repeated", "history_missing", "no_question", "request_key_reused",
 ]  # fmt: skip
 REFUSALS: dict[Refusal, str] = {
     "too_old": f"it was lost more than {IMPORT_DAYS_MAX} days ago; export and submit it yourself",
     "other_cell": "its tenant lives in another cell",
     "other_data_key": "its tenant has another data key by now; export and submit it yourself",
-    "no_tenant": "its tenant has no API key; create one and repeat the command",
+    "no_tenant": "this cluster does not know its tenant; create an API key for it and repeat the "
+    "command",
     "tenant_deleted": "its tenant has been deleted",
     "parent_missing": "the job or workflow that it belongs to was not imported",
     "dependency_missing": "it depends on a job that this cluster does not know",
@@ -31,6 +32,9 @@ REFUSALS: dict[Refusal, str] = {
     "job with that key may have an outdated payload; export this job and compare the two",
     "history_missing": "the history since the failover is incomplete, so a newer job with its "
     "unique key may have run; export this job, and submit it if it is still current",
+    "no_question": "its question has ended, or was lost too; if the function asks again, answer "
+    "the new question",
+    "request_key_reused": "another request has used its idempotency key since the failover",
     "key_in_use": "an older job holds its unique key; repeat the command when that job has ended",
 }
 
@@ -43,9 +47,9 @@ class LostWorkRequest(Request):
 
 
 class LostWorkOutcome(Answer):
-    """What became of one job, workflow or message. `imported_as` is its own id, or the id of newer
-    work that supersedes it. Otherwise `reason` says why it was refused, and `cell` is set if
-    another cell must import it. Together with `imported_as`, `reason` describes work that
+    """What became of one job, workflow, message, event or answer. `imported_as` is its own id, or
+    the id of newer work that supersedes it. Otherwise `reason` says why it was refused, and `cell`
+    is set if another cell must import it. Together with `imported_as`, `reason` describes work that
     takes effect twice or out of order."""
 
     id: str

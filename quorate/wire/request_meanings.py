@@ -11,3 +11,4 @@ MEANING_HEADER = "X-Quorate-Meaning"
 NAMES_AS_WRITTEN = "names-as-written"  # No name in this request of a job gets the job's tenant.
 KEYS_PER_QUEUE = "keys-per-queue"
 EXPIRED_KEYS = "expired-keys"
+WAITS_IN_TENANT = "waits-in-tenant"  # A workflow in a tenant's queues waits for its events.

@@ -17,7 +17,7 @@ from cluster.machine.commands import Command
 from cluster.machine.durable.questions import AnswerQuestion, TellQuestion
 from cluster.machine.durable.step_journal import AdvanceFunctions
 from cluster.machine.event_rules import PutRule
-from cluster.machine.imports.commands import ImportLost
+from cluster.machine.imports.commands import ImportLost, ImportSignals
 from cluster.machine.incoming_webhooks import PutHook
 from cluster.machine.jobs.description_and_metadata import NoteJobs
 from cluster.machine.task_declarations import PutDeclaration
@@ -29,7 +29,7 @@ SAYING = {
 }  # fmt: skip
 # These carry notifications for people.
 OF_THE_CLUSTER = {MoveIncident, AcknowledgeIncident, EscalateIncident, TellQuestion}
-ALREADY_SEALED = {ImportLost}
+ALREADY_SEALED = {ImportLost, ImportSignals}
 SEARCHED = {NoteJobs}  # lists find jobs by these texts
 # These call their results `value`, or their template data `content`.
 OTHERS = {AdvanceFunctions, AnswerQuestion, StoreTemplate}

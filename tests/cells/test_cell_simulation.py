@@ -62,7 +62,12 @@ async def commit(cell: Cell, *commands: Command) -> list[Any]:
 
 def directory(cell: Cell) -> list[set[object]]:
     state = cell.raft.state
-    found = state.tables.keys, tables.cells(state), tables.placements(state)
+    found = (
+        state.tables.keys,
+        tables.cells(state),
+        tables.placements(state),
+        state.tables.tenant_records,
+    )
     return [set(table.rows()) for table in found]
 
 

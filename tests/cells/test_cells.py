@@ -314,21 +314,22 @@ async def test_a_restored_cell_waits_for_home_and_then_forgets_revoked_keys(cell
 
 
 @pytest.mark.slow
-async def test_a_restored_home_learns_the_cells_and_starts_no_job_of_a_moved_tenant(
+async def test_a_restored_home_learns_the_cells_and_keeps_what_no_split_has_copied(
     tmp_path: Path,
 ) -> None:
     async with running_cells(tmp_path) as cells:
         await cells.must("home", "POST", "/v1/jobs", JOB, await cells.key(tenant="red"))
         backup = await cells.backup("home")  # It is older than the second cell.
         c2 = await cells.add("c2")
-        await c2.proposer.propose(CopyDirectory(placements=(Placement("red", "c2"),)))  # A split.
+        await c2.proposer.propose(CopyDirectory(placements=(Placement("red", "c2"),)))
         await c2.stop()
         home = await cells.restore("home", backup, restore_awaits_cells=True)
         assert not home.leader_duties.is_running
         await c2.start()
         await until(lambda: tables.cell_of(home.raft.state, "red") == "c2")
         await until(lambda: home.leader_duties.is_running)
-        assert not jobs_in(cells, "home")
+        assert jobs_in(cells, "home") == 1
+        assert (await cells.must("home", "GET", "/v1/cells/home"))["stranded_tenants"] == ["red"]
 
 
 @pytest.mark.slow

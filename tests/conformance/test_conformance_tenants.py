@@ -21,7 +21,7 @@ from conformance_examples import (
 from conformance_site import ENCRYPTED, Caller, Site, require_none, until
 
 from cluster.machine import invariants
-from cluster.machine.access import tenant_deletion, tenants
+from cluster.machine.access import tenant_deletion, tenant_records
 from cluster.machine.base.named_resources import NamedTable
 from cluster.machine.base.tenant_row_quotas import TenantUsage
 from cluster.machine.resource_types import RESOURCE_TYPES
@@ -153,6 +153,7 @@ NOT_FILLED: dict[str, str] = {
     "callers": OF_JOBS,
     **dict.fromkeys(("access", "calendars", "payload_keys", "sign_ons", "tenants"), OF_ADMINS),
     **dict.fromkeys(("cell_identity", "cells", "cell_clusters", "placements", "splits"), OF_ADMINS),
+    "tenant_records": OF_ADMINS,
     "schedule_links": "It has no limit of its own: a row belongs to a schedule.",
     "schedule_workflows": "It has no limit of its own: a row belongs to a schedule.",
     "schedule_runs": "A full index refuses nothing; see test_api_pipeline_isolation for shares.",
@@ -276,7 +277,7 @@ async def test_a_version_that_a_full_table_cannot_take_is_refused(
 async def test_the_number_of_tenants_has_a_limit_that_the_refusal_names(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tenants, "TENANTS_MAX", 2)
+    monkeypatch.setattr(tenant_records, "TENANTS_MAX", 2)
     await site.tenant("one")  # the quotas of `default` are the other row
     await site.caller(tenant="two")
     for answer in (

@@ -95,6 +95,36 @@ async def test_tenants_keep_their_keys_and_their_encryption(
     assert len(audited(disaster.standby, "import")) == 1
 
 
+async def test_lost_events_and_answers_reach_their_functions(disaster: Disaster) -> None:
+    app = Scheduler(disaster.urls, retry_seconds=60)
+
+    @app.task(name="listen")
+    async def listen(ctx: Context) -> Any:
+        return (await ctx.event("paid", timeout="1h")).payload
+
+    @app.task(name="approve")
+    async def approve(ctx: Context) -> Any:
+        return (await ctx.ask("Ship it?", bool, timeout="1h")).value
+
+    client, functions = disaster.site.client, disaster.primary.raft.state.tables.functions
+    async with app.client:
+        async with Worker(app):
+            handles = [await listen.submit(), await approve.submit()]
+            await until(lambda: functions.waiting_for("paid") and functions.questions.open)
+        await disaster.cut()
+        await client.events.send("paid", 7)
+        (question_id,) = functions.questions.open
+        await client.questions.answer(str(question_id), True)
+        await disaster.fail_over()
+        export = disaster.site.folder / "events.ndjson"
+        code, report, _ = await disaster.recover("--export-events", str(export))
+        assert (code, len(report["events"]), len(report["answers"])) == (0, 1, 1)
+        event, answer = map(json.loads, export.read_text().splitlines())
+        assert (event["payload"], answer["value"]) == (7, True)
+        async with Worker(app):
+            assert [await each.result(60) for each in handles] == [7, True]
+
+
 async def test_jobs_keep_their_options_and_run_once(disaster: Disaster) -> None:
     app, runs = Scheduler(disaster.urls, retry_seconds=60), list[Any]()
 

@@ -13,7 +13,8 @@ from cluster.machine.access import api_keys
 from cluster.machine.access.api_keys import Key
 from cluster.machine.access.payload_encryption_keys import SetPayloadKey
 from cluster.machine.access.secrets import BindSecret, SetSecret
-from cluster.machine.access.tenants import DropTenant, SetQuotas, Tenant
+from cluster.machine.access.tenant_records import TenantRecord
+from cluster.machine.access.tenants import CopyTenants, DropTenant, SetQuotas, Tenant
 from cluster.machine.access.trusted_sso_issuers import Grant, SetSignOn, SignOn
 from cluster.machine.alerts.channels import Channel, NoteDelivery, SetChannel
 from cluster.machine.alerts.table import (
@@ -59,7 +60,14 @@ from cluster.machine.durable.step_journal import (
     Wait,
 )
 from cluster.machine.event_rules import DeleteRule, PutRule, Rule
-from cluster.machine.imports.commands import ImportLost, Origin, StoredMessage
+from cluster.machine.imports.commands import (
+    ImportLost,
+    ImportSignals,
+    LostAnswer,
+    LostEvent,
+    Origin,
+    StoredMessage,
+)
 from cluster.machine.incoming_webhooks import DeleteHook, Hook, PutHook
 from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
@@ -243,6 +251,7 @@ SAMPLES: list[Command] = [
     BindSecret("red.stripe", ("charge",), b"box"),
     SetPayloadKey("red", b"box", False, b"old"),
     DropTenant("red"),
+    CopyTenants((TenantRecord("red", 7, False, True, b"box", 1, 2, 3, 4, 5, 6, 7),)),
     cells.PutCell("c2", ("https://c2:8000",), True, "home"),
     cells.PlaceTenant("red", "c2"),
     cells.JoinCells(CELL, cells.Cell("home", 0, ("https://home:8000",)), b"nodes"),
@@ -351,6 +360,16 @@ SAMPLES: list[Command] = [
             Begin(0, 0, 0, (Record(b'"a"', 0),)),
             Call(2, 3, 5, Wait(9, b'"c"'), [LinkedGroup(SPEC, [b"1"])], undo=Callback(SPEC)),
             Await(2, 3, 6, Wait(9, b'"d"', 10), Question("ok?", b"{}", "ops", "why", "x", 5)),
+        ],
+    ),
+    ImportSignals(
+        [],
+        2,
+        4,
+        6,
+        signals=[
+            LostEvent("event-5-1", "red", 5, PublishEvent("red.paid", b"1", 60_000)),
+            LostAnswer("answer-3", "default", 5, AnswerQuestion(3, b"true", "ann"), 2, "q"),
         ],
     ),
     ImportLost(

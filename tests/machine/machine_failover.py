@@ -14,9 +14,12 @@ from cluster.machine.apply import apply
 from cluster.machine.base.cold_values import encode_with_values
 from cluster.machine.cells import JoinCells
 from cluster.machine.ids_after_restore import failover_command
+from cluster.machine.published_event_table import PublishEvent
 from cluster.machine.state import State
-from cluster.recovery.stored_items import import_commands, stored_items
+from cluster.recovery.stored_items import import_commands, signal_commands, stored_items
 from cluster.recovery.tail import Tail
+
+LOST_EVENT = PublishEvent("lost", b"1", 60_000)
 
 
 def random_batch(state: State, rng: Random) -> c.Batch:
@@ -48,8 +51,9 @@ def lose_batches(state: State, rng: Random, count: int) -> Tail:
 def lose_and_import(state: State, seed: int) -> list[bytes]:
     """Applies a failover and the import of what it has lost, and returns the log entries."""
     tail, log = lose_batches(state, Random(seed), 10), []
+    tail.apply(c.Batch(tail.state.epoch, tail.state.now_ms, [LOST_EVENT], tail.state.setbacks))
     imports = import_commands(tail, stored_items(tail, with_finished=False))
-    for command in (failover_command(state, 0), *imports):
+    for command in (failover_command(state, 0), *signal_commands(tail), *imports):
         log.append(entry_of(state, command))
         apply(state, c.decode_batch(log[-1]))
     return log

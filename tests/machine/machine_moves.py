@@ -34,7 +34,8 @@ from cluster.machine.access import api_keys as access
 from cluster.machine.access.api_keys import Key, Role
 from cluster.machine.access.payload_encryption_keys import SetPayloadKey
 from cluster.machine.access.secrets import BindSecret, SetSecret
-from cluster.machine.access.tenants import DropTenant, SetQuotas, Tenant
+from cluster.machine.access.tenant_records import TenantRecord
+from cluster.machine.access.tenants import CopyTenants, DropTenant, SetQuotas, Tenant
 from cluster.machine.access.trusted_sso_issuers import Grant, SetSignOn, SignOn
 from cluster.machine.alerts.channels import Channel, NoteDelivery, SetChannel
 from cluster.machine.alerts.table import (
@@ -393,6 +394,11 @@ def _cells(state: State, m: Move) -> c.Command:
             return cells.RecordCellClusters((cells.CellCluster(name, f"i{m.c}", m.a, m.d),))
         case 3:
             return cells.JoinCells(cell, cells.Cell("home", 0, urls), b"nodes")
+        case 4 if m.c % 3 == 2:
+            record = TenantRecord(
+                "red", m.d, m.a % 4 == 0, True, b"box", jobs_max=m.a % 2, weight=2
+            )
+            return CopyTenants((record,))
         case 4:
             keys = (Key("k0", bytes(32), ("admin", "viewer")[m.d % 2]),) * (m.c % 2)
             return cells.CopyDirectory((cell,), (cells.Placement("red", name, m.d),), keys)

@@ -9,13 +9,17 @@ from msgspec.structs import replace
 
 from cluster.machine import commands as c
 from cluster.machine import snapshot
-from cluster.machine.access import api_keys
+from cluster.machine.access import api_keys, tenant_records
 from cluster.machine.access.api_keys import EXPIRED_KEY_RETENTION_MS, Key, Role
+from cluster.machine.access.payload_encryption_keys import SetPayloadKey
 from cluster.machine.access.secrets import SetSecret
-from cluster.machine.access.tenants import DropTenant, SetQuotas, Tenant
+from cluster.machine.access.tenant_records import TenantRecord, tenant_names
+from cluster.machine.access.tenants import CopyTenants, DropTenant, SetQuotas, Tenant
 from cluster.machine.access.trusted_sso_issuers import Grant, SetSignOn, SignOn
 from cluster.machine.alerts.channels import Channel, SetChannel
 from cluster.machine.alerts.table import Alert, SetAlert
+from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14
+from cluster.machine.cells import PlaceTenant, PutCell
 from cluster.machine.command_results import DONE, Rejected
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_6, LEVEL_11, LEVEL_12
 from cluster.machine.limits.circuit_breakers import SetBreaker
@@ -177,3 +181,60 @@ def test_clearing_quotas_needs_no_room(
     state = opened(level)
     rows = Tenant("red", 5), Tenant("blue"), Tenant("blue", 5), Tenant("red"), Tenant("blue", 5)
     assert tell(state, *map(SetQuotas, rows)) == [DONE, cleared, Rejected.FULL, DONE, DONE]
+
+
+def key_of(tenant: str) -> api_keys.AddKey:
+    return api_keys.AddKey(Key(tenant, b"d" * 32, "viewer", tenant=tenant))
+
+
+def test_a_tenant_exists_until_it_is_deleted() -> None:
+    state = opened(LEVEL_14)
+    tell(state, key_of("red"), api_keys.RevokeKey("red"), SetPayloadKey("blue", b"box"))
+    tell(state, SetQuotas(Tenant("acme", 5)), SetQuotas(Tenant("acme")))
+    tell(state, SetQuotas(Tenant("default", submissions_max=5)), SetPayloadKey("default", b"box"))
+    assert tenant_names(state) == {"red", "blue", "acme"}
+    assert tenant_names(snapshot.load([dump(state)])) == {"red", "blue", "acme"}
+    tell(state, *map(DropTenant, ("red", "blue", "acme")))
+    assert not tenant_names(state)
+    assert not state.tables.tenant_records
+
+
+def test_the_upgrade_creates_the_records_of_existing_tenants() -> None:
+    state = opened(LEVEL_13)
+    tell(state, key_of("red"), SetQuotas(Tenant("acme", 5)), SetLimit("tenant", "zeta", weight=2))
+    tell(state, SetPayloadKey("blue", b"box"), SetPayloadKey("gone", b"box"), DropTenant("gone"))
+    tell(state, PutCell("c2", ("http://c2",)), PlaceTenant("green", "c2"))
+    assert not state.tables.tenant_records
+    tell(state, c.RaiseLevel(LEVEL_14), api_keys.RevokeKey("red"))
+    records = {row.name: row for row in state.tables.tenant_records.rows()}
+    assert tenant_names(state) == records.keys() == {"red", "acme", "zeta", "blue", "green"}
+    assert (records["acme"].jobs_max, records["zeta"].weight) == (5, 2)
+    assert (records["blue"].is_encrypted, records["blue"].box) == (True, b"box")
+
+
+def test_every_way_to_create_a_tenant_has_the_same_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tenant_records, "TENANTS_MAX", 2)
+    state = opened(LEVEL_14)
+    tell(state, PutCell("c2", ("http://c2",)), key_of("red"), SetQuotas(Tenant("blue")))
+    creations = (
+        key_of("x"),
+        SetQuotas(Tenant("x")),
+        SetPayloadKey("x", b"b"),
+        PlaceTenant("x", "c2"),
+    )
+    assert all(isinstance(each, Rejected) for each in tell(state, *creations))
+    assert tell(state, key_of("blue"), DropTenant("red"), key_of("x")) == [DONE] * 3
+
+
+@pytest.mark.parametrize("is_same_key", [True, False])
+def test_a_copied_record_never_replaces_another_data_key(is_same_key: bool) -> None:
+    state = opened(LEVEL_14)
+    tell(state, PutCell("c2", ("http://c2",)), SetPayloadKey("red", b"own", False), after_ms=5)
+    made_ms = state.now_ms if is_same_key else 1
+    newer = TenantRecord(
+        "red", state.now_ms + 9, is_encrypted=True, box=b"new", box_made_ms=made_ms
+    )
+    tell(state, CopyTenants((newer, TenantRecord("red", 1))))
+    row = state.tables.payload_keys.find("red")
+    assert row is not None
+    assert (row.is_used, row.box) == (True, b"new" if is_same_key else b"own")

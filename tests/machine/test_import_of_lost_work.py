@@ -22,7 +22,7 @@ from cluster.machine.state import State
 from cluster.machine.workers.table import WorkerSpec
 from cluster.recovery import command_kinds
 from cluster.recovery.report import list_losses
-from cluster.recovery.stored_items import import_commands, stored_items
+from cluster.recovery.stored_items import import_commands, signal_commands, stored_items
 from cluster.recovery.tail import Tail
 from tests.nightly import size
 
@@ -72,6 +72,8 @@ def check_seed(seed: int) -> int:
     items = stored_items(tail, with_finished=seed % 4 == 0)
     listed = {int(job["job_id"]) for job in list_losses(tail, items, 0)["jobs"]}
     assert {i for i in tail.state.tables.jobs if i >= tail.first_id} <= listed
+    for command in signal_commands(tail):
+        tell(state, command)
     apply(state, c.Batch(state.epoch, state.now_ms, [], state.setbacks))  # fires the due timers
     newer = {i for i in state.tables.jobs if i >= tail.first_id}
 

@@ -72,7 +72,12 @@ def send_as_release_030(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @asynccontextmanager
 async def running(
-    folder: Path, *, strict: bool = False, key: str | None = None, **settings: Any
+    folder: Path,
+    *,
+    strict: bool = False,
+    name: str | None = None,
+    key: str | None = None,
+    **settings: Any,
 ) -> AsyncIterator[Site]:
     (keys := folder / "keys").write_text(f"{'ab' * 32}\nred={'cd' * 32}\ngreen={'ef' * 32}\n")
     async with AsyncExitStack() as stack:
@@ -84,7 +89,7 @@ async def running(
             await admin.access.create(tenant, role="admin", tenant=tenant)
             if tenant != "blue":
                 await admin.transport.json("PUT", f"/v1/tenants/{tenant}/encryption", {})
-        site = Site(admin, Scheduler(url, key=key, strict=strict))
+        site = Site(admin, Scheduler(url, key=key, strict=strict, name=name))
         stack.push_async_callback(site.app.close)
         await enter(Worker(site.app, queues=QUEUES, grace=0))
         yield site

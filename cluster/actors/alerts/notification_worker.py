@@ -30,6 +30,7 @@ from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.actors.workers.long_polls import PollingWorkers
 from cluster.actors.workers.registry import WorkerRegistry
+from cluster.machine.access.views import is_tenant
 from cluster.machine.alerts.channels import Channel, NoteDelivery
 from cluster.machine.alerts.table import Alert, incident_responses
 from cluster.machine.durable.questions import questions
@@ -269,8 +270,7 @@ class Notifier(Actor):
         """Return the name prefix of the channel's tenant, or "" if it has no tenant. Messages omit
         the prefix, because tenants never see it."""
         tenant, dot, _ = channel.name.partition(".")
-        keys = self._raft.state.tables.keys.rows() if dot else ()
-        return f"{tenant}." if any(key.tenant == tenant for key in keys) else ""
+        return f"{tenant}." if dot and is_tenant(self._raft.state, tenant) else ""
 
     def _build_delivery(self, job: Assignment) -> _Delivery:
         """Build a job's message from its incident. The text in the payload is not trusted, because

@@ -10,9 +10,11 @@ from hashlib import blake2b
 from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from cluster.actors.payloads.encryption_envelopes import escape_plaintext
 from cluster.machine.applications.tables import StepCode
+from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.workflows.commands import StepPlan
 from cluster.machine.workflows.outline import outline_of
 from cluster.machine.workflows.table import Workflow
@@ -52,7 +54,10 @@ def step_code(
     if is_fixed:
         texts = (b"null".join(plan.texts) if plan.has_job else b"", plan.items)
         plain = (split_traceparent(escape_plaintext(decrypt(text)))[0] for text in texts)
-        payload = digest_of((*map(_json_digest, plain), plan.wait))
+        # The run of a tenant has the tenant's prefix on its events, and shared code has none.
+        prefix = f"{prefix_owner(plan.spec.queue)}."
+        wait = plan.wait and replace(plan.wait, event=plan.wait.event.removeprefix(prefix))
+        payload = digest_of((*map(_json_digest, plain), wait))
     return StepCode(outline.task, outline.inputs, outline.after, digest_of(conditions), payload)
 
 

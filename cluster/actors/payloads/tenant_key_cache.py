@@ -14,6 +14,8 @@ from cluster.actors.payloads.encryption_envelopes import (
     decrypt_envelopes,
     decrypt_text_envelopes,
 )
+from cluster.machine.access import tenant_records
+from cluster.machine.access.views import is_tenant
 
 if TYPE_CHECKING:
     from cluster.machine.access.payload_encryption_keys import PayloadKey
@@ -22,7 +24,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("quorate.payloads")
 
 RETRY_S = 5
-NO_TENANT = "default"  # The owner of names without a tenant prefix.
+NO_TENANT = tenant_records.NO_TENANT  # The owner of names without a tenant prefix.
 
 
 class DataKeyMissing(Overloaded):
@@ -55,8 +57,6 @@ class DataKeys:
         self._raft = raft
         self._keys = keys
         self._cache: dict[str, tuple[PayloadKey, TenantCipher]] = {}
-        # (API key version, tenants with API keys)
-        self._tenants: tuple[object, set[str]] = None, set()
 
     @property
     def is_on(self) -> bool:
@@ -87,12 +87,8 @@ class DataKeys:
     def owner_of(self, name: str) -> str:
         """Return the tenant that owns a name, such as an event's or a channel's. `order.paid`
         belongs to the default tenant unless a tenant named `order` exists."""
-        tenant, tables = tenant_of(name), self._raft.state.tables
-        if tables.payload_keys.find(tenant) is not None:
-            return tenant
-        if self._tenants[0] is not tables.keys.cache_token:
-            self._tenants = tables.keys.cache_token, {row.tenant for row in tables.keys.rows()}
-        return tenant if tenant in self._tenants[1] else NO_TENANT
+        tenant, dot, _ = name.partition(".")
+        return tenant if dot and is_tenant(self._raft.state, tenant) else NO_TENANT
 
     def lacks_key(self, name: str) -> bool:
         """Return whether this node cannot decrypt the queue's payloads, and log the reason if

@@ -13,12 +13,12 @@ from contextvars import ContextVar
 from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple, Protocol, Self
 
-from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import ROLES, AccessRight, RequiredPermission
 from cluster.machine import cells, views
 from cluster.machine.access.api_keys import Key
 from cluster.machine.access.role_types import Role
+from cluster.machine.access.views import has_tenants, is_tenant
 from cluster.machine.queue_and_task_controls import QueueSet
 from quorate.wire.cluster import TENANT_HEADER
 from quorate.wire.request_meanings import MEANING_HEADER
@@ -152,21 +152,15 @@ def within_tenant(principal: Principal, tenant: str) -> Principal:
 
 def names_a_tenant(state: State, names: str) -> bool:
     """Returns whether one of the comma-separated names is a tenant. `*` stands for any name."""
-    with_keys, encrypted = state.tables.keys.tenants, state.tables.payload_keys
     if names == "*":
-        return bool(with_keys) or len(encrypted) > (encrypted.find(NO_TENANT) is not None)
-    return any(
-        name != NO_TENANT and (name in with_keys or encrypted.find(name) is not None)
-        for name in names.split(",")
-    )
+        return has_tenants(state)
+    return any(is_tenant(state, name) for name in names.split(","))
 
 
 def for_job_of(state: State, principal: Principal, tenant: str) -> Principal:
     """Returns the principal of a request that a job of `tenant` has sent. An API key of a tenant
     stays in its own tenant, and a name that is no tenant's changes nothing."""
-    tables = state.tables
-    exists = tenant in tables.keys.tenants or tables.payload_keys.find(tenant) is not None
-    if principal.tenant or not exists or tenant == NO_TENANT or "read" not in principal.rights:
+    if principal.tenant or not is_tenant(state, tenant) or "read" not in principal.rights:
         return principal
     acting = _acting_principal(principal, tenant)
     if not principal.cell:

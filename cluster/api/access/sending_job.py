@@ -13,7 +13,8 @@ The header `X-Quorate-Job-Tenant` has a tenant and, from the SDK, a mode:
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
@@ -118,6 +119,16 @@ class SendingJob:
 SENDING_JOB: ContextVar[SendingJob | None] = ContextVar("sending_job", default=None)
 # The words of `request_meanings` that apply to the current request.
 MEANINGS: ContextVar[Sequence[str]] = ContextVar("meanings", default=())
+
+
+@contextmanager
+def stating(*meanings: str) -> Iterator[None]:
+    """Runs the block as if the request had stated exactly these meanings."""
+    token = MEANINGS.set(meanings)
+    try:
+        yield
+    finally:
+        MEANINGS.reset(token)
 
 
 def stated_meanings(request: web.Request) -> Sequence[str]:

@@ -62,7 +62,7 @@ async def put_encryption(call: ApiRequest[EncryptionRequest, Query]) -> Encrypti
 
 def _unencrypted_queues(services: Services) -> list[str]:
     state = services.raft.state
-    tenants = {NO_TENANT, *(row.tenant for row in views.keys(state).rows())}
+    tenants = {NO_TENANT, *views.keys(state).tenants}
     tenants |= {row.tenant for row in access_views.payload_keys(state).rows() if row.is_used}
     names = (queue.name for queue in views.queues(state))
     return sorted(name for name in names if tenant_of(name) not in tenants)

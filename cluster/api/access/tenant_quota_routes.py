@@ -64,7 +64,7 @@ def _answer(
     )  # fmt: skip
 
 
-@routes.add("GET", "/v1/tenants", "List the tenants that have keys or quotas", need=OPERATE_TENANT)
+@routes.add("GET", "/v1/tenants", "List the tenants", need=OPERATE_TENANT)
 async def list_tenants(call: ApiRequest[None, Query]) -> Items[TenantAnswer]:
     services, state = call.services, call.services.raft.state
     caller_tenant = PRINCIPAL.get().tenant
@@ -94,7 +94,7 @@ async def get_tenant(call: ApiRequest[None, Query]) -> TenantAnswer:
 @routes.add(
     "PUT",
     "/v1/tenants/{name}",
-    "Set a tenant's quotas; existing jobs and schedules are kept",
+    "Create a tenant or set its quotas; existing jobs and schedules are kept",
     need=ADMIN,
 )
 async def put_tenant(call: ApiRequest[Quotas, Query]) -> TenantAnswer:

@@ -10,6 +10,7 @@ from cluster.actors.applications.graph_differences import step_code
 from cluster.actors.services_for_api import Services
 from cluster.api.applications.manifest import plans_of, stored_manifest
 from cluster.api.errors import ProblemError
+from cluster.api.workflows.waits_in_tenants import with_waits_in_tenant
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.workflows.commands import StepPlan
 from cluster.machine.workflows.table import Workflow
@@ -25,7 +26,7 @@ async def declared_plans(services: Services, flow: Workflow) -> tuple[StepPlan, 
     if flow.schedule_id or len(candidates := own or declaring) != 1:
         return ()
     workflow = stored_manifest(services, candidates[0]).workflows[flow.name]
-    plans = await plans_of(services, candidates[0], workflow)
+    plans = with_waits_in_tenant(services, await plans_of(services, candidates[0], workflow))
     return tuple(_with_input(services, flow, plan, plan.id in workflow.fixed) for plan in plans)
 
 

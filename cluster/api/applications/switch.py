@@ -25,6 +25,7 @@ from cluster.api.access.quota_enforcement import (
     require_schedule_quota,
 )
 from cluster.api.access.role_permissions import DEFINE_TENANT
+from cluster.api.access.sending_job import stating
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.applications.manifest import Declared, acting_for, problems_of
 from cluster.api.applications.task_defaults import default_changes
@@ -52,6 +53,7 @@ from quorate.wire.event_rules import RuleRequest
 from quorate.wire.parsing.encoded_attributes import RULE_TAG
 from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX
 from quorate.wire.parsing.schedule_fields import SCHEDULE_ID, SCHEDULE_ID_RULE
+from quorate.wire.request_meanings import WAITS_IN_TENANT
 from quorate.wire.schedules import ScheduleRequest
 from quorate.wire.template_digest import content_digest
 from quorate.wire.templates import DECLARED, TemplateContent, kind_of
@@ -99,7 +101,7 @@ class Switch:
             ("rule", declared.rules, self._rule),
             ("template", declared.templates, self._template),
         )
-        with acting_for(self._version):
+        with acting_for(self._version), stating(WAITS_IN_TENANT):
             for kind, requests, compare in kinds:
                 for name, request in requests.items():
                     with problems_of(kind, name):

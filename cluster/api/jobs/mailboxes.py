@@ -51,6 +51,7 @@ from cluster.api.jobs.write_route_helpers import (
 )
 from cluster.api.shared_query_types import PageQuery, WaitQuery
 from cluster.machine import views
+from cluster.machine.access.views import has_tenants
 from cluster.machine.base.tenant_row_quotas import table_full_message
 from cluster.machine.command_results import Rejected, Result, Submitted
 from cluster.machine.commands import ON_CONFLICT_REPLACE, JobGroup, SubmitJobs
@@ -185,7 +186,7 @@ def _address_to_live_job(
         text = (
             f"No live job of task {body.task!r} has this unique key, so the message was not stored."
         )
-        if not (named or PRINCIPAL.get().queues) and services.raft.state.tables.keys.tenants:
+        if not (named or PRINCIPAL.get().queues) and has_tenants(services.raft.state):
             text += " If the job belongs to a tenant, name its queue."
         raise ProblemError("unknown_job", text)
     if len(job_by_queue) > 1:

@@ -9,6 +9,7 @@ from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import Principal
 from cluster.api.jobs.keys_across_queues import other_queues
+from cluster.machine.access.views import has_tenants
 from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.jobs.storage.submit_commands import ON_CONFLICT_CACHE, JobGroup
 from quorate.wire.parsing.encoded_attributes import SCOPE_SEPARATOR, queue_scoped_key, stored_key
@@ -30,6 +31,6 @@ def uncontested_key(services: Services, principal: Principal, group: JobGroup, k
     if "." in queue and (tenant := services.data_keys.owner_of(queue)) != NO_TENANT:
         others = [queue_scoped_key(each, wide) for each in other_queues(state, tenant, queue)]
         return "" if table.has_any([wide, *others]) else scope + wide
-    if wide in table.plain and (state.tables.keys.tenants or services.data_keys.is_on):
+    if wide in table.plain and (has_tenants(state) or services.data_keys.is_on):
         return ""
     return "" if table.has(scope + wide) else wide

@@ -26,6 +26,7 @@ from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.sending_job import MEANINGS, SENDING_JOB, SendingJob
 from cluster.api.errors import require_level
 from cluster.machine import views
+from cluster.machine.access import views as access_views
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_10, LEVEL_12, LEVEL_13
 from cluster.machine.commands import IN_ORDER_POLICIES, JobGroup
 from cluster.machine.jobs.storage.submit_commands import (
@@ -90,7 +91,7 @@ async def _store_keys(services: Services, group: JobGroup, keys: list[str], suff
     is_scoped = is_limited or (has_tenant and (state.level >= LEVEL_13 or bool(SENDING_JOB.get())))
     own, other = (scope, "") if is_scoped else ("", scope)
     earlier = scope if is_limited else ""
-    has_tenants = bool(state.tables.keys.tenants) or services.data_keys.is_on
+    has_tenants = access_views.has_tenants(state) or services.data_keys.is_on
     has_both_forms = is_scoped or has_tenants or state.tables.keys.usage.total
     checks_owner = has_tenants and not is_scoped
     wide_keys = [key + suffix for key in keys]

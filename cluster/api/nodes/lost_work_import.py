@@ -26,9 +26,16 @@ from cluster.api.nodes.lost_work_conflicts import find_successor, remaining_conf
 from cluster.api.nodes.lost_work_keys import separated_items
 from cluster.machine import cells
 from cluster.machine.audit.trail import NoteAct
-from cluster.machine.base.feature_levels import LEVEL_13
+from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14
 from cluster.machine.imports import receipts
-from cluster.machine.imports.commands import Imported, ImportLost, Item, StoredJob, StoredWorkflow
+from cluster.machine.imports.commands import (
+    Imported,
+    ImportLost,
+    ImportSignals,
+    Item,
+    StoredJob,
+    StoredWorkflow,
+)
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.commands import Dependency
 from cluster.machine.jobs.resource_type import jobs_audit_target
@@ -69,7 +76,7 @@ class Source(msgspec.Struct, array_like=True, frozen=True):
 @routes.add(
     "POST",
     "/v1/cluster/import",
-    "Import jobs, workflows and messages that a failover has lost",
+    "Import the work, messages, events and answers that a failover has lost",
     need=ADMIN,
     large=True,
     fills_memory=True,
@@ -82,12 +89,28 @@ async def import_lost_work(call: ApiRequest[LostWorkRequest, Query]) -> LostWork
     source, command = _decode(call.body.data)
     _require_same_cluster(services, source)
     _require_wrapping_keys(services, command)
+    if isinstance(command, ImportSignals):
+        return await _import_signals(services, command)
     async with separated_items(services, command.items) as undecided:
         result = await _import(services, command, undecided)
     if result.new_ids and (signer := SIGNER.get()):
         await propose(services, NoteAct(signer, "import", jobs_audit_target(result.new_ids)))
     pairs = zip(command.items, result.outcomes, strict=True)
     return LostWorkAnswer([await _render(services, command, item, each) for item, each in pairs])
+
+
+async def _import_signals(services: Services, command: ImportSignals) -> LostWorkAnswer:
+    require_level(services.raft.feature_level, LEVEL_14, "importing events and answers needs")
+    result: Imported = await propose(services, command)
+    outcomes = [
+        _refused(services.raft.state, signal.id, signal.name, outcome)
+        if isinstance(outcome, str)
+        else LostWorkOutcome(signal.id, signal.id)
+        for signal, outcome in zip(command.signals, result.outcomes, strict=True)
+    ]
+    if (count := result.outcomes.count(0)) and (signer := SIGNER.get()):
+        await propose(services, NoteAct(signer, "import", f"{count} events and answers"))
+    return LostWorkAnswer(outcomes)
 
 
 async def _import(services: Services, command: ImportLost, undecided: set[int]) -> Imported:
@@ -115,15 +138,21 @@ async def _render(
     if isinstance(outcome, int):
         conflict = await remaining_conflict(services, command, item, outcome)
         return LostWorkOutcome(str(origin.id), str(outcome), conflict)
-    cell = cells.owner_of(state, origin.queue) if outcome == "other_cell" else None
-    return LostWorkOutcome(str(origin.id), None, REFUSALS[cast(Refusal, outcome)], cell)
+    return _refused(state, str(origin.id), origin.queue, outcome)
+
+
+def _refused(state: State, item_id: str, name: str, refusal: str) -> LostWorkOutcome:
+    cell = cells.owner_of(state, name) if refusal == "other_cell" else None
+    return LostWorkOutcome(item_id, None, REFUSALS[cast(Refusal, refusal)], cell)
 
 
 def _decode(text: str) -> tuple[Source, ImportLost]:
     if len(text) // 4 * 3 > BYTES_MAX:
         raise ProblemError("payload_too_large", f"an import may have {BYTES_MAX >> 20} MiB at most")
     try:
-        return decoders.decode_msgpack(b64decode(text), type=tuple[Source, ImportLost])
+        return decoders.decode_msgpack(
+            b64decode(text), type=tuple[Source, ImportLost | ImportSignals]
+        )
     except (ValueError, msgspec.DecodeError, RecursionError):
         problem = "the data cannot be read: run `quorate cluster lost` with the nodes' release"
         raise ProblemError("validation", problem, pointer="/data") from None

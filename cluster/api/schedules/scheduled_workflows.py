@@ -39,6 +39,7 @@ from cluster.api.workflows.failure_rule_below_level_14 import (
     storable_plans,
 )
 from cluster.api.workflows.validate_and_plan_steps import build_step_plans
+from cluster.api.workflows.waits_in_tenants import with_requested_waits
 from cluster.api.workflows.workflow_routes import require_supported_features
 from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14
 from cluster.machine.jobs.links.commands import Callback
@@ -170,6 +171,7 @@ async def _steps_of(services: Services, workflow: WorkflowRequest) -> tuple[Step
     steps = await slicer.run(
         build_step_plans(workflow, services.settings, partial(with_defaults, services))
     )
+    steps = with_requested_waits(services, steps)
     require_supported_features(
         services, workflow, storable_plans(services.raft.feature_level, steps)
     )

@@ -34,6 +34,7 @@ from cluster.api.schedules.runs_by_date import (
 )
 from cluster.api.workflows.item_results import count_results
 from cluster.api.workflows.validate_and_plan_steps import build_step_plans
+from cluster.api.workflows.waits_in_tenants import with_requested_waits
 from cluster.api.workflows.workflow_routes import (
     find_workflow,
     render_workflow,
@@ -357,7 +358,7 @@ async def _rerun_command(
     )
     try:
         building = build_step_plans(definition, services.settings, fill)
-        plans = await TimeSlicer(services.clock).run(building)
+        plans = with_requested_waits(services, await TimeSlicer(services.clock).run(building))
     except ProblemError as problem:
         problem.pointer = "/graph" + (problem.pointer or "").removeprefix("/steps")
         raise

@@ -51,6 +51,7 @@ from cluster.api.jobs.write_route_helpers import (
 from cluster.api.shared_query_types import PageQuery, WaitQuery
 from cluster.api.workflows.failure_rule_below_level_14 import storable_plans
 from cluster.api.workflows.validate_and_plan_steps import build_step_plans
+from cluster.api.workflows.waits_in_tenants import with_requested_waits
 from cluster.machine import views as job_views
 from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.command_results import Rejected, Submitted
@@ -116,7 +117,7 @@ async def submit_workflow(call: ApiRequest[wire.WorkflowRequest, Query]) -> web.
     quote_event_data(services, request)
     fill = partial(placed, services)
     plans = await TimeSlicer(services.clock).run(build_step_plans(request, services.settings, fill))
-    plans = storable_plans(services.raft.feature_level, plans)
+    plans = storable_plans(services.raft.feature_level, with_requested_waits(services, plans))
     require_supported_features(services, request, plans)
     queues = (plan.spec.queue for plan in plans if plan.has_job)
     if request.key and (job := SENDING_JOB.get()):

@@ -19,7 +19,7 @@ from msgspec import Struct
 
 from cluster.machine.access.api_keys import AddKey
 from cluster.machine.access.payload_encryption_keys import SetPayloadKey
-from cluster.machine.access.tenants import SetQuotas
+from cluster.machine.access.tenants import CopyTenants, SetQuotas
 from cluster.machine.audit.trail import Entry, NoteAct, Signed
 from cluster.machine.cells import CopyDirectory
 from cluster.machine.commands import Batch, Unreadable, decode_command
@@ -112,6 +112,8 @@ class Pseudonymizer:
                 self.tenants.add(command.tenant.name)
             elif isinstance(command, CopyDirectory):
                 self.tenants.update(key.tenant for key in command.keys)
+            elif isinstance(command, CopyTenants):
+                self.tenants.update(record.name for record in command.records)
             elif isinstance(command, SetPayloadKey):
                 self.tenants.add(command.tenant)
 

@@ -12,7 +12,12 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from cluster.machine.access.role_types import Role
-from cluster.machine.access.tenants import TOO_MANY_TENANTS, tenants_max
+from cluster.machine.access.tenant_records import (
+    TOO_MANY_TENANTS,
+    create_tenant,
+    has_room_for_tenant,
+    tenants_max,
+)
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
 from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import ResourceType
@@ -103,7 +108,8 @@ class EndGrace(Struct, array_like=True, frozen=True, gc=False, tag=69):
 
 
 class Keys(KeyedTable[str, Key]):
-    """The table of API keys. `cache_token` is replaced on every change, to invalidate caches."""
+    """The table of API keys. To invalidate caches, `cache_token` is replaced on every change of a
+    key, a tenant's record, a cell or a placement."""
 
     section = "keys"
     row = Key
@@ -116,6 +122,11 @@ class Keys(KeyedTable[str, Key]):
         self.usage = TenantUsage()
         self.tenants: dict[str, int] = {}  # the number of keys of each tenant that has any
         self.limited: set[str] = set()  # the ids of the keys of tenants, and of those with queues
+        self.all_tenants: set[str] | None = None  # the cache of `tenant_names`
+
+    def mark_changed(self) -> None:
+        self.cache_token = object()
+        self.all_tenants = None
 
     def find(self, key_id: str) -> Key | None:
         return self._rows.get(key_id)
@@ -125,12 +136,12 @@ class Keys(KeyedTable[str, Key]):
             self._count(row.tenant, 1)
         self._rows[row.id] = row
         (self.limited.add if row.queues else self.limited.discard)(row.id)
-        self.cache_token = object()
+        self.mark_changed()
 
     def drop(self, key_id: str) -> None:
         self._count(self._rows.pop(key_id).tenant, -1)
         self.limited.discard(key_id)
-        self.cache_token = object()
+        self.mark_changed()
 
     def _count(self, tenant: str, change: int) -> None:
         self.usage.add(tenant, change)
@@ -226,12 +237,15 @@ def add_key(state: State, command: AddKey, effects: Effects) -> Result:
     if command.key.is_session:
         keys.evict_sessions(command.key, state.level)
     tenant = command.key.tenant
+    if not has_room_for_tenant(state, tenant):
+        return Rejected.TOO_MANY
     if tenant and tenant not in keys.tenants and state.level >= LEVEL_12:
         if len(keys.tenants) >= tenants_max(state):
             return Rejected.TOO_MANY
     elif not keys.usage.has_room(state, tenant, 1, limit=KEYS_MAX, share=KEYS_SHARE):
         return Rejected.FULL
     keys.put(replace(command.key, created_ms=state.now_ms))
+    create_tenant(state, tenant)
     return DONE
 
 

@@ -13,7 +13,14 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 
 from cluster.machine.access.role_types import TenantName
-from cluster.machine.access.tenants import TOO_MANY_TENANTS, tenants_max
+from cluster.machine.access.tenant_records import (
+    BOX_BYTES_MAX,
+    TOO_MANY_TENANTS,
+    Box,
+    has_room_for_tenant,
+    record_settings,
+    tenants_max,
+)
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
 from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import ResourceType
@@ -23,10 +30,6 @@ from cluster.machine.command_results import DONE, Rejected, Result
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-
-BOX_BYTES_MAX = 1_000
-
-Box = Annotated[bytes, Meta(max_length=BOX_BYTES_MAX)]
 
 
 class PayloadKey(Struct, array_like=True, frozen=True, gc=False):
@@ -83,8 +86,11 @@ def set_payload_key(state: State, command: SetPayloadKey, effects: Effects) -> R
         live_keys = sum([bool(each.box) for each in table.rows()])
         if state.level < LEVEL_12 or live_keys >= tenants_max(state):
             return Rejected.FULL
+    if not has_room_for_tenant(state, command.tenant):
+        return Rejected.FULL
     made_ms = state.now_ms if row is None else row.made_ms
     table.put(PayloadKey(command.tenant, command.box, command.is_used, made_ms))
+    record_settings(state, command.tenant)
     return DONE
 
 

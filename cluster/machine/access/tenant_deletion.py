@@ -6,6 +6,8 @@ The tenant's jobs, schedules and workflows have already ended; see
 
 from __future__ import annotations
 
+from cluster.machine import cells
+from cluster.machine.access.tenant_records import delete_record
 from cluster.machine.access.tenants import DropTenant
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
@@ -27,5 +29,6 @@ def drop_tenant(state: State, command: DropTenant, effects: Effects) -> Yielding
         ):
             if count % DELETIONS_PER_YIELD == 0:
                 yield
+    delete_record(state, tenant, has_cells=cells.identity(state) is not None)
     effects.limits_changed.append(state.tables.limits.find(LimitSubject("tenant", tenant)))
     return DONE

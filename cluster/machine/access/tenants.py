@@ -1,6 +1,6 @@
-"""The quotas of tenants, and the command that deletes a tenant.
+"""The quotas of tenants, and the commands that copy and delete tenants.
 
-A tenant exists as soon as a key names it. It has a row here only if it has a quota.
+A tenant has a row here only if it has a quota. `tenant_records` says which tenants exist.
 """
 
 from __future__ import annotations
@@ -11,7 +11,15 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 
 from cluster.machine.access.role_types import TenantName
-from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
+from cluster.machine.access.tenant_records import (
+    TOO_MANY_TENANTS,
+    TenantRecord,
+    TenantRecords,
+    has_room_for_tenant,
+    record_settings,
+    tenants_max,
+)
+from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12, LEVEL_14
 from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import ResourceType, all_but_name
 from cluster.machine.base.schedule_timing_types import Count
@@ -20,17 +28,6 @@ from cluster.machine.command_results import DONE, Rejected, Result
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-
-TENANTS_MAX = 10_000
-TENANTS_MAX_BEFORE_ISOLATION = 1_000
-TOO_MANY_TENANTS = (
-    f"A cluster holds at most {TENANTS_MAX:,} tenants ({TENANTS_MAX_BEFORE_ISOLATION:,} below "
-    f"feature level {LEVEL_12}). Nothing was stored. Delete a tenant first."
-)
-
-
-def tenants_max(state: State) -> int:
-    return TENANTS_MAX if state.level >= LEVEL_12 else TENANTS_MAX_BEFORE_ISOLATION
 
 
 class Tenant(Struct, array_like=True, frozen=True, gc=False):
@@ -57,11 +54,20 @@ class DropTenant(Struct, array_like=True, frozen=True, gc=False, tag=91):
     tenant: TenantName
 
 
+class CopyTenants(Struct, array_like=True, frozen=True, gc=False, tag=395):
+    """Store those of another cell's records that are newer than this cell's."""
+
+    records: tuple[TenantRecord, ...]
+
+
 class Tenants(KeyedTable[str, Tenant]):
     """The table of quotas."""
 
     section = "tenants"
     row = Tenant
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._rows
 
     def find(self, name: str) -> Tenant:
         return self._rows.get(name) or Tenant(name)
@@ -89,7 +95,10 @@ def set_quotas(state: State, command: SetQuotas, effects: Effects) -> Result:
         and table.find(command.tenant.name).is_default
     ):
         return Rejected.FULL
+    if not has_room_for_tenant(state, command.tenant.name):
+        return Rejected.FULL
     table.put(command.tenant)
+    record_settings(state, command.tenant.name)
     return DONE
 
 
@@ -114,9 +123,11 @@ RESOURCE_TYPE = ResourceType(
     name="tenant",
     level=LEVEL_6,
     counts_as="definitions",
-    tables=(Tenants,),
+    tables=(Tenants, TenantRecords),
+    commands=(CopyTenants,),
+    later={LEVEL_14: (TenantRecords, CopyTenants)},
     audited={SetQuotas: "change", DropTenant: "delete"},
-    reducers=("access.tenant_deletion",),
+    reducers=("access.tenant_deletion", "access.tenant_copies"),
     audit_view=_audit_view,
     tenants=("tenant",),
     forget=_delete_tenant_rows,

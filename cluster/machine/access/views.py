@@ -5,9 +5,17 @@ Queries about API keys are in `cluster.machine.views`, because every request nee
 
 from __future__ import annotations
 
+from itertools import chain
+
 from cluster.machine import cells
 from cluster.machine.access.payload_encryption_keys import PayloadKeys
 from cluster.machine.access.secrets import Secrets
+from cluster.machine.access.tenant_records import (
+    NO_TENANT,
+    has_settings,
+    names_with_settings,
+    tenant_names,
+)
 from cluster.machine.access.trusted_sso_issuers import SignOns
 from cluster.machine.audit.deleted_definitions import AuditDefinitions
 from cluster.machine.audit.trail import AuditShares
@@ -19,15 +27,32 @@ def payload_keys(state: State) -> PayloadKeys:
     return state.tables.payload_keys
 
 
-def tenants(state: State) -> set[str]:
-    """Return the names of all tenants that have API keys, quotas or a payload key."""
+def is_tenant(state: State, name: str) -> bool:
+    """Return whether a tenant of this name exists in any cell. Settings count as well, because
+    tenants have no records below feature level 14."""
+    return name != NO_TENANT and (name in tenant_names(state) or has_settings(state, name))
+
+
+def has_tenants(state: State) -> bool:
+    """Return whether `is_tenant` is true for any name."""
     tables = state.tables
-    names = {row.tenant for row in tables.keys.rows() if row.tenant}
-    if (own_cell := cells.identity(state)) is not None:  # Every cell has the keys of all tenants.
-        names = {name for name in names if cells.cell_of(state, name) == own_cell.name}
-    names.update(row.name for row in tables.tenants.rows())
-    names.update(row.tenant for row in tables.payload_keys.rows() if row.box)
-    return names
+    if tenant_names(state):
+        return True
+    if not (tables.payload_keys or tables.tenants or tables.limits.tenants):
+        return False
+    names = chain(
+        (row.tenant for row in tables.payload_keys.rows()),
+        (row.name for row in tables.tenants.rows()),
+        tables.limits.tenants,
+    )
+    return any(name != NO_TENANT for name in names)
+
+
+def tenants(state: State) -> set[str]:
+    """Return the tenants that live in this cell, and `default` if it has settings."""
+    own_cell = cells.own_cell(state)
+    names = {name for name in tenant_names(state) if cells.cell_of(state, name) == own_cell}
+    return names | names_with_settings(state)
 
 
 def job_counts_by_tenant(state: State) -> YieldingSearch[dict[str, tuple[int, int]]]:

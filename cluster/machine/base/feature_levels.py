@@ -80,5 +80,6 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     LEVEL_14: "named applications and their versions; a waiting run follows its schedule; "
     "a workflow records its rule for failures; "
     "jobs have public ids; "
+    "a tenant is a record, which every cell has; "
     "a durable function without clean-up is cancelled at once, as below level 13",
 }

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from cluster.machine.access.tenant_records import tenant_names
 from cluster.machine.base.feature_levels import LEVEL_12
 
 if TYPE_CHECKING:
@@ -59,7 +60,7 @@ class TenantUsage:
         """Return the usage that counts against this owner's share. A prefix that is not a tenant,
         such as `order` in `order.paid`, counts as no tenant; otherwise every invented prefix would
         get a share."""
-        tenants = state.tables.keys.tenants
+        tenants = tenant_names(state)
         if owner in tenants:
             return self.by_owner.get(owner, 0)
         return self.total - sum([self.by_owner.get(tenant, 0) for tenant in tenants])

@@ -7,13 +7,13 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from cluster.machine.access.payload_encryption_keys import PayloadKey
-from cluster.machine.base.feature_levels import LEVEL_13
+from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Count, Id, Ms
 from cluster.machine.command_results import Done
 from cluster.machine.durable.child_call_table import Called
 from cluster.machine.durable.declarations import Declaration
-from cluster.machine.durable.questions import Question
+from cluster.machine.durable.questions import AnswerQuestion, Question
 from cluster.machine.durable.step_journal import Function
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.checkpoints import Checkpoint
@@ -24,6 +24,7 @@ from cluster.machine.jobs.links.tables import Callbacks, Dependents
 from cluster.machine.jobs.per_job_cost_totals import SpentByJob
 from cluster.machine.jobs.storage.submit_commands import ON_CONFLICT_AFTER, ON_CONFLICT_REPLACE
 from cluster.machine.mailboxes.table import Mailbox, Message
+from cluster.machine.published_event_table import PublishEvent
 from cluster.machine.workflows.item_results import ResultPage
 from cluster.machine.workflows.table import Workflow
 
@@ -183,6 +184,40 @@ class ImportLost(Struct, array_like=True, frozen=True, gc=False, tag=320):
     ended: tuple[Dependency, ...] = ()
 
 
+class LostEvent(Struct, array_like=True, frozen=True, gc=False, tag=0):
+    """An event as it was sent. `owner` is the tenant whose data key applies to it."""
+
+    id: str
+    owner: str
+    sent_ms: Ms
+    event: PublishEvent
+
+    @property
+    def name(self) -> str:
+        return self.event.name
+
+
+class LostAnswer(Struct, array_like=True, frozen=True, gc=False, tag=1):
+    """The answer to a question of the job `job_id`. `name` is that job's queue."""
+
+    id: str
+    owner: str
+    sent_ms: Ms
+    answer: AnswerQuestion
+    job_id: Id
+    name: str
+
+
+Signal = LostEvent | LostAnswer
+
+
+class ImportSignals(ImportLost, array_like=True, frozen=True, gc=False, tag=396):
+    """Deliver lost events and answers, each at most once. `items` is empty. The result is
+    `Imported`, in which a signal's outcome is 0 or the name of a refusal."""
+
+    signals: Annotated[list[Signal], Meta(max_length=ITEMS_MAX)] = []
+
+
 class Imported(Done, array_like=True, frozen=True, gc=False):
     """The result of an import. An item's outcome is the id that stands for it, or the name of a
     refusal. `new_ids` are the items that this command has added."""
@@ -192,5 +227,9 @@ class Imported(Done, array_like=True, frozen=True, gc=False):
 
 
 RESOURCE_TYPE = ResourceType(
-    name="import", level=LEVEL_13, commands=(ImportLost,), reducers=("imports.reducer",)
+    name="import",
+    level=LEVEL_13,
+    commands=(ImportLost, ImportSignals),
+    later={LEVEL_14: (ImportSignals,)},
+    reducers=("imports.reducer",),
 )

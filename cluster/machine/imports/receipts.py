@@ -26,7 +26,7 @@ KEPT_MS = IMPORT_DAYS_MAX * 86_400_000
 PREFIX = "\x1dimported "  # Users' keys are printable.
 
 
-def imported_as(state: State, item_id: int, *, is_rerun: bool = False) -> int:
+def imported_as(state: State, item_id: int | str, *, is_rerun: bool = False) -> int:
     """Return the id that stands for a lost item in this cluster, or 0 if it has no receipt. With
     `is_rerun`, the import of the finished item does not count."""
     record = state.tables.requests.get(f"{PREFIX}{item_id}")
@@ -34,7 +34,7 @@ def imported_as(state: State, item_id: int, *, is_rerun: bool = False) -> int:
 
 
 def write_receipt(
-    state: State, command: ImportLost, item_id: int, as_id: int, *, is_rerun: bool
+    state: State, command: ImportLost, item_id: int | str, as_id: int, *, is_rerun: bool
 ) -> None:
     record = KeyRecord(0, as_id, int(is_rerun), None, max(command.cut_ms, state.now_ms) + KEPT_MS)
     keep_until_expiry(state, REQUEST, f"{PREFIX}{item_id}", record)

@@ -1,10 +1,11 @@
-"""Applies `ImportLost`: decides whether each item is imported, superseded or refused."""
+"""Applies imports: decides whether each item is imported, superseded or refused."""
 
 from __future__ import annotations
 
 from copy import deepcopy
 
 from cluster.machine import cells
+from cluster.machine.access.tenant_records import NO_TENANT, record_settings, tenant_names
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import Rejected, Result, Submitted
@@ -14,20 +15,24 @@ from cluster.machine.imports import receipts
 from cluster.machine.imports.commands import (
     Imported,
     ImportLost,
+    ImportSignals,
     Item,
+    LostAnswer,
+    LostEvent,
     StoredJob,
     StoredMessage,
     StoredWorkflow,
 )
 from cluster.machine.imports.jobs import import_job, repeat_calls_of
 from cluster.machine.imports.schedule_runs import record_imported_run
+from cluster.machine.imports.signals import deliver_answer, deliver_event
 from cluster.machine.imports.workflows import import_workflow
 from cluster.machine.mailboxes.delivery import deliver, open_mailbox, why_not_deliverable
 from cluster.machine.state import State
 from quorate.wire.lost_work import Refusal
 
 ITEMS_PER_YIELD = 20
-NO_TENANT = "default"  # Its data key encrypts the queues without a prefix.
+DELIVERED = 1  # What the receipt of a signal has in place of an id.
 
 
 def key_owner(queue: str) -> str:
@@ -45,7 +50,7 @@ def import_lost(state: State, command: ImportLost, effects: Effects) -> Yielding
         is_rerun = not isinstance(item, StoredMessage) and item.is_rerun
         outcome: int | Refusal | None = (
             receipts.imported_as(state, origin.id, is_rerun=is_rerun)
-            or _refusal(state, command, item)
+            or _refusal(state, command, origin.queue)
             or refusals.get(key_owner(origin.queue))
         )
         if not outcome:
@@ -60,10 +65,30 @@ def import_lost(state: State, command: ImportLost, effects: Effects) -> Yielding
     return result
 
 
-def _refusal(state: State, command: ImportLost, item: Item) -> Refusal | None:
+@reduces(ImportSignals)
+def import_signals(state: State, command: ImportSignals, effects: Effects) -> Yielding[Result]:
+    result, refusals = Imported([], []), _tenant_refusals(state, command)
+    for signal in command.signals:
+        yield
+        if receipts.imported_as(state, signal.id):
+            result.outcomes.append(0)
+            continue
+        refusal = _refusal(state, command, signal.name) or refusals.get(signal.owner)
+        if refusal is None and isinstance(signal, LostEvent):
+            refusal = yield from deliver_event(state, signal, effects)
+        elif refusal is None and isinstance(signal, LostAnswer):
+            refusal = deliver_answer(state, signal, effects)
+        if refusal is None:
+            receipts.write_receipt(state, command, signal.id, DELIVERED, is_rerun=False)
+            _restore_data_key(state, command, signal.owner)
+        result.outcomes.append(refusal or 0)
+    return result
+
+
+def _refusal(state: State, command: ImportLost, name: str) -> Refusal | None:
     if state.now_ms >= command.cut_ms + receipts.KEPT_MS:
         return "too_old"
-    is_elsewhere = cells.owner_of(state, item.origin.queue) not in (None, cells.own_cell(state))
+    is_elsewhere = cells.owner_of(state, name) not in (None, cells.own_cell(state))
     return "other_cell" if is_elsewhere else None
 
 
@@ -75,7 +100,7 @@ def _tenant_refusals(state: State, command: ImportLost) -> dict[str, Refusal]:
         if new is not None and new.box != old.box and not 0 < new.made_ms == old.made_ms:
             refusals[old.tenant] = "other_data_key"
     for tenant in command.tenants:
-        if tenant not in tables.keys.tenants:
+        if tenant not in tenant_names(state):
             refusals[tenant] = "no_tenant"
     for entry in tables.audit.rows() if command.tenants else ():
         if entry.at_ms >= command.cut_ms and entry.deleted_tenant:
@@ -88,6 +113,7 @@ def _restore_data_key(state: State, command: ImportLost, tenant: str) -> None:
     for row in command.payload_keys:
         if row.tenant == tenant and state.tables.payload_keys.find(tenant) is None:
             state.tables.payload_keys.put(row)
+            record_settings(state, tenant)
 
 
 def _import(

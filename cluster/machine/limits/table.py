@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
 from msgspec import Meta, Struct, to_builtins
 from msgspec.structs import replace
 
+from cluster.machine.access.tenant_records import record_settings
 from cluster.machine.access.tenant_task_names import (
     TENANT_SEPARATOR,
     task_name_for_audit,
@@ -378,6 +379,8 @@ def set_limit(state: State, command: SetLimit, effects: Effects) -> Result:
     is_counted = row.name in state.tables.tenants_running
     if row.kind == "tenant" or (row.is_tenant_task_limit and is_counted == row.is_default):
         state.tables.count_tenants()
+    if row.kind == "tenant" and state.tables.tenant_records.find(row.name) is not None:
+        record_settings(state, row.name)
     effects.limits_changed.append(row)
     return DONE
 

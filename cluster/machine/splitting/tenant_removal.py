@@ -15,6 +15,7 @@ from itertools import chain
 from msgspec.structs import replace
 
 from cluster.machine.access.secrets import SecretBindings, Secrets
+from cluster.machine.access.tenant_records import tenant_names
 from cluster.machine.alerts.table import escalations, incident_responses
 from cluster.machine.applications.resource_type import forget_application
 from cluster.machine.applications.tables import ChosenGraphs
@@ -70,7 +71,7 @@ class TenantRemoval:
         return self._removes_tenant(prefix_owner(name))
 
     def _removes_setting(self, owner: str) -> bool:
-        is_tenant = owner in self._tenants or owner in self._tables.keys.tenants
+        is_tenant = owner in self._tenants or owner in tenant_names(self._state)
         return is_tenant and self._removes_tenant(owner)
 
     def _removes_jobs(self, job_ids: Iterable[int]) -> bool:
@@ -259,7 +260,8 @@ class TenantRemoval:
 
     def tenants(self) -> Iterator[None]:
         tables = self._tables
-        for tenant in sorted(filter(self._removes_setting, {*self._tenants, *tables.keys.tenants})):
+        names = {*self._tenants, *tenant_names(self._state)}
+        for tenant in sorted(filter(self._removes_setting, names)):
             tables.tenants.drop(tenant)
             tables.payload_keys.forget(tenant)
             tables[AwaitedTopics].drop(tenant)
@@ -332,6 +334,7 @@ KEPT_SECTIONS = {
             "cells",
             "cell_clusters",
             "placements",
+            "tenant_records",
             "splits",
         ),
         "Every cell has the directory, and authenticates every key.",

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
+from cluster.machine.access.tenant_records import tenant_names
 from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12
 from cluster.machine.base.reducer_registry import KeyedTable
 from cluster.machine.base.schedule_timing_types import Ms
@@ -63,7 +64,7 @@ class PastPools(KeyedTable[PoolKey, PastPool]):
         if state.level < LEVEL_12:
             del self._rows[next(iter(self._rows))]
             return
-        tenants, pools_by_tenant = state.tables.keys.tenants, dict[str, list[PoolKey]]()
+        tenants, pools_by_tenant = tenant_names(state), dict[str, list[PoolKey]]()
         for key in self._rows:
             owner = prefix_owner(key[1][0]) if key[1] else ""
             pools_by_tenant.setdefault(owner if owner in tenants else "", []).append(key)

@@ -20,9 +20,10 @@ if TYPE_CHECKING:
 
 View = dict[str, Any]
 
-KINDS = ("job", "workflow", "message")
+KINDS = ("job", "workflow", "message", "event", "answer")
 # The last two come from nodes of an earlier release.
 NO_IMPORT_CODES = ("forbidden", "feature_level", "not_found", "method_not_allowed")
+REPEAT_SIGNAL = "take it from --export-events and send it again"
 ACTIONS = {
     "exported": "were accepted and had not finished",
     "finished": "were accepted and finished in the old primary: only their results are imported",
@@ -61,6 +62,8 @@ def add(verbs: Subparsers) -> None:
     for kind in ("workflows", "messages"):
         text = f"write the {kind} to a new file, one per line"
         lost.add_argument(f"--export-{kind}", metavar="FILE", help=text)
+    text = "write the events and the answers to questions to a new file, one per line"
+    lost.add_argument("--export-events", metavar="FILE", help=text)
     text = "import the lost work under its old ids, or submit copies if no import is possible"
     lost.add_argument("--resubmit", action="store_true", help=text)
     lost.add_argument(
@@ -80,7 +83,9 @@ def run_lost(args: Namespace) -> int:
 
     arguments = [*args.data, *["--with-finished"] * args.with_finished]
     arguments += _path_arguments(args, "encryption_key_file")
-    exports = _path_arguments(args, "export", "export_workflows", "export_messages")
+    exports = _path_arguments(
+        args, "export", "export_workflows", "export_messages", "export_events"
+    )
     if not any((Path(folder) / "fenced").is_file() for folder in args.data):
         arguments += with_client(args, failover_arguments)
     elif args.resubmit:  # The folders may have been fenced by a rival that has lost since.
@@ -134,6 +139,9 @@ def _recover(args: Namespace, arguments: list[str], exports: list[str]) -> View:
             losses = _replay(*arguments, f"--copies={copies}") | {"import_refused": error.message}
             with copies.open("rb") as lines:
                 with_client(args, lambda client: submit_copies(client, losses, lines))
+            for entry in (*losses["events"], *losses["answers"]):
+                reason = f"only an import delivers it; run one, or {REPEAT_SIGNAL}"
+                entry.update(action="manual", reason=reason)
     return losses
 
 
@@ -190,9 +198,12 @@ async def _send(client: Client, part: View) -> list[View]:
     try:
         response = await client.transport.json("POST", "/v1/cluster/import", {"data": part["data"]})
     except QuorateError as error:
-        if error.status != 413:
+        if error.status == 413:
+            reason = f"it is too large for one request ({error}); see the setting request_max_bytes"
+        elif part.get("signals") and error.code in ("feature_level", "validation"):
+            reason = f"the cluster cannot import it ({error}); {REPEAT_SIGNAL}"
+        else:
             raise
-        reason = f"it is too large for one request ({error}); see the setting request_max_bytes"
         return [{"id": number, "reason": reason} for number in part["ids"]]
     items: list[View] = response["items"]
     return items
@@ -220,7 +231,7 @@ def unrecovered(losses: View) -> Iterator[str]:
                 yield f"{kind} {entry[f'{kind}_id']} was not recovered: {entry['reason']}"
     if losses["other_changes"]:
         yield f"these changes were not recovered, so repeat them yourself: {_changes_text(losses)}"
-    if {"PublishEvent", "SendEvent"} & losses["other_changes"].keys():
+    if any("reason" in entry for entry in losses["events"]):
         yield "the jobs that rules started for lost events are restored: a new event repeats them"
 
 
@@ -259,11 +270,13 @@ def _losses_text(losses: View, args: Namespace) -> str:
         )
         return "\n".join([*lines, f"{jobs} jobs and {workflows} workflows were submitted again."])
     if args.resubmit:
-        jobs, workflows, messages = (
+        jobs, workflows, messages, events, answers = (
             sum(each.get(f"new_{kind}_id") == each[f"{kind}_id"] for each in losses[f"{kind}s"])
             for kind in KINDS
         )
         lines.append(f"{jobs} jobs, {workflows} workflows and {messages} messages are imported.")
+        if events or answers:
+            lines.append(f"{events} events and {answers} answers to questions are delivered.")
         return "\n".join(lines)
     if losses["other_changes"]:
         lines.append(f"These other changes cannot be imported: {_changes_text(losses)}.")

@@ -12,6 +12,7 @@ from operator import is_
 from typing import cast
 
 from cluster.actors.dispatch.queues.aging_and_deadline_lanes import QueueOrdering
+from cluster.machine.access.tenant_records import tenant_names
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.jobs.assignment_limit_checks import LimitCheck, key_limit_checks, limit_checks
 from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage, KeyUsages, SubjectCosts
@@ -199,13 +200,13 @@ class Headroom:
         return (limit.weight if limit is not None else 0) or 1
 
     def refresh_tenants(self) -> bool:
-        """Refresh `tenants`, and return whether it changed. This is cheap if no API key has
-        changed."""
+        """Refresh `tenants`, and return whether it changed. This is cheap if no API key or
+        tenant has changed."""
         keys = self._state().tables.keys
         if keys.cache_token is self._keys_mark:
             return False
         before, self._keys_mark = self.tenants, keys.cache_token
-        self.tenants = frozenset(key.tenant for key in keys.rows() if key.tenant)
+        self.tenants = frozenset(tenant_names(self._state()))
         return self.tenants != before
 
     def tenant_of(self, queue: str) -> str:

@@ -1,0 +1,49 @@
+"""Decides whose events the `wait_for` steps of a workflow receive, if its sender has no tenant."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from cluster.actors.payloads.tenant_key_cache import NO_TENANT
+from cluster.actors.services_for_api import Services
+from cluster.api.access.principals import PRINCIPAL
+from cluster.api.access.sending_job import MEANINGS, SENDING_JOB
+from cluster.machine.workflows.commands import StepPlan
+from quorate.wire.request_meanings import WAITS_IN_TENANT
+
+Plans = tuple[StepPlan, ...]
+
+
+def with_requested_waits(services: Services, plans: Plans) -> Plans:
+    """Applies `with_waits_in_tenant` if the request asks for that. Otherwise it warns a tenant's
+    job of waits that any tenant can end."""
+    if WAITS_IN_TENANT in MEANINGS.get():
+        return with_waits_in_tenant(services, plans)
+    if (job := SENDING_JOB.get()) is not None:
+        events = (plan.wait.event for plan in plans if plan.wait and plan.wait.event)
+        if NO_TENANT in map(services.data_keys.owner_of, events):
+            job.warn_shared("the events of a workflow")
+    return plans
+
+
+def with_waits_in_tenant(services: Services, plans: Plans) -> Plans:
+    """If all jobs of a workflow are in one tenant's queues, moves its waits into that tenant. A
+    name that already has a tenant stays as it is."""
+    if PRINCIPAL.get().tenant or all(plan.wait is None for plan in plans):
+        return plans
+    owner_of = services.data_keys.owner_of
+    queues = [plan.spec.queue for plan in plans if plan.has_job]
+    owners = {*map(owner_of, queues)}
+    if len(owners) != 1 or NO_TENANT in owners:
+        return plans
+    prefix = f"{owners.pop()}."
+
+    def moved(plan: StepPlan) -> StepPlan:
+        wait, spec = plan.wait, plan.spec
+        if wait is not None and wait.event and owner_of(wait.event) == NO_TENANT:
+            wait = replace(wait, event=prefix + wait.event)
+        if owner_of(spec.queue) == NO_TENANT:
+            spec = replace(spec, queue=queues[0])
+        return replace(plan, wait=wait, spec=spec)
+
+    return tuple(plan if plan.has_job else moved(plan) for plan in plans)
