@@ -304,6 +304,7 @@ class Node:
         self.metrics.add_gauges(self.raft.spiller.gauges)
 
     def _leader_duties(self, ttl_ms: int) -> Supervisor:
+        celery_grace_ms = round(self.settings.celery_lost_seconds * 1000)
         """Build the supervisor of the actors that run only on the leader."""
         settings, clock, raft, proposer = self.settings, self.clock, self.raft, self.proposer
         registry, ready = self.registry, self.ready_queues
@@ -323,7 +324,7 @@ class Node:
                 self.dispatcher,
                 *(duty(raft, proposer, clock) for duty in (Scheduler, Replanner)),
                 TaskDefaultsSyncer(lambda: self.services),
-                FailureDetector(raft, proposer, registry, clock, ttl_ms),
+                FailureDetector(raft, proposer, registry, clock, ttl_ms, celery_grace_ms),
                 *(() if settings.dead_letters_max is None else (self.pruner, self.step_pruner)),
                 MissingReleaseMonitor(raft, proposer, clock, ready, settings.release_wait_seconds),
                 DatedEventNamer(raft, proposer),

@@ -103,7 +103,8 @@ class Attempts(Checker):
         for job in effects.jobs_assigned:
             # A row shows its last attempt; one entry assigns a job once.
             before = self._attempt.get(job.id, 0)
-            if job.attempt != before + 1:
+            is_reclaimed = job.attempt == before and job.started_ms < node.raft.state.now_ms
+            if job.attempt != before + 1 and not is_reclaimed:
                 self._world.fail(f"job {job.id}: attempt {job.attempt} after {before}")
             self._attempt[job.id] = job.attempt
         for finished in effects.jobs_finished:

@@ -7,7 +7,7 @@ listener that misses one can rebuild its data from the state.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from copy import copy
 from itertools import compress, repeat
 from operator import attrgetter
@@ -158,7 +158,7 @@ class Effects(Struct, gc=False):
     functions_woken: list[tuple[int, int, int]]  # (worker id, job id, attempt) whose wait ended
     functions_ended: list[tuple[Job, Function]]  # the step journals of finished jobs
     jobs_undone: list[Finished]  # restored by undo: their earlier ending, marked UNDONE
-    jobs_returning: frozenset[int] = frozenset()  # ready jobs that regain their queue position
+    jobs_returning: set[int] | None = None  # ready jobs that regain their queue position
     has_replays: bool = False  # a dead letter was replayed, so a job may end twice in this entry
     # Dead letters whose replay was undone, each with the length of `jobs_finished` at that time.
     jobs_dead_again: Sequence[tuple[int, Finished]] = ()
@@ -266,6 +266,13 @@ class SubscribedEffects:
                 "them: see `RaftState.on_effects`"
             )
         return getattr(self._effects, name)
+
+
+def note_returning(effects: Effects, job_ids: Iterable[int]) -> None:
+    """Record that these jobs go back to their old positions when they become ready."""
+    if effects.jobs_returning is None:
+        effects.jobs_returning = set()
+    effects.jobs_returning.update(job_ids)
 
 
 def ready_rows(effects: Effects) -> Iterator[Job]:

@@ -44,6 +44,7 @@ ROUTINE = frozenset({
     "CompleteJobs", "CompleteMany", "FailJobs", "FailByOutage", "ReleaseJobs", "PostponeJobs",
     "MeasureJobs", "CorrectCost", "ExpireOfRelease", "HoldJobs", "SaveCheckpoints", "TellQuestion",
     "RegisterWorker", "UpdateWorker", "RemoveWorker", "RenewLock", "MakeRoomForEvent", "BeginUndo",
+    "ReclaimAttempts",
     "FireSchedule", "FireDatedSchedule", "ReplanSchedule", "SetReleases", "NoteOmissions",
     "MoveIncident", "EscalateIncident", "NoteSuccess", "NoteDelivery", "NoteAct", "PutDeclaration",
     "CopyDirectory", "ConfirmDirectory", "EndSplit", "DropMoved", "RecordCellClusters",

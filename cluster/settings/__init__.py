@@ -206,6 +206,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         Meta(ge=0, le=3600),
         _help("time that a worker has to reconnect after its connection closes"),
     ] = 2.0
+    celery_lost_seconds: Annotated[
+        float,
+        Meta(ge=0, le=LONG_SECONDS),
+        _help("time that a lost Celery worker has to return before its started tasks fail"),
+    ] = 180.0
     release_wait_seconds: Annotated[
         float,
         Meta(ge=1, le=LONG_SECONDS),

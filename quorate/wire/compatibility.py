@@ -233,6 +233,15 @@ WAITS_OF_WORKFLOWS = Behaviour(
     "They belong to that tenant.",
 )
 
+# -- workers ---------------------------------------------------------------------------------------
+
+QUEUES_TAKE_TURNS = Behaviour(
+    "A worker that serves several queues without weights",
+    "named",
+    "The oldest job of all its queues starts first.",
+    "The queues take turns, so a backlog in one does not hold up another.",
+)
+
 # -- deploys ---------------------------------------------------------------------------------------
 
 VERSIONED_CODE = Behaviour(

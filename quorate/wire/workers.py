@@ -51,6 +51,13 @@ class WorkerRequest(Request, kw_only=True):
         ]
         | None
     ) = None
+    lost_as: Annotated[
+        Label | None, Meta(description="The id under which the worker was declared lost.")
+    ] = None
+    running: Annotated[
+        list[HeldAttempt],
+        Meta(description="With `lost_as`: its attempts. It keeps those whose jobs still wait."),
+    ] = []
 
 
 class PollRequest(Request):

@@ -131,7 +131,7 @@ class PollLink:
 
     async def run(self) -> None:
         """Registers the worker, and then polls, sends heartbeats and reports until `leave`."""
-        await self._register()
+        await self._register(self._parts.identity.worker_id)
         self._parts.reports.restart((), 0)
         loop = asyncio.get_running_loop()
         self._loops = [
@@ -179,10 +179,11 @@ class PollLink:
     async def _repeat_forever(self, step: Any) -> None:
         """Repeats `step` forever, despite any error other than WorkerRefused."""
         while True:
+            worker_id = self._parts.identity.worker_id
             try:
                 await step()
-            except NotFound:
-                await self._register()  # The cluster dropped the worker after a long silence.
+            except NotFound:  # The cluster dropped the worker after a long silence.
+                await self._register(worker_id)
             except WorkerRefused:
                 raise
             except Unavailable:
@@ -195,9 +196,8 @@ class PollLink:
                 logger.info("%s", error)
                 await asyncio.sleep(PAUSE_SECONDS)
 
-    async def _register(self) -> None:
+    async def _register(self, previous_id: str | None) -> None:
         identity = self._parts.identity
-        previous_id = identity.worker_id
         async with self._register_lock:
             if identity.worker_id != previous_id or self._leaving:
                 return  # Another loop has registered already, or no registration is needed.
@@ -205,6 +205,8 @@ class PollLink:
                 name=identity.name, slots=identity.slots, queues=identity.queues,
                 tasks=identity.tasks, labels=identity.labels, speaks=[SECRETS, STORED, ALL_REPORTS],
             )  # fmt: skip
+            if previous_id is not None and (held := self._held_attempts()):
+                body = replace(body, lost_as=previous_id, running=held)
             while True:
                 try:
                     response = await self._transport.request(
@@ -214,7 +216,9 @@ class PollLink:
                 except ValidationError as error:
                     if body.speaks is None:
                         raise WorkerRefused(error.message, code=error.code) from error
-                    body = replace(body, speaks=None)  # for a node of an earlier release
+                    # A node of an earlier release lacks the newest of these fields.
+                    speaks = body.speaks if body.lost_as else None
+                    body = replace(body, speaks=speaks, lost_as=None, running=[])
                 except AccessDenied as error:
                     if previous_id is None:
                         raise WorkerRefused(error.message, code=error.code) from error
@@ -237,6 +241,22 @@ class PollLink:
             nodes = ", ".join(map(mask_urls, self._parts.nodes))
             logger.info("worker %s polls %s for jobs", registration.worker_id, nodes)
             self._parts.on_registered()
+
+    def _held_attempts(self) -> list[HeldAttempt]:
+        held = dict.fromkeys([*self._parts.runner.running, *self._parts.reports.held])
+        return [HeldAttempt(str(job_id), attempt) for job_id, attempt in held]
+
+    async def _has_new_id(self, worker_id: str | None) -> bool:
+        """Returns whether the worker was declared lost under this id and has registered again,
+        which may have given it its attempts back."""
+        if worker_id == self._parts.identity.worker_id:
+            try:
+                await self._transport.request("GET", f"/v1/workers/{worker_id}")
+            except NotFound:
+                await self._register(worker_id)
+            except QuorateError:
+                return False
+        return self._parts.identity.worker_id not in (None, worker_id)
 
     def _path(self, verb: str) -> str:
         return f"/v1/workers/{self._parts.identity.worker_id}/{verb}"
@@ -278,10 +298,9 @@ class PollLink:
                 await self._heartbeat_now.wait()
         self._heartbeat_now.clear()
         runner, reports = self._parts.runner, self._parts.reports
-        held = dict.fromkeys([*runner.running, *reports.held])
         overrunning = reports.overrunning if self._reports_overruns else ()
         body = HeartbeatRequest(
-            running=[HeldAttempt(str(job_id), attempt) for job_id, attempt in held],
+            running=self._held_attempts(),
             over=[HeldAttempt(str(job_id), attempt) for job_id, attempt in overrunning],
         )
         sent_at, meter = asyncio.get_running_loop().time(), self._parts.usage
@@ -396,8 +415,12 @@ class PollLink:
                 self._outage_log.record_failure(error.message)
                 await asyncio.sleep(DENIED_PAUSE_SECONDS)
                 continue
-            except (Conflict, NotFound):
-                pass  # another attempt holds the job by now, or it is gone
+            except Conflict:  # Another attempt holds the job by now, or the worker was lost.
+                if await self._has_new_id(report.worker_id):
+                    original = report = replace(report, worker_id=self._parts.identity.worker_id)
+                    continue
+            except NotFound:
+                pass
             except QuorateError as error:
                 legacy_report = _for_first_release(report)
                 if isinstance(error, ValidationError) and legacy_report != report:

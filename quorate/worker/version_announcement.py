@@ -17,6 +17,8 @@ from ..application.announcing import announce
 from ..application.manifest import manifest_of
 from ..errors import OutcomeUnknown, QuorateError, TaskDefinitionError, Unavailable, WorkerRefused
 from ..wire.applications import VERSION_LABEL, Announced, AnnounceRequest
+from ..wire.compatibility import QUEUES_TAKE_TURNS
+from ..wire.frames import TURNS_LABEL
 
 if TYPE_CHECKING:
     from ..application.app import Scheduler
@@ -47,6 +49,7 @@ class VersionAnnouncer:
                 f"application {app.name} cannot be declared: {error}"
             ) from None
         self._name, self._connect = app.name, connect
+        self._mode = app._mode
         self._worker_id: str | None = None
         self._reregistered = asyncio.Event()
         self.labels: dict[str, str] = {}
@@ -61,6 +64,8 @@ class VersionAnnouncer:
             raise WorkerRefused(message) from error
         if answer is not None:
             self.labels = {VERSION_LABEL: answer.label}
+            if QUEUES_TAKE_TURNS.applies_to(self._mode):
+                self.labels[TURNS_LABEL] = "true"
             state = "is" if answer.is_current else "is not"
             logger.info("this worker runs %s, which %s the current version", answer.label, state)
 

@@ -126,6 +126,7 @@ from cluster.machine.upgrade_restore_clock_commands import (
     SetPublicIdSecret,
 )
 from cluster.machine.workers.job_requirements import Wants
+from cluster.machine.workers.table import ReclaimAttempts
 from cluster.machine.workflows.commands import (
     CancelWorkflow,
     Edge,
@@ -216,6 +217,7 @@ SAMPLES: list[Command] = [
     c.DrainWorker(1),
     c.RemoveWorker(1, True, "why"),
     c.UpdateWorker(1, WORKER),
+    ReclaimAttempts(2, 1, [(1, 1)]),
     c.StartBackfill("s", [1, 2], "buffer_all", 3, "note"),
     c.StopBackfill("s", 1),
     c.PutCalendar("de", [1, 2], ["a", "b"], "text", "{}", 3),

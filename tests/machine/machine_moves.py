@@ -87,6 +87,7 @@ from cluster.machine.upgrade_restore_clock_commands import (
     SetPublicIdSecret,
 )
 from cluster.machine.workers.job_requirements import Wants
+from cluster.machine.workers.table import ReclaimAttempts
 from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 
 BASE_MS = 1_000
@@ -261,6 +262,14 @@ def _breaker(state: State, m: Move) -> c.Command:
 def _cost(state: State, m: Move) -> c.Command | None:
     by, ids, attempts = _attempts(state, m)
     return CorrectCost(by, ids[0], attempts[0], "customer", m.d) if ids else None
+
+
+def _reclaim(state: State, m: Move) -> c.Command:
+    """Lets a worker claim the latest attempts of the jobs that one worker has held."""
+    tried = [job for job in state.tables.jobs.values() if job.attempt]
+    former_id = tried[m.b % len(tried)].worker_id if tried else 0
+    attempts = sorted((job.id, job.attempt) for job in tried if job.worker_id == former_id)
+    return ReclaimAttempts(_worker(state, m.a), former_id, attempts)
 
 
 def _release(state: State, m: Move) -> c.Command:
@@ -555,6 +564,7 @@ def _checkin(state: State, m: Move) -> c.Command:
 Maker = Callable[[State, Move], c.Command | None]
 KINDS: tuple[Maker, ...] = (
     _submit, _submit, _submit, _assign, _assign, _assign, _complete, _fail, _fail, _release,
+    _reclaim,
     _cancel, _retry, _retry, _purge,
     _register, _update, _drain, _remove, pass_time, pass_time, *SCHEDULE_KINDS,
     _assign_many, _assign_many, _complete_many, _set_time_back, _set_time_back,

@@ -29,7 +29,10 @@ from cluster.actors.dispatch.spot_worker_rebalancing import PreemptionCosts
 from cluster.actors.workers.session import Session
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.tables import Job
+from cluster.machine.workers.capability_labels import CELERY_LABEL
+from cluster.policy.dispatch.fair_sharing import FairShares
 from cluster.policy.dispatch.hash_ring import HashRing
+from quorate.wire.frames import TURNS_LABEL
 from quorate.wire.parsing.worker_price_label import PREEMPTIBLE_LABEL
 
 if TYPE_CHECKING:
@@ -260,7 +263,18 @@ def pools_with_most_credit(groups: Sequence[PoolGroup], wanted: int) -> list[Dis
 
 # -- available worker index ------------------------------------------------------------------------
 
-PoolSignature = tuple[tuple[str, ...], tuple[str, ...], bool, bool]
+
+class PoolSignature(NamedTuple):
+    """What the workers of a pool have in common."""
+
+    queues: tuple[str, ...]
+    tasks: tuple[str, ...]
+    is_last: bool
+    is_preemptible: bool
+    takes_turns: bool
+    runs_celery: bool
+
+
 PoolOrGroup = TypeVar("PoolOrGroup", "DispatchPool", PoolGroup)
 
 
@@ -268,26 +282,21 @@ class DispatchPool:
     """Workers that offer the same queues and tasks. `members` counts all of them, and `size` counts
     those with credit."""
 
-    def __init__(
-        self,
-        capacity: DispatchPools,
-        queues: tuple[str, ...],
-        tasks: tuple[str, ...],
-        is_deprioritised: bool,
-        is_preemptible: bool,
-    ) -> None:
+    def __init__(self, capacity: DispatchPools, signature: PoolSignature) -> None:
         self.capacity = capacity
-        self.queues = queues
-        self.tasks = tasks
-        self.is_last = is_deprioritised
-        self.is_preemptible = is_preemptible
+        self.signature = signature
+        self.queues = signature.queues
+        self.tasks = signature.tasks
+        self.is_last = signature.is_last
+        self.is_preemptible = signature.is_preemptible
+        self._turns = FairShares() if signature.takes_turns else None  # Whose turn it is, by queue.
         self.members = 0
         self.size = 0
         self.ring: HashRing | None = None  # The hash ring for sticky routing, built on first use.
         # OrderedDict, because a plain dict is slow to find its first entry after many deletions.
         self._by_credit: dict[int, OrderedDict[Session, None]] = {}
         self._credits: list[int] = []  # a heap of the keys, negated
-        self.task_names, self.any_queue = frozenset(tasks), "*" in queues
+        self.task_names, self.any_queue = frozenset(self.tasks), "*" in self.queues
         self.pool_index: PoolIndex | None = None  # The index that lists this pool, in `groups`.
         self.groups: list[PoolGroup] = []
         self._served_lanes: LaneHeaps | None = None
@@ -340,13 +349,19 @@ class DispatchPool:
     def served_lanes(self, ready: ReadyQueues) -> LaneHeaps:
         """Return the lanes that this pool's workers serve."""
         if self._served_lanes is None or self._served_version != ready.version:
+            if self.signature.runs_celery:
+                ready.order_by_submission(self.queues)
             allows_overtaking = self.is_preemptible and self.capacity.is_mixed
             overtake_window_ms = self.capacity.overtake_window_ms if allows_overtaking else None
             if self.pool_index is not None and not self.any_queue:
                 # Do not cache these, because every cached instance is notified of every change.
                 lanes = ready.lanes_with_jobs(self.queues, self.task_names)
-                return LaneHeaps(ready, lanes, overtake_window_ms=overtake_window_ms)
-            self._served_lanes = ready.serve(self.queues, self.tasks, overtake_window_ms)
+                return LaneHeaps(
+                    ready, lanes, overtake_window_ms=overtake_window_ms, turns=self._turns
+                )
+            self._served_lanes = ready.serve(
+                self.queues, self.tasks, overtake_window_ms, self._turns
+            )
             self._served_version = ready.version
         return self._served_lanes
 
@@ -376,10 +391,14 @@ class DispatchPools:
         if self.news is not None:
             self.news[session] = None
         is_preemptible = spec.labels.get(PREEMPTIBLE_LABEL) == "true"
-        offer = (spec.queues, spec.tasks, session.is_last, is_preemptible)
+        takes_turns = TURNS_LABEL in spec.labels and (len(spec.queues) > 1 or ANY in spec.queues)
+        runs_celery = CELERY_LABEL in spec.labels
+        offer = PoolSignature(
+            spec.queues, spec.tasks, session.is_last, is_preemptible, takes_turns, runs_celery
+        )
         pool = self._pools.get(offer)
         if pool is None:
-            pool = self._pools[offer] = DispatchPool(self, *offer)
+            pool = self._pools[offer] = DispatchPool(self, offer)
             self._on_pool_changed(pool, 1)
         if session.pool is pool:
             return
@@ -398,9 +417,8 @@ class DispatchPools:
         pool.join(-1)
         if pool.ring is not None:
             pool.ring.remove(session.worker_id)
-        offer = (pool.queues, pool.tasks, pool.is_last, pool.is_preemptible)
-        if not pool.members and self._pools.get(offer) is pool:
-            del self._pools[offer]
+        if not pool.members and self._pools.get(pool.signature) is pool:
+            del self._pools[pool.signature]
             self._on_pool_changed(pool, -1)
 
     def _on_pool_changed(self, changed: DispatchPool, delta: int) -> None:

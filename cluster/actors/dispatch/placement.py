@@ -21,8 +21,8 @@ from sortedcontainers import SortedList
 
 from cluster.actors.dispatch.available_worker_index import DispatchPool, WorkerShare
 from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
+from cluster.actors.dispatch.queues.fair_share import FairShareGroup
 from cluster.actors.dispatch.queues.lane_heaps import (
-    DEFAULT_GROUP,
     NO_HELD_PRIORITY,
     AnyLane,
     LaneEntry,
@@ -459,10 +459,11 @@ class Placement:
         """Return the heap entry of the first job without worker requirements that may start.
         Priorities count only within the lane's tenant, or within its queue if queues have weights.
         """
-        headroom, fair_share = self._ready.headroom, self._ready.fair_share
-        group = fair_share.group_of(lane.queue) if fair_share is not None else DEFAULT_GROUP
-        if not plain.has_group(group):
-            return None
+        firsts = (self._first_of_group(plain, group) for group in plain.rivals_of(lane))
+        return min(filter(None, firsts), default=None)
+
+    def _first_of_group(self, plain: LaneHeaps, group: FairShareGroup) -> LaneEntry | None:
+        headroom = self._ready.headroom
         while (first := plain.first(group)) is not None:
             if headroom is None or headroom_of(headroom, first[2]):
                 break

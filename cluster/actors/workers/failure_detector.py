@@ -55,6 +55,7 @@ class FailureDetector(Actor):
         registry: WorkerRegistry,
         clock: Clock,
         ttl_ms: int,
+        celery_grace_ms: int = 0,
     ) -> None:
         super().__init__()
         self._raft = raft
@@ -66,6 +67,7 @@ class FailureDetector(Actor):
         self._registry = registry
         self._clock = clock
         self._ttl_ms = ttl_ms
+        self._celery_grace_ms = celery_grace_ms
         self._round_ms = 0
         self._liveness_timers = LivenessTimers(0)
         # The attempts to fail, each with the worker that must be notified afterwards.
@@ -228,7 +230,17 @@ class FailureDetector(Actor):
         now_ms, losses = self._clock.monotonic_ms(), list[Awaitable[object]]()
         for session in sessions:
             reason = self._why_lost(session, now_ms)
-            if reason and self._is_current(session):
+            if not reason or not self._is_current(session):
+                continue
+            if not session.is_awaited and self._registry.runs_unrepeatable_tasks(session.worker_id):
+                log.warning(
+                    "worker w%d has %d s to return before its tasks without acks_late fail: %s",
+                    session.worker_id,
+                    self._celery_grace_ms // 1000,
+                    reason,
+                )
+                losses.append(self._registry.await_return(session, reason, self._celery_grace_ms))
+            else:
                 if log_each:
                     log.warning("worker w%d is lost: %s", session.worker_id, reason)
                 if isinstance(session.sink, PollSink) and (unsent := session.sink.jobs):

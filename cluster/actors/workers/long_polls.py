@@ -7,7 +7,7 @@ between polls wait in the sink for the next poll. Both polls and heartbeats keep
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
@@ -127,9 +127,14 @@ class PollingWorkers:
         self._clock = clock
         self._ttl_ms = ttl_ms
 
-    async def register(self, spec: WorkerSpec) -> int:
-        """Register a polling worker and return its id."""
-        worker_id, _ = await self._registry.register(spec, 0, [], PollSink())
+    async def register(
+        self, spec: WorkerSpec, former_id: int = 0, running: Sequence[tuple[int, int]] = ()
+    ) -> int:
+        """Register a polling worker and return its new id. `running` has the attempts that it held
+        when it was declared lost under `former_id`."""
+        if former_id in self._raft.state.tables.workers:
+            former_id = 0
+        worker_id, _ = await self._registry.register(spec, former_id, [*running], PollSink())
         return worker_id
 
     async def poll(

@@ -46,12 +46,15 @@ from cluster.machine.commands import (
     UpdateWorker,
 )
 from cluster.machine.effects import Effects
+from cluster.machine.feature_level_support import COMMAND_LEVELS
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.ending.reclaimed_attempts import reclaimable_job
+from cluster.machine.workers.table import ReclaimAttempts
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job
-from cluster.machine.workers.capability_labels import EXPLANATIONS, UNDECLARED
+from cluster.machine.workers.capability_labels import CELERY_LABEL, EXPLANATIONS, UNDECLARED
 from cluster.projections.lazy_prometheus_client import gauge
 from cluster.raft_state import RaftState
 from quorate.wire.applications import VERSION_LABEL
@@ -150,7 +153,7 @@ class WorkerRegistry:
         self, spec: WorkerSpec, known_id: int, running: Attempts, sink: WorkerSink
     ) -> tuple[int, Attempts]:
         """Register or reconnect a worker. Return its id, and the attempts in `running` that it no
-        longer owns."""
+        longer owns. A worker that was declared lost keeps the attempts whose jobs still wait."""
         proof = LeadershipProof(self._raft, self._proposer)
         held_before, claimed = self.held_attempts(known_id), set[tuple[int, int]]()
         stale, still_held = list[tuple[int, int]](), set[int]()
@@ -168,6 +171,8 @@ class WorkerRegistry:
             await proof.confirm()
         except (ReadError, OutcomeUnknown):  # Retrying is safe, because registration is idempotent.
             raise NotLeader(None) from None
+        if stale and known_id:
+            stale = await self._reclaim(worker_id, known_id, stale)
         self._require_leader()  # A session must not outlive this leadership.
         old = self.sessions.get(worker_id)
         if old is not None and old.sink is not None and old.sink is not sink:
@@ -186,11 +191,25 @@ class WorkerRegistry:
             await self.release(worker_id, [i for i, _ in missing], [a for _, a in missing])
             if self.sessions.get(worker_id) is not session:
                 raise NotLeader(self._raft.leader_http)
+        if worker_id not in self._raft.state.tables.workers:
+            del self.sessions[worker_id]  # It was removed meanwhile, and now registers as lost.
+            raise NotLeader(self._raft.leader_http)
         self.connect(session, sink)
         session.seen_ms = self._clock.monotonic_ms()
         asyncio.get_running_loop().call_soon(self._catch_up, worker_id, session)
         ended = held_before.items() - held.items() if held != held_before else ()
         return worker_id, stale + [attempt for attempt in ended if attempt in claimed]
+
+    async def _reclaim(self, worker_id: int, former_id: int, attempts: Attempts) -> Attempts:
+        """Give the worker back what it lost under `former_id`. Return the other attempts."""
+        if self._raft.feature_level < COMMAND_LEVELS[ReclaimAttempts]:
+            return attempts
+        for start in range(0, len(attempts), AT_ONCE):
+            state, batch = self._raft.state, attempts[start : start + AT_ONCE]
+            if wanted := [each for each in batch if reclaimable_job(state, former_id, *each)]:
+                await self._proposer.propose(ReclaimAttempts(worker_id, former_id, wanted))
+        held = self.held_attempts(worker_id)
+        return [each for each in attempts if held.get(each[0]) != each[1]]
 
     async def _commit_registration(self, spec: WorkerSpec, known_id: int) -> int:
         row = self._raft.state.tables.workers.get(known_id)
@@ -241,6 +260,29 @@ class WorkerRegistry:
             seen_ms = 0
         commands = self._failure_policy.loss_commands(worker_id, reason, held, texts, seen_ms)
         await asyncio.gather(*map(self._proposer.propose, commands))
+
+    def runs_unrepeatable_tasks(self, worker_id: int) -> bool:
+        """Return whether this is a Celery worker that has started a task without `acks_late`. The
+        transport marks the job of such a task with a checkpoint."""
+        tables = self._raft.state.tables
+        row = tables.workers.get(worker_id)
+        if row is None or CELERY_LABEL not in row.spec.labels:
+            return False
+        return any(job_id in tables.checkpoints.states for job_id in row.running)
+
+    async def await_return(self, session: Session, reason: str, grace_ms: int) -> None:
+        """Give a silent Celery worker `grace_ms` to return, because its loss would fail tasks that
+        may well be running. The tasks that may run again go to other workers at once."""
+        if (sink := session.sink) is not None:
+            self.disconnected(session.worker_id, sink)
+            sink.close_moved(self._raft.leader_http)
+        started = self._raft.state.tables.checkpoints.states
+        others = [each for each in self.held_attempts(session.worker_id) if each not in started]
+        if others:
+            await self._proposer.propose(
+                self._failure_policy.shared_losses(session.worker_id, reason, others)
+            )
+        session.grace_ms, session.is_awaited = grace_ms, True
 
     # -- liveness --------------------------------------------------------------------------------
 

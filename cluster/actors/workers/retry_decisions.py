@@ -121,6 +121,13 @@ class FailurePolicy:
         removal = RemoveWorker(worker_id, True, reason, is_shared and supports_shared)
         return [FailJobs(worker_id, failures), removal] if failures else [removal]
 
+    def shared_losses(self, worker_id: int, reason: str, job_ids: Iterable[int]) -> Command:
+        """Build the command that takes these jobs from a silent worker, and blames none of them."""
+        state = self._raft.state
+        jobs = state.tables.jobs.rows_of(sorted(job_ids))
+        failures = [worker_lost_failure(state, job, reason, is_shared=True) for job in jobs]
+        return FailJobs(worker_id, failures)
+
     def _with_backoff(self, failure: JobFailure) -> JobFailure:
         """Apply the normal retry backoff to a job that may be crashing workers, so that they have
         time to restart."""

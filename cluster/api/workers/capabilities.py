@@ -10,9 +10,15 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from cluster.api.access.tenant_name_prefixes import with_tenant
-from cluster.machine.workers.capability_labels import PREFIX, UNDECLARED, VALUE, version_label
+from cluster.machine.workers.capability_labels import (
+    CELERY_LABEL,
+    PREFIX,
+    UNDECLARED,
+    VALUE,
+    version_label,
+)
 from quorate.wire.applications import VERSION_LABEL
-from quorate.wire.frames import ALL_REPORTS, SECRETS, STORED, WHOLE_LOGS
+from quorate.wire.frames import ALL_REPORTS, BROKER, SECRETS, STORED, TURNS_LABEL, WHOLE_LOGS
 from quorate.wire.parsing.trace_ids import TRACES
 from quorate.wire.workers import BUILT_IN_TASKS
 
@@ -27,6 +33,8 @@ UNDECLARED_LABELS = dict.fromkeys((PREFIX + SECRETS, PREFIX + STORED, UNDECLARED
 
 def stream_worker_labels(offer: Offer) -> dict[str, str]:
     labels = _with_version(offer.labels)
+    if BROKER in offer.speaks:
+        labels = labels | {CELERY_LABEL: VALUE, TURNS_LABEL: VALUE}
     if WHOLE_LOGS in offer.speaks and TRACES in offer.speaks:
         return labels
     if CAPABILITIES.isdisjoint(offer.speaks):

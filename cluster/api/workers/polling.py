@@ -97,7 +97,9 @@ async def register_worker(call: ApiRequest[WorkerRequest, Query]) -> web.Respons
         call.request.remote or "",
         "poll",
     )
-    worker_id = await services.polls.register(spec)
+    former_id = 0 if request.lost_as is None else parse_worker_id(request.lost_as)
+    running = await attempts_of(services, request.running)
+    worker_id = await services.polls.register(spec, former_id, running)
     services.registry.note_api_key(worker_id, PRINCIPAL.get().id)
     location = {"Location": f"/v1/workers/w{worker_id}"}
     return respond(RegisteredAnswer(f"w{worker_id}", ttl_s), 201, location)

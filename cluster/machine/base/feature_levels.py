@@ -79,6 +79,7 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     "finished work is kept within byte budgets",
     LEVEL_14: "named applications and their versions; a waiting run follows its schedule; "
     "a workflow records its rule for failures; "
+    "a returned job keeps its place, and a returning worker its attempts; "
     "jobs have public ids; "
     "a tenant is a record, which every cell has; "
     "a durable function without clean-up is cancelled at once, as below level 13",

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 
 from cluster.machine.applications.tables import WorkerVersion, WorkerVersions
-from cluster.machine.base.feature_levels import BASE_LEVEL, LEVEL_7, LEVEL_10
+from cluster.machine.base.feature_levels import BASE_LEVEL, LEVEL_7, LEVEL_10, LEVEL_14
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import DONE, Registered, Rejected, Result
@@ -80,6 +80,14 @@ class UpdateWorker(Struct, array_like=True, frozen=True, gc=False, tag=18):
 
     worker_id: int
     spec: WorkerSpec
+
+
+class ReclaimAttempts(Struct, array_like=True, frozen=True, gc=False, tag=380):
+    """Give a returning worker the `(job id, attempt)` pairs that it lost under `former_id`."""
+
+    worker_id: int
+    former_id: int
+    attempts: list[tuple[int, int]]
 
 
 class WorkerTotals:
@@ -350,12 +358,12 @@ def _forget_tenant(state: State, tenant: str, effects: Effects) -> Iterator[None
 RESOURCE_TYPE = ResourceType(
     name="worker",
     level=BASE_LEVEL,
-    later={LEVEL_7: ("RemoveWorker.is_shared",), LEVEL_10: (PastPools,)},
+    later={LEVEL_7: ("RemoveWorker.is_shared",), LEVEL_10: (PastPools,), LEVEL_14: (ReclaimAttempts,)},
     counts_as="workers",
     tables=(Workers, PastPools),
-    commands=(RegisterWorker, UpdateWorker),
+    commands=(RegisterWorker, UpdateWorker, ReclaimAttempts),
     audited={DrainWorker: "drain", RemoveWorker: "remove"},
-    reducers=("jobs.ending.worker_gone",),
+    reducers=("jobs.ending.worker_gone", "jobs.ending.reclaimed_attempts"),
     forget=_forget_tenant,
     audit_view=_audit_view,
     refusals={

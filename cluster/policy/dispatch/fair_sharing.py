@@ -50,14 +50,17 @@ class FairShares:
         return max(int(ahead_ms * weight / self._expected_ms(participant)), 0) + 1
 
     def charge(self, participant: str, job_ids: list[int], weight: int) -> None:
-        """Charge a participant for the expected run time of jobs that start."""
+        """Charge a participant for the expected run time of jobs that start, until `ended`."""
+        charge = FairShareCharge(participant, self._expected_ms(participant), weight)
+        self._charges.update(dict.fromkeys(job_ids, charge))
+        self.advance(participant, len(job_ids), weight)
+
+    def advance(self, participant: str, count: int, weight: int) -> None:
+        """Charge a participant for `count` jobs, without a later correction."""
         expected_ms = self._expected_ms(participant)
         virtual_ms = self._virtual_times_ms.get(participant, self._virtual_now_ms)
         self._virtual_now_ms = max(self._virtual_now_ms, virtual_ms)
-        self._virtual_times_ms[participant] = virtual_ms + expected_ms * len(job_ids) / weight
-        self._charges.update(
-            dict.fromkeys(job_ids, FairShareCharge(participant, expected_ms, weight))
-        )
+        self._virtual_times_ms[participant] = virtual_ms + expected_ms * count / weight
         if len(self._virtual_times_ms) > self._prune_threshold:
             self._prune_idle()
 

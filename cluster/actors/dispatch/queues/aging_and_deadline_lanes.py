@@ -1,5 +1,5 @@
-"""Lanes for queues with priority aging or earliest-deadline-first order. Other queues use
-`Lane`."""
+"""Lanes for queues with priority aging, earliest-deadline-first order or order by submission.
+Other queues use `Lane`."""
 
 from __future__ import annotations
 
@@ -25,10 +25,21 @@ DEADLINE_OFFSET_MS = 1 << 50  # Subtracted from deadlines, so that they sort bef
 
 class QueueOrdering(NamedTuple):
     """A queue's ordering options. A waiting job gains one priority level every `aging_ms` (0:
-    never). With `by_deadline`, jobs with a deadline come first within a priority."""
+    never). With `by_deadline`, jobs with a deadline come first within a priority. With
+    `by_submission`, a delayed job goes before the jobs that were submitted after it, as Celery's
+    countdowns do."""
 
     aging_ms: int = 0
     by_deadline: bool = False
+    by_submission: bool = False
+
+    def sort_time_ms(self, entry: QueueEntry) -> int:
+        """Return the time that orders the entry in place of its due time, or 0 if none does."""
+        if self.by_deadline and (job_deadline_ms := deadline_ms(entry)):
+            return job_deadline_ms - DEADLINE_OFFSET_MS
+        if self.by_submission and not entry.attempt and entry.created_ms < entry.run_at_ms:
+            return entry.created_ms
+        return 0
 
 
 def deadline_ms(entry: QueueEntry) -> int:
@@ -40,14 +51,15 @@ def deadline_ms(entry: QueueEntry) -> int:
 
 
 class DeadlineQueue:
-    """Entries sorted by deadline and job id, with those methods of a deque that a lane uses.
+    """Entries sorted by `sort_time_ms` and job id, with the methods of a deque that a lane uses.
 
     The id ranges of entries may overlap, for example after an undo. Invariant: an entry is sorted
     by an id that is at most that of its next job. `refresh_first` makes the first entry exact.
     """
 
-    def __init__(self) -> None:
-        self._sorted: Any = SortedList()  # of (deadline, job id, sequence number, entry)
+    def __init__(self, order: QueueOrdering) -> None:
+        self._order = order
+        self._sorted: Any = SortedList()  # of (sort time, job id, sequence number, entry)
         self._sequence = itertools.count()
 
     def append(self, entry: QueueEntry) -> None:
@@ -57,7 +69,7 @@ class DeadlineQueue:
         self._sorted.update(map(self._item, entries))
 
     def _item(self, entry: QueueEntry) -> tuple[int, int, int, QueueEntry]:
-        return deadline_ms(entry), entry.head() or entry.id, next(self._sequence), entry
+        return self._order.sort_time_ms(entry), entry.head() or entry.id, next(self._sequence), entry
 
     def refresh_first(self) -> None:
         """Reinsert the first entry while its sort key is out of date, until the first entry holds
@@ -126,12 +138,12 @@ class RankedLane(Lane):
         return entries
 
     def _level_for(self, priority: float, entry: QueueEntry) -> deque[QueueEntry]:
-        if not self.order.by_deadline or not deadline_ms(entry):
+        if not self.order.sort_time_ms(entry):
             return self.level(priority)
         for level_priority, entries in self.levels:
             if level_priority == priority and isinstance(entries, DeadlineQueue):
                 return entries
-        return self._new_level(priority, cast("deque[QueueEntry]", DeadlineQueue()))
+        return self._new_level(priority, cast("deque[QueueEntry]", DeadlineQueue(self.order)))
 
     def add(self, entry: JobEntry | QueueEntry) -> None:
         queue_entry = to_queue_entry(entry)
@@ -147,7 +159,7 @@ class RankedLane(Lane):
     def insert(self, priority: int, returning: Sequence[QueueEntry]) -> None:
         in_order = []
         for entry in returning:
-            if self.order.by_deadline and deadline_ms(entry):
+            if self.order.sort_time_ms(entry):
                 self.add(entry)
             else:
                 in_order.append(entry)
@@ -156,7 +168,7 @@ class RankedLane(Lane):
     def put_back(self, priority: float, jobs: Sequence[Job]) -> None:
         in_order = []
         for job in jobs:
-            if self.order.by_deadline and deadline_ms(job):
+            if self.order.sort_time_ms(job):
                 self._level_for(priority, job).append(job)
                 self._job_count += 1
             else:
@@ -170,9 +182,7 @@ class RankedLane(Lane):
         if self.order.aging_ms:
             waited_ms = max(self._blocked_jobs.now_ms - due_ms, 0)
             priority = max(priority - waited_ms // self.order.aging_ms, min(priority, 1))
-        if self.order.by_deadline and (job_deadline_ms := deadline_ms(entry)):
-            due_ms = job_deadline_ms - DEADLINE_OFFSET_MS
-        return priority, due_ms, job_id
+        return priority, self.order.sort_time_ms(entry) or due_ms, job_id
 
     def _ranks(self) -> list[tuple[HeadKey, deque[QueueEntry]]]:
         """Return the sort key of the first job of each level, with the entries of that level."""

@@ -1,7 +1,8 @@
 """Weighted fair sharing of workers between tenants and queues.
 
 Tenants get shares by weight, regardless of their priorities or their number of queues. A tenant's
-queues divide its share by weight if any queue has one, and otherwise by due time.
+queues divide its share by weight if any queue has one. Otherwise they take turns, job by job, on
+the workers that ask for it, and are served by due time on the others.
 """
 
 from __future__ import annotations
@@ -41,16 +42,23 @@ def _ran_ms(ended: Finished) -> int:
 
 
 class FairShare:
-    """Decides which tenant and queue is served next. Exists only with tenants or queue weights."""
+    """Decides which tenant and queue is served next."""
 
     def __init__(self, headroom: Headroom) -> None:
         self._headroom = headroom
         self._tenants, self._queues = FairShares(), FairShares()
 
-    def group_of(self, queue: str) -> FairShareGroup:
+    @property
+    def has_weights(self) -> bool:
+        return self._headroom.has_weights
+
+    def group_of(self, queue: str, *, takes_turns: bool) -> FairShareGroup:
         """Return the queue's fair-share group: its tenant, and the queue itself if queues have
-        weights."""
-        return self._headroom.tenant_of(queue), queue if self._headroom.has_weights else ""
+        weights or take turns."""
+        return self._headroom.tenant_of(queue), queue if takes_turns or self.has_weights else ""
+
+    def _queue_shares(self, lane_heaps: LaneHeaps) -> FairShares:
+        return self._queues if lane_heaps.turns is None else lane_heaps.turns
 
     def shares(self) -> Iterator[FairShares]:
         """Yield the fair-share accounts of tenants and of queues."""
@@ -59,7 +67,7 @@ class FairShare:
     def take(self, lane_heaps: LaneHeaps, count: int, held_from: int) -> Sequence[Job]:
         """Remove up to `count` jobs like `LaneHeaps.take`, and charge their tenants and queues."""
         headroom, taken = self._headroom, list[Sequence[Job]]()
-        heaps = self._build_heaps(lane_heaps, held_from)
+        heaps, queue_shares = self._build_heaps(lane_heaps, held_from), self._queue_shares(lane_heaps)
         while heaps.tenants and count > 0:
             _, (priority, _, _, group), tenant = heaps.tenants[0]
             lane_entry = lane_heaps.first(group)
@@ -75,11 +83,18 @@ class FairShare:
             if (next_queue := _second(heaps.queues[tenant])) is not None and next_queue[
                 0
             ] == priority:
-                wanted = min(wanted, self._queues.burst_size(queue, next_queue[1], weight))
+                burst = queue_shares.burst_size(queue, next_queue[1], weight)
+                if lane_heaps.turns is not None:  # Jobs that start together need not alternate.
+                    burst = max(burst, count // len(heaps.queues[tenant]))
+                wanted = min(wanted, burst)
             if jobs := lane_heaps.take_first(group, wanted):
                 ids = ids_of(jobs)
-                self._tenants.charge(tenant, ids, tenant_weight)
-                self._queues.charge(queue, ids, weight)
+                if lane_heaps.turns is None or headroom.tenants:
+                    self._tenants.charge(tenant, ids, tenant_weight)
+                if lane_heaps.turns is None:
+                    queue_shares.charge(queue, ids, weight)
+                else:
+                    queue_shares.advance(queue, len(ids), weight)
                 taken.append(jobs)
                 count -= len(jobs)
             self._advance(heaps, tenant, self._group_entry(lane_heaps, group, held_from))
@@ -92,7 +107,7 @@ class FairShare:
             if lane_heaps.first(group) is not None:
                 self._tenants.join(tenant)
                 if queue:
-                    self._queues.join(queue)
+                    self._queue_shares(lane_heaps).join(queue)
                 if (entry := self._group_entry(lane_heaps, group, held_from)) is not None:
                     heaps.queues.setdefault(tenant, []).append(entry)
         for tenant, queues in heaps.queues.items():
@@ -110,7 +125,7 @@ class FairShare:
             return None
         return (
             lane_entry[0][0],
-            self._queues.virtual_time(group[1]) if group[1] else 0,
+            self._queue_shares(lane_heaps).virtual_time(group[1]) if group[1] else 0,
             lane_entry[0],
             group,
         )

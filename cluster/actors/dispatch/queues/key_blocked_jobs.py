@@ -64,6 +64,7 @@ class KeyBlockedJobs:
         self._reopen_heap: list[tuple[int, LimitSubject]] = []
         self.shares: dict[str, FairShares] = {}  # By queue, the fair-share accounts of its keys.
         self.keys_by_job: Mapping[int, KeyRow] = {}  # The state's keys by job id.
+        self.in_submission_order: set[str] = set()  # See `QueueOrdering.by_submission`.
         self.now_ms = 0  # when this round began
         self.scan_budget = SCANNED_AT_ONCE  # This round's remaining budget for sorting.
         self.unsorted: dict[KeyedLane, None] = {}  # Lanes whose jobs must all be sorted into lines.
@@ -151,7 +152,8 @@ class KeyBlockedJobs:
 
     def order(self, queue: str) -> QueueOrdering:
         """Return the order in which the queue's jobs start."""
-        return self.headroom.order(queue) if self.headroom is not None else QueueOrdering()
+        order = self.headroom.order(queue) if self.headroom is not None else QueueOrdering()
+        return order._replace(by_submission=True) if queue in self.in_submission_order else order
 
     def fair_share_of(self, queue: str) -> tuple[str, FairShares] | None:
         """Return the queue's fair-share key and its accounts, or None if it has no such key."""

@@ -23,6 +23,7 @@ from cluster.machine.tables import Job
 if TYPE_CHECKING:
     from cluster.actors.dispatch.queues.limit_headroom import Headroom
     from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
+    from cluster.policy.dispatch.fair_sharing import FairShares
 
 AnyLane = Lane | KeyedLane
 LaneEntry = tuple[HeadKey, int, AnyLane]
@@ -57,10 +58,13 @@ class LaneHeaps:
         lanes: Iterable[AnyLane],
         offers: Callable[[AnyLane], bool] = lambda lane: True,
         overtake_window_ms: OvertakeWindow | None = None,
+        turns: FairShares | None = None,
     ) -> None:
         """Set up the lane heaps. `overtake_window_ms` ranks a lane as if its jobs were due that
-        much later."""
+        much later. With the accounts `turns`, the queues take turns unless they have weights."""
         self._ready = ready
+        self._fair_share = ready.fair_share_for(takes_turns=turns is not None)
+        self.turns = None if self._fair_share is None or self._fair_share.has_weights else turns
         self._offers = offers
         self._overtake_window_ms = overtake_window_ms
         self._head = _head_of if overtake_window_ms is None else self._delayed_head
@@ -122,8 +126,17 @@ class LaneHeaps:
             heapify(heap)
 
     def _group_of(self, lane: AnyLane) -> FairShareGroup:
-        fair_share = self._ready.fair_share
-        return fair_share.group_of(lane.queue) if fair_share is not None else DEFAULT_GROUP
+        if self._fair_share is None:
+            return DEFAULT_GROUP
+        return self._fair_share.group_of(lane.queue, takes_turns=self.turns is not None)
+
+    def rivals_of(self, lane: AnyLane) -> list[FairShareGroup]:
+        """Return the groups whose jobs compete by priority and age with those of a lane that is
+        not in these heaps."""
+        group = self._group_of(lane)
+        if self.turns is not None:
+            return [each for each in self._heaps if each[0] == group[0]]
+        return [group] if group in self._heaps else []
 
     def _refresh(self, lane: AnyLane) -> None:
         head, current_entry = self._head(lane), self._entry_by_lane.get(lane)
@@ -144,12 +157,10 @@ class LaneHeaps:
 
     def take(self, wanted: int) -> Sequence[Job]:
         """Remove up to `wanted` jobs, by priority and then by due time. Groups take turns."""
-        held_from, fair_share = (
-            self._ready.held_from_priority or NO_HELD_PRIORITY,
-            self._ready.fair_share,
-        )
-        if fair_share is not None and len(self._heaps) > 1:
-            return fair_share.take(self, wanted, held_from)
+        held_from = self._ready.held_from_priority or NO_HELD_PRIORITY
+        is_alone = self.turns is not None and self._ready.fair_share is None and len(self) == 1
+        if self._fair_share is not None and len(self._heaps) > 1 and not is_alone:
+            return self._fair_share.take(self, wanted, held_from)
         if (
             len(self._entry_by_lane) == 1
             and self._ready.headroom is None
@@ -172,9 +183,6 @@ class LaneHeaps:
 
     def groups(self) -> list[FairShareGroup]:
         return [*self._heaps]
-
-    def has_group(self, group: FairShareGroup) -> bool:
-        return group in self._heaps
 
     def first(self, group: FairShareGroup) -> LaneEntry | None:
         """Return the heap entry of the group's lane whose job comes first."""

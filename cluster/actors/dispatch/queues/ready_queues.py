@@ -57,6 +57,7 @@ from cluster.machine.state import State
 from cluster.machine.tables import Job, JobEntry
 from cluster.machine.workers.job_requirements import Wants
 from cluster.policy.dispatch import GateInputs, may_start
+from cluster.policy.dispatch.fair_sharing import FairShares
 
 if TYPE_CHECKING:
     from cluster.actors.dispatch.queues.lane_heaps import AnyLane
@@ -77,6 +78,7 @@ Names = Sequence[str]
 NO_ORDER = QueueOrdering()
 BULK_ADD_THRESHOLD = 100  # Larger batches are added by spec instead of one by one.
 CHANGED_LANES_MAX = 1_000
+SUBMISSION_ORDERS_MAX = 10_000  # Bounds a set of queues, whose names users choose.
 LANES_KEPT_MIN = 1_000  # Above this many lanes, the empty ones are dropped.
 
 
@@ -260,6 +262,23 @@ class ReadyQueues:
         elif self.fair_share is None:
             self.fair_share = FairShare(headroom)
 
+    def fair_share_for(self, *, takes_turns: bool) -> FairShare | None:
+        """Return what divides a pool's workers between groups of lanes, if it has groups."""
+        headroom = self._blocked_jobs.headroom
+        if self.fair_share is None and takes_turns and headroom is not None:
+            return FairShare(headroom)
+        return self.fair_share
+
+    def order_by_submission(self, queues: Names) -> None:
+        """From now on, give the delayed jobs of these queues the place of their submission."""
+        known = self._blocked_jobs.in_submission_order
+        if len(known) > SUBMISSION_ORDERS_MAX:
+            known.clear()
+            self.version += 1  # The pools that still exist name their queues again.
+        for queue in [each for each in queues if each not in known]:
+            known.add(queue)
+            self._reorder_with_keys(queue)
+
     def begin_round(self, now_ms: int) -> None:
         """Start a dispatch round: add the next batch of new jobs, and unblock the jobs whose rate
         limit has capacity again.
@@ -355,11 +374,14 @@ class ReadyQueues:
             if limit.kind == "key":
                 self._blocked_jobs.unpark_all(limit.name)
             if limit.kind == "queue":
-                for lane in self._all_keyed(limit.name):
-                    lane.reorder_shares()
-                self._reorder(limit.name)
+                self._reorder_with_keys(limit.name)
             elif limit.kind == "tenant":  # Deleting a tenant also deletes its queues' limits.
                 self._reorder()
+
+    def _reorder_with_keys(self, queue: str) -> None:
+        for lane in self._all_keyed(queue):
+            lane.reorder_shares()
+        self._reorder(queue)
 
     def _reorder(self, queue: str = "") -> None:
         """Reorder the lanes of one queue, or of all queues, whose ordering options have changed."""
@@ -426,9 +448,9 @@ class ReadyQueues:
         has_keys, wants = needs
         return self._keyed_lane(key, wants) if has_keys else self._lane(key)
 
-    def _insert_restored(self, entries: Sequence[JobEntry], ids: frozenset[int]) -> list[JobEntry]:
-        """Insert the jobs that an undo has restored at their old positions. Return the other
-        entries."""
+    def _insert_restored(self, entries: Sequence[JobEntry], ids: Container[int]) -> list[JobEntry]:
+        """Insert the jobs that a worker has returned, or an undo has restored, at their old
+        positions. Return the other entries."""
         returning = [each for each in entries if each.id in ids and not self._add_if_resuming(each)]
         for (key, needs, priority), level_entries in by_lane_and_priority(
             returning, self._keys.jobs
@@ -578,7 +600,7 @@ class ReadyQueues:
         return [*filter(self._offers(queues, tasks), all_lanes)]
 
     def serve(
-        self, queues: Names, tasks: Names, overtake_window_ms: OvertakeWindow | None = None
+        self, queues: Names, tasks: Names, overtake_window_ms: OvertakeWindow | None = None, turns: FairShares | None = None
     ) -> LaneHeaps:
         """Return a priority queue of the lanes that a worker with these queues and tasks can serve.
         It stays up to date until `version` changes.
@@ -586,7 +608,7 @@ class ReadyQueues:
         all_lanes = chain[AnyLane](self._lanes.values(), self._keyed.values())
         names, is_any = set(tasks), "*" in queues  # Inlined, because there may be 10,000 lanes.
         lanes = [e for e in all_lanes if e.name in names and (is_any or e.queue in queues)]
-        lane_heaps = LaneHeaps(self, lanes, self._offers(queues, tasks), overtake_window_ms)
+        lane_heaps = LaneHeaps(self, lanes, self._offers(queues, tasks), overtake_window_ms, turns)
         self._listeners.keep(lane_heaps)
         return lane_heaps
 

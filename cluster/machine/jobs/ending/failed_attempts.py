@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import msgspec
 
-from cluster.machine.base.feature_levels import LEVEL_13
+from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import NONE_REFUSED, Result, Settled
 from cluster.machine.commands import FailByOutage, FailJobs, JobFailure, PostponeJobs, ReleaseJobs
-from cluster.machine.effects import Effects, Finished
+from cluster.machine.effects import Effects, Finished, note_returning
 from cluster.machine.feature_level_support import LEVEL_5, LEVEL_7, LEVEL_10
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import extra_of
@@ -105,7 +105,7 @@ def fail_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) 
         state, job, failure.outcome, failure.error_type, failure.error_message, failure.log
     )
     if is_excused:
-        _end_without_failure(state, job, state.now_ms, effects)
+        _end_without_failure(state, job, state.now_ms, effects, keeps_place=True)
         return
     declarations = state.tables.functions.declarations
     if (
@@ -209,10 +209,16 @@ def may_be_lost_again(job: Job) -> bool:
     return sum(attempt.outcome == "lost" for attempt in attempts or ()) < LOSSES_MAX
 
 
-def _requeue(state: State, job: Job, run_at_ms: int, effects: Effects) -> None:
-    """Requeue the job, either as ready or to be retried at `run_at_ms`."""
-    job = _requeued_row(state, job, run_at_ms)
+def _requeue(
+    state: State, job: Job, run_at_ms: int, effects: Effects, *, keeps_place: bool = False
+) -> None:
+    """Requeue the job, either as ready or to be retried at `run_at_ms`. With `keeps_place`, a ready
+    job keeps its old due time, by which its queue is ordered."""
+    old_due_ms, job = job.run_at_ms, _requeued_row(state, job, run_at_ms)
     if run_at_ms <= state.now_ms:
+        if keeps_place and state.level >= LEVEL_14:
+            job.run_at_ms = min(old_due_ms, run_at_ms)
+            note_returning(effects, (job.id,))
         state.make_ready(job, RELEASE[job.state], effects)
         return
     state.tables.count(job, job.state, -1)
@@ -257,18 +263,32 @@ def postpone_jobs(state: State, command: PostponeJobs, effects: Effects) -> Resu
 
 def _requeued_row(state: State, job: Job, run_at_ms: int) -> Job:
     """Return a new row for a requeued job and restart its queue timeout, which is the distance
-    between its old due time and expiry. Below level 5 a requeued job does not expire."""
+    between the start of its last wait and its expiry. Below level 5 a requeued job does not expire."""
     job, extra = state.replace_with_copy(job), job.extra
     row = state.tables.functions.by_job.get(job.id)
     has_journal = row is not None and (row.attempt or row.records or state.level < LEVEL_13)
     if has_journal and state.level >= LEVEL_10:
         pin_release(state.tables.job_keys, job.id, "")  # any release may resume it
-    timeout_ms = extra.expires_at_ms - job.run_at_ms if extra is not None else 0
+    expires_at_ms = extra.expires_at_ms if extra is not None else 0
+    timeout_ms = expires_at_ms and expires_at_ms - _wait_began_ms(state, job)
     job.run_at_ms = run_at_ms
     if extra is not None and timeout_ms > 0 and state.level >= LEVEL_5:
         extra.expires_at_ms = run_at_ms + timeout_ms
         extra.expire_timer = state.timers.add(extra.expires_at_ms, EXPIRE, [job.id])
     return job
+
+
+def _wait_began_ms(state: State, job: Job) -> int:
+    """Return when the job began to wait for its latest attempt. That is later than its due time if
+    it has kept its place."""
+    previous = _previous_attempt(job) if state.level >= LEVEL_14 else None
+    return job.run_at_ms if previous is None else max(job.run_at_ms, previous.ended_ms)
+
+
+def _previous_attempt(job: Job) -> Attempt | None:
+    """Return the record of the attempt before the job's latest one, if it has one."""
+    attempts = job.extra.attempts if job.extra is not None else None
+    return next((each for each in reversed(attempts or ()) if each.number == job.attempt - 1), None)
 
 
 def _is_past_deadline(job: Job, at_ms: int) -> bool:
@@ -344,11 +364,21 @@ def release_jobs(state: State, command: ReleaseJobs, effects: Effects) -> Yieldi
 def release_attempt(state: State, job: Job, effects: Effects) -> None:
     """Release a running job back to its queue without counting a failure."""
     record_attempt(state, job, "released", "", "", "")
-    _end_without_failure(state, job, state.now_ms, effects)
+    _end_without_failure(state, job, state.now_ms, effects, keeps_place=not _is_refused(state, job))
+
+
+def _is_refused(state: State, job: Job) -> bool:
+    """Return whether a worker that still takes jobs has released the previous attempt too. At the
+    front of its queue, such a job would come straight back and hold up all others."""
+    previous = _previous_attempt(job)
+    if previous is None or previous.outcome != "released":
+        return False
+    worker = state.tables.workers.get(previous.worker_id)
+    return worker is not None and not worker.draining
 
 
 def _end_without_failure(
-    state: State, job: Job, run_at_ms: int, effects: Effects, *, latest_ms: int = 0
+    state: State, job: Job, run_at_ms: int, effects: Effects, *, latest_ms: int = 0, keeps_place: bool = False
 ) -> None:
     """End an attempt without a failure and requeue the job, unless it was asked to stop or is past
     its deadline. The deadline is compared with `latest_ms`, or else with `run_at_ms`."""
@@ -363,4 +393,4 @@ def _end_without_failure(
             )
             return
         run_at_ms = state.now_ms
-    _requeue(state, job, run_at_ms, effects)
+    _requeue(state, job, run_at_ms, effects, keeps_place=keeps_place)

@@ -52,6 +52,10 @@ class BlockSpan:
         return self.block.state
 
     @property
+    def created_ms(self) -> int:
+        return self.block.created_ms
+
+    @property
     def run_at_ms(self) -> int:
         return self.block.run_at_ms
 
@@ -108,9 +112,10 @@ class BlockSpan:
 
 
 # One or more ready jobs in a queue, with ids from `id` up to `end`. Code outside this package may
-# also use `live`, `spec_row`, `state`, `attempt`, `run_at_ms`, `extra`, `ids`, `head`, `count`,
-# `next_ids`, `parts` and `take`, which `BlockSpan` describes. An entry whose `head` is 0 is stale.
-# An entry of one job may not record a `take`, so remove it from its queue first.
+# also use `live`, `spec_row`, `state`, `attempt`, `created_ms`, `run_at_ms`, `extra`, `ids`,
+# `head`, `count`, `next_ids`, `parts` and `take`, which `BlockSpan` describes. An entry whose
+# `head` is 0 is stale. An entry of one job may not record a `take`, so remove it from its queue
+# first.
 QueueEntry = Job | BlockSpan
 
 

@@ -1,0 +1,130 @@
+"""The order of returned jobs and of a worker's queues, and workers that return after a silence."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+
+from cluster.machine.invariants import check_invariants
+from quorate import Scheduler
+from tests.quorate.observed_nodes import ObservedCluster, ObservedWorker, simulation
+
+
+def define_work(cluster: ObservedCluster, **options: Any) -> tuple[Any, list[str]]:
+    """Returns a task that sleeps, and the list in which it records its starts."""
+    starts: list[str] = []
+
+    @cluster.app.task(**options)
+    async def work(name: str, seconds: float) -> str:
+        starts.append(name)
+        await asyncio.sleep(seconds)
+        return name
+
+    return work, starts
+
+
+@contextmanager
+def cut_off(cluster: ObservedCluster, worker: ObservedWorker) -> Iterator[None]:
+    network = cluster.world.cluster.loop.network
+    is_cut = network.is_cut
+    network.is_cut = lambda one, other: worker.process in (one, other) or is_cut(one, other)
+    try:
+        yield
+    finally:
+        network.is_cut = is_cut
+
+
+@pytest.mark.parametrize("end", ["stop", "kill", "stop, and a new leader"])
+@simulation(nodes=3)
+async def test_returned_jobs_start_before_the_backlog(cluster: ObservedCluster, end: str) -> None:
+    work, starts = define_work(cluster)
+    handles = [await work.submit(str(n), 5) for n in range(6)]
+    worker = await cluster.start_worker(slots=2, grace=0)
+    await cluster.until(lambda: len(starts) == 2)
+    cluster.kill_worker(worker) if end == "kill" else worker.stop()
+    await cluster.until(lambda: not cluster.workers)
+    if "leader" in end:
+        await cluster.move_leader(1)
+    await cluster.start_worker(slots=1)
+    await handles[-1].result()
+    assert starts == [*"01012345"]
+
+
+@simulation()
+async def test_a_returned_job_has_its_whole_queue_timeout_each_time(
+    cluster: ObservedCluster,
+) -> None:
+    work, starts = define_work(cluster, queue_timeout=20)
+    handle = await work.submit("a", 1_000)
+    for count in (1, 2):
+        await asyncio.sleep(15)
+        worker = await cluster.start_worker(grace=0)
+        await cluster.until(lambda count=count: len(starts) == count)
+        worker.stop()
+        await worker.task
+    await asyncio.sleep(22)
+    assert cluster.job(handle.id)["error_type"] == "expired"
+
+
+@pytest.mark.parametrize(("name", "position"), [("shop", 1), (None, 20)])
+@simulation()
+async def test_the_queues_of_a_named_application_take_turns(
+    cluster: ObservedCluster, name: str | None, position: int
+) -> None:
+    cluster.app = Scheduler(cluster.urls, name=name)
+    _, starts = define_work(cluster)
+    handles = [
+        await cluster.app.submit("work", {"name": queue, "seconds": 1}, queue=queue)
+        for queue in ["bulk"] * 20 + ["mail"] * 3
+    ]
+    await cluster.start_worker(slots=1, queues=["bulk", "mail"])
+    await asyncio.gather(*(handle.result() for handle in handles))
+    assert starts.index("mail") == position
+    assert not name or starts[:6] == ["bulk", "mail"] * 3
+    await cluster.app.close()
+
+
+@pytest.mark.parametrize("protocol", ["stream", "poll"])
+@pytest.mark.parametrize("seconds", [[40], [8], [8, 40]], ids=["running", "finished", "both"])
+@simulation()
+async def test_a_returning_worker_keeps_its_attempts(
+    cluster: ObservedCluster, protocol: str, seconds: list[int]
+) -> None:
+    work, starts = define_work(cluster)
+    worker = await cluster.start_worker(protocol=protocol)
+    handles = [await work.submit(str(each), each) for each in seconds]
+    await cluster.until(lambda: len(starts) == len(seconds))
+    started_at = [cluster.job(handle.id)["started_at"] for handle in handles]
+    with cut_off(cluster, worker):
+        await cluster.until(lambda: not cluster.workers)
+        await asyncio.sleep(5)
+    await cluster.until(lambda: cluster.workers)
+    check_invariants(cluster.leader.raft.state)
+    assert [await handle.result() for handle in handles] == starts == [*map(str, seconds)]
+    jobs = [cluster.job(handle.id) for handle in handles]
+    assert {(job["attempt"], job["failures"]) for job in jobs} == {(1, 0)}
+    assert [job["started_at"] for job in jobs] == started_at
+
+
+@pytest.mark.parametrize("meanwhile", ["started elsewhere", "edited"])
+@simulation()
+async def test_a_returning_worker_drops_an_attempt_whose_job_has_moved_on(
+    cluster: ObservedCluster, meanwhile: str
+) -> None:
+    work, starts = define_work(cluster)
+    worker = await cluster.start_worker()
+    handle = await work.submit("old", 60)
+    await cluster.until(lambda: starts)
+    with cut_off(cluster, worker):
+        await cluster.until(lambda: not cluster.workers)
+        if meanwhile == "edited":
+            await cluster.app.client.jobs.change(handle.id, payload={"name": "new", "seconds": 1})
+        else:
+            await cluster.start_worker()
+        await asyncio.sleep(1)
+    assert await handle.result() == ("new" if meanwhile == "edited" else "old")
+    assert (len(starts), cluster.job(handle.id)["attempt"]) == (2, 2)
