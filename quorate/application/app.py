@@ -30,6 +30,7 @@ from ..clients.job_request_builder import (
     cache_seconds,
     job_request,
 )
+from ..clients.payloads import with_items
 from ..clients.resources.schedules import ScheduleSpec
 from ..clients.schedule_options import ScheduleOptions, schedule_fields
 from ..clients.sync import BlockingRunner, LoopThread, SyncHandle, blocking_proxy
@@ -488,7 +489,8 @@ class Scheduler:
             return await task.submit_whole(payload, {**options})
         outbox = options.pop("outbox", None)
         if outbox is not None and self.client.has_outbox:
-            return (await submit_to_outbox([job_request(name, payload, options)], outbox))[0]
+            request = job_request(name, with_items(payload, self._mode), options)
+            return (await submit_to_outbox([request], outbox))[0]
         return await self.client.submit(name, payload, **options)
 
     def submit_sync(
@@ -500,7 +502,8 @@ class Scheduler:
             return task.submit_whole_sync(payload, {**options})
         outbox = options.pop("outbox", None)
         if outbox is not None and self.client.has_outbox:
-            return submit_to_outbox_sync([job_request(name, payload, options)], outbox)[0]
+            request = job_request(name, with_items(payload, self._mode), options)
+            return submit_to_outbox_sync([request], outbox)[0]
         client, thread = self.sync_parts()
         return SyncHandle(thread.call(client.submit(name, payload, **options)), thread)
 
@@ -546,6 +549,7 @@ class Scheduler:
         task = self.tasks.get(name)
         if task is not None and (task.cache or is_computed(task.options)):
             return task.request(payload, options)
+        payload = with_items(payload, self._mode)
         return job_request(name, payload, {**(task.options if task else {}), **options})
 
     def handle(

@@ -20,11 +20,17 @@ from msgspec import UNSET
 
 from ..clients import payloads
 from ..clients.job_request_builder import SubmitOptions
-from ..clients.values.codec import Codec, StrictOnly
-from ..clients.values.markers import needs_markers
+from ..clients.values.codec import Codec, StrictOnly, warn_of_constraints
+from ..clients.values.markers import (
+    has_pydantic_rules,
+    needs_markers,
+    validated,
+    without_validation,
+)
+from ..clients.values.type_structure import contents_of, members_of
 from ..errors import TaskDefinitionError
 from ..utils.lazy_annotations import ANNOTATION_ATTRIBUTES, header_of
-from ..wire.compatibility import Mode
+from ..wire.compatibility import PARAMETER_CONSTRAINTS, Mode
 from ..wire.parsing.encoded_attributes import (
     NAMED_ARGUMENTS,
     SINGLE_ARGUMENT,
@@ -38,6 +44,10 @@ logger = logging.getLogger("quorate")
 
 # `outbox` was added later, so existing functions may have a parameter with that name.
 OPTIONS = frozenset(SubmitOptions.__annotations__) - {"outbox", "cache"}
+_META_CONSTRAINTS = (
+    *("gt", "ge", "lt", "le", "multiple_of"),
+    *("pattern", "min_length", "max_length", "tz"),
+)
 BATCH_RULE = (
     "the function of a batch has one parameter, which receives the list of its jobs' payloads"
 )
@@ -234,6 +244,11 @@ def read_signature(function: Callable[..., Any], name: str, mode: Mode) -> Signa
     for each in streams:
         is_optional = union_members(hints[each]) != (hints[each],)
         hints[each] = StreamAddress | None if is_optional else StreamAddress
+    extended = _extended_hints(function)
+    for each in payload_parameters:
+        if each.name in extended and each.name not in streams:
+            what = f"the parameter {each.name} of task {name}"
+            hints[each.name] = _parameter_type(hints[each.name], extended[each.name], mode, what)
     binding = early_binding = build_binding(payload_parameters, hints, f"task {name}")
     ended_jobs = [
         p for p in payload_parameters if is_ended_job(hints.get(p.name))
@@ -254,9 +269,11 @@ def read_signature(function: Callable[..., Any], name: str, mode: Mode) -> Signa
     if needs_markers(returns):
         returns = StrictOnly(returns).resolved(mode)
     result = Codec(returns, is_public=True)
-    kinds = {p.name: hints.get(p.name, Any) for p in payload_parameters}
+    kinds = {p.name: without_validation(hints.get(p.name, Any)) for p in payload_parameters}
     typed_dict: Any = typing.TypedDict
     payload = typed_dict("Payload", kinds, total=False) if is_named else (*kinds.values(), Any)[0]
+    if any(kinds[each] is not hints[each] for each in kinds if each in hints):
+        payload = validated(payload)
     positional = sum(p.kind is p.POSITIONAL_OR_KEYWORD for p in payload_parameters)
     return Signature(
         context,
@@ -275,7 +292,7 @@ def read_signature(function: Callable[..., Any], name: str, mode: Mode) -> Signa
         read_all=binding.read_all,
         read_one=None if streams else binding.read_one,
         streams=streams,
-        arguments=Codec(payload),
+        arguments=Codec(payload, is_validated=True),
         result=result,
     )
 
@@ -285,6 +302,32 @@ def _hints_of(function: Callable[..., Any], name: str) -> dict[str, Any]:
         return typing.get_type_hints(function)
     except (NameError, TypeError) as error:
         raise TaskDefinitionError(f"task {name}: cannot resolve its annotations: {error}") from None
+
+
+def _extended_hints(function: Callable[..., Any]) -> dict[str, Any]:
+    """Returns the annotations with their metadata, unless pydantic's `validate_call` wraps the
+    function and so applies the metadata itself."""
+    if hasattr(function, "raw_function"):
+        return {}
+    return typing.get_type_hints(function, include_extras=True)
+
+
+def _parameter_type(plain: Any, extended: Any, mode: Mode, what: str) -> Any:
+    """Returns the type with which a parameter is decoded. `plain` is its annotation without the
+    metadata of `Annotated`, which is all that releases up to 0.3.0 used."""
+    has_meta = extended != plain and any(map(_is_constraint, contents_of(extended)))
+    if not (has_meta or has_pydantic_rules(extended)):
+        return plain
+    if PARAMETER_CONSTRAINTS.applies_to(mode):
+        return validated(extended)
+    warn_of_constraints(what)
+    return plain
+
+
+def _is_constraint(metadata: Any) -> bool:
+    if not isinstance(metadata, msgspec.Meta):
+        return False
+    return any(getattr(metadata, name) is not None for name in _META_CONSTRAINTS)
 
 
 def read_batch_signature(function: Callable[..., Any], name: str, mode: Mode) -> Signature:
@@ -299,14 +342,18 @@ def read_batch_signature(function: Callable[..., Any], name: str, mode: Mode) ->
         raise TaskDefinitionError(
             f"task {name}: the parameter {parameter} of a batch must be a list"
         )
-    hints[parameter.name] = (*typing.get_args(items), Any)[0]
+    item = hints[parameter.name] = (*typing.get_args(items), Any)[0]
+    if (extended := _extended_hints(function).get(parameter.name)) is not None:
+        what = f"the parameter {parameter.name} of task {name}"
+        extended_item = (*typing.get_args(members_of(extended)[0]), item)[0]
+        hints[parameter.name] = _parameter_type(item, extended_item, mode, what)
     binding = build_binding([parameter], hints, f"task {name}")
     returns = (*typing.get_args(signature.returns), Any)[0] if signature.returns else None
     result = signature.result if signature.returns is Any else Codec(returns, is_public=True)
     return Signature(
         None, binding.read, binding.check, binding.check, returns, signature.names, positional=1,
         is_ambiguous_alone=binding.takes_object, read_all=binding.read_all,
-        arguments=Codec(hints[parameter.name]), result=result,
+        arguments=Codec(hints[parameter.name], is_validated=True), result=result,
     )  # fmt: skip
 
 

@@ -22,6 +22,7 @@ import msgspec
 
 from ..clients import payloads
 from ..clients.response_types import EndedJob
+from ..clients.values.markers import without_validation
 from ..errors import PayloadInvalid, RetryLater
 from ..wire.parsing.encoded_attributes import (
     ARGUMENT_MARKS,
@@ -236,10 +237,19 @@ def _bind_fields(parameters: Parameters, hints: Hints, owner: str) -> ArgumentDe
             }
         for name, decode_field in custom_decoders.items():
             if name in arguments:
-                arguments[name] = decode_field(bytes(arguments[name]))
+                try:
+                    arguments[name] = decode_field(bytes(arguments[name]))
+                except PayloadInvalid as error:
+                    raise PayloadInvalid(_inside(name, error.message)) from error.__cause__
         return arguments
 
     return bind_fields
+
+
+def _inside(name: str, message: str) -> str:
+    """Adds the name of a parameter to the path in a decoding error."""
+    text, _, path = message.partition(" - at `$")
+    return f"{text} - at `$.{name}{path or '`'}"
 
 
 def _without_ended_job(raw: bytes) -> bytes:
@@ -303,4 +313,6 @@ def _bind_one(
             return {}
         return {name: decode(raw or b"null")}
 
-    return bind_one, payloads.takes_object(decode)
+    # A validator must not see the empty object with which this is tested.
+    unvalidated = payloads.decoder_for(without_validation(hints.get(name, Any)), owner)
+    return bind_one, payloads.takes_object(unvalidated)

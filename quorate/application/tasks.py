@@ -34,7 +34,7 @@ from ..clients.sync import SyncHandle
 from ..clients.values.comparison import SCALARS
 from ..errors import PayloadInvalid, QuorateError, ValidationError
 from ..utils.lazy_annotations import header_of
-from ..wire.compatibility import CHANGED_VALUES, ONE_KEY_FOR_MANY
+from ..wire.compatibility import ONE_KEY_FOR_MANY
 from ..wire.parsing.encoded_attributes import NO_PAYLOAD, mark_explicit_null
 from ..wire.parsing.fast_byte_search import any_contains
 from .compensation import Undoable
@@ -198,11 +198,6 @@ class Task(Undoable, Generic[R]):
     def _title(self) -> str:
         return f"task {self.name}"
 
-    @property
-    def _keeps_values(self) -> bool:
-        """Whether a value that would arrive changed is refused."""
-        return CHANGED_VALUES.applies_to(self.app._mode)
-
     def _declare(self, function: Callable[..., Any], options: Mapping[str, Any]) -> Task[Any]:
         task: Task[Any] = self.app.task(**options)(function)
         return task
@@ -248,11 +243,10 @@ class Task(Undoable, Generic[R]):
         )
         request = job_request(self.name, payload, fixed_options)
         raw = NO_PAYLOAD if request.payload is UNSET else mark_explicit_null(bytes(request.payload))
-        lost = None
-        if type(payload) not in SCALARS and payload is not UNSET:
-            codec = self.signature().arguments
-            if not (codec.names_only_json or codec.is_safe(payload)):
-                raw, lost = codec.preserve(payload, raw, self._keeps_values)
+        signature, lost = self.signature(), None
+        if payload is not UNSET and not signature.arguments.is_safe(payload):
+            raw, lost = signature.arguments.preserve(payload, raw, self.app._mode)
+            if type(payload) not in SCALARS:
                 request = job_request(self.name, msgspec.Raw(raw), fixed_options)
         try:
             arguments = check(raw)
@@ -264,9 +258,9 @@ class Task(Undoable, Generic[R]):
             ) from None
         if lost is not None:
             what = f"the argument of {self._title}"
-            self.signature().arguments.report(payload, raw, lost, what, strict=self._keeps_values)
+            signature.arguments.report(payload, raw, lost, what, mode=self.app._mode)
         if raw[:1] == b"{":
-            request.payload = msgspec.Raw(self.signature().marked(raw))
+            request.payload = msgspec.Raw(signature.marked(raw))
         if has_computed:
             computed_options = compute_keys(
                 {k: merged[k] for k in COMPUTED if k in merged}, arguments, self.name
@@ -402,10 +396,10 @@ class Task(Undoable, Generic[R]):
         if texts is None:
             return ()
         codec = signature.arguments
-        if not (codec.names_only_json or codec.is_safe(items)):
+        if not codec.is_safe(items):
             what = f"the argument of {self._title}"
             pairs = zip(items, texts, strict=True)
-            texts = [codec.checked(item, text, what, self._keeps_values) for item, text in pairs]
+            texts = [codec.checked(item, text, what, self.app._mode) for item, text in pairs]
         if any_contains(texts, b"{"):
             texts = [signature.marked(text) for text in texts]
         return HomogeneousBatch(job_request(self.name, UNSET, self.options), texts)
@@ -421,10 +415,10 @@ class Task(Undoable, Generic[R]):
         text, codec = payloads.encode_payload(payload), self.signature().arguments
         if codec.is_safe(payload):
             return payload
-        marked, lost = codec.preserve(payload, text, self._keeps_values)
+        marked, lost = codec.preserve(payload, text, self.app._mode)
         if lost is not None and lost.is_readable:
             what = f"the argument of {self._title}"
-            codec.report(payload, marked, lost, what, strict=self._keeps_values)
+            codec.report(payload, marked, lost, what, mode=self.app._mode)
         if marked == text:
             return payload
         return msgspec.json.decode(marked) if isinstance(payload, Mapping) else msgspec.Raw(marked)
@@ -435,7 +429,7 @@ class Task(Undoable, Generic[R]):
         if codec.is_safe(value):
             return text
         what = f"the result of {self._title}"
-        return codec.checked(value, text, what, self._keeps_values)
+        return codec.checked(value, text, what, self.app._mode)
 
     def _encode_result(self, value: Any) -> bytes:
         return self._checked_result(value, payloads.encode_result(value))

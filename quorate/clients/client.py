@@ -23,6 +23,7 @@ from .handle import Handle
 from .job_request_builder import JobRequest, SubmitOptions, job_request
 from .large_outputs import LargeOutputStore
 from .large_payloads import LargePayloads
+from .payloads import with_items
 from .resources.jobs import DeadLetters, Jobs
 from .resources.workers import Workers
 from .resources.workflows import Workflows
@@ -204,6 +205,7 @@ class Client:
             ValidationError: The cluster rejects an option.
             Unavailable: The cluster did not respond within the retry time.
         """
+        payload = with_items(payload, self._mode)
         return await self.submit_request(job_request(name, payload, options))
 
     async def submit_request(self, request: JobRequest) -> Handle[Any]:

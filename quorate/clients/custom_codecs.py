@@ -12,19 +12,24 @@ import logging
 import re
 import sys
 import typing
+from collections import Counter, OrderedDict
 from collections.abc import AsyncGenerator, Callable, Generator, Mapping
 from datetime import date, datetime, timedelta
 from decimal import Decimal
-from functools import cache
+from enum import Enum
+from functools import cache, lru_cache
 from pathlib import PurePath
 from typing import Any
 from uuid import UUID
 
 import msgspec
 
+from ..wire import decoders
 from ..wire.fork_safety import late_import
 
 logger = logging.getLogger("quorate")
+
+T = typing.TypeVar("T")
 
 STARS = b'"**********"'
 _PATH = re.compile(r" - at `(\$[^`]*)`$")
@@ -61,25 +66,25 @@ _STRING_LIKE_TYPES = {
 }
 
 
-def to_plain(value: Any) -> Any:
-    """Converts a value to a type that msgspec can encode. Raises TypeError if there is none."""
+def to_plain(value: Any, *, round_trip: bool = False) -> Any:
+    """Converts a value to a type that msgspec can encode. Raises TypeError if there is none. With
+    `round_trip`, a pydantic model is written as its own input, without computed fields."""
     kind = type(value)  # A lazy proxy would fool `isinstance`.
     for base_type, convert in _BASE_TYPE_CONVERTERS:
         if issubclass(kind, base_type):
             return convert(value)
     dump = getattr(value, "model_dump", None)
     if dump is not None:
-        plain_fields = dump(mode="json")
+        plain_fields = dump(mode="json", round_trip=True) if round_trip else dump(mode="json")
         if STARS in msgspec.json.encode(plain_fields):
             _warn_of_masked_secret(kind.__name__)
         return plain_fields
     if isinstance(value, Mapping):  # a form, a query, headers
         return dict(value)
-    if isinstance(value, PurePath) or _is_string_like(kind):
+    if isinstance(value, PurePath) or is_string_like(kind) or is_lazy_text(value):
         return str(value)
-    django = sys.modules.get("django.utils.functional")
-    if django is not None and isinstance(value, django.Promise):  # of gettext_lazy
-        return str(value)
+    if is_numpy_scalar(value):
+        return value.item()
     if isinstance(value, (Generator, AsyncGenerator)):
         raise TypeError("a generator cannot be written as JSON: pass a list of its items instead")
     raise TypeError(f"a value of type {kind.__name__} cannot be written as JSON")
@@ -95,9 +100,47 @@ def _warn_of_masked_secret(model: str) -> None:
     )
 
 
-def _is_string_like(kind: type) -> bool:
+def is_string_like(kind: type) -> bool:
     """Returns whether values of `kind` can be converted to a string and back without loss."""
     return kind.__name__.startswith(_STRING_LIKE_TYPES.get(kind.__module__, ()))
+
+
+def is_lazy_text(value: Any) -> bool:
+    """Returns whether the value is a lazy string of Django, such as one from `gettext_lazy`."""
+    django = sys.modules.get("django.utils.functional")
+    return django is not None and isinstance(value, django.Promise)
+
+
+def is_numpy_scalar(value: Any) -> bool:
+    """Returns whether the value is a NumPy bool or number that Python's own types hold exactly."""
+    numpy = sys.modules.get("numpy")
+    if numpy is None or not isinstance(value, numpy.generic):
+        return False
+    return value.dtype.kind in "biuf" and value.dtype.itemsize <= 8
+
+
+def is_pydantic_type(annotation: Any) -> bool:
+    """Returns whether this is a class that only pydantic can read, such as `EmailStr`. Models and
+    URLs do not count, because `from_plain` lets msgspec read them."""
+    if not (isinstance(annotation, type) and hasattr(annotation, "__get_pydantic_core_schema__")):
+        return False
+    is_url = is_string_like(annotation) and annotation.__name__.endswith(("Url", "Dsn"))
+    has_fields = dataclasses.is_dataclass(annotation) or is_pydantic_model(annotation)
+    return not (is_url or has_fields or issubclass(annotation, (Enum, PurePath, msgspec.Struct)))
+
+
+def is_pydantic_dataclass(annotation: Any) -> bool:
+    cls = typing.get_origin(annotation) or annotation
+    is_dataclass = isinstance(cls, type) and dataclasses.is_dataclass(cls)
+    return is_dataclass and "__pydantic_validator__" in vars(cls)
+
+
+def is_pydantic_rule(metadata: Any) -> bool:
+    """Returns whether this metadata of `Annotated` is a constraint or validator of pydantic."""
+    module = type(metadata).__module__
+    if module == "pydantic.fields":  # A `Field` may have only a description.
+        return bool(getattr(metadata, "metadata", True))
+    return module == "annotated_types" or hasattr(metadata, "__get_pydantic_core_schema__")
 
 
 def is_pydantic_model(annotation: Any) -> bool:
@@ -115,7 +158,8 @@ def has_pydantic_model(annotation: Any, seen: frozenset[Any] = frozenset()) -> b
     if is_pydantic_model(annotation):
         return True
     parts = list(typing.get_args(annotation))
-    if dataclasses.is_dataclass(annotation) and annotation not in seen:
+    is_dataclass = isinstance(annotation, type) and dataclasses.is_dataclass(annotation)
+    if is_dataclass and annotation not in seen:
         parts += typing.get_type_hints(annotation).values()
         seen |= {annotation}
     return any(has_pydantic_model(part, seen) for part in parts)
@@ -128,17 +172,39 @@ class ModelError(ValueError):
         first = error.errors()[0]
         super().__init__(first["msg"])
         self.place = "".join(f".{part}" for part in first["loc"])
+        self.is_wrong_type = not self.place and first["type"].endswith("_type")
 
 
-@cache
-def pydantic_reader(annotation: Any, from_json: bool = True) -> Callable[[Any], Any]:
+def cached(function: Callable[..., T]) -> Callable[..., T]:
+    """Caches a function of annotations. Callers must not change its results."""
+    from_cache = lru_cache(maxsize=2_000)(function)
+
+    def call(*arguments: Any, **options: Any) -> T:
+        try:
+            return from_cache(*arguments, **options)
+        except TypeError:  # An annotation cannot be hashed.
+            return function(*arguments, **options)
+
+    return call
+
+
+@cached
+def pydantic_reader(
+    annotation: Any, *, from_json: bool = True, has_base64: bool = False
+) -> Callable[[Any], Any]:
     """Returns a function that validates JSON with pydantic and raises ModelError. Models are
     encoded by field name, so the function accepts field names as well as aliases. Without
-    `from_json`, it takes parsed JSON in which some parts are already decoded."""
+    `from_json`, it takes parsed JSON in which some parts are already decoded. `has_base64` says
+    that msgspec has written the bytes outside of models."""
     with late_import():
         from pydantic import TypeAdapter, ValidationError
 
-    adapter = TypeAdapter[Any](annotation)
+    if has_base64:  # A dataclass or TypedDict takes a configuration only from an outer type.
+        new_type: Any = typing.NewType
+        outer = new_type("Value", annotation)
+        adapter = TypeAdapter[Any](outer, config={"val_json_bytes": "base64"})
+    else:
+        adapter = TypeAdapter[Any](annotation)
     supports_by_name = (
         "by_name" in inspect.signature(adapter.validate_json).parameters
     )  # from 2.11 on
@@ -159,9 +225,18 @@ def from_plain(kind: type, value: Any) -> Any:
     """Converts parsed JSON to `kind`. Returns other values unchanged, for msgspec to reject."""
     if is_pydantic_model(kind):
         return pydantic_reader(kind)(msgspec.json.encode(value))
-    if isinstance(value, str) and (issubclass(kind, PurePath) or _is_string_like(kind)):
+    if (origin := typing.get_origin(kind) or kind) in (Counter, OrderedDict):
+        keys, items, *_ = (*typing.get_args(kind), Any, Any)
+        return origin(_dict_decoder(keys, items)(msgspec.json.encode(value)))
+    if isinstance(value, str) and (issubclass(kind, PurePath) or is_string_like(kind)):
         return kind(value)
     return value
+
+
+@cached
+def _dict_decoder(keys: Any, items: Any) -> Callable[[bytes], Any]:
+    mapping: Any = dict
+    return decoders.decoder(mapping[keys, items], dec_hook=from_plain).decode
 
 
 def decoding_error_text(error: Exception) -> str:

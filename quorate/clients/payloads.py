@@ -17,6 +17,7 @@ import msgspec
 
 from ..errors import PayloadInvalid, TaskDefinitionError
 from ..wire import decoders
+from ..wire.compatibility import MAPPING_ITEMS, Mode
 from ..wire.parsing.nesting_depth import NESTED_MAX, is_too_deep
 from .custom_codecs import (
     ModelError,
@@ -25,8 +26,10 @@ from .custom_codecs import (
     has_pydantic_model,
     to_plain,
 )
+from .strict_mode import warn_once
 from .texts import escape_surrogates_deep
 from .values import markers
+from .values.comparison import is_plain
 from .values.type_structure import has_record
 
 Decoder = Callable[[bytes], Any]
@@ -68,6 +71,36 @@ def encode_payload(value: Any) -> bytes:
     return text
 
 
+def with_items(value: Any, mode: Mode) -> Any:
+    """Returns a value in which every mapping is encoded as its `items()` show it. msgspec reads the
+    storage of a dict's subclass instead, where a form has a list for each field. An application
+    without a name gets the value itself, and a warning."""
+    replaced: list[type] = []
+    shown = value
+    with suppress(RecursionError):  # `encode_payload` refuses a value that contains itself.
+        if value is msgspec.UNSET or is_plain(value):
+            return value
+        from .values.conversions import replace_mappings
+
+        shown = replace_mappings(value, replaced)
+
+    if not replaced or MAPPING_ITEMS.applies_to(mode):
+        return shown
+    name = replaced[0].__name__
+    warn_once(
+        f"the {name} in a value is sent as it is stored, which differs from its items(). Send "
+        "dict(value.items()), or dict(value.lists()) for all values of a form, or use "
+        "Scheduler(name=...), which sends the items",
+        once_per=(MAPPING_ITEMS, name),
+    )
+    return value
+
+
+def encode_round_trip(value: Any) -> bytes:
+    """Encodes a value that `encode_payload` accepts, and writes models as their own input."""
+    return msgspec.json.encode(value, enc_hook=partial(to_plain, round_trip=True))
+
+
 def encode_result(value: Any) -> bytes:
     """Encodes a task's result as JSON. Lone surrogates are escaped instead of rejected, because the
     task has already done its work."""
@@ -99,13 +132,10 @@ def encode_homogeneous(values: Sequence[Any], read_all: Decoder) -> list[bytes] 
 def _refuse_not_finite(value: Any) -> None:
     """Raises ValueError if the value contains NaN or infinity. A fast scan rules out most
     values."""
-    packed = _packer.encode(value)
-    if not _PERHAPS_NOT_FINITE.search(packed):
-        return
-    try:
-        parts = [msgspec.msgpack.decode(packed, strict=False)]
-    except msgspec.DecodeError:  # The value contains raw JSON.
-        return
+    with suppress(OverflowError):  # MessagePack has no integers above 64 bits.
+        if not _PERHAPS_NOT_FINITE.search(_packer.encode(value)):
+            return
+    parts = [msgspec.to_builtins(value, builtin_types=(msgspec.Raw,), enc_hook=to_plain)]
     while parts:
         part = parts.pop()
         if isinstance(part, float) and not math.isfinite(part):
@@ -114,7 +144,7 @@ def _refuse_not_finite(value: Any) -> None:
             )
         if isinstance(part, dict):
             parts += part.values()
-        elif isinstance(part, list):
+        elif isinstance(part, (list, tuple)):
             parts += part
 
 
@@ -177,7 +207,7 @@ def is_natively_decodable(annotation: Any) -> bool:
     """Returns whether msgspec can decode the type by itself, without this package's custom codecs.
     If so, it can also decode containers of the type."""
     with suppress(TypeError):
-        return decoders.decoder(annotation) is not None
+        return not markers.needs_pydantic(annotation) and decoders.decoder(annotation) is not None
     return False
 
 
@@ -186,6 +216,8 @@ def takes_object(decode: Decoder) -> bool:
     try:
         decode(b"{}")
     except PayloadInvalid as error:
+        if isinstance(error.__cause__, ModelError):
+            return not error.__cause__.is_wrong_type
         return not str(error).endswith("got `object`")
     except Exception:  # A user's validator got the object, and missed a field.
         return True

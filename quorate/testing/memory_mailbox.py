@@ -78,8 +78,8 @@ class MemoryMailbox:
         for message in self._messages:
             if message.topic in topics and message.id not in self._received:
                 self._received.add(message.id)
-                value, strict = self._values.get(message.id, message.payload), current_task()[1]
-                text = checked_message(value, payloads.encode_payload(value), strict)
+                value, mode = self._values.get(message.id, message.payload), current_task()[1]
+                text = checked_message(value, payloads.encode_payload(value), mode)
                 return ReceivedMessage(message.id, message.topic, Raw(text))
         return None
 

@@ -50,11 +50,29 @@ CHANGED_VALUES = Behaviour(
     "The SDK adds every marker that helps, and otherwise raises `PayloadInvalid`.",
 )
 UNION_RESULTS = Behaviour(
-    "A result whose annotation needs a union of dataclasses, or that of a step with a parameter "
-    "type under `TYPE_CHECKING`",
+    "A result whose annotation needs a union of dataclasses or of string-like types, or that of a "
+    "step with a parameter type under `TYPE_CHECKING`",
     "strict",
     "The caller gets plain JSON, and the worker warns once.",
     "The caller gets the annotated type.",
+)
+PARAMETER_CONSTRAINTS = Behaviour(
+    "Constraints and validators in `Annotated` or in a pydantic dataclass, such as `Field(gt=0)`",
+    "named",
+    "They are ignored outside pydantic models, and the SDK warns once.",
+    "They apply to arguments, messages and answers.",
+)
+UNLISTED_CONVERSIONS = Behaviour(
+    "A value whose JSON fits another type only by accident, such as `bytes` for a `str`",
+    "named",
+    "The value is converted, and the SDK warns once.",
+    "It counts as a value that would not arrive as it was sent.",
+)
+MAPPING_ITEMS = Behaviour(
+    "A form such as `request.POST`, or another dict whose `items()` differ from its storage",
+    "named",
+    "The storage arrives, with a list for each field of a form. The SDK warns once.",
+    "The items arrive.",
 )
 
 # -- durable functions -----------------------------------------------------------------------------

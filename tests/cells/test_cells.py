@@ -123,6 +123,8 @@ async def test_a_key_without_a_tenant_follows_names_and_ids_but_never_spans_cell
     of_red = {"name": "t", "queue": "red.mail"}
     there = (await cells.must("home", "POST", "/v1/jobs", of_red))["id"]
     here = (await cells.must("c2", "POST", "/v1/jobs", {"name": "t"}))["id"]
+    public_id = (await cells.must("c2", "GET", f"/v1/jobs/{there}/public-id"))["public_id"]
+    assert (await cells.must("home", "GET", f"/v1/jobs/{public_id}"))["id"] == there
     await cells.must("home", "POST", "/v1/jobs", {**of_red, "depends_on": [there]})
     await cells.must("home", "POST", "/v1/jobs/batch", [{**of_red, "locks": ["red.db"]}])
     assert (await cells.must("home", "GET", "/v1/queues/red.mail"))["name"] == "red.mail"
@@ -133,6 +135,7 @@ async def test_a_key_without_a_tenant_follows_names_and_ids_but_never_spans_cell
         ("/v1/jobs/batch", {"jobs": [of_red, 7, {"name": "t", "queue": "mail"}]}),
         ("/v1/jobs", {**of_red, "depends_on": [here]}),
         ("/v1/jobs", {"name": "t", "depends_on": [there]}),
+        ("/v1/jobs", {"name": "t", "depends_on": [public_id]}),
         ("/v1/jobs", {**of_red, "locks": ["db"]}),
         ("/v1/jobs", {**of_red, "on_failure": {"name": "t"}}),
         ("/v1/jobs/cancel", {"ids": [here, there]}),

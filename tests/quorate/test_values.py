@@ -25,7 +25,8 @@ from quorate.clients.values.markers import needs_markers
 from quorate.clients.values.messages import check_received, checked_message
 from quorate.contrib.celery import serialization
 from quorate.errors import JobFailed, MessageRejected, NonRetryable, PayloadInvalid
-from quorate.testing import ContextStub, eager, local_node, run_task
+from quorate.testing import ContextStub, local_node, run_task
+from quorate.wire.compatibility import Mode
 
 pytest.importorskip("pydantic")
 from pydantic import (
@@ -37,6 +38,7 @@ from pydantic import (
     field_validator,
     model_validator,
 )
+from value_routes import ROUTES, exact, send
 
 
 class Colour(StrEnum):
@@ -134,55 +136,6 @@ def _forget_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(strict_mode, "_warned", set())
 
 
-def exact(value: Any) -> Any:
-    """Describes a value with all its types, independently of the codec's own comparison."""
-    if isinstance(value, BaseModel):
-        return type(value), exact(vars(value)), value.model_fields_set
-    if isinstance(value, msgspec.Struct):
-        return type(value), exact(msgspec.structs.asdict(value))
-    if hasattr(value, "__dataclass_fields__"):
-        return type(value), exact(vars(value))
-    if isinstance(value, dict):
-        return {exact(key): exact(item) for key, item in value.items()}
-    if isinstance(value, (list, tuple)):
-        return type(value), [exact(item) for item in value]
-    return type(value), value
-
-
-def send(route: str, kind: Any, value: Any, *, strict: bool) -> Any:
-    """Sends the value along one route, and returns what arrives."""
-    app, arrived = Scheduler(strict=strict), []
-
-    @app.task()
-    async def one(item: kind) -> None:
-        arrived.append(item)
-
-    @app.task()
-    async def two(number: int, item: kind = None) -> None:
-        arrived.append(item)
-
-    @app.task()
-    async def make() -> kind:
-        return value
-
-    @app.task()
-    async def durable(ctx: Context) -> None:
-        arrived.append(await ctx.run("make", make.function))
-
-    with eager(app):
-        if route == "result":
-            return make.submit_sync().result()
-        routes: dict[str, Any] = {
-            "argument": lambda: one.submit_sync(value),
-            "named": lambda: two.submit_sync(1, item=value),
-            "many": lambda: one.submit_many_sync([value])[0],
-            "step": durable.submit_sync,
-        }
-        routes[route]().result()
-    return arrived[0]
-
-
-ROUTES = ["argument", "named", "many", "result", "step"]
 PRESERVED = [
     (Indexed, Indexed(n=1)),
     (Approved | dict[str, int], {"other": 1}),
@@ -265,7 +218,7 @@ def test_a_union_of_closed_models_stays_readable_without_markers() -> None:
         phone: str | None = None
 
     value = Phoned(name="Ann")
-    text, lost = Codec(Closed | Phoned).preserve(value, payloads.encode_payload(value), False)
+    text, lost = Codec(Closed | Phoned).preserve(value, payloads.encode_payload(value), Mode())
     assert json.loads(text) == {"name": "Ann", "phone": None}
     assert lost is not None
     assert "unset" in lost.problem
@@ -342,7 +295,7 @@ async def test_a_message_and_its_reply_keep_their_class(value: Any) -> None:
 
 
 def deliver(value: Any, kind: Any, *, strict: bool) -> Any:
-    text, codec = checked_message(value, payloads.encode_payload(value), strict), Codec(kind)
+    text, codec = checked_message(value, payloads.encode_payload(value), Mode(strict)), Codec(kind)
     check_received(codec, codec(text), text, "a message", strict=strict, place="test")
     return codec(text)
 
@@ -412,7 +365,7 @@ def test_one_odd_value_is_found_among_many_plain_ones(odd: Any) -> None:
     assert not is_plain([*rows, {"id": 0, "tags": [odd]}])
 
 
-@pytest.mark.parametrize("kind", ["OnlyForTypeCheckers", Decimal | str])
+@pytest.mark.parametrize("kind", ["OnlyForTypeCheckers", list[int] | set[int]])
 async def test_an_unusable_annotation_is_refused_before_the_work(kind: Any) -> None:
     app = Scheduler(strict=True)
 
@@ -425,7 +378,7 @@ async def test_an_unusable_annotation_is_refused_before_the_work(kind: Any) -> N
 
     @app.task()
     async def listen(ctx: Context) -> None:
-        await ctx.receive("next", Decimal | str, timeout=0)
+        await ctx.receive("next", list[int] | set[int], timeout=0)
 
     with pytest.raises(NonRetryable, match="step 'charge' was not run"):
         await run_task(pay)
@@ -489,7 +442,7 @@ def draw_type(draw: Any, depth: int, erases: bool, in_model: bool = False) -> tu
 def test_a_loss_is_reported_exactly_if_the_value_changes(erases: bool, data: st.DataObject) -> None:
     kind, values = draw_type(data.draw, data.draw(st.integers(1, 4)), erases)
     value = data.draw(values)
-    text, lost = Codec(kind).preserve(value, payloads.encode_payload(value), strict=True)
+    text, lost = Codec(kind).preserve(value, payloads.encode_payload(value), Mode(strict=True))
     assert (exact(Codec(kind).decode(text)) == exact(value)) == (lost is None)
     assert erases or lost is None
 
@@ -503,6 +456,9 @@ def test_the_advice_for_an_unvalidated_enum_default_works() -> None:
 
     text = b'{"colour":"red"}'
     with pytest.raises(PayloadInvalid, match="validate_default=True"):
-        Codec(Paint).checked(Paint(), text, "the paint", True)
+        Codec(Paint).checked(Paint(), text, "the paint", Mode(strict=True))
     codec = Codec(Validated)
-    assert codec.decode(codec.checked(Validated(), text, "the paint", True)) == Validated()
+    assert (
+        codec.decode(codec.checked(Validated(), text, "the paint", Mode(strict=True)))
+        == Validated()
+    )

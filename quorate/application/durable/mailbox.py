@@ -16,8 +16,10 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 import msgspec
 from msgspec import UNSET, Raw
 
+from ...clients.values.codec import constrained
 from ...clients.values.messages import check_received, checked_message
 from ...errors import PayloadInvalid, TaskDefinitionError
+from ...wire.compatibility import CHANGED_VALUES
 from ...wire.durable import Kind
 from ...wire.mailboxes import NAME_PATTERN, NAME_RULE, TOPICS_MAX, VALUE_BYTES_MAX
 from . import step_names as names
@@ -59,6 +61,8 @@ async def receive(
         raise StepRefused(f"ctx.receive takes 1 to {TOPICS_MAX} topics, and got {len(topics)}.")
     for each in topics:
         _require_name(each, "A topic")
+    task, mode = current_task()
+    kind = constrained(kind, mode, f"the type of a message for task {task}")
     codec, seconds = result_decoder(kind), wait_timeout_seconds(timeout)
     try:
         decode = codec.decode
@@ -72,7 +76,7 @@ async def receive(
         message_id, text = record.message_id or "0", bytes(record.result)
         try:
             payload = decode(text)
-            task, strict = current_task()
+            strict = CHANGED_VALUES.applies_to(mode)
             what = f"a message for ctx.receive({name!r}) of task {task}"
             check_received(codec, payload, text, what, strict=strict, place=task)
             return Message(message_id, record.event or "", payload)

@@ -13,6 +13,8 @@ from ...clients import payloads
 from ...clients.custom_codecs import has_pydantic_model
 from ...clients.durations import Duration, to_seconds
 from ...clients.strict_mode import warn_or_raise
+from ...clients.values.codec import constrained
+from ...clients.values.markers import needs_pydantic, without_validation
 from ...errors import NonRetryable, TaskDefinitionError
 from ...wire import decoders
 from ...wire.compatibility import TRUTH_OF_ANSWERS
@@ -22,7 +24,7 @@ from ..context import CURRENT
 from . import step_names as names
 from .function_attempt import wait_timeout_seconds
 from .step_names import Name
-from .step_result_encoding import StepRefused, decode_step_result
+from .step_result_encoding import StepRefused, current_task, decode_step_result
 from .step_store_interface import DurableRequest
 
 if TYPE_CHECKING:
@@ -64,6 +66,8 @@ async def ask(
 ) -> Answer[Any] | None:
     """Waits durably for a person's answer, or returns None after `timeout`; see `Context.ask`."""
     wait_name = question if name is None else name
+    task, mode = current_task()
+    returns = constrained(returns, mode, f"the type of an answer for task {task}")
     try:
         schema, decode = _schema_of(returns), payloads.decoder_for(returns, "the answer")
         remind_seconds = 0.0 if remind is None else to_seconds(remind)
@@ -90,7 +94,10 @@ async def ask(
 @lru_cache(maxsize=1_000)
 def _schema_of(returns: Any) -> Raw:
     """Returns the JSON Schema of a type. Raises TypeError if nodes could not validate it."""
-    schema = _pydantic_schema(returns) if has_pydantic_model(returns) else _plain_schema(returns)
+    is_pydantic = has_pydantic_model(returns) or needs_pydantic(returns)
+    schema = (
+        _pydantic_schema(without_validation(returns)) if is_pydantic else _plain_schema(returns)
+    )
     if unknown := unsupported_feature(schema):
         raise TypeError(
             f"the answer type is too complex, because nodes cannot check {unknown!r} of "

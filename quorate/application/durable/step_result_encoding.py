@@ -12,7 +12,7 @@ from ...clients.values.codec import Codec
 from ...clients.values.comparison import SCALARS
 from ...clients.values.markers import AmbiguousMember
 from ...errors import NonRetryable, PayloadInvalid, QuorateError
-from ...wire.compatibility import CHANGED_VALUES
+from ...wire.compatibility import CHANGED_VALUES, UNCHANGED, Mode
 from ..context import CURRENT
 from . import step_names as names
 
@@ -34,12 +34,12 @@ def result_decoder(returns: Any) -> Codec:
 _cached_codec = lru_cache(maxsize=1_000)(Codec)  # Building a decoder takes longer than many steps.
 
 
-def current_task() -> tuple[str, bool]:
-    """Returns the name of the running task, and whether it refuses values that would change."""
+def current_task() -> tuple[str, Mode]:
+    """Returns the name of the running task, and the mode of its application."""
     if (get_context := CURRENT.get(None)) is None:
-        return "", False
+        return "", UNCHANGED
     context = get_context()
-    return context.name, CHANGED_VALUES.applies_to(context._mode)
+    return context.name, context._mode
 
 
 def encode_step_result(value: Any, key: bytes, codec: Codec | None = None) -> bytes:
@@ -51,12 +51,12 @@ def encode_step_result(value: Any, key: bytes, codec: Codec | None = None) -> by
             f"step {names.format_key(key)!r} returned {type(value).__name__}, which cannot be "
             f"saved as JSON ({error}): return only the data that later steps need"
         ) from error
-    if type(value) in SCALARS or codec is None or codec.is_safe(value):
+    if codec is None or (type(value) in SCALARS and not codec.has_bytes) or codec.is_safe(value):
         return text
-    task, strict = current_task()
+    task, mode = current_task()
     what = f"the result of step {names.format_key(key)!r} of task {task}"
     try:
-        return codec.checked(value, text, what, strict, place=(task, type(value).__name__))
+        return codec.checked(value, text, what, mode, place=(task, type(value).__name__))
     except PayloadInvalid as error:
         raise StepRefused(str(error)) from None
 
@@ -70,12 +70,13 @@ def decode_step_result(decode: payloads.Decoder, text: bytes, key: bytes) -> Any
             str(error).removeprefix("the payload does not match its declared type: "),
         )
         if isinstance(error.__cause__, AmbiguousMember):  # Earlier releases returned the JSON.
-            task, strict = current_task()
+            task, mode = current_task()
             refusal = StepRefused(
                 f"the result of {name!r} was saved without its class and fits several members of "
                 f"its union, so task {task} can only get it as plain JSON. To run the step again, "
                 f"use `quorate jobs retry ID --from {shlex.quote(name)}`"
             )
+            strict = CHANGED_VALUES.applies_to(mode)
             warn_or_raise(strict, refusal, once_per=("saved without its class", task))
             return _cached_codec(Any).decode(text)
         raise StepRefused(

@@ -88,8 +88,7 @@ class Messages(Resource[MessageView]):
         atomic step unless a job has its key. Calls with the same `idempotency_key` send one
         message. Raises MailboxClosed if the job has ended or takes no more messages, MailboxFull
         if there is no room, and NotFound if there is no such job."""
-        strict = CHANGED_VALUES.applies_to(self._client._mode)
-        text = checked_message(payload, payloads.encode_payload(payload), strict)
+        text = checked_message(payload, payloads.encode_payload(payload), self._client._mode)
         if isinstance(payload, Raw):  # Text that is more than one value could add fields.
             _decode_as(text, Raw, "the message")
         body = {"payload": Raw(text), "topic": topic, "expects_reply": expects_reply}

@@ -3,12 +3,16 @@ the sender is told.
 
 The sender encodes the value, decodes the JSON as the receiver will, and compares the two
 (codec.py, comparison.py). If they differ, it adds markers for the member of a union and for unset
-pydantic fields (markers.py), and compares again. A remaining difference is a warning or an error.
+pydantic fields (markers.py), and compares again. A remaining difference is a warning or an error,
+and so is a change of type that conversions.py does not list.
 The sender of a message does not know the annotation, so its receiver checks too (messages.py).
 
 Invariants:
 
 * A value whose JSON has only one reading gets no marker.
 * Classes come only from the receiver's annotation (type_structure.py), never from the JSON.
-* Markers are read only where the annotation names a class with fields, so never in a dict.
+* Markers are read only where the annotation names a class with fields or a union such as
+  `UUID | str`, so never in a dict.
+* pydantic's constraints and validators apply only to an annotation from `markers.validated`. They
+  see the value that was sent, once, and what they change is no loss.
 """

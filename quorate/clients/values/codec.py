@@ -8,12 +8,19 @@ from functools import cached_property
 from typing import Any, NamedTuple
 
 from ...errors import PayloadInvalid
-from ...wire.compatibility import UNION_RESULTS, Mode
+from ...wire.compatibility import (
+    CHANGED_VALUES,
+    PARAMETER_CONSTRAINTS,
+    UNION_RESULTS,
+    UNLISTED_CONVERSIONS,
+    Mode,
+)
 from .. import payloads
+from ..custom_codecs import is_pydantic_dataclass
 from ..strict_mode import warn_once, warn_or_raise
 from . import markers
 from .comparison import SCALARS, Comparison, Difference, is_plain
-from .type_structure import is_record, is_typed_dict, members_of, origin_of, parts_of
+from .type_structure import contents_of, is_record, is_typed_dict, members_of, origin_of, parts_of
 
 _EXACT, _IGNORING_UNSET = Comparison(checks_unset=True), Comparison(checks_unset=False)
 
@@ -29,10 +36,28 @@ class StrictOnly(NamedTuple):
     JSON that they got, so only a strict application uses `kind`."""
 
     kind: Any
-    reason: str = "it needs a union of dataclasses"
+    reason: str = "it needs a union whose members can have the same JSON"
 
     def resolved(self, mode: Mode) -> Any:
         return self.kind if UNION_RESULTS.applies_to(mode) else self
+
+
+def constrained(kind: Any, mode: Mode, what: str) -> Any:
+    """Returns the annotation with which to decode an input, so that its constraints apply. In an
+    application without a name, it warns that pydantic's constraints and validators do not."""
+    if PARAMETER_CONSTRAINTS.applies_to(mode):
+        return markers.validated(kind)
+    if markers.has_pydantic_rules(kind):
+        warn_of_constraints(what)
+    return kind
+
+
+def warn_of_constraints(what: str) -> None:
+    warn_once(
+        f"{what} has constraints or validators, which are not checked. Use Scheduler(name=...), "
+        "which checks them",
+        once_per=(PARAMETER_CONSTRAINTS, what),
+    )
 
 
 class Codec:
@@ -41,23 +66,33 @@ class Codec:
     Args:
         kind: The receiver's annotation.
         is_public: Programs without that annotation read the JSON too, as they do for results. Only
-            a strict application then marks unset fields.
+            a strict application then marks unset fields, or leaves out computed fields.
+        is_validated: The caller decodes the JSON itself, as `submit` does.
     """
 
-    def __init__(self, kind: Any, *, is_public: bool = False) -> None:
+    def __init__(self, kind: Any, *, is_public: bool = False, is_validated: bool = False) -> None:
         self.annotation = kind
         self.unusable = kind.reason if isinstance(kind, Unusable) else ""
         self._ignored = kind.reason if isinstance(kind, StrictOnly) else ""
-        self.kind = Any if self.unusable or self._ignored else kind
+        self._receiver_kind = Any if self.unusable or self._ignored else kind
+        self.kind = markers.without_validation(self._receiver_kind)
         self._is_public = is_public
+        self._is_validated = is_validated
 
     @cached_property
     def decode(self) -> payloads.Decoder:
-        return payloads.decoder_for(self.kind, "the annotation")
+        return payloads.decoder_for(self._receiver_kind, "the annotation")
+
+    @cached_property
+    def _decode_unvalidated(self) -> payloads.Decoder:
+        """Decodes without the validators in `Annotated`, because what they change is no loss. A
+        pydantic dataclass has run its validators before, so they must not change it again."""
+        runs_again = any(map(is_pydantic_dataclass, contents_of(self.kind)))
+        return self.decode if runs_again else payloads.decoder_for(self.kind, "the annotation")
 
     @cached_property
     def has_choice(self) -> bool:
-        """Whether the annotation contains a union of records."""
+        """Whether the annotation contains a union of records, or one such as `UUID | str`."""
         return markers.has_choice(self.kind)
 
     @cached_property
@@ -66,48 +101,86 @@ class Codec:
         return _has_overlap(self.kind)
 
     @cached_property
-    def names_only_json(self) -> bool:
-        """Whether the annotation names a JSON type for every leaf. It then asks for each conversion
-        that can happen, so a value that it can decode needs no comparison."""
+    def has_bytes(self) -> bool:
+        """Whether the annotation may read a plain string as base64."""
+        return any(kind in contents_of(self.kind) for kind in (bytes, bytearray, memoryview))
+
+    @cached_property
+    def _keeps_plain(self) -> bool:
+        return not (self.has_overlap or self.has_bytes)
+
+    @cached_property
+    def _names_only_json(self) -> bool:
         return _names_only_json(self.kind)
 
     def is_safe(self, value: Any) -> bool:
         """Returns whether the value needs neither markers nor a comparison."""
-        return not self.has_overlap and is_plain(value)
+        return self._keeps_plain and is_plain(value)
 
     def __call__(self, text: bytes) -> Any:
         """Decodes JSON, so that a codec can stand in for its decoder."""
         return self.decode(text)
 
+    def _read_back(self, text: bytes) -> Any:
+        if self.kind is not self._receiver_kind:
+            with suppress(PayloadInvalid):  # A validator may accept other types.
+                return self._decode_unvalidated(text)
+        return self.decode(text)
+
+    def _needs_comparison(self, value: Any) -> bool:
+        """Returns False if only an unlisted conversion could change the value."""
+        if type(value) in SCALARS or (self._is_validated and self._names_only_json):
+            return False
+        return self.has_overlap or not is_plain(value)
+
     def difference(
         self, value: Any, text: bytes, comparison: Comparison = _EXACT
     ) -> Difference | None:
         """Returns how the value that is decoded from `text` differs from `value`."""
+        from .conversions import find_unlisted
+
+        compares = self._needs_comparison(value)
         try:
-            return comparison.difference(value, self.decode(text), self.kind, self.has_overlap)
+            got = self._read_back(text)
+            if compares and (
+                lost := comparison.difference(value, got, self.kind, self.has_overlap)
+            ):
+                return lost
+            return find_unlisted(value, got, checks_plain=self.has_bytes)
         except Exception as error:  # Users' validators and `__eq__` methods may raise anything.
             problem = f"cannot be read back ({error})"
-            return Difference(problem, "Make it fit its annotation", is_readable=False)
+            unreadable = Difference(problem, "Make it fit its annotation", is_readable=False)
+            return unreadable if compares else None
 
-    def preserve(self, value: Any, text: bytes, strict: bool) -> tuple[bytes, Difference | None]:
-        """Returns the value's JSON, `text`, with the markers that it needs, and what is lost."""
+    def preserve(self, value: Any, text: bytes, mode: Mode) -> tuple[bytes, Difference | None]:
+        """Returns the JSON that preserves the value best, and what is lost. `text` is the JSON
+        from `encode_payload`."""
+        strict = CHANGED_VALUES.applies_to(mode)
+        is_private = strict or not self._is_public
+        if (shown := payloads.with_items(value, mode)) is not value:
+            text = payloads.encode_result(shown)
         lost = self.difference(value, text)
+        if lost is not None and not lost.is_readable and is_private:
+            with suppress(Exception):  # A model may refuse its own computed fields.
+                as_input = payloads.encode_round_trip(shown)
+                if as_input != text:
+                    text, lost = as_input, self.difference(value, as_input)
         if lost is not None or self.has_choice:  # The receiver may order a union differently.
-            writer = markers.Writer(strict or not self._is_public, strict)
             with suppress(Exception):  # A custom serializer or validator defeats the markers.
-                marked = bytes(writer.mark(value, self.kind, text))
+                marked = bytes(markers.Writer(is_private, strict).mark(value, self.kind, text))
                 if marked != text:
-                    got = self.decode(marked)
-                    return marked, _EXACT.difference(value, got, self.kind, self.has_overlap)
+                    remaining = self.difference(value, marked)
+                    if remaining is None or remaining.is_readable:
+                        return marked, remaining
         return text, lost
 
     def checked(
-        self, value: Any, text: bytes, what: str, strict: bool, place: Hashable = None
+        self, value: Any, text: bytes, what: str, mode: Mode, place: Hashable = None
     ) -> bytes:
         """Like `preserve`, but reports the loss. `place` replaces a `what` that contains data."""
-        text, lost = self.preserve(value, text, strict)
+        text, lost = self.preserve(value, text, mode)
         if lost is not None:
-            self.report(value, text, lost, what, strict=strict, place=place)
+            self.report(value, text, lost, what, mode=mode, place=place)
         return text
 
     def report(
@@ -117,20 +190,25 @@ class Codec:
         lost: Difference,
         what: str,
         *,
-        strict: bool,
+        mode: Mode,
         place: Hashable = None,
     ) -> None:
-        """Warns once for each place and kind of loss, or raises PayloadInvalid if `strict`."""
+        """Warns once for each place and kind of loss, or raises PayloadInvalid if the application
+        refuses that loss."""
+        strict = CHANGED_VALUES.applies_to(mode)
         worse = self.difference(value, text, _IGNORING_UNSET)
-        problem, fix, path, _ = worse or lost
-        fix = f"That is because {self.unusable}" if self.unusable else fix
+        shown = worse or lost
+        fix = f"That is because {self.unusable}" if self.unusable else shown.fix
         if self._ignored:
             fix = f"Its return annotation is ignored, because {self._ignored}. Change that"
-        message = f"{what}{f' at `${path}`' if path else ''} {problem}. {fix}"
-        if strict or (worse and not self._ignored):
-            warn_or_raise(strict, PayloadInvalid(message), once_per=(place or what, fix))
+        message = f"{what}{f' at `${shown.path}`' if shown.path else ''} {shown.problem}. {fix}"
+        once_per = place or what, fix
+        if lost.is_unlisted and not UNLISTED_CONVERSIONS.applies_to(mode):
+            warn_once(f"{message} (Scheduler(name=...) makes this an error)", once_per=once_per)
+        elif strict or (worse and not self._ignored):
+            warn_or_raise(strict, PayloadInvalid(message), once_per=once_per)
         else:
-            warn_once(f"{message}, or use Scheduler(strict=True)", once_per=(place or what, fix))
+            warn_once(f"{message}, or use Scheduler(strict=True)", once_per=once_per)
 
 
 def _has_overlap(kind: Any, seen: tuple[Any, ...] = ()) -> bool:
@@ -143,6 +221,7 @@ def _has_overlap(kind: Any, seen: tuple[Any, ...] = ()) -> bool:
 
 
 def _names_only_json(kind: Any, seen: tuple[Any, ...] = ()) -> bool:
+    """Returns whether the annotation names a JSON type for every leaf."""
     for member in () if kind in seen else members_of(kind):
         is_container = origin_of(member) in (list, dict) or is_typed_dict(member)
         if is_container and (parts := parts_of(member)):

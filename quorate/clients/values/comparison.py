@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from msgspec import UNSET, Raw, to_builtins
 
-from ..custom_codecs import is_pydantic_model, to_plain
+from ..custom_codecs import is_numpy_scalar, is_pydantic_model, to_plain
 from ..secret_reference import Secret
 from .type_structure import (
     fields_of,
@@ -29,6 +29,7 @@ from .type_structure import (
 )
 
 SCALARS = frozenset((str, int, float, bool, NoneType))
+_STR = frozenset((str,))
 _CONTAINERS = frozenset((list, dict))
 _JSON_TYPES = SCALARS | _CONTAINERS
 _BULK_ITEMS_MIN = 8
@@ -37,10 +38,18 @@ _COLLECTIONS = (list, tuple, set, frozenset, deque)
 
 
 class Difference(NamedTuple):
+    """How a value arrives changed. `is_unlisted` marks the findings of `conversions`."""
+
     problem: str
     fix: str
     path: str = ""
     is_readable: bool = True
+    is_unlisted: bool = False
+
+
+def step_to(key: Any) -> str:
+    """Returns the part of a path that leads to an item or field."""
+    return f".{key:.40}" if type(key) is str else f"[{key!r:.40}]"
 
 
 def is_plain(value: Any) -> bool:
@@ -49,10 +58,10 @@ def is_plain(value: Any) -> bool:
     if kind in _CONTAINERS and len(value) >= _BULK_ITEMS_MIN and _is_plain_in_bulk([value]):
         return True
     if kind is dict:
-        for key, item in value.items():
-            if type(key) is not str or not (type(item) in SCALARS or is_plain(item)):
-                return False
-        return True
+        items = value.values()
+        return _STR.issuperset(map(type, value)) and (
+            SCALARS.issuperset(map(type, items)) or all(map(is_plain, items))
+        )
     if kind is list:
         return SCALARS.issuperset(map(type, value)) or all(map(is_plain, value))
     return kind in SCALARS or kind is Raw or kind is Secret
@@ -131,8 +140,7 @@ class Comparison:
             if type(sent) in SCALARS and type(got) in SCALARS and sent == got:
                 continue
             if found := self.difference(sent, got, item_type(container, key), checks_plain):
-                step = f".{key:.40}" if type(key) is str else f"[{key!r:.40}]"
-                return found._replace(path=step + found.path)
+                return found._replace(path=step_to(key) + found.path)
         return None
 
     def _of_records(self, sent: Any, got: Any, member: Any) -> Difference | None:
@@ -214,6 +222,8 @@ def _names(kind: Any, cls: type) -> bool:
 
 def _is_conversion(sent: Any, got: Any, kind: Any, member: Any) -> bool:
     """Returns whether the annotation asks for the other type with which a value arrives."""
+    if is_numpy_scalar(sent):
+        return True
     if member is Any or _names(kind, type(sent)):
         return False
     if is_record(type(sent)) and is_record(type(got)):  # Only `Page` may become `Page[int]`.

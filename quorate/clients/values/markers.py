@@ -1,4 +1,5 @@
-"""Writes and reads the two markers, which are additional fields in the JSON object of a record.
+"""Writes and reads markers, which are additional fields in the JSON object of a record. A value
+such as the UUID in `UUID | str` gets an object of its own, which names its type.
 
 msgspec or pydantic decodes every part that has no marker. This module only takes apart the
 containers and records on the way to a marker, or to a union that those libraries cannot decode.
@@ -10,6 +11,9 @@ import inspect
 import typing
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
+from importlib.util import find_spec
+from types import NoneType, UnionType
 from typing import Any
 
 import msgspec
@@ -18,9 +22,13 @@ from msgspec import Raw, ValidationError
 from ...wire import decoders
 from ..custom_codecs import (
     ModelError,
+    cached,
     from_plain,
     has_pydantic_model,
+    is_pydantic_dataclass,
     is_pydantic_model,
+    is_pydantic_rule,
+    is_pydantic_type,
     pydantic_reader,
 )
 from . import type_structure as types
@@ -29,6 +37,10 @@ PREFIX = b'"$quorate_'
 _DOLLAR = ord("$")
 TYPE = "$quorate_type"
 UNSET_FIELDS = "$quorate_unset"
+VALUE = "$quorate_value"
+_UNIONS = (typing.Union, UnionType)
+_JSON_SCALARS = (str, int, float, bool, NoneType)
+_CONTAINERS = (list, tuple, set, frozenset, dict)
 
 Decoder = Callable[[bytes], Any]
 
@@ -41,10 +53,46 @@ class AmbiguousMember(ValidationError):
     """An object without a marker fits several members of a union."""
 
 
+class _Validated:
+    """The metadata with which `validated` marks an annotation."""
+
+
+def validated(kind: Any) -> Any:
+    """Returns the annotation in a form whose decoder applies pydantic's rules: the constraints and
+    validators in `Annotated`, and those of pydantic dataclasses. Other decoders ignore them."""
+    return typing.Annotated[kind, _Validated] if has_pydantic_rules(kind) else kind
+
+
+def without_validation(kind: Any) -> Any:
+    """Reverses `validated`."""
+    metadata = getattr(kind, "__metadata__", ())
+    if _Validated not in metadata:
+        return kind
+    return types.annotated(kind.__origin__, [each for each in metadata if each is not _Validated])
+
+
+@cached
+def has_pydantic_rules(kind: Any) -> bool:
+    return any(map(_is_rule, types.contents_of(kind)))
+
+
+def _is_rule(part: Any) -> bool:
+    is_type = isinstance(part, type) or typing.get_origin(part) is not None
+    return is_pydantic_dataclass(part) if is_type else is_pydantic_rule(part)
+
+
+@cached
+def needs_pydantic(kind: Any) -> bool:
+    """Returns whether msgspec would refuse or skip a part of the annotation, other than a model."""
+    return any(each is _Validated or is_pydantic_type(each) for each in types.contents_of(kind))
+
+
 def library_decoder(kind: Any) -> Decoder:
     """Returns the decoder of msgspec or pydantic. Raises TypeError if neither has one."""
     if is_pydantic_model(kind):
         return pydantic_reader(kind)
+    if needs_pydantic(kind):
+        return _pydantic_decoder(kind)
     try:
         return decoders.decoder(kind, dec_hook=from_plain).decode
     except TypeError:
@@ -54,7 +102,18 @@ def library_decoder(kind: Any) -> Decoder:
         raise
 
 
-@types.cached
+def _pydantic_decoder(kind: Any) -> Decoder:
+    if any(isinstance(each, msgspec.Meta) for each in types.contents_of(kind)):
+        raise TypeError("pydantic would ignore the constraints of msgspec.Meta")
+    try:
+        return pydantic_reader(without_validation(kind), has_base64=True)
+    except ImportError as error:
+        raise TypeError(f"its constraints need a package that is not installed: {error}") from None
+    except Exception as error:
+        raise TypeError(str(error)) from None
+
+
+@cached
 def _cached_decoder(kind: Any) -> Decoder | None:
     with suppress(TypeError):
         return library_decoder(kind)
@@ -66,46 +125,43 @@ def needs_markers(kind: Any) -> bool:
     return _cached_decoder(kind) is None
 
 
+@cached
+def _may_have_markers(kind: Any) -> bool:
+    return types.has_record(kind) or _has_text_choice(kind)
+
+
+def _has_text_choice(kind: Any) -> bool:
+    """Returns whether the annotation has a union such as `UUID | str` at any depth."""
+    unions = (each for each in types.contents_of(kind) if typing.get_origin(each) in _UNIONS)
+    return any(map(_text_members, unions))
+
+
 def decoder(kind: Any) -> Decoder:
     """Returns a decoder that understands markers. Raises TypeError for an unsupported type."""
+    reader = _Reader(validates=without_validation(kind) is not kind)
     try:
         decode = library_decoder(kind)
     except TypeError:
-        if not (types.has_record(kind) and _is_supported(kind, ())):
+        if not reader.supports(without_validation(kind)):
             raise
-        return lambda raw: _read(kind, raw)
-    if not types.has_record(kind):
+        return partial(reader.read, without_validation(kind))
+    if not _may_have_markers(kind):
         return decode
+    read_marked = partial(reader.read, without_validation(kind))
 
     def read(raw: bytes) -> Any:
         if type(raw) is bytes and _DOLLAR not in raw:  # Much faster than a search for the prefix.
             return decode(raw)
-        return _read(kind, raw) if PREFIX in bytes(raw) else decode(raw)
+        return read_marked(raw) if PREFIX in bytes(raw) else decode(raw)
 
     return read
-
-
-def _is_supported(kind: Any, seen: tuple[Any, ...]) -> bool:
-    if kind in seen or _cached_decoder(kind) is not None:
-        return True
-    members = types.members_of(kind)
-    if len(members) == 1:
-        parts = types.parts_of(members[0]) if members[0] is kind else [members[0]]
-    else:
-        objects, arrays, scalars = _by_json_type(kind)
-        if len(arrays) > 1 or (len(objects) > 1 and not _records_in(kind)):
-            return False
-        if scalars and _cached_decoder(_union(scalars)) is None:
-            return False
-        parts = objects + arrays
-    return bool(parts) and all(_is_supported(part, (*seen, kind)) for part in parts)
 
 
 def _union(members: list[Any]) -> Any:
     return typing.Union[tuple(members)]  # noqa: UP007
 
 
-@types.cached
+@cached
 def _by_json_type(kind: Any) -> tuple[list[Any], list[Any], list[Any]]:
     """Sorts the members of a union into objects, arrays and the rest."""
     members = types.members_of(kind)
@@ -114,14 +170,14 @@ def _by_json_type(kind: Any) -> tuple[list[Any], list[Any], list[Any]]:
     return objects, arrays, [m for m in members if m not in objects and m not in arrays]
 
 
-@types.cached
+@cached
 def _records_in(kind: Any) -> list[Any]:
     """Returns the records that a marker may select: none if the object could be a user's dict."""
     objects = _by_json_type(kind)[0]
     return objects if all(map(types.is_record, objects)) else []
 
 
-@types.cached
+@cached
 def _root_model_in(kind: Any) -> Any:
     """Returns the pydantic RootModel that is the annotation's only container, or else None."""
     objects, arrays, _ = _by_json_type(kind)
@@ -129,123 +185,258 @@ def _root_model_in(kind: Any) -> Any:
     return objects[0] if is_alone and types.is_root_model(objects[0]) else None
 
 
-def _name(record: Any) -> str:
-    return str(types.origin_of(record).__name__)
+@cached
+def _text_members(kind: Any) -> list[Any]:
+    """Returns the scalar members of a union if msgspec cannot tell them apart, as in `UUID | str`.
+    JSON's own types come first, because they get the values without a marker."""
+    objects, _, scalars = _by_json_type(kind)
+    members = types.members_of(kind)
+    if len(members) < 2 or not scalars or (objects and not _records_in(kind)):
+        return []
+    if not any(map(is_pydantic_type, scalars)) and _cached_decoder(_union(scalars)) is not None:
+        return []
+    return sorted(scalars, key=lambda member: member not in _JSON_SCALARS)
+
+
+def _name(member: Any) -> str:
+    return str(getattr(types.origin_of(member), "__name__", ""))
 
 
 # -- reading ---------------------------------------------------------------------------------------
 
 
-def _read(kind: Any, text: bytes | Raw) -> Any:
-    raw, decode = bytes(text).lstrip(), _cached_decoder(kind)
-    if decode is not None and not (PREFIX in raw and types.has_record(kind)):
-        return decode(raw)
-    objects, arrays, scalars = _by_json_type(kind)
-    if root := _root_model_in(kind):
-        return pydantic_reader(root, from_json=False)(_read(types.item_type(root, "root"), raw))
-    if raw[:1] == b"{" and (records := _records_in(kind)):
-        return _read_member(records, raw, decode)
-    if raw[:1] == b"{" and len(objects) == 1:
-        return _check_length(kind, _read_mapping(objects[0], raw))
-    if raw[:1] == b"[" and len(arrays) == 1:
-        return _check_length(kind, _read_array(arrays[0], raw))
-    if decode is not None:
-        return decode(raw)
-    return _read(_union(scalars) if scalars else dict if objects else list, raw)
+class _Reader(msgspec.Struct, frozen=True):
+    """Decodes JSON with markers. With `validates`, it applies pydantic's rules: see `validated`."""
+
+    validates: bool
+
+    def _decoder(self, kind: Any) -> Decoder | None:
+        return _cached_decoder(validated(kind) if self.validates else kind)
+
+    def supports(self, kind: Any, seen: tuple[Any, ...] = ()) -> bool:
+        if kind in seen or self._decoder(kind) is not None:
+            return True
+        if typing.get_origin(kind) is typing.Annotated:
+            inner, rules = self._split_rules(kind)
+            if rules:
+                return find_spec("pydantic") is not None and self.supports(inner)
+        members = types.members_of(kind)
+        if len(members) == 1:
+            parts = types.parts_of(members[0]) if members[0] is kind else [members[0]]
+        else:
+            objects, arrays, scalars = _by_json_type(kind)
+            if len(arrays) > 1 or (len(objects) > 1 and not _records_in(kind)):
+                return False
+            if scalars and not _text_members(kind) and self._decoder(_union(scalars)) is None:
+                return False
+            parts = [_as_written(kind, member) for member in members]
+        return bool(parts) and all(self.supports(part, (*seen, kind)) for part in parts)
+
+    def _split_rules(self, kind: Any) -> tuple[Any, list[Any]]:
+        """Separates pydantic's rules from an `Annotated`, if this reader applies them."""
+        inner, *metadata = typing.get_args(kind)
+        rules = [each for each in metadata if self.validates and _is_rule(each)]
+        return types.annotated(inner, [each for each in metadata if each not in rules]), rules
+
+    def read(self, kind: Any, text: bytes | Raw) -> Any:
+        raw, decode = bytes(text).lstrip(), self._decoder(kind)
+        if decode is not None and not (PREFIX in raw and _may_have_markers(kind)):
+            return decode(raw)
+        if typing.get_origin(kind) is typing.Annotated:
+            return self._read_annotated(kind, raw)
+        members = types.members_of(kind)
+        if root := _root_model_in(kind):
+            value = self.read(types.item_type(root, "root"), raw)
+            return pydantic_reader(root, from_json=False)(value)
+        if len(members) > 1 or members[0] is not kind:
+            return self._read_union(kind, raw, decode)
+        if raw[:1] == b"{" and types.is_record(kind):
+            return self._read_record(kind, split_object(raw))
+        if raw[:1] == b"{" and types.is_mapping(kind):
+            return self._read_mapping(kind, raw)
+        if raw[:1] == b"[" and types.origin_of(kind) in types.ARRAYS:
+            return self._read_array(kind, raw)
+        if decode is not None:
+            return decode(raw)
+        return self.read(list if types.origin_of(kind) in types.ARRAYS else dict, raw)  # It raises.
+
+    def _read_annotated(self, kind: Any, raw: bytes) -> Any:
+        inner, rules = self._split_rules(kind)
+        if rules:
+            return _validator_of(*rules)(self.read(inner, raw))
+        value = self.read(kind.__origin__, raw)
+        for constraint in kind.__metadata__ if isinstance(value, _CONTAINERS) else ():
+            if isinstance(constraint, msgspec.Meta):
+                msgspec.convert(list(value), typing.Annotated[list, constraint])
+        return value
+
+    def _read_union(self, kind: Any, raw: bytes, decode: Decoder | None) -> Any:
+        objects, arrays, scalars = _by_json_type(kind)
+        if raw[:1] == b"{" and _text_members(kind) and VALUE in (fields := split_object(raw)):
+            name = msgspec.json.decode(fields.get(TYPE, b'""'), type=str)
+            named = [member for member in scalars if _name(member) == name]
+            if not named:
+                raise ValidationError(f"the {name[:80] or 'value'} fits no member of {kind}")
+            return self.read(_as_written(kind, named[0]), fields[VALUE])
+        if raw[:1] == b"{" and len(_records_in(kind)) > 1:
+            return self._read_member(kind, raw, decode)
+        containers = objects if raw[:1] == b"{" else arrays if raw[:1] == b"[" else []
+        if len(containers) == 1:
+            return self.read(_as_written(kind, containers[0]), raw)
+        if decode is not None:
+            return decode(raw)
+        errors = []
+        for member in _text_members(kind) or scalars or objects or arrays:
+            try:
+                return self.read(_as_written(kind, member), raw)
+            except (ValidationError, ModelError) as error:
+                errors.append(error)
+        raise errors[0]
+
+    def _read_array(self, kind: Any, raw: bytes) -> Any:
+        items, origin, arguments = split_array(raw), types.origin_of(kind), typing.get_args(kind)
+        if origin is tuple and arguments and ... not in arguments and len(items) != len(arguments):
+            raise ValidationError(f"Expected `array` of length {len(arguments)}")
+        values = (self.read(types.item_type(kind, i), item) for i, item in enumerate(items))
+        return types.ARRAYS[origin](values)
+
+    def _read_mapping(self, kind: Any, raw: bytes) -> dict[Any, Any]:
+        items = split_object(raw)
+        if types.is_typed_dict(kind):
+            if missing := types.origin_of(kind).__required_keys__ - items.keys():
+                raise ValidationError(f"Object missing required field `{min(missing)}`")
+            items = {key: item for key, item in items.items() if key in types.fields_of(kind)}
+        return {
+            self._read_key(types.key_type(kind), key): self.read(types.item_type(kind, key), item)
+            for key, item in items.items()
+        }
+
+    def _read_key(self, kind: Any, key: str) -> Any:
+        if kind in (str, Any):
+            return key
+        mapping: Any = dict
+        if (decode := self._decoder(mapping[kind, None])) is None:
+            return self.read(kind, _join(key))
+        return next(iter(decode(_join({key: None}))))
+
+    def _read_member(self, kind: Any, raw: bytes, decode: Decoder | None) -> Any:
+        fields, records = split_object(raw), _records_in(kind)
+        name = msgspec.json.decode(fields.pop(TYPE, b'""'), type=str)
+        names = " | ".join(map(_name, records))
+        fitting = self.fitting([each for each in records if name in ("", _name(each))], fields)
+        if not fitting:
+            raise ValidationError(f"the {name[:80] or 'object'} fits no member of {names}")
+        if len(fitting) == 1:
+            member, value = fitting[0]
+        elif decode is not None and not name:  # pydantic chooses, as it does without any marker.
+            unmarked = {key: item for key, item in fields.items() if key != UNSET_FIELDS}
+            member = type(decode(_join(unmarked)))
+            value = self._read_record(member, fields)
+        else:
+            raise AmbiguousMember(
+                f'the object fits several members of {names}: name one in "{TYPE}"'
+            )
+        if self.validates and (written := _as_written(kind, member)) is not member:
+            return self.read(written, with_type(value, raw))
+        return value
+
+    def fitting(self, records: list[Any], fields: dict[str, Raw]) -> list[tuple[Any, Any]]:
+        """Decodes an object as each record. Returns the records whose fields match the keys best,
+        each with its value."""
+        by_distance: dict[tuple[int, int], list[tuple[Any, Any]]] = {}
+        for record in records:
+            with suppress(ValidationError, ModelError):
+                value = self._read_record(record, fields)
+                keys = {field.key for field in types.fields_of(record).values()}
+                distance = len(fields.keys() - keys), len(keys - fields.keys())
+                by_distance.setdefault(distance, []).append((record, value))
+        return by_distance[min(by_distance)] if by_distance else []
+
+    def _read_record(self, kind: Any, fields: dict[str, Raw]) -> Any:
+        fields = {key: item for key, item in fields.items() if key != TYPE}
+        unset = msgspec.json.decode(fields.pop(UNSET_FIELDS, b"[]"), type=list[str])
+        present = [field for field in types.fields_of(kind).values() if field.key in fields]
+        marked = [
+            f for f in present if PREFIX in bytes(fields[f.key]) and _may_have_markers(f.kind)
+        ]
+        if not marked and (decode := self._decoder(kind)) is not None:
+            value = decode(_join(fields))
+        elif is_pydantic_model(kind):  # The model applies the rules of its fields.
+            values = msgspec.json.decode(_join(fields))
+            values |= {field.key: _READER.read(field.kind, fields[field.key]) for field in marked}
+            value = pydantic_reader(kind, from_json=False)(values)
+        else:
+            _check_struct_options(types.origin_of(kind), fields)
+            reader = _READER if is_pydantic_dataclass(kind) else self
+            value = _construct(kind, {f.name: reader.read(f.kind, fields[f.key]) for f in present})
+        if is_pydantic_model(kind):
+            value.model_fields_set.difference_update(unset)
+        return value
 
 
-def _check_length(kind: Any, container: Any) -> Any:
-    for constraint in getattr(kind, "__metadata__", ()):
-        if isinstance(constraint, msgspec.Meta):
-            msgspec.convert(list(container), typing.Annotated[list, constraint])
-    return container
+_READER = _Reader(validates=False)
 
 
-def _read_array(kind: Any, raw: bytes) -> Any:
-    items, origin, arguments = split_array(raw), types.origin_of(kind), typing.get_args(kind)
-    if origin is tuple and arguments and ... not in arguments and len(items) != len(arguments):
-        raise ValidationError(f"Expected `array` of length {len(arguments)}")
-    return types.ARRAYS[origin](_read(types.item_type(kind, i), x) for i, x in enumerate(items))
+@cached
+def _validator_of(*rules: Any) -> Callable[[Any], Any]:
+    """Returns a function that applies pydantic's rules to a decoded value. It leaves out those that
+    only steer the decoding, such as `Strict` and `Discriminator`."""
+    applicable = []
+    for rule in (part for each in rules for part in getattr(each, "metadata", [each])):
+        with suppress(TypeError, RuntimeError):
+            pydantic_reader(types.annotated(Any, [rule]), from_json=False)
+            applicable.append(rule)
+    return pydantic_reader(types.annotated(Any, applicable), from_json=False)
 
 
-def _read_mapping(kind: Any, raw: bytes) -> dict[Any, Any]:
-    mapping: Any = dict
-    items = _read(mapping[types.key_type(kind), Raw], raw)
-    if types.is_typed_dict(kind):
-        if missing := types.origin_of(kind).__required_keys__ - items.keys():
-            raise ValidationError(f"Object missing required field `{min(missing)}`")
-        items = {key: item for key, item in items.items() if key in types.fields_of(kind)}
-    return {key: _read(types.item_type(kind, key), item) for key, item in items.items()}
-
-
-def _read_member(records: list[Any], raw: bytes, decode: Decoder | None) -> Any:
-    fields = split_object(raw)
-    name = msgspec.json.decode(fields.pop(TYPE, b'""'), type=str)
-    if len(records) == 1:
-        return _read_record(records[0], fields)
-    names = " | ".join(map(_name, records))
-    fitting = _fitting([each for each in records if name in ("", _name(each))], fields)
-    if len(fitting) == 1:
-        return fitting[0]
-    if not fitting:
-        raise ValidationError(f"the {name[:80] or 'object'} fits no member of {names}")
-    if decode is not None and not name:  # pydantic chooses, as it does without any marker.
-        chosen = decode(_join({key: item for key, item in fields.items() if key != UNSET_FIELDS}))
-        return _read_record(type(chosen), fields)
-    raise AmbiguousMember(f'the object fits several members of {names}: name one in "{TYPE}"')
-
-
-def _fitting(records: list[Any], fields: dict[str, Raw]) -> list[Any]:
-    """Decodes an object as each record. Returns the values whose fields match the keys best."""
-    by_distance: dict[tuple[int, int], list[Any]] = {}
-    for record in records:
-        with suppress(ValidationError, ModelError):
-            value = _read_record(record, fields)
-            keys = {field.key for field in types.fields_of(record).values()}
-            distance = len(fields.keys() - keys), len(keys - fields.keys())
-            by_distance.setdefault(distance, []).append(value)
-    return by_distance[min(by_distance)] if by_distance else []
+def _as_written(kind: Any, member: Any) -> Any:
+    """Returns a member of a union or alias together with the metadata that it has there."""
+    if typing.get_origin(kind) is typing.Annotated:
+        return kind if len(types.members_of(kind)) == 1 else _as_written(kind.__origin__, member)
+    is_union = typing.get_origin(kind) in _UNIONS
+    for part in typing.get_args(kind) if is_union else types.alias_targets(kind):
+        if member in types.members_of(part):
+            return (
+                part if typing.get_origin(part) is typing.Annotated else _as_written(part, member)
+            )
+    return member
 
 
 def has_choice(kind: Any, seen: tuple[Any, ...] = ()) -> bool:
-    """Returns whether the annotation has a union of records at any depth."""
+    """Returns whether the annotation has a union at any depth whose members may need a marker."""
     parts = (part for member in types.members_of(kind) for part in types.parts_of(member))
     return kind not in seen and (
-        len(_records_in(kind)) > 1 or any(has_choice(part, (*seen, kind)) for part in parts)
+        len(_records_in(kind)) > 1
+        or bool(_text_members(kind))
+        or any(has_choice(part, (*seen, kind)) for part in parts)
     )
 
 
 def is_ambiguous(kind: Any, raw: bytes) -> bool:
-    """Returns whether the JSON is an unmarked object that fits several members equally well."""
+    """Returns whether the JSON has no marker and fits several members equally well."""
+    if raw[:1] == b'"':
+        return sum(_fits(member, raw) for member in _text_members(kind)) > 1
     if len(records := _records_in(kind)) < 2 or raw.lstrip()[:1] != b"{":
         return False
     fields = split_object(raw)
-    return TYPE not in fields and len(_fitting(records, fields)) > 1
+    return TYPE not in fields and len(_READER.fitting(records, fields)) > 1
 
 
-def _read_record(kind: Any, fields: dict[str, Raw]) -> Any:
-    fields = dict(fields)
-    unset = msgspec.json.decode(fields.pop(UNSET_FIELDS, b"[]"), type=list[str])
-    present = [field for field in types.fields_of(kind).values() if field.key in fields]
-    marked = [f for f in present if PREFIX in bytes(fields[f.key]) and types.has_record(f.kind)]
-    if not marked and (decode := _cached_decoder(kind)) is not None:
-        value = decode(_join(fields))
-    elif is_pydantic_model(kind):
-        values = msgspec.json.decode(_join(fields))
-        values |= {field.key: _read(field.kind, fields[field.key]) for field in marked}
-        value = pydantic_reader(kind, from_json=False)(values)
-    else:
-        _check_struct_options(types.origin_of(kind), fields)
-        value = _construct(kind, {f.name: _read(f.kind, fields[f.key]) for f in present})
-    if is_pydantic_model(kind):
-        value.model_fields_set.difference_update(unset)
-    return value
+def is_marked_scalar(raw: bytes) -> bool:
+    return raw[:1] == b"{" and PREFIX in raw and VALUE in split_object(raw)
+
+
+def _fits(kind: Any, raw: bytes) -> bool:
+    with suppress(ValidationError, ModelError):
+        _READER.read(kind, raw)
+        return True
+    return False
 
 
 def _check_struct_options(cls: Any, fields: dict[str, Raw]) -> None:
     if config := getattr(cls, "__struct_config__", None):
         if config.tag_field in fields:
-            _read(typing.Literal[config.tag], fields[config.tag_field])
+            _READER.read(typing.Literal[config.tag], fields[config.tag_field])
         unknown = fields.keys() - {config.tag_field, *cls.__struct_encode_fields__}
         if unknown and config.forbid_unknown_fields:
             raise ValidationError(f"Object contains unknown field `{min(unknown)}`")
@@ -272,15 +463,21 @@ class Writer(msgspec.Struct, frozen=True):
     Attributes:
         keeps_unset: Whether unset fields are recorded at all.
         is_strict: The application is strict, so none of its workers is too old for markers.
+        marks_scalars: False inside a type that older workers decode with pydantic.
     """
 
     keeps_unset: bool
     is_strict: bool
+    marks_scalars: bool = True
 
     def mark(self, value: Any, kind: Any, text: bytes | Raw) -> Raw:
         raw = bytes(text)
-        if raw[:1] not in b"{[" or not types.has_record(kind):
+        if not _may_have_markers(kind):
             return Raw(raw)
+        if self.marks_scalars and not needs_markers(kind) and not needs_pydantic(kind):
+            return Writer(self.keeps_unset, self.is_strict, False).mark(value, kind, raw)
+        if raw[:1] not in b"{[":
+            return Raw(_mark_scalar(value, kind, raw) if self.marks_scalars else raw)
         if type(value) is (root := _root_model_in(kind)):
             return self.mark(value.root, types.item_type(root, "root"), raw)
         objects, arrays, _ = _by_json_type(kind)
@@ -337,9 +534,20 @@ class Writer(msgspec.Struct, frozen=True):
                 fields.pop(key, None)
 
 
+def _mark_scalar(value: Any, kind: Any, raw: bytes) -> bytes:
+    """Names the member of a union such as `UUID | str`, unless only that member fits."""
+    fitting = [member for member in _text_members(kind) if _fits(member, raw)]
+    if type(value) in _JSON_SCALARS or len(fitting) < 2:
+        return raw
+    for cls in type(value).__mro__:
+        if cls in fitting and cls not in _JSON_SCALARS:
+            return _join({TYPE: _name(cls), VALUE: Raw(raw)})
+    return raw
+
+
 def _keeps_class(value: Any, kind: Any, raw: bytes) -> bool:
     with suppress(ValidationError, ModelError):
-        return type(_read(kind, raw)) is type(value)
+        return type(_READER.read(kind, raw)) is type(value)
     return False
 
 

@@ -15,6 +15,7 @@ import msgspec
 from msgspec import Raw
 
 from ...errors import PayloadInvalid
+from ...wire.compatibility import CHANGED_VALUES, Mode
 from .. import payloads
 from ..strict_mode import warn_once, warn_or_raise
 from . import markers
@@ -30,13 +31,21 @@ def _codec_of(kind: Any) -> Codec | None:
     return None
 
 
-def checked_message(value: Any, text: bytes, strict: bool) -> bytes:
+def checked_message(value: Any, text: bytes, mode: Mode) -> bytes:
     """Returns the value's JSON, `text`, with the markers that it needs, and reports a loss."""
+    if is_plain(value):
+        return text
+    if (shown := payloads.with_items(value, mode)) is not value:
+        text = payloads.encode_result(shown)
+    return _checked_part(value, text, mode)
+
+
+def _checked_part(value: Any, text: bytes, mode: Mode) -> bytes:
     if is_plain(value):
         return text
 
     def checked(item: Any, raw: Raw) -> Raw:
-        return Raw(checked_message(item, bytes(raw), strict))
+        return Raw(_checked_part(item, bytes(raw), mode))
 
     kind: Any = type(value)
     is_record = types.is_record(kind)
@@ -49,12 +58,13 @@ def checked_message(value: Any, text: bytes, strict: bool) -> bytes:
             _warn_of_unnamed_type(key_kind, " key")
         fields = markers.split_object(text)
         if len(fields) != len(value):  # Keys such as 1 and "1" have the same JSON.
-            return Codec(Any).checked(value, text, "a message", strict)
+            return Codec(Any).checked(value, text, "a message", mode)
         items = map(checked, value.values(), fields.values())
         return msgspec.json.encode(dict(zip(fields, items, strict=True)))
     if (is_record or getattr(value, "tzinfo", None)) and (codec := _codec_of(kind)):
-        text = codec.checked(value, text, f"the {kind.__name__} in a message", strict)
-    return markers.with_type(value, text) if strict and is_record else text
+        text = codec.checked(value, text, f"the {kind.__name__} in a message", mode)
+    names_class = is_record and CHANGED_VALUES.applies_to(mode)
+    return markers.with_type(value, text) if names_class else text
 
 
 def _warn_of_unnamed_type(kind: type, role: str = "") -> None:
@@ -83,7 +93,9 @@ def _problems(kind: Any, value: Any, text: bytes, in_record: bool = False) -> It
     is_unchecked = not in_record and markers.PREFIX not in text  # The sender checks a record.
     if is_unchecked and plain is not cls and plain in map(types.origin_of, types.members_of(kind)):
         yield f"fits several members of {kind}. Remove {plain.__name__} from that union"
-    if text[:1] not in b"{[" or cls is Raw:
+    if not in_record and text[:1] == b'"' and markers.is_ambiguous(kind, text):
+        yield f"fits several members of {kind}. Put it in a dataclass, or remove a member"
+    if text[:1] not in b"{[" or cls is Raw or markers.is_marked_scalar(text):
         return
     member = types.member_for(kind, value)
     parts: list[tuple[Any, Any, Raw]] = []

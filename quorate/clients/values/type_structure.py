@@ -11,9 +11,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ..custom_codecs import is_pydantic_model
-
-T = typing.TypeVar("T")
+from ..custom_codecs import cached, is_pydantic_model
 
 # Maps the annotations of JSON arrays to the class that the receiver gets.
 ARRAYS: dict[Any, type] = {
@@ -29,19 +27,6 @@ class Field(NamedTuple):
     name: str
     key: str  # The field's name in JSON.
     kind: Any
-
-
-def cached(function: abc.Callable[..., T]) -> abc.Callable[..., T]:
-    """Caches a function of annotations. Callers must not change its results."""
-    from_cache = lru_cache(maxsize=2_000)(function)
-
-    def call(*arguments: Any) -> T:
-        try:
-            return from_cache(*arguments)
-        except TypeError:  # An annotation cannot be hashed.
-            return function(*arguments)
-
-    return call
 
 
 def origin_of(kind: Any) -> Any:
@@ -100,7 +85,7 @@ def fields_of(kind: Any) -> dict[str, Field]:
             for name, field in cls.model_fields.items()
         }
     try:
-        hints = typing.get_type_hints(cls, include_extras=not is_typed_dict(cls))
+        hints = typing.get_type_hints(cls, include_extras=True)
     except (NameError, TypeError):
         hints = {}
     if dataclasses.is_dataclass(cls):
@@ -111,9 +96,22 @@ def fields_of(kind: Any) -> dict[str, Field]:
         names = list(getattr(cls, "__struct_fields__", getattr(cls, "_fields", hints)))
     bound = dict(zip(getattr(cls, "__parameters__", ()), typing.get_args(kind), strict=False))
     return {
-        name: Field(name, key, _substitute(hints.get(name, Any), bound))
+        name: Field(name, key, _substitute(_without_qualifier(hints.get(name, Any)), bound))
         for name, key in zip(names, getattr(cls, "__struct_encode_fields__", names), strict=True)
     }
+
+
+def _without_qualifier(kind: Any) -> Any:
+    """Removes `Required`, `NotRequired` and `ReadOnly` from the annotation of a TypedDict's key."""
+    origin, arguments = typing.get_origin(kind), typing.get_args(kind)
+    if origin is typing.Annotated:
+        return annotated(_without_qualifier(arguments[0]), arguments[1:])
+    is_qualifier = getattr(origin, "_name", "") in ("Required", "NotRequired", "ReadOnly")
+    return _without_qualifier(arguments[0]) if is_qualifier else kind
+
+
+def annotated(kind: Any, metadata: abc.Sequence[Any]) -> Any:
+    return typing.Annotated[(kind, *metadata)] if metadata else kind
 
 
 def _substitute(kind: Any, bound: dict[Any, Any]) -> Any:
@@ -169,3 +167,35 @@ def parts_of(kind: Any) -> list[Any]:
     if origin_of(kind) in (*ARRAYS, *MAPPINGS):
         return [part for part in typing.get_args(kind) if part is not ...]
     return []
+
+
+@cached
+def contents_of(kind: Any) -> tuple[Any, ...]:
+    """Returns every type and every metadata of `Annotated` in an annotation, at any depth. It does
+    not look into pydantic models."""
+    found: list[Any] = []
+    pending = [kind]
+    while pending:
+        if (part := pending.pop()) in found:
+            continue
+        found.append(part)
+        origin, arguments = typing.get_origin(part), typing.get_args(part)
+        if origin is typing.Annotated:
+            pending.append(arguments[0])
+            found += arguments[1:]
+        elif origin is not typing.Literal and not is_pydantic_model(part):
+            pending += [*arguments, *alias_targets(part), *_field_types(origin_of(part))]
+    return tuple(found)
+
+
+def alias_targets(kind: Any) -> list[Any]:
+    """Returns the type for which a `NewType` or a type alias stands. Other types have none."""
+    if isinstance(kind, typing.NewType):
+        return [kind.__supertype__]
+    origin = origin_of(kind)
+    return [origin.__value__] if type(origin).__name__ == "TypeAliasType" else []
+
+
+def _field_types(cls: Any) -> list[Any]:
+    has_fields = is_record(cls) or is_typed_dict(cls) or hasattr(cls, "_fields")
+    return [field.kind for field in fields_of(cls).values()] if has_fields else []

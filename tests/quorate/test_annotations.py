@@ -1,0 +1,452 @@
+"""The annotation decides what a task receives, as it does for pydantic's `validate_call`."""
+
+import copy
+import sys
+from collections import Counter, OrderedDict
+from dataclasses import dataclass, make_dataclass
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from enum import Enum
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Annotated, Any, NamedTuple, NewType, NotRequired, TypedDict
+from uuid import UUID
+
+import msgspec
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from observed_nodes import ObservedNode
+
+from quorate import Batch, Context, Scheduler, Worker
+from quorate.clients import payloads, strict_mode
+from quorate.clients.values.messages import checked_message
+from quorate.errors import JobFailed, NonRetryable, PayloadInvalid, ValidationError
+from quorate.testing import ContextStub, run_task
+from quorate.wire.compatibility import Mode
+from tests.nightly import size
+
+pytest.importorskip("pydantic")
+pytest.importorskip("django")
+pytest.importorskip("werkzeug")
+import pydantic
+from django.utils.datastructures import MultiValueDict
+from pydantic import AfterValidator, AwareDatetime, BaseModel, Field, Json, PositiveInt
+from value_routes import ARGUMENT_ROUTES, ROUTES, exact, send
+from werkzeug.datastructures import CombinedMultiDict, ImmutableMultiDict
+
+Log = pytest.LogCaptureFixture
+Cents = Annotated[int, Field(gt=0, le=10_000)]
+Lower = Annotated[str, AfterValidator(str.lower)]
+Doubled = Annotated[Decimal, AfterValidator(lambda amount: 2 * amount)]
+Words = Annotated[list[str], pydantic.BeforeValidator(lambda text: text.split())]
+Quantity = NewType("Quantity", Cents)
+NOON, KEY = datetime(2026, 1, 2, 12, tzinfo=UTC), UUID(int=7)
+REFUSALS = (NonRetryable, JobFailed)
+
+
+@pydantic.dataclasses.dataclass
+class Checked:
+    cents: int = Field(gt=0)
+
+
+@dataclass(frozen=True)
+class Line:
+    cents: PositiveInt
+    data: bytes = b"\xff"
+
+
+class Packed(msgspec.Struct, frozen=True):
+    cents: PositiveInt
+    form: dict[str, Any] = {}
+
+
+class Row(TypedDict):
+    cents: NotRequired[Cents]
+
+
+class Pair(NamedTuple):
+    cents: Cents
+
+
+class Patch(BaseModel):
+    note: str = ""
+
+
+class Invoice(BaseModel, extra="forbid"):
+    net: int
+    details: Json[dict[str, int]] = Field(default="{}", validate_default=True)
+
+    @pydantic.computed_field
+    def gross(self) -> int:
+        return 2 * self.net
+
+
+@dataclass
+class Upload:
+    content: bytes
+    name: str = ""
+
+
+@dataclass
+class Lookup:
+    key: UUID | str
+
+
+class Colour(Enum):
+    RED = "red"
+
+
+class Alarm(Enum):
+    RED = "red"
+
+
+@pytest.fixture(autouse=True)
+def _forget_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(strict_mode, "_warned", set())
+
+
+def pass_argument(
+    kind: Any, value: Any, *, is_alone: bool = True, name: str | None = "shop"
+) -> Any:
+    """Returns what a worker makes of the job that `submit` builds."""
+
+    def one(item: kind) -> None: ...
+    def two(item: kind, price: Decimal) -> None: ...
+
+    task = Scheduler(name=name, strict=True).task()(one if is_alone else two)
+    request = task.job(value) if is_alone else task.job(item=value, price=Decimal(1))
+    return task.signature().bind(bytes(request.payload))["item"]
+
+
+# -- constraints -----------------------------------------------------------------------------------
+
+CONSTRAINED = [  # an annotation, a valid value, and an invalid one
+    (Cents, 5, -500),
+    (Cents | None, None, 99_999_999),
+    (Quantity, 5, 0),
+    (Annotated[int, msgspec.Meta(gt=0)], 1, 0),
+    (Annotated[int, msgspec.Meta(gt=0), Field(lt=5)], 1, 0),
+    (Annotated[int, msgspec.Meta(gt=0), Field(lt=5)], 1, 5),
+    (Annotated[bytes, Field(max_length=2)], b"\xff\xfe", b"abc"),
+    (dict[Cents, list[Cents]], {1: [1]}, {0: [1]}),
+    (Checked, Checked(1), {"cents": 0}),
+    (list[Line], [Line(1)], [Line(0)]),
+    (Packed, Packed(1), Packed(0)),
+    (Row, {"cents": 1}, {"cents": 0}),
+    (Pair, Pair(1), Pair(0)),
+    (Annotated[list[Patch], Field(max_length=1)] | None, [Patch()], [Patch(), Patch()]),
+    (Annotated[list[Patch], Field(strict=True, max_length=1)], [Patch()], [Patch(), Patch()]),
+    (Annotated[list[Packed], Field(max_length=1)], [Packed(1)], [Packed(1), Packed(1)]),
+]
+
+
+@pytest.mark.parametrize("is_alone", [True, False])
+@pytest.mark.parametrize(("kind", "valid", "invalid"), CONSTRAINED)
+def test_a_named_application_checks_constraints(
+    kind: Any, valid: Any, invalid: Any, is_alone: bool, caplog: Log
+) -> None:
+    assert exact(pass_argument(kind, valid, is_alone=is_alone)) == exact(valid)
+    with pytest.raises(PayloadInvalid, match="are invalid" if is_alone else r"at `\$\.item"):
+        pass_argument(kind, invalid, is_alone=is_alone)
+    assert not caplog.text
+    for _ in range(2):
+        pass_argument(kind, invalid, is_alone=is_alone, name=None)
+    assert caplog.text.count("which are not checked") == 1
+
+
+@pytest.mark.parametrize("route", ARGUMENT_ROUTES)
+def test_every_way_to_submit_checks_constraints(route: str) -> None:
+    assert send(route, Lower, "Ann", name="shop") == "ann"
+    with pytest.raises(PayloadInvalid, match="greater than 0"):
+        send(route, Cents, -500, name="shop")
+
+
+def test_the_worker_checks_constraints_too() -> None:
+    app = Scheduler(name="shop")
+
+    @app.task()
+    def refund(order: int, cents: Cents) -> None: ...
+
+    @app.task(batch=Batch(size=10))
+    def refund_all(amounts: list[Cents]) -> None: ...
+
+    for task, payload in (refund, b'{"order":1,"cents":-500}'), (refund_all, b"-500"):
+        with pytest.raises(PayloadInvalid, match="greater than 0"):
+            task.signature().bind(payload)
+
+
+async def test_a_message_that_breaks_a_constraint_is_rejected() -> None:
+    @Scheduler(name="shop").task()
+    async def account(ctx: Context) -> int:
+        message = await ctx.receive("deposit", Cents, timeout=0)
+        assert message is not None
+        return int(message.payload)
+
+    stub = ContextStub()
+    for cents in -500, 5:
+        stub.mailbox.send(cents)
+    assert await run_task(account, context=stub) == 5
+
+
+async def test_the_constraints_of_an_answer_are_part_of_its_question(
+    observed: ObservedNode,
+) -> None:
+    app = Scheduler(observed.urls, name="shop")
+
+    @app.task()
+    async def refund(ctx: Context) -> Any:
+        return await ctx.ask("How much?", Cents, timeout="1d", name="amount")
+
+    async with Worker(app):
+        await refund.submit()
+        await observed.until(lambda: len(observed.leader.raft.state.tables.functions.questions))
+        (question,) = await app.client.questions.list()
+        with pytest.raises(ValidationError):
+            await app.client.questions.answer(question.id, -500)
+    await app.close()
+
+
+@pytest.mark.parametrize("is_alone", [True, False])
+def test_a_validator_runs_once_and_may_change_the_value(is_alone: bool) -> None:
+    assert pass_argument(Doubled, Decimal(2), is_alone=is_alone) == 4
+    assert pass_argument(Words, "a b", is_alone=is_alone) == ["a", "b"]
+    marked = pass_argument(tuple[Patch, Doubled], (Patch(), Decimal(2)), is_alone=is_alone)
+    assert exact(marked) == exact((Patch(), Decimal(4)))
+
+
+def test_a_discriminator_works_beside_markers() -> None:
+    members = Annotated[Patch, pydantic.Tag("patch")] | Annotated[Invoice, pydantic.Tag("invoice")]
+    kind = Annotated[members, pydantic.Discriminator(lambda _: "patch")]
+    assert exact(pass_argument(kind, Patch())) == exact(Patch())
+
+
+async def test_validate_call_does_not_run_validators_a_second_time() -> None:
+    @Scheduler(name="shop").task()
+    @pydantic.validate_call
+    async def pay(amount: Doubled) -> Decimal:
+        return amount
+
+    assert await run_task(pay, Decimal(2)) == 4
+
+
+def test_a_pydantic_dataclass_that_changes_again_is_refused() -> None:
+    @pydantic.dataclasses.dataclass
+    class Payment:
+        amount: Doubled
+
+    with pytest.raises(PayloadInvalid, match="arrives with another value"):
+        pass_argument(Payment, Payment(Decimal(2)))
+
+
+def test_metadata_without_a_constraint_changes_nothing(caplog: Log) -> None:
+    kind = Annotated[int, Field(description="cents"), msgspec.Meta(title="Cents"), "a note"]
+    assert pass_argument(kind, 1, name=None) == 1
+    assert not caplog.text
+
+
+# -- valid values ----------------------------------------------------------------------------------
+
+VALID = [
+    (Invoice, Invoice(net=1, details='{"a": 1}')),
+    (list[Invoice], [Invoice(net=1, details="{}")]),
+    (AwareDatetime, NOON),
+    (tuple[AwareDatetime, bytes], (NOON, b"\xff")),
+    (Counter[str], Counter("aab")),
+    (OrderedDict[int, date], OrderedDict({2: NOON.date(), 1: NOON.date()})),
+    (Path | str, Path("/a")),
+    (Path | str, "/a"),
+    (UUID | str | None, KEY),
+    (UUID | str, str(KEY)),
+    (list[Decimal | str | int], [Decimal(1), "1", 1]),
+    (bytes | str, b"test"),
+    (Lookup, Lookup(KEY)),
+    (dict[str, int | None], {"wei": 20 * 10**18, "error": None}),
+]
+
+
+@pytest.mark.matrix(5)
+@pytest.mark.parametrize("route", ROUTES)
+@pytest.mark.parametrize(("kind", "value"), VALID)
+def test_a_valid_value_arrives(route: str, kind: Any, value: Any) -> None:
+    assert exact(send(route, kind, value, strict=True)) == exact(value)
+    if route in ARGUMENT_ROUTES:
+        assert exact(send(route, kind, value, strict=False)) == exact(value)
+
+
+def test_a_type_of_pydantic_is_checked_in_every_application() -> None:
+    with pytest.raises(PayloadInvalid, match="timezone"):
+        pass_argument(AwareDatetime, NOON.replace(tzinfo=None), name=None)
+
+
+def test_other_readers_of_a_result_keep_its_computed_fields() -> None:
+    @Scheduler().task()
+    def bill() -> Invoice:
+        return Invoice(net=1)
+
+    assert b'"gross":2' in bill._encode_result(bill())
+
+
+def test_nan_is_found_beside_a_large_integer() -> None:
+    with pytest.raises(PayloadInvalid, match="nan"):
+        payloads.encode_payload({"wei": 2**70, "rates": (float("nan"),)})
+
+
+@pytest.mark.parametrize("kind", [int, Any, dict[str, list[int]]])
+def test_a_number_of_numpy_arrives_as_a_plain_one(
+    kind: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class int64:
+        dtype = SimpleNamespace(kind="i", itemsize=8)
+
+        def item(self) -> int:
+            return 7
+
+    monkeypatch.setitem(sys.modules, "numpy", SimpleNamespace(generic=int64))
+    value, expected = (int64(), 7) if kind in (int, Any) else ({"a": [int64()]}, {"a": [7]})
+    assert exact(pass_argument(kind, value)) == exact(expected)
+
+
+# -- conversions -----------------------------------------------------------------------------------
+
+UNLISTED = [
+    (str, b"ann@example.org"),
+    (list[bytes], ["test"]),
+    (dict[str, list[str]], {"to": [b"ann"]}),
+    (dict[str, int], {b"key": 1}),
+    (set[str], [b"ann"]),
+    (Upload, Upload(b"", b"name")),
+    (Upload, {"content": "test"}),
+    (Path, b"abc"),
+    (Path, KEY),
+    (Alarm, Colour.RED),
+]
+
+
+@pytest.mark.matrix(5)
+@pytest.mark.parametrize("route", ROUTES)
+@pytest.mark.parametrize(("kind", "value"), UNLISTED)
+def test_an_unlisted_conversion_is_refused_in_a_named_application(
+    route: str, kind: Any, value: Any, caplog: Log
+) -> None:
+    with pytest.raises(REFUSALS, match=r"is sent as .* but arrives as"):
+        send(route, kind, value, name="shop")
+    for _ in range(2):
+        send(route, kind, value, strict=True)
+    assert caplog.text.count("Scheduler(name=...) makes this an error") == 1
+
+
+@pytest.mark.parametrize("route", [*ARGUMENT_ROUTES, "step"])
+def test_a_string_is_not_read_as_base64(route: str) -> None:
+    with pytest.raises(REFUSALS, match="would be read as base64"):
+        send(route, bytes, "test", name="shop")
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "expected"),
+    [
+        (str, KEY, str(KEY)),
+        (str, Colour.RED, "red"),
+        (Colour, "red", Colour.RED),
+        (tuple[UUID, bytes], [str(KEY), bytearray(b"a")], (KEY, b"a")),
+        (set[Decimal], (1, "2"), {Decimal(1), Decimal(2)}),
+        (dict[str, float], {1: 2}, {"1": 2.0}),
+        (Upload, {"content": b"a", "name": "a", "other": 1}, Upload(b"a", "a")),
+        (dict[str, str], Lookup("a"), {"key": "a"}),
+    ],
+)
+def test_a_listed_conversion_is_no_loss(kind: Any, value: Any, expected: Any) -> None:
+    assert exact(pass_argument(kind, value)) == exact(expected)
+
+
+FORMS = [
+    MultiValueDict({"status": ["paid"]}),
+    ImmutableMultiDict({"status": "paid"}),
+    CombinedMultiDict([ImmutableMultiDict({"status": "paid"})]),
+]
+
+
+@pytest.mark.parametrize("form", FORMS, ids=lambda form: type(form).__name__)
+def test_a_mapping_arrives_as_its_items_show_it(form: Any) -> None:
+    items = {"status": "paid"}
+    assert pass_argument(dict, form) == pass_argument(dict[str, str], form, is_alone=False) == items
+    assert pass_argument(list[Packed], [Packed(1, form)]) == [Packed(1, items)]
+    text = payloads.encode_payload([form])
+    assert checked_message([form], text, Mode(True, True)) == b'[{"status":"paid"}]'
+
+
+async def test_a_job_of_another_program_gets_the_items_of_a_form(observed: ObservedNode) -> None:
+    app = Scheduler(observed.urls, name="shop")
+    jobs = [await app.submit("other", FORMS[0]), *await app.submit_many([("other", FORMS[0])])]
+    assert [observed.job(job.id)["payload"] for job in jobs] == [{"status": "paid"}] * 2
+    await app.close()
+
+
+@pytest.mark.matrix(2)
+@pytest.mark.parametrize("route", ROUTES)
+def test_a_form_keeps_its_lists_in_an_application_without_a_name(route: str, caplog: Log) -> None:
+    assert send(route, dict, FORMS[0], name="shop") == {"status": "paid"}
+    for _ in range(2):
+        assert send(route, dict[str, Any], FORMS[0], strict=True) == {"status": ["paid"]}
+    assert caplog.text.count("differs from its items()") == 1
+
+
+# -- comparison with a direct call and with validate_call ------------------------------------------
+
+TEXTS = st.sampled_from(["", "Ann", "test", "7", str(KEY), "2026-01-02"])
+DECIMALS = st.decimals(-2, 2, places=1)
+LEAVES: list[tuple[Any, Any]] = [  # The values have the annotated type, but may break its rules.
+    (int, st.integers(-(2**70), 2**70)),
+    (str, TEXTS),
+    (bytes, st.binary(max_size=3)),
+    (Colour, st.just(Colour.RED)),
+    (UUID | str, TEXTS | st.uuids()),
+    (Path | str, TEXTS | st.just(Path("a"))),
+    (Patch, st.builds(Patch)),
+    (Cents, st.integers(-1, 3)),
+    (Lower, TEXTS),
+    (Doubled, DECIMALS),
+    (Annotated[bytes, Field(min_length=1)], st.binary(max_size=3)),
+    (Annotated[str, Field(pattern="^[A-Z]")], TEXTS),
+    (AwareDatetime, st.datetimes(timezones=st.sampled_from([None, UTC]))),
+]
+
+
+def draw_type(draw: Any, depth: int) -> tuple[Any, Any]:
+    """Returns an annotation, and a strategy for values of that type."""
+    if depth == 0:
+        leaf: tuple[Any, Any] = draw(st.sampled_from(LEAVES))
+        return leaf
+    kind, values = draw_type(draw, depth - 1)
+    record = make_dataclass("Record", [("x", kind)])
+    record.__pydantic_config__ = {"revalidate_instances": "always"}  # type: ignore[attr-defined]
+    shapes = [
+        (list[kind], st.lists(values, max_size=2)),
+        (Annotated[list[kind], Field(max_length=1)], st.lists(values, max_size=2)),
+        (dict[str, kind], st.dictionaries(TEXTS, values, max_size=2)),
+        (tuple[kind, Patch], st.tuples(values, st.builds(Patch))),
+        (kind | None, values | st.none()),
+        (record, st.builds(record, values)),
+    ]
+    return shapes[draw(st.integers(0, len(shapes) - 1))]
+
+
+@pytest.mark.slow
+@settings(max_examples=size(200, 5_000), derandomize=True, deadline=None)
+@given(data=st.data())
+def test_a_job_gets_what_validate_call_or_a_direct_call_gives(data: st.DataObject) -> None:
+    kind, values = draw_type(data.draw, data.draw(st.integers(0, 3)))
+    value, is_alone = data.draw(values), data.draw(st.booleans())
+
+    def direct(item: kind) -> Any:
+        return item
+
+    try:
+        expected = pydantic.validate_call(direct)(copy.deepcopy(value))
+    except pydantic.ValidationError:
+        with pytest.raises(PayloadInvalid):
+            pass_argument(kind, value, is_alone=is_alone)
+        return
+    assert exact(pass_argument(kind, value, is_alone=is_alone)) == exact(expected)
+    # Without a name, no validator runs, so the task gets the value of a direct call.
+    assert exact(pass_argument(kind, value, is_alone=is_alone, name=None)) == exact(direct(value))

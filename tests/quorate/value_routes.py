@@ -1,0 +1,60 @@
+"""Sends a value as an argument, a result or a step's result, for the tests of values."""
+
+from typing import Any
+
+import msgspec
+from pydantic import BaseModel
+
+from quorate import Context, Scheduler
+from quorate.testing import eager
+
+ARGUMENT_ROUTES = ["argument", "named", "many"]
+ROUTES = [*ARGUMENT_ROUTES, "result", "step"]
+
+
+def exact(value: Any) -> Any:
+    """Describes a value with all its types, independently of the codec's own comparison."""
+    if isinstance(value, BaseModel):
+        return type(value), exact(vars(value)), value.model_fields_set
+    if isinstance(value, msgspec.Struct):
+        return type(value), exact(msgspec.structs.asdict(value))
+    if hasattr(value, "__dataclass_fields__"):
+        return type(value), exact(vars(value))
+    if isinstance(value, dict):
+        return {exact(key): exact(item) for key, item in value.items()}
+    if isinstance(value, (list, tuple)):
+        return type(value), [exact(item) for item in value]
+    return type(value), value
+
+
+def send(route: str, kind: Any, value: Any, **mode: Any) -> Any:
+    """Sends the value along one route, and returns what arrives. `mode` is for the Scheduler."""
+    app, arrived = Scheduler(**mode), []
+
+    @app.task()
+    async def one(item: kind) -> None:
+        arrived.append(item)
+
+    @app.task()
+    async def two(number: int, item: kind = None) -> None:
+        arrived.append(item)
+
+    @app.task()
+    async def make() -> kind:
+        return value
+
+    @app.task()
+    async def durable(ctx: Context) -> None:
+        arrived.append(await ctx.run("make", make.function))
+
+    with eager(app):
+        if route == "result":
+            return make.submit_sync().result()
+        routes: dict[str, Any] = {
+            "argument": lambda: one.submit_sync(value),
+            "named": lambda: two.submit_sync(1, item=value),
+            "many": lambda: one.submit_many_sync([value])[0],
+            "step": durable.submit_sync,
+        }
+        routes[route]().result()
+    return arrived[0]
