@@ -6,15 +6,11 @@ every process. Nothing here depends on a function's source text or on where its 
 
 from __future__ import annotations
 
-import dataclasses
-import enum
 import inspect
 import typing
-from collections.abc import Iterator, Mapping
-from hashlib import blake2b
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-import msgspec
 from msgspec import UNSET, Raw
 from msgspec.structs import replace
 
@@ -23,6 +19,7 @@ from ..clients.failure_rule import with_rule
 from ..utils.lazy_annotations import header_of
 from ..wire import applications as wire
 from .task_defaults import declarable_options
+from .type_digests import describe_type
 from .workflow_functions import ANY_INPUT, BuiltInStep, Flow, SubWorkflowStep, TaskStep
 
 if TYPE_CHECKING:
@@ -69,57 +66,12 @@ def _task(task: Task[Any]) -> wire.DeclaredTaskRequest:
     parameters = [
         wire.ParameterRequest(
             name,
-            _type_digest(hints.get(name, Any)),
+            describe_type(hints.get(name, Any)),
             declared[name].default is not inspect.Parameter.empty,
         )
         for name in signature.names
     ]
     return wire.DeclaredTaskRequest(parameters, _raw(declarable_options(task)))
-
-
-def _type_digest(kind: Any) -> str:
-    return blake2b(repr(_shape(kind, ())).encode(), digest_size=6).hexdigest()
-
-
-def _shape(kind: Any, enclosing: tuple[type, ...]) -> object:
-    """Describes the values that a type accepts, down to the fields of nested classes."""
-    if (origin := typing.get_origin(kind)) is not None:
-        arguments = [_shape(each, enclosing) for each in typing.get_args(kind)]
-        return getattr(origin, "__name__", "").removesuffix("Type"), arguments
-    if kind is None or isinstance(kind, str | int | float | bytes | msgspec.Meta):
-        return repr(kind)
-    if not isinstance(kind, type):
-        return type(kind).__name__  # The `repr` of an arbitrary object may have its address.
-    if kind in enclosing:
-        return kind.__name__
-    if issubclass(kind, enum.Enum):
-        return [repr(each.value) for each in kind]
-    fields = [(name, _shape(hint, (*enclosing, kind))) for name, hint in _fields(kind).items()]
-    return (fields, _required_fields(kind)) if fields else kind.__name__
-
-
-def _required_fields(kind: type) -> list[str]:
-    if (model_fields := getattr(kind, "model_fields", None)) is not None:  # pydantic
-        return [name for name, each in model_fields.items() if each.is_required()]
-    if issubclass(kind, dict):
-        return sorted(getattr(kind, "__required_keys__", ()))
-    try:
-        parameters = inspect.signature(kind).parameters
-    except (TypeError, ValueError):
-        return []
-    return [name for name, each in parameters.items() if each.default is each.empty]
-
-
-def _fields(kind: type) -> Mapping[str, Any]:
-    if (model_fields := getattr(kind, "model_fields", None)) is not None:  # pydantic
-        return {name: each.annotation for name, each in model_fields.items()}
-    is_record = issubclass(kind, msgspec.Struct | tuple | dict) or hasattr(kind, "__attrs_attrs__")
-    if not (is_record or dataclasses.is_dataclass(kind)):
-        return {}
-    try:
-        return typing.get_type_hints(kind, include_extras=True)
-    except (NameError, TypeError):
-        return {}
 
 
 # -- workflows -------------------------------------------------------------------------------------

@@ -168,9 +168,8 @@ def run_plan(args: Namespace) -> int:
         )  # fmt: skip
     if wants_json(args):
         fields = to_dicts(plan)
-        print_json(
-            {name: fields[name] for name in fields if name not in ("lanes", "following_job_ids")}
-        )
+        internal = "lanes", "following_job_ids", "moving_job_ids"
+        print_json({name: fields[name] for name in fields if name not in internal})
     else:
         print("\n".join(_plan_lines(plan)))
     return 1 if plan.affected else 0

@@ -66,13 +66,15 @@ async def plan_deploy(
     sees_payloads = await _sees_payloads(client)
     found: dict[tuple[str, str, str], list[str]] = {}
     seen, functions = {*plan.following_job_ids}, list[JobView]()
+    moving = {*plan.moving_job_ids}
     async for jobs in _unfinished_jobs(client, sorted({queue for queue, _ in lanes})):
         for job in jobs:
             if job.job_id in seen or (lane := lanes.get((job.queue, job.name))) is None:
                 continue
             seen.add(job.job_id)
             task = app.tasks.get(job.name)
-            if problem := lane.problem or _argument_problem(task, lane, job, sees_payloads):
+            lane_problem = None if job.job_id in moving else lane.problem
+            if problem := lane_problem or _argument_problem(task, lane, job, sees_payloads):
                 _note(found, job, problem)
             elif task is not None and job.attempt and task.signature().context is not None:
                 functions.append(_view(job))
@@ -93,7 +95,12 @@ async def plan_deploy(
         notes.append(f"{name} {detail}, so its replay could not be finished (jobs: {count:,})")
     affected = [AffectedWorkView(*key, sorted(ids, key=int)) for key, ids in found.items()]
     return replace(
-        plan, affected=[*affected, *plan.affected], notes=notes, lanes=[], following_job_ids=[]
+        plan,
+        affected=[*affected, *plan.affected],
+        notes=notes,
+        lanes=[],
+        following_job_ids=[],
+        moving_job_ids=[],
     )
 
 

@@ -28,10 +28,11 @@ _EACH_KIND = Meta(max_length=DECLARATIONS_MAX)
 
 
 class ParameterRequest(Request):
-    """A parameter of a task. `type` is any text that changes when the accepted values change."""
+    """A parameter of a task. `type` is a set of words, separated by spaces. A type counts as
+    accepting the values of another if it has all of that type's words."""
 
     name: Label
-    type: Annotated[str, Meta(max_length=64)] = ""
+    type: Annotated[str, Meta(max_length=3_000)] = ""
     optional: bool = False
 
 
@@ -188,7 +189,8 @@ class DeployPlanView(Answer):
     """What deploying a version would do.
 
     Only the code can check the arguments of jobs, so a node lists the `lanes` to look at, and the
-    scheduled jobs that need no check because they will follow their schedule.
+    scheduled jobs that need no check because they will follow their schedule. The jobs in
+    `moving_job_ids` keep their arguments and saved steps, and move to their schedule's queue.
     """
 
     application: str
@@ -200,3 +202,4 @@ class DeployPlanView(Answer):
     notes: list[str] = []
     lanes: list[PlannedLaneView] = []
     following_job_ids: list[str] = []
+    moving_job_ids: list[str] = []

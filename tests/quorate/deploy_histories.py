@@ -374,9 +374,11 @@ class Team:
             options: dict[str, Any] = {"queue": task.queue, "tags": [self.label], "delay": delay}
             job = await self.client.submit(task.name, payload, **options)
             history.submitted[job.id] = release
+            history.acknowledged_s[job.id] = history.now_s
         elif kind < 0.65:
             run = await self._flows[release.number].submit()
             history.submitted[run.id] = release
+            history.acknowledged_s[run.id] = history.now_s
         else:
             name, sent_s = rng.choice(["deleted", "deleted", "banned"]), history.now_s
             await self.client.events.send(name, token)
@@ -394,6 +396,7 @@ class History:
     teams: list[Team] = field(default_factory=list)
     attempts: list[Attempt] = field(default_factory=list)
     submitted: dict[str, Release] = field(default_factory=dict)  # by the id of a job or a run
+    acknowledged_s: dict[str, float] = field(default_factory=dict)  # by the same ids
     events: list[Event] = field(default_factory=list)
     elections: list[tuple[float, float]] = field(default_factory=list)  # from and until
     seen_current: list[tuple[Team, float, int]] = field(default_factory=list)

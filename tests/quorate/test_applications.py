@@ -611,3 +611,28 @@ async def test_a_plan_warns_if_a_new_name_comes_with_a_renamed_queue(site: Site)
     (doubt,) = (await plan_deploy(site.ticking("new", queue="high"), site.client)).affected
     assert (doubt.kind, doubt.name) == ("schedule", "cleanup")
     assert "would run beside the new one" in doubt.problem
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+async def test_a_plan_replays_a_scheduled_function_that_moves_to_a_renamed_queue(
+    site: Site, is_changed: bool
+) -> None:
+    def release(queue: str, expected: int) -> Scheduler:
+        @(app := site.app()).every("1d", id="nap")
+        @app.task(queue=queue)
+        async def nap(ctx: Context) -> None:
+            assert await ctx.run("first", lambda: expected) == expected
+            await ctx.sleep("rest", "1m")
+
+        return app
+
+    worker = await site.start(release("low", 1))
+    job_id = str(await site.client.schedules.trigger("nap"))
+    await asyncio.sleep(5)
+    new = release("high", 2 if is_changed else 1)
+    affected = (await plan_deploy(new, site.client)).affected
+    assert [(each.kind, each.ids) for each in affected] == [("function", [job_id])] * is_changed
+    await site.start(new)
+    await site.stop(worker)
+    await asyncio.sleep(120)
+    assert ((await site.client.jobs.get(job_id)).status == "completed") != is_changed

@@ -266,6 +266,8 @@ class Model:
         created_s, ended_s = self.seconds(work.created_at), self.ended_s(work)
         if work.status == "completed" or created_s > self.history.end_s - RUN_S:
             return
+        # A plan cannot see a submission that the cluster has not acknowledged yet.
+        submitted_s = self.history.acknowledged_s.get(work_id, created_s)
         for team in teams or [self.team]:
             suspects = [
                 each.release for each in team.lives
@@ -275,7 +277,7 @@ class Model:
                 suspects += self.current(ended_s - 1, ended_s)
             for release in filter(cannot_run, suspects):
                 plans = [p for p in team.plans if p.release is release and p.at_s <= ended_s]
-                if any(work_id in plan.named or plan.at_s <= created_s for plan in plans[-1:]):
+                if any(work_id in plan.named or plan.at_s <= submitted_s for plan in plans[-1:]):
                     return
         raise AssertionError(f"no plan has named {work_id}, which is {work.status}")
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -33,6 +34,7 @@ from quorate.wire.applications import AffectedWorkView, PlannedChangeView
 from quorate.wire.schedules import ScheduleRequest
 
 NEXT_RUNS = 3
+DETAILS_MAX = 5  # for each changed declaration
 IDS_MAX = 10_000  # of the jobs with follow-ups, for each problem
 
 
@@ -60,9 +62,17 @@ async def plan_deploy(
     notes += [*switch.warnings, *shared_task_warnings(state, row.name, outline)]
     notes += _when_it_takes_effect(services, row, version, current)
     return wire.DeployPlanView(
-        name, version.id, version.release or None, None if current is None else current.id, changes,
-        [*survey.affected, *switch.doubts], notes, survey.lanes, survey.following,
-    )  # fmt: skip
+        application=name,
+        version=version.id,
+        release=version.release or None,
+        current=None if current is None else current.id,
+        changes=changes,
+        affected=[*survey.affected, *switch.doubts],
+        notes=notes,
+        lanes=survey.lanes,
+        following_job_ids=survey.following,
+        moving_job_ids=survey.moving,
+    )
 
 
 def _when_it_takes_effect(
@@ -95,22 +105,25 @@ async def _with_next_runs(
 
 
 def _code_changes(old: Outline, new: Outline) -> Iterator[PlannedChangeView]:
-    kinds = (
-        ("queue", map(without_tenant, old.queues), map(without_tenant, new.queues)),
-        ("task", old.tasks, new.tasks),
-        ("workflow", old.graphs, new.graphs),
+    old_queues, new_queues = ({*map(without_tenant, each.queues)} for each in (old, new))
+    yield from _changes_of("queue", old_queues, new_queues, lambda name: ())
+    yield from _changes_of("task", {*old.tasks}, {*new.tasks}, partial(_task_changes, old, new))
+    yield from _changes_of(
+        "workflow",
+        {*old.graphs},
+        {*new.graphs},
+        lambda name: _step_changes(old.graphs[name], new.graphs[name]),
     )
-    for kind, old_names, new_names in kinds:
-        before, after = {*old_names}, {*new_names}
-        yield from (PlannedChangeView(kind, name, "add") for name in sorted(after - before))
-        yield from (PlannedChangeView(kind, name, "remove") for name in sorted(before - after))
-        for name in sorted(before & after) if kind != "queue" else ():
-            if kind == "task":
-                details = [*_task_changes(old, new, name)]
-            else:
-                details = [*_step_changes(old.graphs[name], new.graphs[name])]
-            if details:
-                yield PlannedChangeView(kind, name, "change", "; ".join(details[:5]))
+
+
+def _changes_of(
+    kind: str, before: set[str], after: set[str], compare: Callable[[str], Iterable[str]]
+) -> Iterator[PlannedChangeView]:
+    yield from (PlannedChangeView(kind, name, "add") for name in sorted(after - before))
+    yield from (PlannedChangeView(kind, name, "remove") for name in sorted(before - after))
+    for name in sorted(before & after):
+        if details := [*compare(name)]:
+            yield PlannedChangeView(kind, name, "change", "; ".join(details[:DETAILS_MAX]))
 
 
 def _task_changes(old: Outline, new: Outline, name: str) -> Iterator[str]:
@@ -135,12 +148,14 @@ def _step_changes(old: Mapping[str, StepCode], new: Mapping[str, StepCode]) -> I
 def _accepts(new: Sequence[Parameter], old: Sequence[Parameter]) -> bool:
     """Returns whether the new parameters take all arguments that the old ones took."""
     by_name = {each.name: each for each in old}
-    return by_name.keys() <= {each.name for each in new} and all(
-        each.is_optional
-        if (earlier := by_name.get(each.name)) is None
-        else earlier.type == each.type and each.is_optional >= earlier.is_optional
-        for each in new
-    )
+    keeps_names = by_name.keys() <= {each.name for each in new}
+    return keeps_names and all(_is_as_wide(each, by_name.get(each.name)) for each in new)
+
+
+def _is_as_wide(new: Parameter, old: Parameter | None) -> bool:
+    if old is None:
+        return new.is_optional
+    return {*new.type.split()} >= {*old.type.split()} and new.is_optional >= old.is_optional
 
 
 # -- stored work -----------------------------------------------------------------------------------
@@ -162,9 +177,10 @@ class _Survey:
         self._fit = CodeFit(lambda: self._state, services.data_keys)
         self._problems: dict[tuple[str, str, bool], str] = {}  # by the arguments of `_problem`
         stored_as = {each.name: each.stored_as for each in row.owned if each.kind == "schedule"}
-        # The schedules whose runs follow. A job cannot follow as a workflow, nor the reverse.
+        # The schedules whose runs follow, with their tasks. A job cannot follow as a workflow, nor
+        # the reverse.
         self._kept_schedules = {
-            stored
+            stored: request.name
             for name, request in schedules.items()
             if (stored := stored_as.get(name) or with_tenant(name))
             if (request.name is UNSET) == bool(self._state.tables.schedule_workflows.find(stored))
@@ -180,6 +196,7 @@ class _Survey:
         self._found: dict[tuple[str, str, str], list[str]] = {}  # ids by kind, name and problem
         self.lanes: list[wire.PlannedLaneView] = []
         self.following: list[str] = []
+        self.moving: list[str] = []
 
     @property
     def affected(self) -> list[AffectedWorkView]:
@@ -278,15 +295,13 @@ class _Survey:
     def _schedules(self) -> Yielding[None]:
         """Finds the runs that will follow their schedule, and the schedules that other programs
         have created for the application's tasks."""
-        state, tables = self._state, self._state.tables
+        tables = self._state.tables
         for row in [*tables.schedules.values()]:
             owner, _ = tables.applications.owners.get(("schedule", row.id), ("", None))
             runs = [each for each in tables.runs.get(row.id, ()) if each in tables.jobs]
             if row.id in self._kept_schedules and owner in ("", self._row.name):
-                follow = (each for each in runs if not has_progress(state, each))
-                self.following += [
-                    str(each) for each in follow if not self._is_custom(row.id, each)
-                ]
+                for job_id in runs:
+                    self._note_move(row.id, job_id)
             elif owner == self._row.name:
                 for run_id in sorted(tables.runs.get(row.id, ())):
                     kind = "jobs" if run_id in tables.jobs else "run"
@@ -305,6 +320,15 @@ class _Survey:
                 self._note("schedule", without_tenant(row.id), problem, without_tenant(row.id))
             yield
 
+    def _note_move(self, schedule_id: str, job_id: int) -> None:
+        """Records how a job would follow its schedule, as `following_runs.next_move` decides."""
+        if not has_progress(self._state, job_id) and not self._is_custom(schedule_id, job_id):
+            self.following.append(str(job_id))
+        elif (
+            self._state.tables.jobs[job_id].spec_row.spec.name == self._kept_schedules[schedule_id]
+        ):
+            self.moving.append(str(job_id))
+
     def _cancellation(self, schedule_id: str, run_id: int) -> str:
         """Returns why a run that cannot follow its schedule would be cancelled, or ""."""
         if not has_no_results(self._state, run_id):
@@ -317,7 +341,8 @@ class _Survey:
     def _bound_jobs(self) -> Yielding[None]:
         """Finds the jobs of the application's rules and schedules in the lanes that only another
         application would serve. `_lanes` leaves those lanes out, because of their other jobs."""
-        tables, name, following = self._state.tables, self._row.name, {*self.following}
+        tables, name = self._state.tables, self._row.name
+        following = {*self.following, *self.moving}
         lanes = {
             lane
             for lane in jobs_by_lane(self._state)
