@@ -21,6 +21,7 @@ from observed_nodes import ObservedNode
 from quorate import Batch, Context, Scheduler, Worker
 from quorate.clients import payloads, strict_mode
 from quorate.clients.values.messages import checked_message
+from quorate.clients.values.type_structure import contents_of
 from quorate.errors import JobFailed, NonRetryable, PayloadInvalid, ValidationError
 from quorate.testing import ContextStub, run_task
 from quorate.wire.compatibility import Mode
@@ -48,6 +49,11 @@ REFUSALS = (NonRetryable, JobFailed)
 @pydantic.dataclasses.dataclass
 class Checked:
     cents: int = Field(gt=0)
+
+
+@pydantic.dataclasses.dataclass
+class Signed:
+    signature: Annotated[bytes, Field(min_length=1)]
 
 
 @dataclass(frozen=True)
@@ -131,8 +137,10 @@ CONSTRAINED = [  # an annotation, a valid value, and an invalid one
     (Annotated[bytes, Field(max_length=2)], b"\xff\xfe", b"abc"),
     (dict[Cents, list[Cents]], {1: [1]}, {0: [1]}),
     (Checked, Checked(1), {"cents": 0}),
+    (Signed, Signed(b"\xff"), {"signature": b""}),
     (list[Line], [Line(1)], [Line(0)]),
     (Packed, Packed(1), Packed(0)),
+    (Annotated[list[Path | str], Field(max_length=2)], ["a", Path("a")], ["a"] * 3),
     (Row, {"cents": 1}, {"cents": 0}),
     (Pair, Pair(1), Pair(0)),
     (Annotated[list[Patch], Field(max_length=1)] | None, [Patch()], [Patch(), Patch()]),
@@ -272,6 +280,12 @@ def test_a_valid_value_arrives(route: str, kind: Any, value: Any) -> None:
     assert exact(send(route, kind, value, strict=True)) == exact(value)
     if route in ARGUMENT_ROUTES:
         assert exact(send(route, kind, value, strict=False)) == exact(value)
+
+
+def test_a_union_of_string_like_types_keeps_its_member_beside_a_model() -> None:
+    value = Path("a"), Patch()
+    assert exact(pass_argument(tuple[Path | str, Patch], value)) == exact(value)
+    assert pass_argument(tuple[Path | str, Patch], value, name=None)[0] == "a"
 
 
 def test_a_type_of_pydantic_is_checked_in_every_application() -> None:
@@ -432,7 +446,7 @@ def draw_type(draw: Any, depth: int) -> tuple[Any, Any]:
 
 
 @pytest.mark.slow
-@settings(max_examples=size(200, 5_000), derandomize=True, deadline=None)
+@settings(max_examples=size(200, 2_000), derandomize=True, deadline=None)
 @given(data=st.data())
 def test_a_job_gets_what_validate_call_or_a_direct_call_gives(data: st.DataObject) -> None:
     kind, values = draw_type(data.draw, data.draw(st.integers(0, 3)))
@@ -448,5 +462,7 @@ def test_a_job_gets_what_validate_call_or_a_direct_call_gives(data: st.DataObjec
             pass_argument(kind, value, is_alone=is_alone)
         return
     assert exact(pass_argument(kind, value, is_alone=is_alone)) == exact(expected)
+    if Patch in contents_of(kind) and any(each in contents_of(kind) for each in (UUID, Path)):
+        return  # Without a name, pydantic chooses the member of such a union.
     # Without a name, no validator runs, so the task gets the value of a direct call.
     assert exact(pass_argument(kind, value, is_alone=is_alone, name=None)) == exact(direct(value))

@@ -166,8 +166,9 @@ class Codec:
                 if as_input != text:
                     text, lost = as_input, self.difference(value, as_input)
         if lost is not None or self.has_choice:  # The receiver may order a union differently.
+            writer = markers.Writer(is_private, strict, UNLISTED_CONVERSIONS.applies_to(mode))
             with suppress(Exception):  # A custom serializer or validator defeats the markers.
-                marked = bytes(markers.Writer(is_private, strict).mark(value, self.kind, text))
+                marked = bytes(writer.mark(value, self.kind, text))
                 if marked != text:
                     remaining = self.difference(value, marked)
                     if remaining is None or remaining.is_readable:

@@ -103,14 +103,23 @@ def library_decoder(kind: Any) -> Decoder:
 
 
 def _pydantic_decoder(kind: Any) -> Decoder:
-    if any(isinstance(each, msgspec.Meta) for each in types.contents_of(kind)):
+    contents = types.contents_of(kind)
+    if any(isinstance(each, msgspec.Meta) for each in contents):
         raise TypeError("pydantic would ignore the constraints of msgspec.Meta")
+    if bytes in contents and any(map(_has_own_configuration, contents)):
+        raise TypeError("pydantic would not decode the base64 of bytes")
+    if _has_text_choice(kind):
+        raise TypeError("pydantic would read a plain string as another member of its union")
     try:
         return pydantic_reader(without_validation(kind), has_base64=True)
     except ImportError as error:
         raise TypeError(f"its constraints need a package that is not installed: {error}") from None
     except Exception as error:
         raise TypeError(str(error)) from None
+
+
+def _has_own_configuration(kind: Any) -> bool:
+    return is_pydantic_dataclass(kind) or hasattr(kind, "__pydantic_config__")
 
 
 @cached
@@ -190,12 +199,12 @@ def _text_members(kind: Any) -> list[Any]:
     """Returns the scalar members of a union if msgspec cannot tell them apart, as in `UUID | str`.
     JSON's own types come first, because they get the values without a marker."""
     objects, _, scalars = _by_json_type(kind)
-    members = types.members_of(kind)
+    members = [member for member in types.members_of(kind) if member is not NoneType]
     if len(members) < 2 or not scalars or (objects and not _records_in(kind)):
         return []
     if not any(map(is_pydantic_type, scalars)) and _cached_decoder(_union(scalars)) is not None:
         return []
-    return sorted(scalars, key=lambda member: member not in _JSON_SCALARS)
+    return sorted(scalars, key=lambda member: (member is NoneType, member not in _JSON_SCALARS))
 
 
 def _name(member: Any) -> str:
@@ -222,7 +231,7 @@ class _Reader(msgspec.Struct, frozen=True):
                 return find_spec("pydantic") is not None and self.supports(inner)
         members = types.members_of(kind)
         if len(members) == 1:
-            parts = types.parts_of(members[0]) if members[0] is kind else [members[0]]
+            parts = types.parts_of(members[0]) if members[0] == kind else [members[0]]
         else:
             objects, arrays, scalars = _by_json_type(kind)
             if len(arrays) > 1 or (len(objects) > 1 and not _records_in(kind)):
@@ -248,7 +257,7 @@ class _Reader(msgspec.Struct, frozen=True):
         if root := _root_model_in(kind):
             value = self.read(types.item_type(root, "root"), raw)
             return pydantic_reader(root, from_json=False)(value)
-        if len(members) > 1 or members[0] is not kind:
+        if members != (kind,):
             return self._read_union(kind, raw, decode)
         if raw[:1] == b"{" and types.is_record(kind):
             return self._read_record(kind, split_object(raw))
@@ -336,7 +345,7 @@ class _Reader(msgspec.Struct, frozen=True):
             raise AmbiguousMember(
                 f'the object fits several members of {names}: name one in "{TYPE}"'
             )
-        if self.validates and (written := _as_written(kind, member)) is not member:
+        if self.validates and (written := _as_written(kind, member)) != member:
             return self.read(written, with_type(value, raw))
         return value
 
@@ -463,19 +472,21 @@ class Writer(msgspec.Struct, frozen=True):
     Attributes:
         keeps_unset: Whether unset fields are recorded at all.
         is_strict: The application is strict, so none of its workers is too old for markers.
-        marks_scalars: False inside a type that older workers decode with pydantic.
+        overrides_pydantic: Scalars get markers even in a type that older workers leave to pydantic.
+        marks_scalars: False inside a model, and inside a type that is left to pydantic.
     """
 
     keeps_unset: bool
     is_strict: bool
+    overrides_pydantic: bool
     marks_scalars: bool = True
 
     def mark(self, value: Any, kind: Any, text: bytes | Raw) -> Raw:
         raw = bytes(text)
         if not _may_have_markers(kind):
             return Raw(raw)
-        if self.marks_scalars and not needs_markers(kind) and not needs_pydantic(kind):
-            return Writer(self.keeps_unset, self.is_strict, False).mark(value, kind, raw)
+        if self.marks_scalars and self._is_left_to_pydantic(value, kind):
+            return msgspec.structs.replace(self, marks_scalars=False).mark(value, kind, raw)
         if raw[:1] not in b"{[":
             return Raw(_mark_scalar(value, kind, raw) if self.marks_scalars else raw)
         if type(value) is (root := _root_model_in(kind)):
@@ -491,6 +502,11 @@ class Writer(msgspec.Struct, frozen=True):
             pairs = zip(value.values(), split_object(raw).items(), strict=True)
             raw = _join({k: self.mark(v, types.item_type(objects[0], k), x) for v, (k, x) in pairs})
         return Raw(raw)
+
+    def _is_left_to_pydantic(self, value: Any, kind: Any) -> bool:
+        if is_pydantic_model(type(value)):
+            return True
+        return not (self.overrides_pydantic or needs_markers(kind) or needs_pydantic(kind))
 
     def _mark_record(self, value: Any, kind: Any, raw: bytes) -> bytes:
         records = _records_in(kind)
