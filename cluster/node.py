@@ -185,9 +185,7 @@ class Node:
         self.clocks = ClockSkewMonitor(
             self.raft, clock, self.peer_clocks.ask, TIMING_VERSIONS, release(), host_id()
         )
-        source = BackupSource(
-            self.raft.consensus, self.history, settings.advertise, release(), settings.data
-        )
+        source = BackupSource(self.raft.consensus, self.history, settings.advertise, release())
         fetch_bytes_per_second, secret = (
             settings.history_fetch_mb_per_second * (1 << 20),
             settings.cluster_secret,

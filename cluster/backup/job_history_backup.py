@@ -9,20 +9,22 @@ steps of finished durable functions are a separate part, which earlier releases 
 from __future__ import annotations
 
 import asyncio
-import shutil
 import struct
+import threading
 import zlib
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
+from itertools import islice
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, TypeVar
 
 import msgspec
 
 from cluster.history import History, step_journals
+from cluster.history.background_writer import ID_MAX
 from cluster.history.job_rows_to_records import FinishedBatch, from_history_record, rows_of_entry
-from cluster.history.record_types import FinishedJob, HistoryError
+from cluster.history.record_types import FinishedJob, HistoryError, HistoryQuery
 from cluster.history.sqlite_store import HistoryDatabase
 from cluster.history.step_journals import StoredSteps
 from cluster.history.transfer.file_to_file_copy import (
@@ -40,57 +42,17 @@ from .manifest import STEPS, Manifest
 ROWS_PER_CHUNK = 500
 CHUNK_BYTES_MAX = 1 << 30
 BUFFER_ROWS = 5_000  # Rows buffered in memory during a restore.
-RESERVE_BYTES = 128 << 20  # Disk space that must remain for the node's journal.
 FLUSH_TIMEOUT_S = 60.0
 LENGTH = struct.Struct("<I")
+T = TypeVar("T")
 
 _encode = msgspec.msgpack.Encoder().encode
 _decoder = msgspec.msgpack.Decoder(list[FinishedJob])
 _decode_steps = msgspec.msgpack.Decoder(list[StoredSteps]).decode
 
 
-async def write_history(history: History, index: int, file: BinaryIO, *, as_stored: bool) -> None:
-    """Write all jobs that finished up to log entry `index`, and rewind the file.
-
-    Raises OSError or BackupError, the latter also if too little disk space would remain.
-    """
-    try:
-        await (
-            _write_stored_chunks(history, index, file)
-            if as_stored
-            else _write_rows(history, index, file)
-        )
-    except HistoryError as error:
-        raise BackupError(str(error)) from error
-    await asyncio.to_thread(file.seek, 0)  # Seeking flushes the buffer, which may block.
-
-
-async def write_steps(history: History, file: BinaryIO) -> bool:
-    """Write the steps of finished durable functions and rewind the file. Return False if there are
-    none. Call this after `write_history`, which flushes the history; it raises the same errors."""
-    last_id = 0
-    try:
-        while rows := await history.search(partial(HistoryDatabase.steps_after, job_id=last_id)):
-            await asyncio.to_thread(_write, [_encode(rows)], file)
-            last_id = rows[-1].job_id
-    except HistoryError as error:
-        raise BackupError(str(error)) from error
-    await asyncio.to_thread(file.seek, 0)
-    return bool(last_id)
-
-
-def read_steps(file: BinaryIO) -> Iterator[list[StoredSteps]]:
-    """Yield the rows that `write_steps` wrote. Raises BackupError if they are unreadable."""
-    while head := file.read(LENGTH.size):
-        try:
-            rows = _decode_steps(file.read(min(LENGTH.unpack(head)[0], CHUNK_BYTES_MAX)))
-        except (msgspec.MsgspecError, struct.error) as error:
-            raise BackupError(f"the part {STEPS} in the backup is unreadable: {error}") from error
-        yield rows
-
-
-async def _write_stored_chunks(history: History, index: int, file: BinaryIO) -> None:
-    """Copy the history's stored chunks. A chunk that is merged meanwhile may be copied twice."""
+async def flush_history(history: History, index: int) -> None:
+    """Wait until the file has the jobs that finished up to entry `index`. Raises BackupError."""
     try:
         async with asyncio.timeout(FLUSH_TIMEOUT_S):
             # The manifest reports rows that could not be stored as missing.
@@ -98,40 +60,97 @@ async def _write_stored_chunks(history: History, index: int, file: BinaryIO) -> 
                 await history.flushed(index)
     except TimeoutError as error:
         raise BackupError(
-            f"the history cannot be written within {FLUSH_TIMEOUT_S:g} s, so a copy would lack its "
-            "last "
-            "jobs: check whether its disk is full or slow, or take the backup without history"
+            f"the history cannot be written within {FLUSH_TIMEOUT_S:g} s, so the backup would lack "
+            "its last jobs: check whether its disk is full or slow, or take the backup without "
+            "history"
         ) from error
-    file.write(LENGTH.pack(0))
-    last: int | None = 0
-    while last is not None:
-        last, chunks = await history.search(partial(read_chunk_copies, after=last, index=index))
-        await asyncio.to_thread(_write, chunks, file)
 
 
-async def _write_rows(history: History, index: int, file: BinaryIO) -> None:
-    before_id = None
-    while True:
-        page = await history.list(before_id=before_id, limit=ROWS_PER_CHUNK)
-        if rows := [row for row in page if row.index <= index]:
-            await asyncio.to_thread(_write, [_encode(rows)], file)
-        if len(page) < ROWS_PER_CHUNK:
-            return
-        before_id = page[-1].job_id
+class FrozenHistory:
+    """The history up to log entry `index`, in one read transaction until `close`.
+
+    A backup starts with the checksums of its parts, so it reads each part twice instead of copying
+    it. Every method blocks, may run in any thread, and raises BackupError.
+    """
+
+    def __init__(self, history: History, index: int) -> None:
+        self._history = history
+        self._index = index
+        self._lock = threading.Lock()
+        self._is_open = True
+        with ExitStack() as resources, _as_backup_error():
+            self._store = resources.enter_context(closing(HistoryDatabase(history.path, 0)))
+            resources.enter_context(history.pruner.long_read(self.close))
+            resources.enter_context(self._store.read_transaction())
+            self._store.index_last()  # The first read fixes what the transaction sees.
+            self._resources = resources.pop_all()
+
+    def close(self) -> None:
+        with self._lock:
+            self._is_open = False
+            self._resources.close()
+
+    def _read(self, query: Callable[[HistoryDatabase], T]) -> T:
+        with self._lock, _as_backup_error():
+            if not self._is_open:
+                raise BackupError(
+                    "so many jobs finished during the backup that the history needed the disk "
+                    "space: take the backup when fewer jobs run, or enlarge the volume"
+                )
+            return query(self._store)
+
+    def stored_chunks(self) -> Iterator[bytes]:
+        """Yield the history part in its current format."""
+        yield LENGTH.pack(0)
+        last: int | None = 0
+        while last is not None:
+            last, chunks = self._read(partial(read_chunk_copies, after=last, index=self._index))
+            if chunks:
+                yield b"".join(map(_with_length, chunks))
+
+    def single_jobs(self) -> Iterator[bytes]:
+        """Yield the history part in the format of earlier releases."""
+        jobs = self._jobs()
+        while rows := [*islice(jobs, ROWS_PER_CHUNK)]:
+            yield _with_length(_encode(rows))
+
+    def _jobs(self) -> Iterator[FinishedJob]:
+        before_id: int | None = ID_MAX
+        read_page = partial(HistoryDatabase.page, query=HistoryQuery(), limit=ROWS_PER_CHUNK)
+        while before_id is not None:
+            rows, before_id = self._read(partial(read_page, before_id=before_id))
+            yield from (
+                row for row in rows if row.index <= self._index and self._history.visible(row)
+            )
+
+    def steps(self) -> Iterator[bytes]:
+        """Yield the part with the steps of finished durable functions. It may be empty."""
+        last_id = 0
+        while rows := self._read(partial(HistoryDatabase.steps_after, job_id=last_id)):
+            yield _with_length(_encode(rows))
+            last_id = rows[-1].job_id
 
 
-def _write(chunks: Sequence[bytes], file: BinaryIO) -> None:
-    if not chunks:
-        return
-    size = sum(map(len, chunks))
-    free = shutil.disk_usage(file.fileno()).free
-    if free < size + RESERVE_BYTES:
-        raise BackupError(
-            f"the copy of the history would fill the disk of the data folder, which has {free} "
-            "bytes left: free space there, or take the backup without history"
-        )
-    for chunk in chunks:
-        file.write(LENGTH.pack(len(chunk)) + chunk)
+@contextmanager
+def _as_backup_error() -> Iterator[None]:
+    try:
+        yield
+    except HistoryError as error:
+        raise BackupError(str(error)) from error
+
+
+def _with_length(record: bytes) -> bytes:
+    return LENGTH.pack(len(record)) + record
+
+
+def read_steps(file: BinaryIO) -> Iterator[list[StoredSteps]]:
+    """Yield the rows of `FrozenHistory.steps`. Raises BackupError if they are unreadable."""
+    while head := file.read(LENGTH.size):
+        try:
+            rows = _decode_steps(file.read(min(LENGTH.unpack(head)[0], CHUNK_BYTES_MAX)))
+        except (msgspec.MsgspecError, struct.error) as error:
+            raise BackupError(f"the part {STEPS} in the backup is unreadable: {error}") from error
+        yield rows
 
 
 class DecodedChunk:
@@ -149,7 +168,7 @@ class DecodedChunk:
 
 
 def read_history(file: BinaryIO) -> Iterator[list[FinishedJob] | DecodedChunk]:
-    """Yield the chunks that `write_history` wrote. Raises BackupError if they are unreadable."""
+    """Yield the chunks of a backup's history part. Raises BackupError if they are unreadable."""
     decode: Callable[[bytes], list[FinishedJob] | DecodedChunk] = _decoder.decode
     while head := file.read(LENGTH.size):
         if len(head) < LENGTH.size:

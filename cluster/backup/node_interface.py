@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import NamedTuple
 
 from cluster.consensus import Consensus
@@ -10,11 +9,9 @@ from cluster.history import History
 
 
 class BackupSource(NamedTuple):
-    """The parts of a node that a backup reads. `scratch` is a folder for temporary history
-    copies."""
+    """The parts of a node that a backup reads."""
 
     consensus: Consensus
     history: History
     node_id: str
     release: str
-    scratch: Path

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
@@ -17,10 +16,10 @@ from cluster.machine.state import State
 
 from .atomic_files import replace_file
 from .errors import BackupError
-from .job_history_backup import write_history, write_steps
+from .job_history_backup import FrozenHistory, flush_history
 from .manifest import HISTORY, STATE, STEPS, Manifest, ManifestPart
 from .node_interface import BackupSource
-from .tar_format import FileExtent, size_and_checksum, stream_tar, tar_parts
+from .tar_format import FileExtent, PartSource, measure_chunks, stream_tar, tar_parts
 
 
 @dataclass
@@ -28,7 +27,7 @@ class OpenBackup:
     """A backup whose files are open and ready to send. Call `close()` when done."""
 
     manifest: Manifest
-    files: dict[str, BinaryIO]
+    files: dict[str, PartSource]
     _exit_stack: ExitStack
 
     def parts(self) -> Iterator[bytes | FileExtent]:
@@ -45,10 +44,9 @@ async def create_backup(
     """Take a backup of everything that this node has applied. Raises BackupError."""
     try:
         return await _take(source, state, now_ms, with_history)
-    except OSError as error:  # Closing a file on a full disk also raises this.
+    except OSError as error:
         raise BackupError(
-            "no backup can be made, because a file operation failed (its temporary files go to "
-            f"{source.scratch}): {error}"
+            f"no backup can be made, because a file operation failed: {error}"
         ) from error
 
 
@@ -62,26 +60,19 @@ async def _take(source: BackupSource, state: State, now_ms: int, with_history: b
             cluster, index, term, part = await asyncio.to_thread(_verify_snapshot, snapshot_file)
         except (SnapshotError, OSError) as error:
             raise BackupError(f"no snapshot could be taken: {error}") from error
-        files: dict[str, BinaryIO] = {STATE: snapshot_file}
+        files: dict[str, PartSource] = {STATE: snapshot_file}
         parts = {STATE: part}
         missing_ranges = source.history.missing_ranges(index) if with_history else None
         if with_history:
-            if not exit_stack.enter_context(source.history.pruner.room_for_copy()):
-                raise BackupError(
-                    "the disk of the data folder has no room for a copy of the history: enlarge "
-                    "it, take the backup without history, or set backup_history, which keeps the "
-                    "history within half of its space"
-                )
-            file = exit_stack.enter_context(tempfile.TemporaryFile(dir=source.scratch))
-            # At this level, no earlier release will read the backup.
-            as_stored = state.level >= LEVEL_10
-            await write_history(source.history, index, file, as_stored=as_stored)
-            files[HISTORY] = file
-            parts[HISTORY] = await asyncio.to_thread(size_and_checksum, file)
-            file = exit_stack.enter_context(tempfile.TemporaryFile(dir=source.scratch))
-            if await write_steps(source.history, file):
-                files[STEPS] = file
-                parts[STEPS] = await asyncio.to_thread(size_and_checksum, file)
+            await flush_history(source.history, index)
+            history = await asyncio.to_thread(FrozenHistory, source.history, index)
+            exit_stack.callback(history.close)
+            # From this level on, no earlier release will read the backup.
+            jobs = history.stored_chunks if state.level >= LEVEL_10 else history.single_jobs
+            files |= {HISTORY: jobs, STEPS: history.steps}
+            parts[HISTORY] = await asyncio.to_thread(measure_chunks, jobs())
+            if (steps := await asyncio.to_thread(measure_chunks, history.steps())).bytes:
+                parts[STEPS] = steps
         tables = state.tables
         manifest = Manifest(
             cluster_id=cluster.hex(),

@@ -8,8 +8,9 @@ from __future__ import annotations
 import hashlib
 import io
 import tarfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
@@ -20,13 +21,22 @@ CHUNK_BYTES = 1 << 20
 END_OF_ARCHIVE = bytes(2 * tarfile.BLOCKSIZE)  # The end-of-archive marker of a tar.
 
 
+# The content of a part: a file, or a function that yields the same non-empty chunks at each call.
+PartSource = BinaryIO | Callable[[], Iterator[bytes]]
+
+
 def size_and_checksum(file: BinaryIO) -> ManifestPart:
     """Return the size and checksum of the rest of a file, and rewind it."""
+    part = measure_chunks(iter(partial(file.read, CHUNK_BYTES), b""))
+    file.seek(0)
+    return part
+
+
+def measure_chunks(chunks: Iterable[bytes]) -> ManifestPart:
     digest, size = hashlib.sha256(), 0
-    while chunk := file.read(CHUNK_BYTES):
+    for chunk in chunks:
         digest.update(chunk)
         size += len(chunk)
-    file.seek(0)
     return ManifestPart(size, digest.hexdigest())
 
 
@@ -70,28 +80,43 @@ def size_of_tar(sizes: dict[str, int]) -> int:
     )
 
 
-def stream_tar(manifest: Manifest, files: dict[str, BinaryIO]) -> Iterator[bytes]:
+def stream_tar(manifest: Manifest, files: Mapping[str, PartSource]) -> Iterator[bytes]:
     """Yield the backup as chunks of bytes. This consumes `files`."""
     return byte_chunks(tar_parts(manifest, files))
 
 
-def tar_parts(manifest: Manifest, files: dict[str, BinaryIO]) -> Iterator[bytes | FileExtent]:
+def tar_parts(manifest: Manifest, files: Mapping[str, PartSource]) -> Iterator[bytes | FileExtent]:
     """Yield the backup as non-empty tar headers, padding and file extents."""
     text = encode_manifest(manifest)
     yield tar_header(MANIFEST, len(text), manifest.created_ms)
     yield text + padding_of(len(text))
     for name, part in manifest.parts.items():
         yield tar_header(name, part.bytes, manifest.created_ms)
-        extent = FileExtent(files[name], part.bytes)
-        yield extent
-        if extent.sent < part.bytes:
-            raise BackupError(
-                f"the backup's part {name} became shorter while it was sent; try again"
-            )
+        if callable(source := files[name]):
+            yield from _unchanged(name, part, source())
+        else:
+            extent = FileExtent(source, part.bytes)
+            yield extent
+            if extent.sent < part.bytes:
+                raise BackupError(
+                    f"the backup's part {name} became shorter while it was sent; try again"
+                )
         # An empty chunk would look like the end of the stream.
         if padding := padding_of(part.bytes):
             yield padding
     yield END_OF_ARCHIVE
+
+
+def _unchanged(name: str, part: ManifestPart, chunks: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield the chunks, and raise BackupError if the manifest does not describe them."""
+    digest, size = hashlib.sha256(), 0
+    for chunk in chunks:
+        digest.update(chunk)
+        if (size := size + len(chunk)) > part.bytes:
+            break
+        yield chunk
+    if digest.hexdigest() != part.sha256:
+        raise BackupError(f"the backup's part {name} changed while it was sent; try again")
 
 
 def tar_header(name: str, size: int, created_ms: int) -> bytes:

@@ -84,7 +84,7 @@ class History:
     """The finished jobs of this node. All methods are called from one event loop."""
 
     def __init__(self, path: Path, retention_ms: int, clock: Clock) -> None:
-        self._path = path
+        self.path = path
         self._clock = clock
         self._writer_store = HistoryDatabase.open_or_replace(path, clock.now_ms())
         progress = self._writer_store.write_progress()
@@ -197,7 +197,7 @@ class History:
         gap = self._missing.gaps[-1]
         log.warning(
             "the job history %s lacks the jobs that finished in log entries %d to %d",
-            self._path,
+            self.path,
             gap[0],
             gap[2],
         )
@@ -437,7 +437,7 @@ class History:
         be kept, and a restart replays them.
         """
         if self._closing:
-            raise HistoryError(f"the job history {self._path} is closed")
+            raise HistoryError(f"the job history {self.path} is closed")
         # Check before the sync, so that it covers the fetched rows.
         self._fetching_dropped = fetching = [
             (first, last)
@@ -453,12 +453,12 @@ class History:
         await waiter
         if self._first_dropped_index is not None and index >= self._first_dropped_index:
             raise HistoryError(
-                f"the job history {self._path} lacks jobs since log index "
+                f"the job history {self.path} lacks jobs since log index "
                 f"{self._first_dropped_index}: free space on its disk and restart the node"
             )
         if any(first <= index for first, _ in (*fetching, *self._fetching_dropped)):
             raise HistoryError(
-                f"the job history {self._path} is fetching the jobs that it left out: if no other "
+                f"the job history {self.path} is fetching the jobs that it left out: if no other "
                 "node has them, restart this node"
             )
 
@@ -541,7 +541,7 @@ class History:
                 "full: finished jobs from log index %d on are left out. Check whether the disk is "
                 "full or slow. This node fetches those jobs from other nodes; if none has them, "
                 "restart this node",
-                self._path,
+                self.path,
                 index,
             )
         self._last_dropped_index = max(self._last_dropped_index, index)
@@ -629,7 +629,7 @@ class History:
             self._writing, self._events_writing, missing.writing = WriteBuffer(), [], []
         if self._failing:
             self._failing = False
-            log.info("the job history %s is written again after an earlier write error", self._path)
+            log.info("the job history %s is written again after an earlier write error", self.path)
 
     def _prepare(self, entries: _Entries, replaying: bool) -> FinishedBatch:
         """Makes room for one transaction, and returns the jobs that it must write."""
@@ -831,7 +831,7 @@ class HistoryReaders:
     when the file cannot be read."""
 
     def __init__(self, path: Path, retry_after_repair: RetryAfterRepair) -> None:
-        self._path = path
+        self.path = path
         self._with_repair = retry_after_repair
         self.stores = (
             HistoryDatabase(path, LOOKUP_CACHE_BYTES),
@@ -856,7 +856,7 @@ class HistoryReaders:
 
         def attempt() -> Awaitable[T]:
             if self._closed:
-                raise HistoryError(f"the job history {self._path} is closed")
+                raise HistoryError(f"the job history {self.path} is closed")
             return loop.run_in_executor(self._threads[reader_index], _locked, work, store)
 
         return await self._with_repair(attempt)

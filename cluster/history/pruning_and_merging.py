@@ -207,12 +207,7 @@ class HistoryMaintenance:
                 try:
                     return self._prune()
                 except (HistoryError, sqlite3.Error, OSError):
-                    may_drop = self.pruner.retention.drops_for_space
-                    if not (
-                        may_drop
-                        and self.pruner.is_over_budget()
-                        and lacks_working_space(self._path)
-                    ):
+                    if not (self.pruner.is_over_budget() and lacks_working_space(self._path)):
                         raise
             before = self.pruner.space.total_bytes()
             self._free_full_disk()

@@ -308,6 +308,12 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         Literal["drop", "refuse"],
         _help("when the disk runs low: drop the oldest finished jobs early, or refuse new work"),
     ] = "drop"
+    history_max_mb: Annotated[
+        int, Meta(ge=0, le=1 << 30), _help("largest size of the job history in MiB; 0: no limit")
+    ] = 0
+    history_leaves_free_percent: Annotated[
+        int, Meta(ge=0, le=50), _help("share of the volume that the job history leaves free")
+    ] = 15
     history_fetch_mb_per_second: Annotated[
         float,
         Meta(ge=0, le=10_000),

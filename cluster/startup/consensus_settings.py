@@ -14,7 +14,7 @@ from cluster.consensus.regions.switchover_decisions import PREFERRED, REGION
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LevelSupport
 from cluster.settings import Settings
 from cluster.vitals import memory
-from cluster.vitals.budgets import Budgets, volume_bytes
+from cluster.vitals.budgets import UNLIMITED, Budgets, volume_bytes
 from quorate.wire.installed_package_version import package_version
 
 LOG_MEMORY_DIVISOR = (
@@ -96,8 +96,9 @@ def budgets_of(settings: Settings) -> Budgets:
         memory.effective_limit(settings.memory_limit_mb).limit,
         settings.data,
         min(settings.snapshot_journal_mb << 20, _log_bytes_max(settings)),
-        backs_up_history=settings.backup_history,
         history_yields=settings.history_when_full == "drop",
+        history_bytes_max=settings.history_max_mb << 20 or UNLIMITED,
+        free_share=settings.history_leaves_free_percent / 100,
     )
 
 

@@ -1,8 +1,8 @@
 """Divides a node's memory and volume among the things that it keeps.
 
 The journal, the snapshots and the scratch files hold unfinished work, so they come first, together
-with the room that they need to grow. The history may use the rest of the volume, and the kept log
-may use what the history leaves.
+with the room that they need to grow. The history may use the rest of the volume, except for a
+share that stays free for other programs. The kept log may use what the history leaves.
 """
 
 from __future__ import annotations
@@ -79,17 +79,19 @@ class Budgets:
         folder: Path | None = None,
         snapshot_journal_bytes: int = 0,
         *,
-        backs_up_history: bool = False,
         history_yields: bool = True,
+        history_bytes_max: int = UNLIMITED,
+        free_share: float = 0.0,
     ) -> None:
         self.memory_limit = memory_limit
         self.disk = DiskUse()
         self.history_yields = history_yields
+        self.history_bytes_max = history_bytes_max
         self.next_snapshot_bytes = 0  # An estimate, which the node's account keeps up to date.
         self.scratch_bytes: Callable[[], int] = int
         self._folder = folder
         self._snapshot_journal_bytes = snapshot_journal_bytes
-        self._history_copies = 2 if backs_up_history else 1
+        self._free_share = free_share
 
     @property
     def cold_memory_bytes(self) -> int:
@@ -99,14 +101,22 @@ class Budgets:
     @property
     def history_bytes(self) -> int:
         """The size that the history's files may have together."""
+        spare = max(self.disk.spare - self._left_free_bytes, 0) if self.disk.volume else UNLIMITED
+        return min(spare, self.history_bytes_max)
+
+    @property
+    def _left_free_bytes(self) -> int:
+        """What finished jobs leave free beyond the margin. On a volume that other programs have
+        nearly filled, they still get half of the rest."""
         disk = self.disk
-        return max(disk.spare // self._history_copies, 0) if disk.volume else UNLIMITED
+        share = min(round(disk.volume * self._free_share), disk.available // 2)
+        return max(share - _margin(disk.volume), 0)
 
     @property
     def kept_log_bytes(self) -> int:
         """The size that the kept log may have. It reaches 0 before the history has to shrink."""
         disk = self.disk
-        left = disk.spare - disk.history * self._history_copies
+        left = disk.spare - self._left_free_bytes - disk.history
         return max(left, 0) if disk.volume else UNLIMITED
 
     @property
@@ -115,7 +125,9 @@ class Budgets:
         the journal of an empty state, the margin, and the newest part of the history."""
         disk = self.disk
         journal = JOURNAL_INTERVALS_AT_PEAK * self._snapshot_journal_bytes + SPARE_JOURNAL_BYTES
-        rest = journal + min(disk.available // MARGIN_DIVISOR, MARGIN_BYTES_MAX)
+        rest = journal + _margin(disk.available)
+        if not self.history_yields:
+            rest += self._left_free_bytes
         return max(disk.available - rest, disk.available // 2) if disk.volume else UNLIMITED
 
     @staticmethod
@@ -157,7 +169,7 @@ class Budgets:
             + max(JOURNAL_INTERVALS_AT_PEAK * interval - journal, interval)
             + interval  # The same entries in scratch files.
             + SPARE_JOURNAL_BYTES
-            + min((used + free) // MARGIN_DIVISOR, MARGIN_BYTES_MAX)
+            + _margin(used + free)
         )
         history, kept_log = sum(_sizes(folder, "history")), sum(_sizes(folder / "past"))
         # The need rises and falls with each snapshot. A history that followed it would move
@@ -168,6 +180,10 @@ class Budgets:
         return DiskUse(
             used + free, free, journal, sum(snapshots), scratch, history, kept_log, reserve, swing
         )
+
+
+def _margin(volume: int) -> int:
+    return min(volume // MARGIN_DIVISOR, MARGIN_BYTES_MAX)
 
 
 def volume_bytes(folder: Path) -> int:

@@ -62,7 +62,7 @@ async def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         (tmp_path / "snap").write_bytes(file.read())
     newest = SimpleNamespace(path=tmp_path / "snap")
     consensus = SimpleNamespace(snapshot_now=AsyncMock(), newest_snapshot=newest)
-    source = BackupSource(cast(Any, consensus), history, "n", "1", tmp_path)
+    source = BackupSource(cast(Any, consensus), history, "n", "1")
     write_file(await create_backup(source, state, 2_000, with_history=True), tmp_path / "b.tar")
     await history.close()
     return tmp_path

@@ -10,7 +10,7 @@ from typing import Any, cast
 import pytest
 from history_rig import ended, job
 
-from cluster.backup.job_history_backup import HistoryRestorer, read_history, write_history
+from cluster.backup.job_history_backup import FrozenHistory, HistoryRestorer, read_history
 from cluster.clock import ManualClock
 from cluster.history import FinishedJob, History
 from cluster.history.chunks import merging
@@ -97,7 +97,10 @@ async def test_a_restored_history_omits_jobs_that_are_live_or_newer_than_the_sta
     history = History.open(tmp_path / "history.sqlite", 0, ManualClock(9))
     state = SimpleNamespace(tables=SimpleNamespace(jobs={5: None}), next_job_id=151)
     with (tmp_path / "history.mp").open("w+b") as file:
-        await write_history(history, 99, file, as_stored=as_stored)
+        frozen = FrozenHistory(history, 99)
+        file.writelines(frozen.stored_chunks() if as_stored else frozen.single_jobs())
+        frozen.close()
+        file.seek(0)
         assert {row.job_id for rows in read_history(file) for row in rows} == {*range(1, 201)}
         file.seek(0)
         past = HistoryRestorer(tmp_path / "restored.sqlite")

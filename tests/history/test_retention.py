@@ -17,15 +17,18 @@ import pytest
 from history_rig import job, lot, tidy
 
 from chaos.live.testbed import NotPossibleError, _small_disk
+from cluster.backup import BackupError
+from cluster.backup.job_history_backup import FrozenHistory
 from cluster.clock import ManualClock
 from cluster.history import History, HistoryError, background_writer, pruning_and_merging
-from cluster.history.retention.file_space import allocated_bytes
+from cluster.history.retention.file_space import BALLAST_BYTES, allocated_bytes, ballast_of
 from cluster.history.retention.policy import DAY_MS, Retention
 from cluster.history.retention.startup import prepare_file
 from cluster.history.transfer.gaps import LogCursor
 from cluster.history.transfer.transfer_message import TransferCodec
 from cluster.settings import Settings, SettingsError
 from cluster.settings.retention_rules import parse_rule
+from cluster.startup.consensus_settings import budgets_of
 from cluster.vitals.budgets import MIB, Budgets, DiskUse
 
 NOW_MS, MINUTE_MS = 1_000 * DAY_MS, 60_000
@@ -307,15 +310,52 @@ async def test_a_node_that_refuses_instead_drops_nothing(site: Site) -> None:
     assert len(await site.ids()) == 256
 
 
-async def test_the_copy_for_a_backup_displaces_no_jobs(site: Site) -> None:
+async def test_a_backup_reads_the_same_bytes_twice_while_jobs_finish_and_expire(site: Site) -> None:
+    await site.fill(2)
+    with closing(FrozenHistory(site.history, site.index)) as frozen:
+        first = [*frozen.stored_chunks()]
+        await site.fill(1)
+        site.prune(default_ms=MINUTE_MS)
+        assert len(await site.ids()) <= 16
+        assert [*frozen.stored_chunks()] == first
+
+
+async def test_a_backup_may_exceed_the_budget_a_little_and_then_gives_way(site: Site) -> None:
     await site.fill(4)
-    site.prune(16)
-    with site.history.pruner.room_for_copy() as fits:
-        assert fits
-        site.prune(2)
-    assert len(await site.ids()) == 256
-    with site.history.pruner.room_for_copy() as fits:
-        assert not fits
+    assert site.history.pruner.space.checkpoint()
+    budgets = site.retention.budgets
+    budgets.disk = DiskUse(volume=60 * MIB, free=5 * MIB)
+    frozen = FrozenHistory(site.history, site.index)
+    await site.fill(2)
+    site.prune()
+    assert len(await site.ids()) == 384 and [*frozen.stored_chunks()]
+    await site.fill(3)
+    site.prune()
+    assert site.mib() < 6
+    with pytest.raises(BackupError, match="needed the disk space"):
+        [*frozen.stored_chunks()]
+
+
+async def test_the_floor_is_for_jobs_and_not_for_the_ballast(site: Site) -> None:
+    await site.fill(10)
+    ballast_of(site.path).write_bytes(b"x" * BALLAST_BYTES)
+    site.retention.budgets.disk = DiskUse(volume=16 * 8 * MIB)  # The floor is 8 MiB.
+    site.prune()
+    ids = await site.ids()
+    assert 7.5 * 64 < len(ids) < 9 * 64 and ids[-1] == site.last_id
+
+
+async def test_the_history_stays_within_its_size_limit(site: Site) -> None:
+    await site.fill(4)
+    site.prune(100, budgets=Budgets(history_bytes_max=2 * MIB))
+    assert 1 < site.mib() <= 2
+
+
+@pytest.mark.parametrize(("others", "history"), [(0, 85), (60, 25), (90, 5)])
+def test_the_history_leaves_a_share_of_the_volume_free(others: int, history: int) -> None:
+    budgets, gib = budgets_of(Settings()), 1024 * MIB
+    budgets.disk = DiskUse(volume=100 * gib, free=(100 - others) * gib, reserve=gib)
+    assert budgets.history_bytes == budgets.kept_log_bytes == history * gib
 
 
 async def test_a_dropped_success_does_not_uncover_an_earlier_failure(site: Site) -> None:
@@ -408,6 +448,29 @@ async def test_a_running_history_frees_a_full_disk(volume: Path) -> None:
     assert shutil.disk_usage(volume).free > 25 * MIB
     assert site.last_id - 1 in await site.ids()
     assert site.sql("PRAGMA integrity_check") == "ok"
+    await site.history.close()
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_a_lower_retention_frees_a_full_disk_of_a_history_that_never_drops(
+    volume: Path, restarts: bool
+) -> None:
+    site = Site(volume)
+    await site.fill(20)
+    site.clock.advance(20 * DAY_MS)
+    await site.fill(3)
+    if restarts:
+        await site.history.close()
+    fill_up(volume)
+    site.retention = Retention(DAY_MS, budgets=Budgets(folder=volume), drops_for_space=False)
+    if restarts:
+        prepare_file(site.path, site.retention, site.clock.now_ms())
+        site.open()
+    site.prune()
+    site.prune()
+    assert shutil.disk_usage(volume).free > 15 * MIB
+    assert await site.ids() == [*range(20 * 64 + 1, site.last_id + 1)]
     await site.history.close()
 
 

@@ -211,9 +211,14 @@ class StorageAccount(Actor):
 
     def _update_disk_share(self) -> None:
         demands, work_bytes = self._disk_demands(), max(self._budgets.work_bytes, 1)
-        self.disk_share = sum(demands.values()) / work_bytes
+        self.disk_share = max(sum(demands.values()) / work_bytes, self._history_share())
         self._step_memory = self._sizes.by_kind.get("steps", Size()).memory
         self._step_disk_share = demands.get("steps", 0) / work_bytes
+
+    def _history_share(self) -> float:
+        """Return how much of its size limit a history has reached that must not drop jobs."""
+        budgets = self._budgets
+        return 0.0 if budgets.history_yields else budgets.disk.history / budgets.history_bytes_max
 
     def fill_for_steps(self) -> float:
         """Return how full the memory or the disk is. A resource counts only if step results take a
@@ -290,6 +295,12 @@ class StorageAccount(Actor):
         return _holders(self._memory_by_kind(), "add memory") if self._sizes.by_kind else ""
 
     def describe_disk(self) -> str:
+        if self._history_share() >= self.disk_share > 0:
+            return (
+                f"the history has {self._budgets.disk.history // MIB:,} of its "
+                f"{self._budgets.history_bytes_max // MIB:,} MiB; {REMEDIES['history']}, or raise "
+                "history_max_mb"
+            )
         demands = self._disk_demands()
         return (
             f"{sum(demands.values()) // MIB:,} of the {self._budgets.work_bytes // MIB:,} MiB of "

@@ -101,7 +101,9 @@ class RoomGate:
         jobs = sum(jobs_by_queue.values())
         needed = 0 if growth.is_essential else memory.demand + jobs * JOB_BYTES
         is_critical = 0 < HARD_LIMIT_SHARE * memory.limit <= needed
-        disk_share_max = 1 if is_large else DISK_HARD_SHARE
+        # Small queues would fill the volume with a history that drops nothing.
+        has_last_space = self._vitals.budgets.history_yields and not is_large
+        disk_share_max = DISK_HARD_SHARE if has_last_space else 1
         if (
             memory.real_share >= HARD_LIMIT_SHARE
             or is_critical

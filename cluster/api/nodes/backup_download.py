@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
 from functools import partial
@@ -23,6 +24,7 @@ from cluster.backup.tar_format import tar_size
 from cluster.startup.consensus_settings import backup_folder_name
 from quorate.wire.parsing.job_fields import Instant
 
+log = logging.getLogger("quorate.api")
 routes = Routes("cluster")
 
 MEDIA = "application/x-tar"
@@ -79,9 +81,16 @@ async def backup(call: ApiRequest[None, BackupQuery]) -> web.StreamResponse:
                 **history_headers,
             }
         )
-        return await send_file_parts(
-            call.request, response, open_backup.parts(), tar_size(manifest)
-        )
+        try:
+            return await send_file_parts(
+                call.request, response, open_backup.parts(), tar_size(manifest)
+            )
+        except BackupError as error:  # The status is sent, so the client sees a short download.
+            log.error("a download of a backup was broken off, because %s", error)
+            response.force_close()
+            if call.request.transport is not None:
+                call.request.transport.close()
+            return response
 
 
 @routes.add(
@@ -100,14 +109,14 @@ async def node_log(call: ApiRequest[None, LogQuery]) -> web.StreamResponse:
     backups = folder / backup_folder_name(services.raft.consensus) if folder is not None else None
     since_ms = since.timestamp() * 1000 if since is not None else None
     try:
-        log = await asyncio.to_thread(LogExport, services.settings.data, since_ms, backups)
+        export = await asyncio.to_thread(LogExport, services.settings.data, since_ms, backups)
     except BackupError as error:
         raise ProblemError("backup_failed", str(error)) from None
-    with closing(log):
-        headers = {"Content-Type": MEDIA, LOG_FROM_HEADER: str(log.from_ms)}
+    with closing(export):
+        headers = {"Content-Type": MEDIA, LOG_FROM_HEADER: str(export.from_ms)}
         response = web.StreamResponse(headers=headers)
         return await send_file_parts(
-            call.request, response, log.parts(), log.size, partial(_throttle_s, services)
+            call.request, response, export.parts(), export.size, partial(_throttle_s, services)
         )
 
 

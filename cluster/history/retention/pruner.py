@@ -11,7 +11,7 @@ import json
 import logging
 import time
 from collections.abc import Callable, Generator, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache
 from itertools import accumulate, chain, product
 from pathlib import Path
@@ -39,6 +39,7 @@ EVENTS_PER_STEP = 1_000
 END_MS = 1 << 62
 WRITE_BYTES = 4 * MIB  # of new jobs in one transaction
 OVERDRAFT_BYTES = 8 * MIB  # Up to this far above the budget, writers leave pruning to maintenance.
+LONG_READ_DIVISOR = 20  # A backup may hold this part of the volume beyond the budget.
 LOG_BYTES_MAX = 16 * MIB  # of the write-ahead log, while the history is above its budget
 
 SIZE_SQL = (
@@ -80,26 +81,36 @@ class Pruner:
         self._chunks_max = EXPIRED_CHUNKS_MIN
         self._quarantined_bytes = 0
         self._has_warned = False
-        self._copies_bytes = 0
+        self._long_reads: list[Callable[[], None]] = []
         self._swept: dict[int, tuple[int, int]] = {}  # by duration: the last cutoff and chunk id
 
     @property
     def budget_bytes(self) -> int:
-        retention = self.retention
-        budget = retention.budgets.history_bytes - self._quarantined_bytes + self._copies_bytes
-        return max(budget, retention.floor_bytes)
+        """The size of all files. The floor is for jobs, so the ballast and the slack add to it."""
+        budgets, floor = self.retention.budgets, self.retention.floor_bytes
+        floor_files = floor + 2 * _slack(floor) + self.space.ballast_bytes()
+        budget = max(budgets.history_bytes - self._quarantined_bytes, floor_files)
+        return budget + budgets.disk.volume // LONG_READ_DIVISOR if self._long_reads else budget
 
     @contextmanager
-    def room_for_copy(self) -> Iterator[bool]:
-        """Yield whether a temporary copy of the history fits beside the journal's reserve. While
-        the copy exists, no jobs are dropped on its account."""
-        disk, size = self.retention.budgets.disk, self.space.total_bytes()
-        room = max(disk.spare - disk.history + 2 * _slack(size), self.retention.floor_bytes)
-        self._copies_bytes += size
+    def long_read(self, abort: Callable[[], None]) -> Iterator[None]:
+        """Let the history exceed its budget during a long read transaction, which makes the
+        write-ahead log grow. If that is not enough, `abort` is called to end the transaction."""
+        self._long_reads.append(abort)
         try:
-            yield not disk.volume or size <= room
+            yield
         finally:
-            self._copies_bytes -= size
+            with suppress(ValueError):  # It was aborted.
+                self._long_reads.remove(abort)
+
+    def _abort_long_reads(self) -> None:
+        aborts, self._long_reads = self._long_reads, []
+        for abort in aborts:
+            abort()
+
+    def _is_only_over_size_limit(self) -> bool:
+        budgets = self.retention.budgets
+        return budgets.history_bytes == budgets.history_bytes_max
 
     def is_over_budget(self) -> bool:
         return self.space.total_bytes() > self.budget_bytes
@@ -126,7 +137,9 @@ class Pruner:
         self.retention.budgets.measure()
         self.space.adjust_ballast()
         if is_over_budget := self.is_over_budget():
-            shrink_archive(self._folder, 0)
+            self._abort_long_reads()
+            if not self._is_only_over_size_limit():
+                shrink_archive(self._folder, 0)
         yield from self._release()
         must_drop = is_over_budget and self.retention.drops_for_space
         for _ in chain(self._expire(now_ms), self._drop_for_space() if must_drop else ()):

@@ -86,16 +86,14 @@ class FakeHistory:
 
     def __init__(self, *lacks: tuple[int, int]) -> None:
         self.lacks = lacks
-        self.pruner = SimpleNamespace(room_for_copy=lambda: nullcontext(True))
+        self.pruner = SimpleNamespace(long_read=nullcontext)
+        self.path = Path()
 
     def missing_ranges(self, index: int) -> tuple[tuple[int, int], ...]:
         return self.lacks
 
-    async def list(self, **which: Any) -> list[Any]:
-        return []
-
-    async def search(self, query: Any) -> Any:
-        return []
+    async def flushed(self, index: int) -> None:
+        pass
 
 
 class Rig:
@@ -108,8 +106,10 @@ class Rig:
         root.mkdir(exist_ok=True)
         self.raft = FakeRaft(root, applied, folders)
         self.backup_folder = BackupFolder(root / "shelf", CLUSTER.hex())
-        source = BackupSource(cast(Any, self.raft.consensus), cast(Any, history), "a", "1", root)
+        source = BackupSource(cast(Any, self.raft.consensus), cast(Any, history), "a", "1")
         has_history = history is not None
+        if history is not None:
+            history.path = root / "history.sqlite"
         habits = BackupPolicy(root / "shelf", 3_600.0, keep, has_history, True, store, 3_600.0)
         clock = SimClock(asyncio.get_running_loop())
         self.backup_scheduler = BackupScheduler(cast(Any, self.raft), source, habits, clock)

@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import json
-import shutil
 import stat
-import threading
 from pathlib import Path
 from typing import Any, cast
 
@@ -17,9 +15,12 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from api_fakes import Api
 
-from cluster.backup import open_backup_file
 from cluster.backup.__main__ import main as offline
+from cluster.backup.job_history_backup import read_history
+from cluster.backup.manifest import HISTORY
 from cluster.backup.node_interface import BackupSource
+from cluster.backup.open_compressed_backup import open_backup_file
+from cluster.backup.tar_format import tar_size
 from cluster.consensus.members.member_list import initial_members
 from cluster.consensus.snapshots.file import SnapshotFile, write_snapshot_file
 from cluster.history import History
@@ -27,6 +28,7 @@ from cluster.history.transfer.gaps import HistoryGap
 from cluster.machine import snapshot
 from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.shared_value_types import JobSpec
+from cluster.vitals.budgets import DiskUse
 from quorate import Client, QuorateError
 from quorate.cli import main as quorate
 
@@ -62,7 +64,7 @@ def for_people(monkeypatch: pytest.MonkeyPatch) -> None:
 async def index(api: Api, tmp_path: Path) -> int:
     """Enables backups on the node, finishes one job, and returns the applied log index."""
     source = BackupSource(
-        cast(Any, Snapshots(api, tmp_path / "a.snap")), api.node.history, "a", "1", tmp_path
+        cast(Any, Snapshots(api, tmp_path / "a.snap")), api.node.history, "a", "1"
     )
     api.node.services.backups = source
     job_id = int(await api.submit())
@@ -210,26 +212,31 @@ async def test_a_restored_history_lacks_what_the_backup_lacked(
 
 
 @pytest.mark.real
-async def test_a_backup_with_history_is_refused_when_the_disk_is_nearly_full(
+async def test_a_backup_with_history_needs_no_room_for_a_copy(
     api: Api, index: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The history is copied to the journal's disk, and must not use up the journal's space."""
-    usage, loop = shutil.disk_usage(tmp_path), threading.get_ident()
+    def full(**_: object) -> Any:
+        raise OSError(errno.ENOSPC, "No space left on device")
 
-    def little(path: object) -> Any:
-        assert threading.get_ident() != loop, "nothing waits for a disk there"
-        return usage._replace(free=1 << 20)
-
+    monkeypatch.setattr("tempfile.TemporaryFile", full)
+    api.node.budgets.disk = DiskUse(volume=240 << 20, history=240 << 20)
     async with Client(api.url) as client:
-        with monkeypatch.context() as patch:
-            patch.setattr("shutil.disk_usage", little)
-            with pytest.raises(QuorateError, match="free space there"):
-                await client.backups.save(tmp_path / "b.tar", history=True)
-            await client.backups.save(tmp_path / "b.tar")
+        await client.backups.save(tmp_path / "b.tar", history=True)
+    with open_backup_file(tmp_path / "b.tar") as backup, backup.open(HISTORY) as file:
+        backup.check()
+        assert [job.job_id for jobs in read_history(file) for job in jobs] == [1]
 
-        def full(**_: object) -> Any:
-            raise OSError(errno.ENOSPC, "No space left on device")
 
-        monkeypatch.setattr("tempfile.TemporaryFile", full)
-        with pytest.raises(QuorateError, match="No space left"):
+@pytest.mark.real
+async def test_a_download_fails_if_the_history_needs_its_space(
+    api: Api, index: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def abort(manifest: Any) -> int:
+        api.node.history.pruner._abort_long_reads()
+        return tar_size(manifest)
+
+    monkeypatch.setattr("cluster.api.nodes.backup_download.tar_size", abort)
+    async with Client(api.url) as client:
+        with pytest.raises(QuorateError):
             await client.backups.save(tmp_path / "b.tar", history=True)
+    assert not (tmp_path / "b.tar").exists()

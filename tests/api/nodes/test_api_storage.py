@@ -177,6 +177,16 @@ async def test_a_full_history_refuses_jobs_only_if_it_must_not_yield(api, node):
     assert refused.code == "disk_full" and "(history: 2,000 MiB)" in refused.json["detail"]
 
 
+async def test_a_history_that_must_not_yield_refuses_small_queues_too(api, node):
+    await api("POST", "/v1/jobs/batch", BIG)
+    node.budgets.history_yields, node.budgets.history_bytes_max = False, 100 * MIB
+    node.budgets.disk = DiskUse(volume=2048 * MIB, free=1947 * MIB, history=101 * MIB)
+    await node.services.storage.measure()
+    for queue in ("big", "small"):
+        refused = await api("POST", "/v1/jobs", {"name": "t", "queue": queue})
+        assert refused.code == "disk_full" and "raise history_max_mb" in refused.json["detail"]
+
+
 async def test_a_volume_without_free_space_shows_as_full(api, node):
     node.budgets.disk = DiskUse(volume=2048 * MIB, history=2048 * MIB, reserve=300 * MIB)
     await node.services.storage.measure()
