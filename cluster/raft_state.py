@@ -255,7 +255,7 @@ class RaftState:
             return None
         warm = self.state.tables.warm
         warm.size += len(entry)
-        if warm.size >= self.spiller.generation_bytes:
+        if warm.total_bytes() >= self.spiller.generation_bytes:
             self.spiller.end_generation(self.state)
         self._applied_index = index
         for delivery in self._listeners.deliveries(effects, at_once=self._entry_boundary.is_set()):
@@ -297,7 +297,7 @@ class RaftState:
             while True:
                 if self.state.is_splitting and not self.state.is_split_off:
                     self._announce_split()
-                if self.state.tables.warm.size > self.spiller.generation_bytes:
+                if self.state.tables.warm.total_bytes() > self.spiller.generation_bytes:
                     self.spiller.end_generation(self.state)  # One entry can fill the undo log.
                 yield
                 next(steps)

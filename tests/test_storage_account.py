@@ -9,15 +9,19 @@ import tracemalloc
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
+from msgspec import msgpack
+from sortedcontainers import SortedDict
 
 from cluster.actors.storage.account import SnapshotForecast, Trend
+from cluster.actors.storage.job_charges import measure_charges
 from cluster.actors.storage.state_sizes import measure_state
 from cluster.machine import commands as c
 from cluster.machine import snapshot
 from cluster.machine.apply import apply
-from cluster.machine.base.snapshot_record_splitting import DictRecords
+from cluster.machine.base.snapshot_record_splitting import DictRecords, RecordsInParts, rows_of_dict
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs.keys.limit_key_table import KeyColumns
@@ -26,7 +30,7 @@ from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.state_memory.bounded_copying import encode_in_readers
 from cluster.state_memory.spilling import Spiller
-from cluster.utils.dict_cursor import DictCursor, positions_of
+from cluster.utils.dict_cursor import DictCursor, ValuePositions, positions_of
 from cluster.vitals.budgets import MIB, UNLIMITED, Budgets
 
 
@@ -86,6 +90,83 @@ def test_a_cursor_skips_deleted_items() -> None:
         del rows[n]
     assert positions_of(rows) == range(300, 999) and not positions_of({})
     assert [*DictCursor(500).items(rows)] == [item for item in rows.items() if item[0] >= 500]
+
+
+# The account reserves memory for a whole copy of the largest of these tables.
+READ_WHOLE = {
+    *("access", "cell_identity"),  # one row
+    *("audit", "audit_shares", "audit_definitions", "past_events"),  # a few MiB at most
+    *("workers", "calendars", "relays"),  # rows that operators create
+    *("undo_log", "item_results"),  # pages whose bytes are in scratch files
+    "turns",  # sorted while they are read
+}
+
+
+def test_a_snapshot_reads_every_large_table_in_parts() -> None:
+    tables = State().tables.standalone
+    assert {name for name in tables if not snapshot.is_read_in_parts(tables[name])} == READ_WHOLE
+    whole: list[str] = []
+
+    def note(records: Any, encode: Any) -> list[bytes]:
+        whole.extend([] if isinstance(records, RecordsInParts) else encode.args)
+        return []
+
+    assert not [*snapshot.dump(State(), note)]
+    assert whole == ["header", "key_pages", "end"]
+
+
+def test_the_positions_of_values_are_found() -> None:
+    rows = {n: [n] for n in range(5_000)}
+    for n in range(0, 5_000, 3):
+        del rows[n]
+    positions = ValuePositions(rows)
+    assert [positions[id(row)] for row in rows.values()] == [*range(len(rows))]
+
+
+@pytest.mark.real
+def test_a_reader_of_large_rows_ends_after_one_record() -> None:
+    records = rows_of_dict(SortedDict({-n: bytes([n]) * 300_000 for n in range(6)}))
+    sent = encode_in_readers(1, records, lambda rows: msgpack.encode((os.getpid(), rows)))
+    rows_by_pid = dict(map(msgpack.decode, sent))
+    assert [[row[0] for row in rows] for rows in rows_by_pid.values()] == [[5, 4], [3, 2], [1, 0]]
+
+
+def test_expired_jobs_move_to_disk_although_no_command_has_their_size(tmp_path: Path) -> None:
+    state, spiller = State(), Spiller(tmp_path)
+    spiller.set_budget(MIB)
+    group = c.JobGroup(JobSpec("t"), [b"{}"] * 1_000, expires_at_ms=2_000)
+    run(state, c.RaiseLevel(HIGHEST_LEVEL), c.SubmitJobs([group]))
+    apply(state, c.Batch(1, 5_000, []))
+    spiller.spill_now(state, 0)
+    assert len(state.tables.dead) == 1_000 and spiller.live_bytes
+
+
+@pytest.mark.slow
+def test_the_charge_covers_jobs_that_fail_and_are_replayed(tmp_path: Path) -> None:
+    state, spiller, ids = State(), Spiller(tmp_path), [*range(1, 2_001)]
+
+    def needed() -> float:
+        spiller.spill_now(state, 1 << 30)
+        sizes = run_to_end(measure_state(state)).by_kind.values()
+        charge = run_to_end(measure_charges(state)).total_bytes(state)
+        return charge + sum(size.memory for size in sizes)
+
+    worker = c.RegisterWorker(WorkerSpec("host", 2_000, ("*",), ()))
+    group = c.JobGroup(JobSpec("t"), [b'{"n":%d}' % n for n in ids], expires_at_ms=10**9)
+    run(state, c.RaiseLevel(HIGHEST_LEVEL), worker, c.SubmitJobs([group]))
+    at_admission = needed()
+    for attempt, retry_at_ms in ((1, 1_000), (2, 0)):
+        error = {"error_type": "E", "error_message": "no", "log": "line\n" * 40}
+        failures = [
+            c.JobFailure(
+                job_id=n, attempt=attempt, outcome="failed", retry_at_ms=retry_at_ms, **error
+            )
+            for n in ids
+        ]
+        run(state, c.AssignJobs(1, ids), c.FailJobs(1, failures))
+        assert needed() < 1.1 * at_admission
+    run(state, c.RetryJobs(ids))
+    assert len(state.tables.jobs) == len(ids) and needed() < 1.1 * at_admission
 
 
 @pytest.mark.real

@@ -17,7 +17,13 @@ from msgspec import Struct
 
 from cluster.machine.base.cold_values import encode_with_values
 from cluster.machine.base.reducer_registry import AnyTable, RecordTable, Table
-from cluster.machine.base.snapshot_record_splitting import DictRecords, batch_rows, chunks_by_weight
+from cluster.machine.base.snapshot_record_splitting import (
+    DictRecords,
+    DictRows,
+    RecordsInParts,
+    encoded_rows,
+    rows_of_dict,
+)
 from cluster.machine.checkins import arm_loaded_checkins
 from cluster.machine.feature_level_support import (
     BASE_LEVEL,
@@ -36,7 +42,6 @@ from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
 from cluster.machine.jobs.storage.snapshot import JobLoader, job_sections
 from cluster.machine.jobs.storage.snapshot_columns import JOB_SECTIONS
 from cluster.machine.schedules.snapshot_format import ScheduleEntry, schedule_entry, schedule_row
-from cluster.machine.schedules.snapshot_format import estimate_size as schedules_weight
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.tables import QueueRow, SpecRow, Tables, Totals
@@ -45,6 +50,7 @@ from cluster.machine.time.replicated_timers import (
     BACKFILL,
     SCHEDULE,
 )
+from cluster.utils.dict_cursor import ValuePositions
 from cluster.utils.fast_zlib import compress, decompress
 
 # -- format ----------------------------------------------------------------------------------------
@@ -163,13 +169,13 @@ def dump(
 
 
 def is_read_in_parts(table: AnyTable) -> bool:
-    """Return whether the table offers its records as `DictRecords`. A table that can have a row for
-    every job should, or else a snapshot needs as much memory again as the table."""
+    """Return whether the table offers its records as `RecordsInParts`. A table that can have a row
+    for every job must, or else a snapshot needs as much memory again as the table."""
     return hasattr(table, "records_in_parts")
 
 
-def _in_parts(table: Any) -> DictRecords:
-    records: DictRecords = table.records_in_parts()
+def _in_parts(table: Any) -> RecordsInParts:
+    records: RecordsInParts = table.records_in_parts()
     return records
 
 
@@ -177,16 +183,15 @@ def _records(table: AnyTable) -> Iterator[object]:
     if table.section in RECORD_TABLE_SECTIONS:  # faster than checking the table's type
         yield from cast(RecordTable, table).records()
     else:
-        yield from batch_rows(cast(Table, table).rows())
+        yield from encoded_rows(cast(Table, table).rows())
 
 
 def _sections_of(state: State) -> dict[str, list[Iterable[object]]]:
     """Return the runs of records of the sections that are not standalone tables."""
     tables = state.tables
-    specs = {id(row): position for position, row in enumerate(tables.specs.values())}
-    schedules = (
-        [schedule_entry(row, row.id in state.needs_replan) for row in schedules]
-        for schedules in chunks_by_weight(tables.schedules.values(), schedules_weight)
+    specs = ValuePositions(tables.specs)
+    schedules = rows_of_dict(
+        tables.schedules, lambda row: schedule_entry(row, row.id in state.needs_replan)
     )
     key_pages = (
         (table is tables.uniques, entry)
@@ -195,8 +200,8 @@ def _sections_of(state: State) -> dict[str, list[Iterable[object]]]:
     )
     return {
         "header": [[_header(state)]],
-        "queues": [batch_rows(tables.queues)],
-        "specs": [batch_rows(row.spec for row in tables.specs.values())],
+        "queues": [DictRows([tables.queues], lambda name, _: name)],
+        "specs": [rows_of_dict(tables.specs, lambda row: row.spec)],
         **job_sections(tables.jobs, specs),
         "schedules": [schedules],
         "requests": [DictRecords([tables.requests.plain], _request_records)],

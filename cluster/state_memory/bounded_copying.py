@@ -13,12 +13,11 @@ import os
 import resource
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from functools import partial
-from itertools import islice
 from typing import Any, BinaryIO
 
 from msgspec import DecodeError, msgpack
 
-from cluster.machine.base.snapshot_record_splitting import ROWS_PER_RECORD, DictRecords
+from cluster.machine.base.snapshot_record_splitting import RecordsInParts
 from cluster.utils.dict_cursor import DictCursor
 
 DESCRIPTOR_MAX = 8_192
@@ -32,10 +31,10 @@ def encode_in_readers(
 ) -> Iterator[bytes]:
     """Yield the same as `map(encode, records)`. Call this only in a process without threads.
 
-    Each reader of `DictRecords` copies about `allowance` bytes. Other records get a single reader.
-    Raises OSError if a reader fails.
+    Each reader of `RecordsInParts` copies about `allowance` bytes. Other records get a single
+    reader. Raises OSError if a reader fails.
     """
-    if not isinstance(records, DictRecords):
+    if not isinstance(records, RecordsInParts):
         yield from _run_reader(partial(_send_all, records, encode))
         return
     place: _Place | None = (0, 0) if any(records.dicts) else None
@@ -49,7 +48,11 @@ def _send_all(records: Iterable[Any], encode: Callable[[Any], bytes], send: _Sen
 
 
 def _send_part(
-    records: DictRecords, encode: Callable[[Any], bytes], start: _Place, allowance: int, send: _Send
+    records: RecordsInParts,
+    encode: Callable[[Any], bytes],
+    start: _Place,
+    allowance: int,
+    send: _Send,
 ) -> _Place | None:
     number, cursor = start[0], DictCursor(start[1])
 
@@ -59,9 +62,8 @@ def _send_part(
             yield from cursor.items(dicts[number])
             number, cursor = number + 1, DictCursor()
 
-    items = remaining(records.dicts)
-    while rows := dict(islice(items, ROWS_PER_RECORD)):
-        _send_all(records.records_of(rows), encode, send)
+    for part in records.parts(remaining(records.dicts)):
+        _send_all(part, encode, send)
         # Each copy is a page fault. Other faults only end the reader earlier.
         if resource.getrusage(resource.RUSAGE_SELF).ru_minflt * resource.getpagesize() >= allowance:
             return number, cursor.position

@@ -198,9 +198,9 @@ class Spiller:
         UNWRITTEN_BYTES_MAX, this raises OSError."""
         warm = state.tables.warm
         warm.size += added_bytes
-        if warm.size < self.generation_bytes:
+        if warm.total_bytes() < self.generation_bytes:
             return
-        warm.generations.append((warm.size, take_warm_fields(state)))
+        warm.generations.append((warm.total_bytes(), take_warm_fields(state)))
         try:
             self._write_now(warm, kept=0)
         except OSError as error:
@@ -211,10 +211,10 @@ class Spiller:
     # -- the state of a running node -------------------------------------------------------------
 
     def end_generation(self, state: State) -> None:
-        """Call this on the event loop when `WarmRows.size` has reached `generation_bytes`."""
+        """Call this on the event loop when the warm rows have reached `generation_bytes`."""
         warm = state.tables.warm
-        is_oversized = warm.size > 2 * self.generation_bytes + BYTES_PER_BATCH
-        warm.generations.append((warm.size, take_warm_fields(state)))
+        is_oversized = warm.total_bytes() > 2 * self.generation_bytes + BYTES_PER_BATCH
+        warm.generations.append((warm.total_bytes(), take_warm_fields(state)))
         if is_oversized:  # It must not wait for another generation, which may never come.
             warm.generations.append((0, iter(())))
         if not self._is_failing:

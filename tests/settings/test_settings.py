@@ -96,6 +96,7 @@ def test_every_setting_has_a_flag_a_variable_and_a_key(key: str, tmp_path: Path)
         "traces_part": 0.5,
         "history_retention_rules": ["mail:*=2h", "*:failed=90d"],
         "history_when_full": "refuse",
+        "history_leaves_free_percent": 20,
     }
     value = samples.get(key, 4.5 if key.endswith("_seconds") else 4321)
     text = ",".join(value) if isinstance(value, list) else str(value)

@@ -51,6 +51,6 @@ def measure_state(state: State) -> Yielding[StateSizes]:
     for kind, part in parts:
         size = yield from estimator.size_of(part)
         by_kind[kind].add(size)
-        if id(part) in whole or part is tables.schedules:
+        if id(part) in whole:
             copied_whole = max(copied_whole, size.memory)
     return StateSizes(by_kind, round(copied_whole))

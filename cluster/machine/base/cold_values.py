@@ -44,6 +44,10 @@ def read_for_encoding(handle: object) -> object:
 # MessagePack that is the same whether values are in memory or on disk.
 encode_with_values = msgpack.Encoder(enc_hook=read_for_encoding).encode
 
+# What a changed job takes until it is spilled, without its texts. An expiry has no command, and a
+# short failure takes ten times the bytes of its command.
+WARM_JOB_BYTES = 700
+
 
 class WarmRows:
     """The rows that have recently got values in memory. These are hints for the node's spiller,
@@ -65,3 +69,6 @@ class WarmRows:
         self.item_blocks: set[tuple[int, str, int]] = set()  # workflow, step and block
         # Earlier hints that the spiller has yet to follow, the oldest first, each with its size.
         self.generations = deque[tuple[int, Iterator[ColdField]]]()
+
+    def total_bytes(self) -> int:
+        return self.size + WARM_JOB_BYTES * len(self.jobs)

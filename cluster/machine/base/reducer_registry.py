@@ -21,6 +21,8 @@ from typing import (
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster.machine.base.snapshot_record_splitting import RecordsInParts, rows_of_dict
+
 if TYPE_CHECKING:
     from cluster.machine.base.yielding_generators import Yielding
     from cluster.machine.command_results import Result
@@ -114,6 +116,11 @@ class KeyedTable(ABC, Generic[K, Row]):
 
     def rows(self) -> Iterator[Row]:
         return iter(self._rows.values())
+
+    def records_in_parts(self) -> RecordsInParts:
+        """Return the rows for a snapshot. A table that overrides `rows` must override this too."""
+        assert type(self).rows is KeyedTable.rows
+        return rows_of_dict(self._rows)
 
     def load(self, rows: Iterable[Any]) -> None:
         for row in rows:

@@ -5,10 +5,16 @@ A record is built and read whole, by a child process or a peer that may be short
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import chain, islice
+from itertools import chain, islice, starmap
 from typing import Any, TypeVar
+
+from msgspec import Raw
+from sortedcontainers import SortedDict
+
+from cluster.machine.base.cold_values import encode_with_values
 
 Row = TypeVar("Row")
 
@@ -17,22 +23,66 @@ RECORD_BYTES_TARGET = 512 << 10  # Encoding and compressing a record takes about
 
 
 @dataclass(frozen=True)
-class DictRecords:
-    """The records of the rows in `dicts`. `records_of` encodes any run of rows, so a node that
-    is short of memory can read them in parts: see `cluster.state_memory.bounded_copying`."""
+class RecordsInParts(ABC):
+    """The records of the items in `dicts`. A node that is short of memory can read them in parts:
+    see `cluster.state_memory.bounded_copying`."""
 
     dicts: Sequence[dict[Any, Any]]
-    records_of: Callable[[dict[Any, Any]], Iterable[object]]
+
+    @abstractmethod
+    def parts(self, items: Iterator[tuple[Any, Any]]) -> Iterator[Iterable[object]]:
+        """Yield runs of records. When a run is yielded, exactly its items have been consumed."""
 
     def __iter__(self) -> Iterator[object]:
-        items = chain.from_iterable(map(dict.items, self.dicts))
+        return chain.from_iterable(self.parts(chain.from_iterable(map(dict.items, self.dicts))))
+
+
+@dataclass(frozen=True)
+class DictRecords(RecordsInParts):
+    """For a table that builds its own records. `records_of` encodes any run of items."""
+
+    records_of: Callable[[dict[Any, Any]], Iterable[object]]
+
+    def parts(self, items: Iterator[tuple[Any, Any]]) -> Iterator[Iterable[object]]:
         while rows := dict(islice(items, ROWS_PER_RECORD)):
-            yield from self.records_of(rows)
+            yield self.records_of(rows)
+
+
+@dataclass(frozen=True)
+class DictRows(RecordsInParts):
+    """For a table whose records are lists of rows. `row_of(key, value)` returns an item's row."""
+
+    row_of: Callable[[Any, Any], object]
+
+    def parts(self, items: Iterator[tuple[Any, Any]]) -> Iterator[Iterable[object]]:
+        return ([record] for record in encoded_rows(starmap(self.row_of, items)))
+
+
+def rows_of_dict(
+    table: dict[Any, Any], convert: Callable[[Any], object] = lambda row: row
+) -> DictRows:
+    """Return the values of a dict or a `SortedDict`, in the order of its iteration."""
+    if isinstance(table, SortedDict):
+        return DictRows(SortedKeyPages(table), lambda key, _: convert(table[key]))
+    return DictRows([table], lambda _, row: convert(row))
+
+
+def encoded_rows(rows: Iterable[object]) -> Iterator[list[Raw]]:
+    """Encode rows, and yield them in lists of bounded length and size. It does not read ahead."""
+    record, size = list[Raw](), 0
+    for encoded in map(encode_with_values, rows):
+        record.append(Raw(encoded))
+        size += len(encoded)
+        if size >= RECORD_BYTES_TARGET or len(record) == ROWS_PER_RECORD:
+            yield record
+            record, size = [], 0
+    if record:
+        yield record
 
 
 @dataclass(frozen=True)
 class SortedKeyPages(Sequence[dict[Any, None]]):
-    """The keys of a `SortedDict` in order, for `DictRecords`. It touches a key only when that is
+    """The keys of a `SortedDict` in order, for `RecordsInParts`. It touches a key only when that is
     read, because a fork copies each page of memory that it touches."""
 
     table: Any

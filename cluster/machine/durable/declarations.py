@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
+from cluster.machine.base.snapshot_record_splitting import DictRows, chunks_by_weight, rows_of_dict
 
 if TYPE_CHECKING:
     from cluster.machine.durable.step_journal import Declare, Function
@@ -52,6 +52,9 @@ class Declarations:
 
     def __len__(self) -> int:
         return len(self.by_job)
+
+    def records_in_parts(self) -> DictRows:
+        return rows_of_dict(self.by_job)
 
     def records(self) -> Iterator[list[Declaration]]:
         return chunks_by_weight(self.by_job.values(), lambda rows: len(rows) * ROW_BYTES_MAX)

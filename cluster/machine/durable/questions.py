@@ -20,6 +20,7 @@ from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12
 from cluster.machine.base.reducer_registry import KeyedTable
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Count, Id, Ms
+from cluster.machine.base.snapshot_record_splitting import DictRows, SortedKeyPages
 from cluster.machine.command_results import Rejected
 from cluster.machine.jobs.storage.submit_commands import JobGroup
 
@@ -104,6 +105,9 @@ class Questions(KeyedTable[int, Question]):
 
     def __len__(self) -> int:
         return len(self.open) + len(self.ended)
+
+    def records_in_parts(self) -> DictRows:
+        return DictRows([*SortedKeyPages(self.open), self.ended], lambda key, _: self.find(key))
 
     def rows(self) -> Iterator[Question]:
         return chain(self.open.values(), self.ended.values())

@@ -19,7 +19,7 @@ from sortedcontainers import SortedList
 
 from cluster.machine.base.cold_values import WarmRows
 from cluster.machine.base.reducer_registry import KeyedTable
-from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
+from cluster.machine.base.snapshot_record_splitting import DictRecords, chunks_by_weight
 from cluster.machine.base.tenant_row_quotas import TenantUsage
 from cluster.machine.durable.table import PastEvent
 
@@ -93,11 +93,18 @@ class Backlogs:
     def __len__(self) -> int:
         return len(self.by_name)
 
+    def records_in_parts(self) -> DictRecords:
+        return DictRecords([self.by_name], self._records_of)
+
     def records(self) -> Iterator[list[Backlog]]:
+        return self._records_of(self.by_name)
+
+    @staticmethod
+    def _records_of(by_name: dict[str, Backlog]) -> Iterator[list[Backlog]]:
         """Yield the snapshot records. A large backlog is split into several parts."""
         parts = (
             replace(row, events=events, size=_size(events), readers=None if index else row.readers)
-            for row in self.by_name.values()
+            for row in by_name.values()
             for index, events in enumerate(chunks_by_weight(row.events, _size))
         )
         return chunks_by_weight(parts, lambda rows: sum([row.size for row in rows]))

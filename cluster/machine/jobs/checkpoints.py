@@ -15,6 +15,7 @@ from cluster.machine.base.column_validation import check_same_length
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import ResourceType
+from cluster.machine.base.snapshot_record_splitting import DictRows
 from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
 from cluster.machine.command_results import NONE_REFUSED, Result, Settled
 from cluster.machine.jobs import lifecycle
@@ -63,6 +64,9 @@ class Checkpoints:
 
     def __len__(self) -> int:
         return len(self.states)
+
+    def records_in_parts(self) -> DictRows:
+        return DictRows([self.states], lambda job_id, _: self.row_of(job_id))
 
     def rows(self) -> Iterator[Checkpoint]:
         return map(self.row_of, self.states)

@@ -15,6 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_11
+from cluster.machine.base.snapshot_record_splitting import DictRows, rows_of_dict
 from cluster.machine.workers.attempt_cost import Spent, Use
 
 if TYPE_CHECKING:
@@ -47,6 +48,9 @@ class Spending(dict[int, SpentByJob]):
 
     section = "spending"
     row = SpentByJob
+
+    def records_in_parts(self) -> DictRows:
+        return rows_of_dict(self)
 
     def rows(self) -> Iterator[SpentByJob]:
         return iter(self.values())

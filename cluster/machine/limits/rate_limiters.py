@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
+from itertools import starmap
 from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 from msgspec import Meta, Struct
@@ -17,6 +18,7 @@ from msgspec import Meta, Struct
 from cluster.machine.base.feature_levels import LEVEL_6
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Ms
+from cluster.machine.base.snapshot_record_splitting import DictRows
 from cluster.machine.limits.table import (
     DEBT_MAX_NS,
     LATENESS_MS,
@@ -124,11 +126,15 @@ class RateLimiters:
     def __len__(self) -> int:
         return len(self._debts)
 
+    def records_in_parts(self) -> DictRows:
+        return DictRows([self._debts], self._row_of)
+
     def rows(self) -> Iterator[Owed]:
-        return (
-            Owed(*subject, *divmod(debt.free_ns, MS_NS), *debt[1:])  # type: ignore[arg-type]
-            for subject, debt in self._debts.items()
-        )
+        return starmap(self._row_of, self._debts.items())
+
+    @staticmethod
+    def _row_of(subject: Any, debt: Any) -> Owed:
+        return Owed(*subject, *divmod(debt.free_ns, MS_NS), *debt[1:])
 
     def load(self, rows: Iterable[Any]) -> None:
         for row in rows:

@@ -10,7 +10,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 from sortedcontainers import SortedList
 
-from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
+from cluster.machine.base.snapshot_record_splitting import DictRows, chunks_by_weight, rows_of_dict
 from cluster.machine.base.tenant_row_quotas import TenantUsage
 from cluster.machine.durable.step_journal import COMPLETED, Record
 from cluster.machine.jobs import lifecycle
@@ -123,6 +123,9 @@ class Mailboxes:
 
     def __len__(self) -> int:
         return len(self.by_job)
+
+    def records_in_parts(self) -> DictRows:
+        return rows_of_dict(self.by_job)
 
     def records(self) -> Iterator[list[Mailbox]]:
         return chunks_by_weight(self.by_job.values(), _weight)

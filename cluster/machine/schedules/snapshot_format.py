@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from array import array
-from collections.abc import Sequence
 
 from msgspec import Struct
 
@@ -80,18 +79,6 @@ class ScheduleEntry(Struct, array_like=True, gc=False):
 # Converts schedule rows to snapshot entries and back. Active runs are derived from the jobs.
 
 NO_WAITING = new_waiting()
-
-
-def estimate_size(rows: Sequence[ScheduleRow]) -> int:
-    """Estimate the bytes that these rows take in a snapshot."""
-    return sum(len(row.payload) + 9 * _waiting_count(row.waiting) for row in rows)
-
-
-def _waiting_count(waiting: Waiting | None) -> int:
-    if waiting is None:
-        return 0
-    backfills = sum(len(each.waiting) + len(each.buffer) for each in waiting.backfills.values())
-    return len(waiting.late) + len(waiting.buffer) + backfills
 
 
 def schedule_entry(row: ScheduleRow, needs_replan: bool = False) -> ScheduleEntry:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
+from cluster.machine.base.snapshot_record_splitting import DictRows
 from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.notify_dependents_of_job_end import JobWatcher, WatcherIndex
@@ -267,6 +268,10 @@ class WorkflowTable:
         """Return whether cancelled attempts still run that could overwrite a new job's work."""
         is_stopping = self._stopping.has_workflow
         return is_stopping(row.id) or any(map(is_stopping, row.awaited_runs))
+
+    def records_in_parts(self) -> DictRows:
+        others = dict.fromkeys(sorted(self.by_id.keys() - self._finished_sizes.keys()))
+        return DictRows([self._finished_sizes, others], lambda key, _: self.by_id[key])
 
     def rows(self) -> Iterator[Workflow]:
         """Yield all workflows: first the evictable ones in order of their end, then the rest."""

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
+from cluster.machine.base.snapshot_record_splitting import DictRecords, chunks_by_weight
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters import (
     DeadColumns,
@@ -105,8 +105,15 @@ class StoppingJobs:
     def workflow_ids(self) -> list[int]:
         return sorted(self._by_workflow)
 
+    def records_in_parts(self) -> DictRecords:
+        return DictRecords([self.by_job], self._records_of)
+
     def records(self) -> Iterator[StoppingColumns]:
-        for rows in chunks_by_weight(self.by_job.values(), _weight):
+        return self._records_of(self.by_job)
+
+    @staticmethod
+    def _records_of(by_job: dict[int, Stopping]) -> Iterator[StoppingColumns]:
+        for rows in chunks_by_weight(by_job.values(), _weight):
             letters = encode_dead_letters([row.letter for row in rows])
             workflow_ids = [row.workflow_id for row in rows]
             yield StoppingColumns(letters, workflow_ids, [row.schedule_id for row in rows])

@@ -6,13 +6,17 @@ import struct
 from array import array
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import islice
 from operator import le, lt
 from typing import Any
 
-from cluster.machine.base.snapshot_record_splitting import DictRecords, chunks_by_weight
+from cluster.machine.base.snapshot_record_splitting import (
+    DictRecords,
+    chunks_by_weight,
+    rows_of_dict,
+)
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage.blocks import Block
 from cluster.machine.jobs.storage.rows import (
@@ -57,10 +61,7 @@ def job_sections(jobs: JobTable, specs: dict[int, int]) -> dict[str, list[Iterab
         for chunk in chunks_by_weight(rows.values(), estimated_bytes):
             yield job_columns(chunk, [specs[id(job.spec_row)] for job in chunk], is_unordered)
 
-    blocks = (
-        [block_entry(block, specs[id(block.spec_row)]) for block in chunk]
-        for chunk in chunks_by_weight(jobs.blocks.values(), _block_weight)
-    )
+    blocks = rows_of_dict(jobs.blocks, lambda block: block_entry(block, specs[id(block.spec_row)]))
     return {
         "blocks": [blocks],
         "jobs": [
@@ -71,10 +72,6 @@ def job_sections(jobs: JobTable, specs: dict[int, int]) -> dict[str, list[Iterab
             ),
         ],
     }
-
-
-def _block_weight(chunk: Sequence[Block]) -> int:
-    return sum([len(block.payloads) + 5 * len(block.ends) for block in chunk])
 
 
 def block_entry(block: Block, spec: int) -> BlockEntry:
