@@ -269,7 +269,6 @@ class Node:
     def _keep_account(self) -> None:
         self.vitals.queues = self._queue_sizes
         self.budgets.scratch_bytes = scratch_files.total_bytes
-        self.raft.copy_allowance = self.vitals.copy_allowance
         self.account = StorageAccount(self.raft, self.vitals, self.clock)
         self.account.add_metrics(self.metrics)
         self.room = RoomGate(self.raft, self.vitals, self.account, self.clock)

@@ -58,7 +58,7 @@ from cluster.machine.ids_after_restore import failover_command, initial_commands
 from cluster.machine.state import State
 from cluster.machine.upgrade_restore_clock_commands import SetPublicIdSecret
 from cluster.startup.consensus_settings import api_url, members_of
-from cluster.state_memory.bounded_copying import encode_in_readers
+from cluster.state_memory.bounded_copying import ForkBrake, encode_in_readers
 from cluster.state_memory.spilling import Spiller
 
 log = logging.getLogger("quorate.raft")
@@ -129,6 +129,7 @@ class RaftState:
         self.next_snapshot_bytes = 0  # The node's account keeps this up to date.
         self._pid = os.getpid()
         self.copy_allowance: Callable[[], int] = int  # for a fork that reads the state; 0: no bound
+        self.fork_brake: ForkBrake | None = None
         self.spiller = Spiller(config.data_dir, self._on_disk_broken)
         self._has_stopped_applying = self._is_broken = False
         self.node_id = config.node_id
@@ -317,6 +318,11 @@ class RaftState:
         # The next entry may start before this task resumes.
         while not self._entry_boundary.is_set():
             await self._entry_boundary.wait()
+
+    async def watch_fork(self) -> None:
+        """Raises SnapshotError if the child of a snapshot must end: see `ForkBrake`."""
+        if self.fork_brake is not None:
+            await self.fork_brake.watch(self.consensus.pause_applying)
 
     async def before_fork(self) -> None:
         """Wait until no entry is partly applied, so that the snapshot child sees a consistent

@@ -175,17 +175,20 @@ def test_readers_write_the_same_snapshot() -> None:
     run(state, c.RegisterWorker(WorkerSpec("host", 2_000, ("*",), ())))
     run(state, c.SubmitJobs([c.JobGroup(JobSpec("t"), [b"{}"] * 2_000)]))
     run(state, c.AssignJobs(1, [*range(2_501, 4_001)]))
-    assert [*snapshot.dump(state, partial(encode_in_readers, 1))] == [*snapshot.dump(state)]
+    loaded = snapshot.load(snapshot.dump(state, partial(encode_in_readers, 1)))
+    assert [*snapshot.dump(loaded)] == [*snapshot.dump(snapshot.load(snapshot.dump(state)))]
 
 
 @pytest.mark.real
-@pytest.mark.parametrize(("allowance", "readers"), [(1, 3), (1 << 40, 1)])
-def test_a_reader_ends_when_it_has_copied_its_allowance(allowance: int, readers: int) -> None:
+@pytest.mark.parametrize(("allowance", "readers"), [(1, (30, 30)), (1 << 40, (3, 1))])
+def test_a_reader_ends_when_it_has_copied_its_allowance(
+    allowance: int, readers: tuple[int, int]
+) -> None:
     records = DictRecords(
         [dict.fromkeys(range(n, n + 1_500)) for n in (0, 1_500)], lambda rows: [rows]
     )
     pids = [*encode_in_readers(allowance, records, lambda _: b"%d" % os.getpid())]
-    assert (len(pids), len({*pids})) == (3, readers)
+    assert (len(pids), len({*pids})) == readers
 
 
 @pytest.mark.real

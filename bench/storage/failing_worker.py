@@ -6,6 +6,8 @@ time on formatting tracebacks.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import aiohttp
 from msgspec import msgpack
 
@@ -24,8 +26,20 @@ def _failure(job_id: int, attempt: int, *_: object) -> tuple[object, ...]:
     return job_id, attempt, "ConnectionError", message, True, f"{FRAMES}\n{message}"
 
 
+def short_failure(job_id: int, attempt: int, *_: object) -> tuple[object, ...]:
+    message = f"job {job_id} was refused in attempt {attempt}"
+    return job_id, attempt, "ConnectionError", message, True, f"{FRAMES[:200]}\n{message}"
+
+
 async def fail_jobs(leader_url: str, attempts: int) -> None:
     """Fail this many attempts, and return when the leader has acknowledged them."""
+    await report_jobs(leader_url, attempts, "failed", _failure)
+
+
+async def report_jobs(
+    leader_url: str, attempts: int, frame_name: str, report: Callable[..., object]
+) -> None:
+    """Answer this many attempts with frames of this name. `report` gets the fields of a job."""
     async with (
         aiohttp.ClientSession() as session,
         session.ws_connect(
@@ -42,8 +56,8 @@ async def fail_jobs(leader_url: str, attempts: int) -> None:
             match msgpack.decode(message.data):
                 case ["jobs", jobs, *_]:
                     sent, attempts = sent + 1, attempts - len(jobs)
-                    failures = [_failure(*job) for job in jobs]
-                    await socket.send_bytes(msgpack.encode(("failed", sent, failures, len(jobs))))
+                    reports = [report(*job) for job in jobs]
+                    await socket.send_bytes(msgpack.encode((frame_name, sent, reports, len(jobs))))
                 case ["ack", number, *_] if number == sent and attempts <= 0:
                     return
     raise ConnectionError(f"the leader closed the stream with {attempts} attempts left")

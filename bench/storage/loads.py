@@ -67,12 +67,12 @@ class Run:
 
     async def send(self, method: str, path: str, body: object, key: str = "") -> Any:
         headers = {"Content-Type": "application/json"} | ({"Idempotency-Key": key} if key else {})
-        data = msgspec.json.encode(body)
+        data = None if body is None else msgspec.json.encode(body)
         for _ in range(60):
             status, answer = await self.cluster.request(
                 method, path, data=data, headers=headers, timeout_s=TIMEOUT_S
             )
-            if status < 300 and not answer.get("errors"):
+            if status < 300 and not (answer and answer.get("errors")):
                 return answer
             problem = answer["errors"][0] if status < 300 else answer
             if problem["code"] not in TRANSIENT:
@@ -87,15 +87,15 @@ class Run:
             if waits and start % (4 * BATCH) == 0:
                 await self.cluster.finished(TIMEOUT_S)
 
-    async def worker(self) -> Child:
-        flags = ("--queues", "default,failing", "--log-level", "error")
+    async def worker(self, queues: str = "default,failing") -> Child:
+        flags = ("--queues", queues, "--log-level", "error")
         return await self.cluster.worker("worker", "bench.storage.tasks:app", 200, flags)
 
-    async def backup(self) -> int:
+    async def backup(self, query: str = "") -> int:
         """Download a backup, which takes a snapshot, and return its size."""
         async with (
             aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(TIMEOUT_S)) as session,
-            session.post(f"{self.cluster.nodes[0].url}/v1/cluster/backup") as response,
+            session.post(f"{self.cluster.nodes[0].url}/v1/cluster/backup{query}") as response,
         ):
             if not response.ok:
                 raise Refused(f"backup_failed: {await response.text()}")
@@ -213,8 +213,8 @@ async def overflow(run: Run, count: int) -> None:
 
 # Each load with its full size and its memory limit in MiB.
 LOADS: dict[str, tuple[Callable[[Run, int], Awaitable[None]], int, int]] = {
-    "backlog": (backlog, 1_000_000, 1024),
-    "dead_letters": (dead_letters, 100_000, 300),
+    "backlog": (backlog, 1_000_000, 1920),
+    "dead_letters": (dead_letters, 100_000, 420),
     "events": (events, 100_000, 512),
     "overflow": (overflow, 600_000, 300),
 }

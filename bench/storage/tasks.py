@@ -44,3 +44,14 @@ async def order(ctx: Context, number: int, body: str) -> int:
 async def payment(event: str, body: str) -> None:
     if body != text(int(event.partition(":")[2]), 2 * PAYLOAD_BYTES):
         raise ValueError(f"the body of {event} has changed")
+
+
+@app.task()
+async def save_steps(ctx: Context, steps: int, size: int) -> None:
+    for number in range(steps):
+        await ctx.run(("text", number), _text_step, number, size)
+    await ctx.sleep("rest", "1h")
+
+
+async def _text_step(number: int, size: int) -> str:
+    return text(number, size)

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import shutil
 import subprocess
 import sys
+import time
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from random import Random
+from typing import Self
 
 from chaos.live.clients.request import Asker, asker_of
 from chaos.live.faults import Field
@@ -19,12 +22,14 @@ from chaos.live.network.segment import Segment, is_possible
 from chaos.live.network.sockets import holds, inode_of
 from chaos.live.processes import LocalCluster, NodeAddress
 from chaos.live.scenario import ClusterPart
+from cluster.vitals.memory import CGROUPS
 from quorate.drill.journal import JOURNAL_VARIABLE
 
 TASKS = "chaos.live.programs.tasks:app"
 PROGRAM = Path(__file__).parent / "programs" / "faulty_node.py"
 RUNS = "runs"  # the file in which workers record each attempt that they run
 LATE_SLOTS = 8
+EMPTY_S = 30.0
 SECRET = {"QUORATE_CLUSTER_SECRET": "only for this run"}
 
 
@@ -78,6 +83,77 @@ def _small_disk(folder: Path, size_mb: int) -> Iterator[Path | None]:
         yield folder
     finally:
         subprocess.run(["umount", "--lazy", str(folder)], check=True)
+
+
+@contextmanager
+def ext4_volume(folder: Path, size_mb: int) -> Iterator[None]:
+    """Mounts a new ext4 file system at `folder`."""
+    image = folder.with_suffix(".ext4")
+    folder.mkdir()
+    try:
+        for argv in (
+            ["mkfs.ext4", "-m0", image, f"{size_mb}M"],
+            ["mount", "-o", "loop", image, folder],
+        ):
+            subprocess.run(argv, check=True, capture_output=True)
+    except (OSError, subprocess.CalledProcessError) as error:
+        raise NotPossibleError(f"mounting a volume is not possible here: {error}") from error
+    try:
+        yield
+    finally:
+        subprocess.run(["umount", "--lazy", folder], check=True)
+
+
+class MemoryCgroup:
+    """A memory cgroup below this process's own, so that the limits of that one still apply. Use it
+    as a context manager, which may raise NotPossibleError."""
+
+    def __init__(self, limit_mb: int) -> None:
+        self._limit = limit_mb << 20
+        entries = [
+            line.split(":", 2) for line in Path("/proc/self/cgroup").read_text().splitlines()
+        ]
+        paths = {controllers: path.strip("/") for _, controllers, path in entries}
+        self._is_v1 = "memory" in paths
+        own = CGROUPS / "memory" / paths["memory"] if self._is_v1 else CGROUPS / paths.get("", "")
+        self._folder = own / f"quorate-{os.getpid()}"
+
+    def __enter__(self) -> Self:
+        limit = "memory.limit_in_bytes" if self._is_v1 else "memory.max"
+        try:
+            self._folder.mkdir()
+            with (self._folder / limit).open("r+") as file:
+                file.write(str(self._limit))
+        except OSError as error:
+            with suppress(OSError):
+                self._folder.rmdir()
+            raise NotPossibleError(f"a memory cgroup is not allowed here: {error}") from error
+        with suppress(OSError):  # The file is missing on a kernel without swap.
+            (self._folder / ("memory.swappiness" if self._is_v1 else "memory.swap.max")).write_text(
+                "0"
+            )
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        deadline = time.monotonic() + EMPTY_S  # A snapshot's child outlives its node for a moment.
+        while (self._folder / "cgroup.procs").read_text() and time.monotonic() < deadline:
+            time.sleep(0.1)
+        self._folder.rmdir()
+
+    @property
+    def prefix(self) -> tuple[str, ...]:
+        """The start of a command line that runs the rest in this cgroup."""
+        return "sh", "-c", 'echo $$ > "$0" && exec "$@"', str(self._folder / "cgroup.procs")
+
+    def kills(self) -> int:
+        """Returns how many processes the kernel has killed for lack of memory."""
+        return self._figure("memory.oom_control" if self._is_v1 else "memory.events", "oom_kill")
+
+    def used_bytes(self) -> int:
+        return self._figure("memory.stat", "total_rss" if self._is_v1 else "anon")
+
+    def _figure(self, file: str, name: str) -> int:
+        return int(dict(map(str.split, (self._folder / file).read_text().splitlines()))[name])
 
 
 def _owner(cluster: LocalCluster, port: int) -> str:

@@ -84,6 +84,14 @@ class EstimatesSnapshot(Protocol):
 
 
 @runtime_checkable
+class WatchesFork(Protocol):
+    """A machine that must know while the child process of a snapshot shares its memory."""
+
+    async def watch_fork(self) -> None:
+        """Runs until the child has ended. If it raises SnapshotError, the child is killed."""
+
+
+@runtime_checkable
 class KnowsRegions(Protocol):
     """A state machine that tells consensus whether regions may be used, and which nodes only copy
     the log.

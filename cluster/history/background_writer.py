@@ -46,6 +46,7 @@ from cluster.history.record_types import (
     HistoryQuery,
     ScheduleEventRecord,
 )
+from cluster.history.retention.policy import Retention
 from cluster.history.retention.pruner import WRITE_BYTES
 from cluster.history.schedule_runs import index_of
 from cluster.history.sqlite_store import HistoryDatabase
@@ -103,7 +104,7 @@ class History:
         self.ids = StoredIds(self._readers)
         self._maintenance = HistoryMaintenance(path, self._writer_store, retention_ms, clock)
         self.speed_up_maintenance = self._maintenance.speed_up
-        self.retain, self.pruner = self._maintenance.retain, self._maintenance.pruner
+        self.pruner = self._maintenance.pruner
         self.exchange.readers = (*self._readers.stores, self._maintenance.reader)
         self.exchange.make_room = self._maintenance.make_room
         self._maintenance.all_readers = self.exchange.all_readers
@@ -145,6 +146,12 @@ class History:
     def open(cls, path: Path | str, retention_ms: int, clock: Clock | None = None) -> Self:
         """Opens or creates the file; `retention_ms` 0 keeps everything. Raises HistoryError."""
         return cls(Path(path), retention_ms, clock or SystemClock())
+
+    def retain(self, retention: Retention) -> None:
+        """Sets what the history keeps, and fits its caches to the node's memory."""
+        self._maintenance.retain(retention)
+        for store in self._readers.stores:
+            store.limit_cache(retention.budgets.cold_memory_bytes)
 
     def add(self, index: int, finished: Sequence[Finished]) -> None:
         """Buffers the jobs that log entry `index` finished. Never blocks and never raises."""

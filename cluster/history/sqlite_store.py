@@ -428,6 +428,9 @@ class HistoryDatabase:
     def cached_bytes(self) -> int:
         return self._chunks.size_bytes
 
+    def limit_cache(self, bytes_max: int) -> None:
+        self._chunks.bytes_max = min(self._chunks.bytes_max, bytes_max)
+
     def forget(self) -> None:
         """Clears the chunk cache, which may hold chunks of a transaction that was rolled back."""
         self._chunks.clear()
@@ -651,7 +654,7 @@ class ChunkCache:
     """
 
     def __init__(self, bytes_max: int) -> None:
-        self._bytes_max = bytes_max
+        self.bytes_max = bytes_max
         self._chunks: OrderedDict[int, Chunk] = OrderedDict()
         self._sizes: dict[int, int] = {}
         self.size_bytes = 0
@@ -663,7 +666,7 @@ class ChunkCache:
         return found
 
     def put(self, chunk_id: int, chunk: Chunk) -> None:
-        if not self._bytes_max:  # caching is disabled
+        if not self.bytes_max:  # caching is disabled
             return
         self._chunks[chunk_id] = chunk
         self._sizes[chunk_id] = 0
@@ -677,7 +680,7 @@ class ChunkCache:
     def _grow(self, chunk_id: int, size_bytes: int) -> None:
         self._sizes[chunk_id] += size_bytes
         self.size_bytes += size_bytes
-        while self.size_bytes > self._bytes_max and self._chunks:
+        while self.size_bytes > self.bytes_max and self._chunks:
             self._drop_oldest()
 
     def _drop_oldest(self) -> None:

@@ -4,11 +4,16 @@ Reading a Python object changes its reference count, so the kernel copies its pa
 reads every row thus doubles the node's memory. Here the child reads no rows itself. It forks a
 *reader*, which encodes rows until it has copied its allowance, reports its position and exits. That
 frees the copies, and the next reader continues from the child's untouched pages.
+
+The kernel also copies each page that the node changes meanwhile. No reserve could cover that, so
+`ForkBrake` stops those changes when the memory runs out.
 """
 
 from __future__ import annotations
 
+import asyncio
 import fcntl
+import logging
 import os
 import resource
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
@@ -17,13 +22,55 @@ from typing import Any, BinaryIO
 
 from msgspec import DecodeError, msgpack
 
-from cluster.machine.base.snapshot_record_splitting import RecordsInParts
+from cluster.consensus import SnapshotError
+from cluster.machine.base.snapshot_record_splitting import ROWS_PER_RECORD, RecordsInParts
 from cluster.utils.dict_cursor import DictCursor
+from cluster.vitals import Vitals
 
 DESCRIPTOR_MAX = 8_192
+# After failures and retries, each of a row's objects is on another page.
+COPIED_BYTES_PER_ROW = 32 << 10
+ROWS_MIN = 100
+COPIED_BYTES_PER_S = 512 << 20  # how fast a busy node can change pages
+CHECK_S_MIN, CHECK_S_MAX = 0.01, 1.0
+PAUSE_S_MAX = 60.0
+
+log = logging.getLogger("quorate.vitals")
 
 _Place = tuple[int, int]  # the number of a dict, and a position in it
 _Send = Callable[[object], None]
+
+
+class ForkBrake:
+    """Keeps a node and the child that writes its snapshot within the memory limit."""
+
+    def __init__(self, vitals: Vitals) -> None:
+        self._vitals = vitals
+        self.is_on = False  # Nothing should touch the state's rows now, not even to read them.
+
+    async def watch(self, pause_applying: Callable[[asyncio.Future[None]], None]) -> None:
+        """Run until cancelled. Raises SnapshotError before the kernel would kill a process, which
+        in many containers ends the node too."""
+        vitals, budgets = self._vitals, self._vitals.budgets
+        pause: asyncio.Future[None] | None = None
+        try:
+            while vitals.memory.limit:
+                free = vitals.free_memory()
+                if pause is None and free <= budgets.fork_brake_bytes:
+                    log.info("writes wait for the snapshot, because the memory is nearly used up")
+                    pause, self.is_on = asyncio.create_task(asyncio.sleep(PAUSE_S_MAX)), True
+                    pause_applying(pause)
+                if free <= budgets.copy_bytes and vitals.is_limit_enforced:
+                    raise SnapshotError(
+                        "the snapshot was abandoned, because it would have exceeded the memory "
+                        f"limit: {vitals.memory.describe()}; make room or add memory"
+                    )
+                wait_s = (free - budgets.fork_brake_bytes) / COPIED_BYTES_PER_S
+                await asyncio.sleep(min(max(wait_s, CHECK_S_MIN), CHECK_S_MAX))
+        finally:
+            self.is_on = False
+            if pause is not None:
+                pause.cancel()
 
 
 def encode_in_readers(
@@ -62,7 +109,8 @@ def _send_part(
             yield from cursor.items(dicts[number])
             number, cursor = number + 1, DictCursor()
 
-    for part in records.parts(remaining(records.dicts)):
+    rows_max = min(max(allowance // COPIED_BYTES_PER_ROW, ROWS_MIN), ROWS_PER_RECORD)
+    for part in records.parts(remaining(records.dicts), rows_max):
         _send_all(part, encode, send)
         # Each copy is a page fault. Other faults only end the reader earlier.
         if resource.getrusage(resource.RUSAGE_SELF).ru_minflt * resource.getpagesize() >= allowance:

@@ -151,6 +151,12 @@ class Budgets:
         fork = min(FORK_BYTES, self.memory_limit // FORK_DIVISOR)
         return fork + min(copied, state_bytes) if self.memory_limit else 0
 
+    @property
+    def fork_brake_bytes(self) -> int:
+        """With less free memory, a node stops changing its state during a snapshot. The rest is for
+        the fork's readers, and for the pages that requests and heartbeats still change."""
+        return 2 * (min(FORK_BYTES, self.memory_limit // FORK_DIVISOR) + self.copy_bytes)
+
     def measure(self) -> DiskUse:
         """Measure the data folder and its volume. This blocks, so call it in a thread."""
         if self._folder is not None:

@@ -116,6 +116,16 @@ class Vitals:
             return self.budgets.copy_bytes
         return self.budgets.copy_bytes if 2 * self.memory.real_share >= WARN_SHARE else 0
 
+    @property
+    def is_limit_enforced(self) -> bool:
+        """Whether the memory limit is the kernel's, and not only a setting."""
+        return self._memory_limit.usage is not None
+
+    def free_memory(self) -> int:
+        """Return how much more the node and its forks may take now. It needs a memory limit."""
+        forks = 0 if self.is_limit_enforced else self._fork_bytes
+        return self.memory.limit - memory.used_bytes(self._memory_limit) - forks
+
     def check(self) -> None:
         """Measure memory and descriptor use. Called about once a second, from any thread."""
         used = memory.used_bytes(self._memory_limit)

@@ -149,8 +149,8 @@ class FeatureLevelAnswer(Answer):
 
 class SpaceView(Answer):
     """A node's memory or disk. `kinds` has the estimated bytes of everything that uses it.
-    `reserved_bytes` are kept free for a snapshot and a backup. The node refuses new jobs when
-    `fill_ratio` reaches 1, which at the current growth takes `full_in_seconds`."""
+    `reserved_bytes` are kept free for a snapshot, a backup and jobs that fail. The node refuses new
+    jobs when `fill_ratio` reaches 1, which at the current growth takes `full_in_seconds`."""
 
     limit_bytes: int | None
     used_bytes: int

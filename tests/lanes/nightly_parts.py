@@ -73,6 +73,7 @@ def all_parts() -> list[Part]:
     recovery = "tests/sim/test_recovery_seeds.py"
     quarters = "tests/sim/test_quarters.py"
     scaling = "tests/sim/test_scaling.py"
+    full_node = "tests/bench/test_full_node.py"
     of_marked_tests = [
         *in_shards(3, Part("rig", [rig, "-k", "through_deploys"])),
         *in_shards(2, Part("upgrade", [rig, "-k", "an_upgrade"])),
@@ -90,7 +91,8 @@ def all_parts() -> list[Part]:
         Part("sdk", ["tests/quorate"]),
         Part("celery", ["tests/broker"]),
         Part("e2e", ["tests/e2e"]),
-        Part("bench", ["tests/bench"]),
+        *in_shards(2, Part("full-node", [full_node])),
+        Part("bench", ["tests/bench", *_ignoring([full_node])]),
         *in_shards(2, Part("airflow", ["tests/docs/airflow_recipes"])),
         *in_shards(2, Part("released-programs", ["tests/docs/test_released_programs.py"])),
         *in_shards(6, Part("released-tests", ["tests/releases/test_released_tests.py"])),

@@ -9,16 +9,15 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-import subprocess
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import fmean
 
 from chaos.live.production import ledger
 from chaos.live.production.rig import TENANTS, Rig
-from chaos.live.testbed import NotPossibleError
+from chaos.live.testbed import NotPossibleError, ext4_volume
 
 MIB = 1 << 20
 DAY_S = 86_400
@@ -27,25 +26,6 @@ SLOTS = 128
 BACKLOG_S = 1_800.0  # The longest wait for the jobs of one day.
 SAMPLE_S = 0.2
 GROWTH_MAX = 0.05  # From the third quarter to the fourth, as a share of the limit.
-
-
-@contextmanager
-def _volume(folder: Path, size_mb: int) -> Iterator[None]:
-    """Mounts a new ext4 file system at `folder`."""
-    image = folder.with_suffix(".ext4")
-    folder.mkdir()
-    try:
-        for argv in (
-            ["mkfs.ext4", "-m0", image, f"{size_mb}M"],
-            ["mount", "-o", "loop", image, folder],
-        ):
-            subprocess.run(argv, check=True, capture_output=True)
-    except (OSError, subprocess.CalledProcessError) as error:
-        raise NotPossibleError(f"mounting a volume is not possible here: {error}") from error
-    try:
-        yield
-    finally:
-        subprocess.run(["umount", "--lazy", folder], check=True)
 
 
 def _kib(pid: int | str, file: str, field: str) -> int:
@@ -98,7 +78,7 @@ class Year:
         disk: list[float] = []
         with ExitStack() as volumes:
             for node in rig.nodes:
-                volumes.enter_context(_volume(node.data, self.volume_mb))
+                volumes.enter_context(ext4_volume(node.data, self.volume_mb))
             async with rig.running():
                 await rig.start_worker(slots=SLOTS)
                 for day in range(self.days):

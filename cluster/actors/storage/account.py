@@ -14,6 +14,7 @@ from cluster.actors.time_slicing import TimeSlicer
 from cluster.clock import Clock
 from cluster.projections.metrics import Metrics
 from cluster.raft_state import RaftState
+from cluster.state_memory.bounded_copying import ForkBrake
 from cluster.vitals import Vitals
 from cluster.vitals.budgets import MIB
 from cluster.vitals.vitals import REFUSE_SHARE, WARN_SHARE
@@ -103,6 +104,8 @@ class StorageAccount(Actor):
     def __init__(self, raft: RaftState, vitals: Vitals, clock: Clock) -> None:
         super().__init__()
         self._raft, self._vitals, self._budgets, self._clock = raft, vitals, vitals.budgets, clock
+        raft.copy_allowance = vitals.copy_allowance
+        raft.fork_brake = self.fork_brake = ForkBrake(vitals)
         self._sizes = StateSizes({})
         self._charges = JobCharges()
         self._peak_state = self._process_at_peak = 0  # see `_update_reusable`
@@ -130,7 +133,7 @@ class StorageAccount(Actor):
         self.is_making_room = disk.free < disk.reserve and bool(self._raft_figure("making_room"))
         is_urgent = abs(disk.free - self._free_when_measured) > disk.volume * URGENT_SHARE
         is_due = is_urgent or now_ms >= self._due_ms
-        if is_due and self._position() != self._measured_at:
+        if is_due and self._position() != self._measured_at and not self.fork_brake.is_on:
             await self.measure()
         if self._memory_limit != self._budgets.memory_limit:
             self._memory_limit = self._budgets.memory_limit

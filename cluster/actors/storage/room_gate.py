@@ -128,7 +128,8 @@ class RoomGate:
         if not jobs_by_queue or not self.is_short:
             return ""
         state = self._raft.state
-        self._backlogs.refresh(state, self._clock)
+        if not self._account.fork_brake.is_on:
+            self._backlogs.refresh(state, self._clock)
         for queue, count in jobs_by_queue.items():
             if self._backlogs.is_large(queue, views.pending_in_queue(state, queue) + count):
                 return queue

@@ -47,6 +47,7 @@ class Applier:
         self._counters = counters
         self._guards = guards
         self.is_paused = False  # No further entry begins.
+        self._pauses = 0  # The history and a snapshot may pause at the same time.
         self.backlog_end = 0  # The commit index after the latest pause, until that is applied.
         self._in_slices = guards.on("apply_slice")
         self._in_progress: tuple[int, ApplyGenerator] | None = (
@@ -59,10 +60,12 @@ class Applier:
         return self._in_progress is not None
 
     def pause(self) -> None:
+        self._pauses += 1
         self.is_paused, self.backlog_end = True, self._engine.commit_index
 
     def resume(self) -> None:
-        self.is_paused, self.backlog_end = False, self._engine.commit_index
+        self._pauses -= 1
+        self.is_paused, self.backlog_end = self._pauses > 0, self._engine.commit_index
 
     def is_behind(self) -> bool:
         """Return whether applying is paused, or has not caught up since."""

@@ -21,7 +21,13 @@ from cluster.consensus.io_interfaces import RaftHost
 from cluster.consensus.log.disk_writer_thread import Disk
 from cluster.consensus.log.file_system_interface import BufferedWriter
 from cluster.consensus.members.member_list import MemberList
-from cluster.consensus.public_types import MIB, EstimatesSnapshot, ReplicatedMachine, SnapshotError
+from cluster.consensus.public_types import (
+    MIB,
+    EstimatesSnapshot,
+    ReplicatedMachine,
+    SnapshotError,
+    WatchesFork,
+)
 from cluster.consensus.pysyncobj_patches import now
 from cluster.consensus.raft_protocol import RaftCore
 
@@ -253,10 +259,13 @@ class Snapshotter:
     async def _run_child(self, path: Path, work: BackgroundWork) -> None:
         """Fork before the state can change, and wait for the child while its file keeps growing."""
         watch = asyncio.create_task(self._kill_if_hung(path))
+        brake = asyncio.create_task(self._kill_if_too_large())
         self._core.run_soon()  # The fork is slow, so continue in the next loop iteration.
         try:
             await self._runner.run(work)
         except SnapshotError as error:
+            if brake.done() and (reason := brake.result()):
+                raise reason from error
             if watch.done():
                 raise SnapshotError(
                     "the snapshot was abandoned, because the process that writes it did nothing "
@@ -265,6 +274,16 @@ class Snapshotter:
             raise
         finally:
             watch.cancel()
+            brake.cancel()
+
+    async def _kill_if_too_large(self) -> SnapshotError | None:
+        try:
+            if isinstance(self._machine, WatchesFork):
+                await self._machine.watch_fork()
+        except SnapshotError as reason:
+            self._runner.kill()
+            return reason
+        return None
 
     async def _kill_if_hung(self, path: Path) -> None:
         """Kill the child if its file stops growing."""

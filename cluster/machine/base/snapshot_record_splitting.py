@@ -30,11 +30,12 @@ class RecordsInParts(ABC):
     dicts: Sequence[dict[Any, Any]]
 
     @abstractmethod
-    def parts(self, items: Iterator[tuple[Any, Any]]) -> Iterator[Iterable[object]]:
-        """Yield runs of records. When a run is yielded, exactly its items have been consumed."""
+    def parts(self, items: Iterator[tuple[Any, Any]], rows_max: int) -> Iterator[Iterable[object]]:
+        """Yield runs of records, each for up to `rows_max` items. It never reads ahead."""
 
     def __iter__(self) -> Iterator[object]:
-        return chain.from_iterable(self.parts(chain.from_iterable(map(dict.items, self.dicts))))
+        items = chain.from_iterable(map(dict.items, self.dicts))
+        return chain.from_iterable(self.parts(items, ROWS_PER_RECORD))
 
 
 @dataclass(frozen=True)
@@ -43,8 +44,8 @@ class DictRecords(RecordsInParts):
 
     records_of: Callable[[dict[Any, Any]], Iterable[object]]
 
-    def parts(self, items: Iterator[tuple[Any, Any]]) -> Iterator[Iterable[object]]:
-        while rows := dict(islice(items, ROWS_PER_RECORD)):
+    def parts(self, items: Iterator[tuple[Any, Any]], rows_max: int) -> Iterator[Iterable[object]]:
+        while rows := dict(islice(items, rows_max)):
             yield self.records_of(rows)
 
 
@@ -54,8 +55,8 @@ class DictRows(RecordsInParts):
 
     row_of: Callable[[Any, Any], object]
 
-    def parts(self, items: Iterator[tuple[Any, Any]]) -> Iterator[Iterable[object]]:
-        return ([record] for record in encoded_rows(starmap(self.row_of, items)))
+    def parts(self, items: Iterator[tuple[Any, Any]], rows_max: int) -> Iterator[Iterable[object]]:
+        return ([record] for record in encoded_rows(starmap(self.row_of, items), rows_max))
 
 
 def rows_of_dict(
@@ -67,13 +68,13 @@ def rows_of_dict(
     return DictRows([table], lambda _, row: convert(row))
 
 
-def encoded_rows(rows: Iterable[object]) -> Iterator[list[Raw]]:
+def encoded_rows(rows: Iterable[object], rows_max: int = ROWS_PER_RECORD) -> Iterator[list[Raw]]:
     """Encode rows, and yield them in lists of bounded length and size. It does not read ahead."""
     record, size = list[Raw](), 0
     for encoded in map(encode_with_values, rows):
         record.append(Raw(encoded))
         size += len(encoded)
-        if size >= RECORD_BYTES_TARGET or len(record) == ROWS_PER_RECORD:
+        if size >= RECORD_BYTES_TARGET or len(record) == rows_max:
             yield record
             record, size = [], 0
     if record:

@@ -1,0 +1,34 @@
+"""Fills a node in a real memory cgroup with each kind of state."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from bench.storage.full_node import EXEMPT, FILLERS, fill_in_turn
+from chaos.live.testbed import NotPossibleError
+from cluster.actors.storage.state_sizes import parts_of
+from cluster.machine.state import State
+
+OF_JOBS = [name for name in FILLERS if name.endswith("_jobs") or name == "keys"]
+OTHERS = [name for name in FILLERS if name not in OF_JOBS]
+
+
+def test_every_kind_of_the_resource_types_has_a_filler() -> None:
+    filled = {kind for filler in FILLERS.values() for kind in filler.kinds}
+    assert filled ^ EXEMPT.keys() == {kind for kind, _ in parts_of(State())}
+
+
+@pytest.mark.nightly
+@pytest.mark.real
+@pytest.mark.counts_work
+@pytest.mark.timeout(1_800)
+@pytest.mark.parametrize("names", [OF_JOBS, OTHERS], ids=["jobs", "other kinds"])
+async def test_the_kernel_kills_nothing_that_a_node_has_accepted(
+    names: list[str], tmp_path: Path
+) -> None:
+    try:
+        assert await fill_in_turn(names, tmp_path) == []
+    except NotPossibleError as error:
+        pytest.skip(str(error))
