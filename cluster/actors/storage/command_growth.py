@@ -140,6 +140,7 @@ GROWTH: dict[str, Growth | str] = {
     "PutRule": Growth("definitions"),
     "PutSchedule": Growth("schedules"),
     "RaiseLevel": NOTHING,
+    "ReclaimAttempts": PROGRESS,
     "RecordCellClusters": UPKEEP,
     "RegisterWorker": UPKEEP,
     "ReleaseJobs": PROGRESS,

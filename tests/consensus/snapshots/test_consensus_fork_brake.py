@@ -51,20 +51,18 @@ async def test_entries_wait_until_every_pause_has_ended(tmp_path: Path) -> None:
 
 
 @pytest.mark.real
-async def test_the_child_is_killed_if_the_machine_says_so(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def give_up(machine: ListMachine) -> None:
-        raise SnapshotError("too large")
+async def test_the_child_is_killed_if_the_machine_says_so(tmp_path: Path) -> None:
+    class TooLarge(ListMachine):
+        async def watch_fork(self) -> None:
+            raise SnapshotError("too large")
 
-    def hang(machine: ListMachine) -> Iterator[bytes]:
-        time.sleep(60)
-        yield b""
+        def snapshot(self) -> Iterator[bytes]:
+            time.sleep(60)
+            yield b""
 
     async with running(tmp_path, 1, **SMALL) as cluster:
         node = await cluster.leader()
         await cluster.commit(b"x")
-        monkeypatch.setattr(ListMachine, "watch_fork", give_up, raising=False)
-        monkeypatch.setattr(ListMachine, "snapshot", hang)
+        node.machine.__class__ = TooLarge
         with pytest.raises(SnapshotError, match="too large"):
             await node.consensus.snapshot_now()
