@@ -117,6 +117,7 @@ nav:
   - Migrate:
       - move/celery.md
       - move/celery-layer.md
+      - move/rq-huey-dramatiq-arq.md
       - move/temporal.md
       - move/airflow.md
       - move/django.md

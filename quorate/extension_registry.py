@@ -44,6 +44,8 @@ BUNDLED_COMMANDS = {
 HOOKS = {
     "outbox.submit": "quorate.contrib.outbox:submit",
     "outbox.submit_sync": "quorate.contrib.outbox:submit_sync",
+    "after_commit.submit": "quorate.contrib.outbox.after_commit:submit",
+    "after_commit.submit_sync": "quorate.contrib.outbox.after_commit:submit_sync",
     "outbox.relay": "quorate.contrib.outbox:Relay",
     "schedules.import": "quorate.contrib.importers.cli.schedules_import_command:add",
     "metrics.serve": "quorate.contrib.integrations.prometheus:serve",

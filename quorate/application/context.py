@@ -84,6 +84,16 @@ class ProcessWaker(Protocol):
         """Tells the process to check whether one of its waits is over."""
 
 
+class StartedProcesses(Protocol):
+    """The processes that a function has started. See `executors.job_processes`."""
+
+    children: list[Any]
+
+    def kill(self) -> None: ...
+    def stop(self) -> asyncio.Task[None]: ...
+    async def finish(self, error: BaseException | None) -> BaseException | None: ...
+
+
 class _NoPort(Port):
     """The port of a task that is called directly, outside a worker."""
 
@@ -121,6 +131,7 @@ class Context(DurableMethods):
         "name",
         "offspring",
         "origin",
+        "processes",
         "public_ids",
         "queue",
         "shields",
@@ -174,6 +185,7 @@ class Context(DurableMethods):
         self.in_process: ProcessWaker | None = None  # The steps of a function in a pool process.
         self._waiters: list[asyncio.Future[None]] | None = None
         self.offspring: dict[Any, ChildJobs] = {}  # child jobs, by how they are cancelled
+        self.processes: StartedProcesses | None = None  # None until the function starts one.
         self._log: BoundedLog | None = None
         self._logger: JobLogger | None = None
         self.told_progress: tuple[float | None, str | None] | None = None  # the last report

@@ -7,14 +7,21 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine, Generator
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, closing
+from contextvars import Context as Variables
+from contextvars import ContextVar, copy_context
 from functools import partial
+from itertools import filterfalse
+from types import coroutine
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from ..clients.strict_mode import warn_once
 from ..errors import QuorateError, TaskDefinitionError
 from ..utils import django_connections
+from ..wire.compatibility import INHERITED_VARIABLES, Mode
 from .context import Context, current
-from .telemetry_observers import with_watchers
+from .telemetry_observers import WATCHERS, with_watchers
 
 if TYPE_CHECKING:
     from .tasks import Task
@@ -22,7 +29,23 @@ if TYPE_CHECKING:
 logger = logging.getLogger("quorate.worker")
 
 F = TypeVar("F", bound=Callable[..., Any])
+T = TypeVar("T")
 Call = Callable[[], Any]
+
+# Blocks the job's thread until a coroutine has ended on an event loop, and returns its result. The
+# code that calls a plain function with hooks sets it.
+WAIT_FOR_RESULT: ContextVar[Callable[[Coroutine[Any, Any, Any]], Any]] = ContextVar("quorate_wait")
+# Libraries set these variables merely by being used, and create new values where they are missing.
+HARMLESS_VARIABLES = (
+    "quorate_",
+    "simulated_",
+    "asgiref.",
+    "current_context",
+    "decimal_context",
+    "current_scope",
+    "isolation_scope",
+    "current_async_library",
+)
 
 
 class HookFailed(QuorateError):
@@ -93,7 +116,40 @@ class Hooks:
         self._around.append(hook)
         return hook
 
+    def job_scope(self, make: F) -> F:
+        """Runs each job inside a new context manager, which `make()` returns.
+
+        Use it to give each job its own database session, as in
+        `app.hooks.job_scope(flask_app.app_context)`. A plain context manager applies to all tasks,
+        and an async one only to async tasks.
+        """
+
+        def around_plain(context: Context, call: Call) -> Any:
+            scope = make()
+            if not isinstance(scope, AbstractContextManager):
+                _require_async_scope(make, scope)
+                return call()
+            with scope:
+                return call()
+
+        async def around_async(context: Context, call: Call) -> Any:
+            scope = make()
+            if not isinstance(scope, AbstractContextManager):
+                async with _require_async_scope(make, scope):
+                    return await call()
+            if WAIT_FOR_RESULT.get(None) is not None:  # The job's thread has entered a scope.
+                return await call()
+            with scope:
+                return await call()
+
+        self._around += [around_plain, around_async]
+        return make
+
     # -- for workers -----------------------------------------------------------------------------
+
+    @property
+    def has_start_hooks(self) -> bool:
+        return bool(self._worker_start or self._process_start)
 
     async def start_worker(self) -> None:
         """Runs the `worker_start` hooks. Raises HookFailed."""
@@ -126,11 +182,44 @@ class Hooks:
                 logger.exception("the lifecycle hook %s failed", _name(hook))
 
     def wrap(self, task: Task[Any]) -> Callable[..., Any]:
-        """Returns the task's function, wrapped in the hooks and watchers that apply to it."""
+        """Returns the task's function, wrapped in the hooks and watchers that apply to it.
+
+        A decorator can turn an `async def` into a plain function that returns a coroutine. Only the
+        call shows that. The plain hooks then stay open in their thread, which waits while the async
+        hooks and the coroutine run on the event loop.
+        """
         function = task.function
-        is_async = inspect.iscoroutinefunction(function)
-        before = [hook for hook in self._before if is_async or not _is_async(hook)]
-        after = [hook for hook in self._after if is_async or not _is_async(hook)]
+        if _is_async(function):
+            return with_watchers(task, self._surround(function, self._before, self._after))
+        has_hooks = self._before or self._after or self._around
+        if not (has_hooks or WATCHERS or django_connections.is_django_in_use()):
+            return function
+
+        async def await_result(work: Coroutine[Any, Any, Any]) -> Any:
+            return await work
+
+        before, after = ([*filter(_is_async, hooks)] for hooks in (self._before, self._after))
+        with_async_hooks = self._surround(await_result, before, after)
+
+        def call_and_wait(**arguments: Any) -> Any:
+            value = function(**arguments)
+            if not inspect.iscoroutine(value):
+                return value
+            with closing(value):  # A hook may fail before the coroutine has started.
+                return WAIT_FOR_RESULT.get()(with_async_hooks(work=value))
+
+        before, after = ([*filterfalse(_is_async, hooks)] for hooks in (self._before, self._after))
+        return with_watchers(task, self._surround(call_and_wait, before, after))
+
+    def _surround(
+        self,
+        function: Callable[..., Any],
+        before: list[Callable[[Context], Any]],
+        after: list[Callable[[Context, BaseException | None], Any]],
+    ) -> Callable[..., Any]:
+        """Wraps the function in these hooks, and in the `around_job` hooks of its own kind."""
+        is_async = _is_async(function)
+        before, after = [*before], [*after]
         around = [hook for hook in self._around if is_async == _is_async(hook)]
         if django_connections.is_django_in_use():
             if is_async:
@@ -141,7 +230,7 @@ class Hooks:
                 before.insert(0, django_connections.refresh_django_connections)
                 after.append(django_connections.refresh_django_connections)
         if not (before or after or around):
-            return with_watchers(task, function)
+            return function
 
         def chain(context: Context, arguments: dict[str, Any]) -> Call:
             call: Call = partial(function, **arguments)
@@ -181,7 +270,67 @@ class Hooks:
                     except Exception:
                         logger.exception("the lifecycle hook %s failed", _name(after_hook))
 
-        return with_watchers(task, run_async if is_async else run)
+        return run_async if is_async else run
+
+
+class StartVariables:
+    """The context variables with which each job of one worker or pool process starts.
+
+    Call the start and stop hooks through `run` or `run_async`. For a named application they run in
+    `empty`, so jobs get only the variables that the hooks have set.
+    """
+
+    def __init__(self, mode: Mode, empty: Variables) -> None:
+        self._own = empty if INHERITED_VARIABLES.applies_to(mode) else None
+
+    def run(self, hook: Callable[[], T]) -> T:
+        return hook() if self._own is None else self._own.run(hook)
+
+    async def run_async(self, work: Coroutine[Any, Any, T]) -> T:
+        """Awaits `work` in the caller's asyncio task, to which a hook may bind a task group."""
+        result: T = await (work if self._own is None else _with_variables(self._own, work))
+        return result
+
+    def copy(self) -> Variables:
+        return copy_context() if self._own is None else self._own.copy()
+
+    def warn_if_inherited(self) -> None:
+        """Warns if jobs will share variables that no hook has set. Call it before the hooks."""
+        names = {variable.name for variable in self.copy()}
+        if shared := sorted(name for name in names if not name.startswith(HARMLESS_VARIABLES)):
+            warn_once(
+                f"all jobs share the values of the context variables {', '.join(shared)}, which "
+                "were set before the worker started. Jobs that share a database session commit and "
+                "roll back each other's work. Give each job its own with app.hooks.job_scope "
+                "(with Scheduler(name=...), jobs do not inherit these variables)",
+                once_per=INHERITED_VARIABLES,
+            )
+
+
+@coroutine
+def _with_variables(
+    variables: Variables, work: Coroutine[Any, Any, Any]
+) -> Generator[Any, Any, Any]:
+    """Runs each step of the coroutine with these context variables."""
+    step: Call = partial(work.send, None)
+    while True:
+        try:
+            awaited = variables.run(step)
+        except StopIteration as end:
+            return end.value
+        try:
+            step = partial(work.send, (yield awaited))
+        except BaseException as error:  # The coroutine handles it, as under a plain `await`.
+            step = partial(work.throw, error)
+
+
+def _require_async_scope(make: Call, scope: object) -> AbstractAsyncContextManager[Any]:
+    if not isinstance(scope, AbstractAsyncContextManager):
+        raise TypeError(
+            f"the job scope {_name(make)} must return a context manager, not "
+            f"{type(scope).__name__}: decorate a generator with @contextlib.contextmanager"
+        )
+    return scope
 
 
 def _is_async(hook: Callable[..., Any]) -> bool:

@@ -9,6 +9,7 @@ retries are the worker's business.
 
 from __future__ import annotations
 
+import inspect
 import logging
 from collections.abc import Callable, Container, Iterable
 from functools import partial
@@ -119,11 +120,21 @@ def added_tasks() -> list[Task[Any]]:
 
 
 def executor_of(task: Task[Any], tools: Tools, plain: Kind = "thread") -> Executor:
+    return _executor_of_kind(task, tools, plain if task.is_plain else task.kind)
+
+
+def executor_in_process(task: Task[Any], tools: Tools) -> Executor:
+    """Returns an executor that runs the function in this process, whatever its `kind`."""
+    is_async = inspect.iscoroutinefunction(task.function)
+    return _executor_of_kind(task, tools, "async" if is_async else "thread")
+
+
+def _executor_of_kind(task: Task[Any], tools: Tools, kind: Kind) -> Executor:
     if task.batch is not None:
         batched = Batched(task, tools)
         batched.task = task
         return batched
-    executor = KINDS[plain if task.is_plain else task.kind](task, tools)
+    executor = KINDS[kind](task, tools)
     executor.task = task
     executor.repeats, executor.cleans_up = task.repeats, task.clean_up
     executor.fallback_timeout_ms = round(task.fallback_timeout * 1000)
@@ -141,6 +152,7 @@ __all__ = [
     "Sandbox",
     "Tools",
     "added_tasks",
+    "executor_in_process",
     "executor_of",
     "executors_for",
     "read_payload",

@@ -1,7 +1,8 @@
 """The built-in task `command`, which runs a shell line or a program in its own process group.
 
-The whole group is killed when the job ends. The command has the worker's privileges, within the
-worker's limits. A child that starts its own session leaves the group and is not tracked.
+No process of the group outlives the job: it is waited for or killed. The command has the worker's
+privileges, within the worker's limits. A child that starts its own session leaves the group and is
+not tracked.
 """
 
 from __future__ import annotations
@@ -18,14 +19,16 @@ import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
 from ..application.context import LOG_BYTES_MAX, Context, GetContext
+from ..clients.strict_mode import warn_once
 from ..errors import NonRetryable
 from ..utils.new_session import start_in_new_session
 from ..wire import decoders
+from ..wire.compatibility import BACKGROUND_PROGRAMS
 from . import sandbox as confinement
 from .base import Executor, JobLimits, Sandbox, Tools, confinement_of, read_payload
 from .cpu_and_memory_metering import child_peak_memory
@@ -38,6 +41,13 @@ if TYPE_CHECKING:
 TAIL_BYTES_MAX = 8 * 1024  # per stream, in the output
 SHELL = "/bin/sh"
 PASSED_ON = ("PATH", "HOME", "LANG", "LC_ALL", "TZ", "TMPDIR", "USER", "LOGNAME")
+# In a command's `env`, says what happens to programs that are still running when the command exits.
+# It is no field of the payload, because older workers refuse unknown fields.
+BACKGROUND = "QUORATE_BACKGROUND"
+KILLED_BACKGROUND = (
+    "a command has exited while programs that it started were still running, so they are killed. "
+    f'To wait for them, set "{BACKGROUND}": "wait" in the env of the job. "kill" silences this'
+)
 
 
 class CommandFailed(Exception):
@@ -134,15 +144,26 @@ class Command(Executor):
         finally:
             await asyncio.to_thread(resources.close)
 
+    def _background_rule(self, request: CommandPayload) -> str:
+        """Returns "wait", "kill" or "warn"."""
+        rule = request.env.get(BACKGROUND)
+        if rule is None:
+            return "wait" if BACKGROUND_PROGRAMS.applies_to(self._tools.mode) else "warn"
+        if rule not in ("wait", "kill"):
+            raise NonRetryable(f'{BACKGROUND} must be "wait" or "kill", not {rule!r}')
+        return rule
+
     async def _run(
         self, request: CommandPayload, context: Context, stop: asyncio.Event, policy: Policy | None
     ) -> dict[str, Any]:
         context.admit()  # Other jobs may have blocked the loop since `start`.
+        background = self._background_rule(request)
         out, err = _Tail(context), _Tail(context)
         process = _spawn(request, context, (out, err), self._tools, policy)
         self._tools.begun(process.group)
         loop = asyncio.get_running_loop()
-        ended, stopped = loop.create_task(process.exited()), loop.create_task(stop.wait())
+        ended = loop.create_task(_wait_for_end(process, background, context))
+        stopped = loop.create_task(stop.wait())
         await asyncio.wait((ended, stopped), return_when=asyncio.FIRST_COMPLETED)
         ended.cancel()
         stopped.cancel()
@@ -161,6 +182,20 @@ class Command(Executor):
         if exit_code != 0:
             raise CommandFailed(_describe_exit(exit_code, err.text()))
         return {"exit_code": exit_code, "stdout": out.text(), "stderr": err.text()}
+
+
+async def _wait_for_end(process: ProcessGroup, background: str, context: Context) -> None:
+    """Waits for the program. Waits for the rest of its group too if `background` is "wait"."""
+    await process.exited()
+    if background == "kill" or not process.has_left_programs():
+        return
+    if background == "warn":
+        context.log(KILLED_BACKGROUND)
+        warn_once(KILLED_BACKGROUND, once_per=BACKGROUND_PROGRAMS)
+        return
+    context.log("The command has exited. The job waits for the programs that it has started.")
+    while process.has_left_programs():  # noqa: ASYNC110 - no event to wait for
+        await asyncio.sleep(WAIT_POLL_SECONDS)
 
 
 def _spawn(
@@ -299,10 +334,30 @@ def _describe_exit(exit_code: int, stderr: str) -> str:
 
 TERM_SECONDS = 2.0  # between SIGTERM and SIGKILL
 POLL_SECONDS = 0.02  # No event reports that a group is empty.
+WAIT_POLL_SECONDS = 0.25  # while a job waits for processes that may run for hours
 DRAIN_SECONDS = 1.0  # for output that is still in the pipes after the group is gone
 READ_BYTES = 64 * 1024
+PROC = Path("/proc")
 
 Sink = Callable[[bytes], None]
+
+
+class LiveProcess(NamedTuple):
+    pid: int
+    parent: int
+    group: int
+    started: int  # in ticks since the boot; it tells two processes with one id apart
+
+
+def live_processes() -> list[LiveProcess]:
+    """Lists all processes except zombies. The list is empty on a system without /proc."""
+    found = []
+    for pid in filter(str.isdecimal, os.listdir(PROC) if PROC.is_dir() else ()):  # noqa: PTH208
+        with suppress(OSError, IndexError):  # The process may just have ended.
+            fields = (PROC / pid / "stat").read_bytes().rpartition(b")")[2].split()
+            if fields[0] != b"Z":
+                found.append(LiveProcess(int(pid), int(fields[1]), int(fields[2]), int(fields[19])))
+    return found
 
 
 class ProcessGroup:
@@ -314,6 +369,7 @@ class ProcessGroup:
         self.cpu_us = 0  # of the program and its reaped children, once it has ended
         self.most_kib = 0  # the peak memory of any of them
         self._exit_code: int | None = None
+        self._is_empty = False  # Another group may have its id by now.
         self.group = process.pid  # the leader of a new session leads its group
         loop = asyncio.get_running_loop()
         self._exit = loop.create_task(self._wait_exit())
@@ -388,6 +444,15 @@ class ProcessGroup:
         """Returns when the program has ended; others of its group may still run."""
         await asyncio.shield(self._exit)
 
+    def has_left_programs(self) -> bool:
+        """Returns whether others of the group still run. Call it after `exited`."""
+        self._reap()  # The group's id stays reserved for as long as it has a process.
+        if self._is_empty or not signal_group(self.group, 0):
+            self._is_empty = True
+            return False
+        table = live_processes()  # In a container, nothing may reap an orphan that has ended.
+        return not table or any(each.group == self.group for each in table)
+
     def _reap(self, options: int = 0) -> int | None:
         """Reaps the program and returns its exit code. `Popen.wait` would return 0 if it is already
         reaped."""
@@ -411,6 +476,8 @@ class ProcessGroup:
         Returns the program's exit code, or None if other code has reaped it or ignores SIGCHLD.
         Processes that have started their own session are no longer in the group.
         """
+        if self._is_empty:
+            return self._reap()
         loop = asyncio.get_running_loop()
         kill_at = loop.time() + TERM_SECONDS
         signal_group(self.group, signal.SIGTERM)

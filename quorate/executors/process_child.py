@@ -12,8 +12,9 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
+from contextvars import Context as Variables
 from functools import partial
 from importlib import import_module
 from types import ModuleType
@@ -43,6 +44,7 @@ from ..application.durable.step_store_interface import Store
 from ..application.durable.stream_chunks import DONE
 from ..application.durable.sync_context import SyncContext
 from ..application.find_scheduler_in_app import scheduler_of
+from ..application.lifecycle_hooks import WAIT_FOR_RESULT, StartVariables
 from ..application.tasks import Task
 from ..application.telemetry_observers import notify_failed
 from ..application.workflow_functions import TaskStep
@@ -54,9 +56,11 @@ from ..clients.texts.logging_setup import configure_logging
 from ..clients.texts.secret_masking import SecretMask
 from ..errors import BeginAgain, NonRetryable
 from ..utils import django_setup
+from ..wire.compatibility import INHERITED_VARIABLES
 from . import process_messages as wire
 from .cpu_and_memory_metering import ProcessMeter
 from .durable_step_relay import PipeChunkBuffer, PipeStepStore
+from .job_processes import track_processes
 from .sandbox import apply_resource_limits, enter_sandbox, limit_cpu
 
 SANDBOXED = " (in the sandbox, which has no network and restricts files: see --sandbox-read)"
@@ -159,6 +163,7 @@ class Process:
         self._measures = False  # whether to measure the resource usage of jobs
         self._cpu_seconds = 0  # the CPU limit of each job
         self._functions: dict[str, Callable[..., Any]] = {}
+        self._variables: dict[Scheduler, StartVariables] = {}
         self._mask = SecretMask()  # hides all secrets that this process has received
         register_log_mask(self._mask)
 
@@ -180,10 +185,12 @@ class Process:
                 )  # This comes first, as it does not cover existing threads.
             modules = _import(begin)
             apps = {app: None for names in modules.values() for app in _apps(names)}
+            self._variables = {app: StartVariables(app._mode, Variables()) for app in apps}
+            track_processes()
             for app in apps:
                 if begin.nodes and begin.nodes != app.nodes:
                     app.use_nodes(begin.nodes)
-                app.hooks.start_process()
+                self._variables[app].run(app.hooks.start_process)
             apply_resource_limits(begin.limits)
         except BaseException as error:  # Importing a user's module may raise anything.
             text = f"{type(error).__name__}: {exception_message(error)}"
@@ -194,10 +201,15 @@ class Process:
         threading.Thread(target=self._listen, name="quorate-link", daemon=True).start()
         while (job := self._jobs.get()) is not None:
             with around_job():
-                outcome = self._run(find(modules[job.module], job.name), job)
+                outcome = self._run_with_variables(find(modules[job.module], job.name), job)
             self._port.send(outcome)
         for app in apps:
-            app.hooks.stop_process()
+            self._variables[app].run(app.hooks.stop_process)
+
+    def _run_with_variables(self, task: Task[Any] | None, job: wire.Run) -> wire.Ended:
+        if task is None or not INHERITED_VARIABLES.applies_to(task.app._mode):
+            return self._run(task, job)
+        return self._variables[task.app].copy().run(self._run, task, job)
 
     def _read(self) -> wire.ToProcess | None:
         body = wire.receive(self._link)
@@ -288,15 +300,29 @@ class Process:
 
 
 def _call_and_finish(function: Callable[[], Any], context: Context) -> Any:
+    def wait_for_result(work: Coroutine[Any, Any, Any]) -> Any:
+        return asyncio.run(run_to_end(context, observed(context, work)))
+
+    WAIT_FOR_RESULT.set(wait_for_result)
     try:
         value = ThreadCall(function)()
-        if inspect.iscoroutine(value):  # A decorator has wrapped an `async def`.
-            return asyncio.run(run_to_end(context, observed(context, value)))
-        return value
+        # A decorator may have wrapped an `async def`.
+        return wait_for_result(value) if inspect.iscoroutine(value) else value
     finally:
         exit_if_forked(sys.exception())
         _stop_alarm()
-        finish_from_thread(context, sys.exception())
+        try:
+            finish_from_thread(context, sys.exception())
+        finally:
+            _finish_processes(context, sys.exception())
+
+
+def _finish_processes(context: Context, error: BaseException | None) -> None:
+    if context.processes is None:
+        return
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:  # keeps the task's own loop
+        if runner.run(context.processes.finish(error)) is not error:
+            raise ThreadStopped
 
 
 def _stop_alarm() -> None:

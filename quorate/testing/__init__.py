@@ -25,7 +25,7 @@ from msgspec import UNSET
 from ..application.tasks import Task
 from ..clients import payloads
 from ..wire.parsing.encoded_attributes import NO_PAYLOAD, mark_explicit_null
-from .eager_cluster import FakeCluster, InlineLoop, SubmittedJob, SubmittedJobs
+from .eager_cluster import FakeCluster, SubmittedJob, SubmittedJobs
 from .incident_replay import check_incident
 from .mocked_steps import StepScript
 from .replay_check import Replay, replay_jobs
@@ -176,7 +176,9 @@ def submitted(app: Scheduler, results: Mapping[str, Any] | None = None) -> Itera
 
 
 @contextmanager
-def eager(app: Scheduler, results: Mapping[str, Any] | None = None) -> Iterator[SubmittedJobs]:
+def eager(
+    app: Scheduler, results: Mapping[str, Any] | None = None, *, raises: bool = False
+) -> Iterator[SubmittedJobs]:
     """Runs each job that the application submits before `submit` returns, and yields the list of
     jobs.
 
@@ -185,8 +187,12 @@ def eager(app: Scheduler, results: Mapping[str, Any] | None = None) -> Iterator[
     `advance` moves the node's clock.
 
     `submit_sync` runs the job in its caller's thread, inside the test's database transaction.
+
+    With `raises`, the exception of a job that has failed for good propagates from the call that ran
+    the job, such as `submit`.
     """
     with faked(app, FakeCluster(app, results or {}, runs=True)) as jobs:
+        jobs.raises = raises
         yield jobs
 
 
@@ -195,7 +201,7 @@ def faked(app: Scheduler, cluster: FakeCluster) -> Iterator[SubmittedJobs]:
     """Connects the application to this cluster, and closes the cluster afterwards."""
     patches = {
         "client": cluster.client,
-        "sync_parts": lambda: (cluster.client, InlineLoop()),
+        "sync_parts": lambda: (cluster.client, cluster.jobs.loop),
         # `app.close()` must not reconnect to the real cluster.
         "_new_client": lambda: cluster.client,
     }

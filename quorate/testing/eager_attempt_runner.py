@@ -1,5 +1,5 @@
-"""Runs the attempts of a job in the test's thread, for the fixture `eager`. The in-memory node
-decides whether a failed attempt is retried."""
+"""Runs the attempts of a job for `eager`, through the worker's `Runner` and executors. The
+in-memory node decides whether a failed attempt is retried."""
 
 from __future__ import annotations
 
@@ -8,32 +8,29 @@ import inspect
 import math
 import sys
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
+from contextvars import Context as Variables
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 import msgspec
 
-from ..application.attempts.exception_reports import (
-    exception_message,
-    retry_after_ms,
-    traceback_for_log,
-    type_name,
-)
-from ..application.context import CURRENT
-from ..application.durable.asyncio_hooks import observed
-from ..application.durable.calls_from_sync_functions import finish_from_thread, run_to_end
-from ..application.durable.child_calls import INHERITED, INHERITED_BY_DEFAULT
-from ..application.durable.step_names import _PARTS
-from ..application.durable.step_threads import STEP
+from ..application.attempts.exception_reports import exception_message
+from ..application.context import current
+from ..application.durable.calls_from_sync_functions import finish_from_thread
+from ..application.durable.task_scope import call_unowned
 from ..clients import payloads
-from ..clients.wait_reports_for_deadlocks import LOCK_OWNERS
-from ..errors import BeginAgain, NonRetryable, RetryLater
+from ..errors import BeginAgain
+from ..executors import Tools, executor_in_process
 from ..wire.parsing.encoded_attributes import mark_explicit_null
+from ..worker.report_queue import ReportQueue
+from ..worker.runner import Runner
+from ..worker.running_attempt import SUSPENDED, RunningAttempt
+from .eager_event_loop import CallerThread, EagerLoop
 from .memory_step_store import MemoryStepStore
-from .run_single_attempt import run_in_own_task
-from .stub_context import ContextStub, HasLeft
+from .run_single_attempt import END_SECONDS
+from .stub_context import ContextStub
 
 if TYPE_CHECKING:
     from ..application.durable.child_calls import PreparedCall
@@ -50,49 +47,75 @@ PARKED_MS = 86_400_000  # The delay of a job that has reached POSTPONED_MAX.
 CLOCK_SECONDS = 0.1  # The tolerance between two readings of a clock.
 
 
-def has_loop() -> bool:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
-
-
-@contextmanager
-def without_loop() -> Iterator[None]:
-    """Hides the running event loop inside the block. A worker runs synchronous functions without an
-    event loop, and libraries rely on that."""
-    loop = asyncio._get_running_loop()
-    # Since Python 3.14, a thread has one current task for all loops. It would block a nested loop.
-    task = None if loop is None else asyncio.current_task(loop)
-    if task is not None:
-        asyncio._leave_task(task.get_loop(), task)
-    asyncio._set_running_loop(None)
-    try:
-        yield
-    finally:
-        asyncio._set_running_loop(loop)
-        if task is not None:
-            asyncio._enter_task(task.get_loop(), task)
-
-
-class Exited(Exception):
-    """Wraps a SystemExit that an async function raised. Unwrapped, the SystemExit would stop the
-    test's event loop."""
-
-
-def ends_test(error: BaseException) -> bool:
-    """Returns whether an exception is meant for the test and not for the job: Ctrl-C, the
-    cancellation of the caller, or `pytest.fail` and its relatives."""
+def ends_test(error: BaseException | None) -> bool:
+    """Returns whether an exception is meant for the test and not for the job: Ctrl-C, or
+    `pytest.fail` and its relatives."""
     if isinstance(error, BaseExceptionGroup):
         return any(map(ends_test, error.exceptions))
-    if isinstance(error, asyncio.CancelledError):
-        caller = asyncio.current_task() if has_loop() else None
-        return caller is not None and caller.cancelling() > 0
     if isinstance(error, Exception):
         return False
     is_of_pytest = any(kind.__module__.startswith("_pytest") for kind in type(error).__mro__)
-    return is_of_pytest or isinstance(error, KeyboardInterrupt | GeneratorExit)
+    return is_of_pytest or isinstance(error, KeyboardInterrupt)
+
+
+class EagerRunner(Runner):
+    """The worker's runner for one attempt, whose context keeps its steps in memory."""
+
+    def __init__(self, task: Task[Any], context: ContextStub, loop: EagerLoop) -> None:
+        self.context = context
+        self.error: BaseException | None = None  # what has ended the attempt
+        self.tools, self.reports = Tools(1), ReportQueue()
+        self.tools.notify_shutdown()  # A batch must not wait for further jobs.
+        threads = CallerThread(loop)
+        # The coroutine of a decorated `async def` needs its submitter's loop to keep running.
+        if not (threads.blocks_loop and inspect.iscoroutinefunction(inspect.unwrap(task.function))):
+            self.tools._threads, self.tools.run_in_thread = threads, _call_and_finish
+            threads.on_return = lambda: self._stop_timed_out(self._loop.time())
+        super().__init__({task.name: executor_in_process(task, self.tools)}, self.reports, 1)
+        self.store_large_output = _keep_in_memory
+
+    def start_one(self, job: Assignment, variables: Variables) -> None:
+        self.variables = variables
+        self.start([job])
+        run = self.running[job.job_id, job.attempt]
+        run.created_context, self.context.stop_at = self.context, run.stop_at
+
+    async def finish_pending_steps(
+        self, run: RunningAttempt, error: BaseException | None
+    ) -> BaseException | None:
+        context, recorder = self.context, self.context.recorder
+        if not (context.has_steps and context.function().is_finishing):
+            error = await super().finish_pending_steps(run, error)
+        error = self.error = recorder.problem or error
+        is_leaving = recorder.has_left or isinstance(error, BeginAgain)
+        if ends_test(error) or (is_leaving and run.stop_reason is None):
+            self._mark_stopping(run, SUSPENDED)  # There is no cluster that knows, so `Run` reports.
+        return error
+
+    def cancel_soon(self) -> None:
+        """Cancels the attempt; from any thread."""
+        with suppress(RuntimeError):  # The loop has ended.
+            self._loop.call_soon_threadsafe(self.cancel, [self.context.key], context=Variables())
+
+    async def close(self) -> None:
+        loop = asyncio.get_running_loop()
+        ending = {*self.abort(), *self.context.recorder.ending}
+        await self.tools.close()
+        if tasks := [task for task in ending if task.get_loop() is loop and not task.done()]:
+            await asyncio.wait(tasks, timeout=END_SECONDS)
+
+
+async def _keep_in_memory(key: object, output: bytes) -> bytes:
+    return output
+
+
+def _call_and_finish(function: Callable[[], Any]) -> Any:
+    """Calls a plain function. Its steps run on a background loop, as in a pool process."""
+    try:
+        return function()
+    finally:
+        if (context := current()).threads is not None:
+            finish_from_thread(context, sys.exception())
 
 
 class CompletedAttempt(NamedTuple):
@@ -128,9 +151,11 @@ class Run:
         events: Iterable[tuple[str, Any]],
         run_call: Callable[[Run, PreparedCall], Awaitable[Any]],
         mailbox: NodeMailbox,
+        public_id_secret: str,
     ) -> None:
         self.assignment = assignment  # The assignment of the latest attempt.
         self._task = task
+        self._public_id_secret = public_id_secret
         self._payload = b""
         self._run_call = partial(run_call, self)
         self.undos: list[tuple[JobRequest, str]] = []  # Each with the id of the called job.
@@ -138,8 +163,9 @@ class Run:
         self._context: ContextStub | None = None
         self._store, self._mailbox = EagerStepStore(), mailbox
         self._early_events = [*events]
-        self._interrupt: Callable[[], object] = lambda: None
-        self._is_stopped = self._is_dead_letter = False
+        self._runner: EagerRunner | None = None
+        self._is_dead_letter = False
+        self.error: BaseException | None = None  # of the latest attempt
         self.is_away = False  # The function is suspended until an event or an answer arrives.
 
     @property
@@ -148,37 +174,30 @@ class Run:
         progress. The function is then suspended, or the job was postponed `POSTPONED_MAX` times."""
         return self.is_away or self._postponements >= POSTPONED_MAX
 
-    async def attempt(self, payload: bytes) -> EagerOutcome:
-        """Runs one attempt. `payload` is the job's payload with its secrets filled in."""
+    async def attempt(self, payload: bytes, variables: Variables, loop: EagerLoop) -> EagerOutcome:
+        """Runs one attempt. `payload` is the job's payload with its secrets filled in, and
+        `variables` are the context variables that it starts with."""
         self._payload = self._payload or payload
         if self.is_away:  # the test has moved the clock to the end of the wait
             self._store.jump(self._store.away_seconds)
-        self.is_away = self._is_stopped = self._is_dead_letter = False
-        context = self._context = self._next_context()
-        # A job that is submitted inside a step of another job is not part of that step.
-        step_token, parts_token, owners_token = STEP.set(None), _PARTS.set(()), LOCK_OWNERS.set(())
-        inherited_token = INHERITED.set(INHERITED_BY_DEFAULT)
+        self.is_away = self._is_dead_letter = False
+        self._context = self._next_context()
+        runner = self._runner = EagerRunner(self._task, self._context, loop)
+        has_steps = bool(self._store.ended or self._store.waiting)
+        job = msgspec.structs.replace(self.assignment, payload=self._payload, has_steps=has_steps)
         try:
-            outcome = await self._outcome(context)
+            call_unowned(runner.start_one, job, variables)
+            await runner.wait_idle()
         finally:
-            INHERITED.reset(inherited_token)
-            STEP.reset(step_token)
-            _PARTS.reset(parts_token)
-            LOCK_OWNERS.reset(owners_token)
-            self._interrupt = lambda: None
-        if self._is_stopped:
-            return None
-        if context.stop_at and time.monotonic() >= context.stop_at:
-            message = f"ran longer than its timeout of {self.assignment.timeout_ms / 1000:g} s"
-            return FailedAttempt(
-                "timeout", message, "timeout" in self._task.repeats, context.log_text()
-            )
-        return outcome
+            self._runner, self.error = None, runner.error
+            await runner.close()
+        return self._outcome(runner)
 
     def stop(self) -> None:
         """Stops the running attempt, because the job was cancelled."""
-        self._is_stopped = True
-        self._interrupt()
+        if (runner := self._runner) is not None:
+            runner.context.mark_stopped("cancelled")  # A plain function may be blocking the loop.
+            runner.cancel_soon()
 
     def end(self) -> None:
         """Records that the job is a dead letter. If it is retried, the failed step runs again."""
@@ -187,49 +206,35 @@ class Run:
         while finished_steps and finished_steps[-1].status in ("failed", "retrying"):
             finished_steps.pop()
 
-    async def _outcome(self, context: ContextStub) -> EagerOutcome:
-        try:
-            return CompletedAttempt(
-                self._task._encode_result(await self._call(context)), context.log_text()
-            )
-        except HasLeft:
+    def _outcome(self, runner: EagerRunner) -> EagerOutcome:
+        """Returns what the runner has reported, or what a cluster would have recorded for it."""
+        context, error = runner.context, runner.error
+        if error is not None and ends_test(error):
+            raise error
+        for kind, (_, _, *fields) in runner.reports.take()[0]:
+            if kind == "done":
+                return CompletedAttempt(fields[0] or b"null", fields[1])
+            if kind == "failed":
+                failed = FailedAttempt(*fields)
+                return self._postponed(failed) if failed.postpones else failed
+        if context.stop_reason == "cancelled" and not context.is_cleaning_up:
+            return None
+        if context.recorder.has_left:
             self.is_away = True
             after_ms = math.ceil(self._store.away_seconds * 1000)
             return FailedAttempt("retry_later", "waits", True, context.log_text(), after_ms, True)
-        except BeginAgain as again:
-            payload = self._task._checked_payload(again.payload)
-            self._payload = mark_explicit_null(payloads.encode_payload(payload))
-            self._store, self.undos = EagerStepStore.after(self._store), []
-            self._mailbox.begin_again()
-            return self._postpone(context, again)
-        except RetryLater as later:
-            return self._postpone(context, later)
-        except BaseException as caught:
-            error = caught.args[0] if isinstance(caught, Exited) else caught
-            if ends_test(error):
-                raise
-            is_final = isinstance(error, (NonRetryable, *self._task.non_retryable))
-            is_final = is_final or (context.has_steps and context.function().has_raised(error))
-            if trace := traceback_for_log(error):
-                context.keep_log(trace)
-            error_type = (
-                "cancelled" if isinstance(error, asyncio.CancelledError) else type_name(error)
-            )
-            log = context.log_text()
-            return FailedAttempt(
-                error_type,
-                exception_message(error) or error_type,
-                not is_final,
-                log,
-                retry_after_ms(error),
-            )
+        if not isinstance(error, BeginAgain):
+            return None
+        payload = self._task._checked_payload(error.payload)
+        self._payload = mark_explicit_null(payloads.encode_payload(payload))
+        self._store, self.undos = EagerStepStore.after(self._store), []
+        self._mailbox.begin_again()
+        message, log = exception_message(error), context.log_text()
+        return self._postponed(FailedAttempt("retry_later", message, True, log, None, True))
 
-    def _postpone(self, context: ContextStub, error: BaseException) -> FailedAttempt:
+    def _postponed(self, attempt: FailedAttempt) -> FailedAttempt:
         self._postponements += 1  # some functions never end
-        after_ms = PARKED_MS if self.is_parked else retry_after_ms(error)
-        return FailedAttempt(
-            "retry_later", exception_message(error), True, context.log_text(), after_ms, True
-        )
+        return attempt._replace(retry_after_ms=PARKED_MS) if self.is_parked else attempt
 
     def _next_context(self) -> ContextStub:
         job = self.assignment
@@ -243,47 +248,14 @@ class Run:
             after=self._context,
         )
         context.logical_time = job.logical
-        context.stop_at = time.monotonic() + job.timeout_ms / 1000 if job.timeout_ms else 0.0
+        context.public_ids = self._public_id_secret or context.public_ids
         context.recorder.running_task = self._task
         context.recorder.non_retryable = self._task.non_retryable
         self._store.mailbox = self._mailbox
         context.recorder.store, self._store.run_call = self._store, self._run_call
-        self._interrupt = context.request_stop
         while self._early_events:
             self._store.send(*self._early_events.pop(0))
         return context
-
-    async def _await(self, work: Coroutine[Any, Any, Any], context: ContextStub) -> Any:
-        """Awaits an async function, and cancels it if the job times out or is cancelled."""
-        loop = asyncio.get_running_loop()
-        seconds = context.stop_at - time.monotonic() if context.stop_at else None
-        async with asyncio.timeout(seconds) as limit:
-
-            def interrupt() -> None:
-                context.request_stop()
-                with suppress(RuntimeError):  # the function has ended in the meantime
-                    limit.reschedule(0)
-
-            self._interrupt = partial(loop.call_soon_threadsafe, interrupt)
-            return await run_in_own_task(_run_and_finish(work, context), context)
-
-    async def _call(self, context: ContextStub) -> Any:
-        task, signature = self._task, self._task.signature()
-        arguments = signature.bind(self._payload)
-        if task.batch is not None:  # A batch that holds only this job.
-            arguments = {name: [value] for name, value in arguments.items()}
-        if signature.context is not None:
-            arguments[signature.context] = context
-        value = _call_function(task.app.hooks.wrap(task), arguments, context)
-        if inspect.iscoroutine(value):
-            run = self._await(value, context)
-            value = await run if has_loop() else asyncio.run(run)
-        if task.batch is None or value is None:
-            return value
-        (result,) = value
-        if isinstance(result, Exception):
-            raise result
-        return result
 
     # -- events ----------------------------------------------------------------------------------
 
@@ -317,32 +289,6 @@ class Run:
             repr(questions[wait.number].text if wait.number in questions else wait.event)
             for wait in self._store.waiting
         )
-
-
-async def _run_and_finish(work: Coroutine[Any, Any, Any], context: ContextStub) -> Any:
-    """Awaits the function. If it returns or raises BeginAgain, messages that went to cancelled
-    receives are put back into the mailbox, as on a worker."""
-    try:
-        return await run_to_end(context, observed(context, work))
-    except SystemExit as exiting:
-        raise Exited(exiting) from None
-
-
-def _call_function(function: Any, arguments: dict[str, Any], context: ContextStub) -> Any:
-    """Calls the function. A synchronous function runs in this thread, so that it shares the test's
-    database transaction."""
-    token = CURRENT.set(lambda: context)
-    try:
-        if inspect.iscoroutinefunction(function):
-            return function(**arguments)
-        with without_loop():
-            try:
-                return function(**arguments)
-            finally:
-                finish_from_thread(context, sys.exception())
-    finally:
-        CURRENT.reset(token)
-        context.recorder.raise_if_ended()
 
 
 class EagerStepStore(MemoryStepStore):

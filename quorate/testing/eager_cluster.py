@@ -18,17 +18,18 @@ import sys
 import threading
 from asyncio.tasks import sleep  # A test may have replaced `asyncio.sleep` with a mock.
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
-from contextvars import ContextVar, copy_context
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 from urllib.parse import unquote
 
 import msgspec
 
 from ..application.attempts.exception_reports import exception_message
-from ..application.durable.calls_from_sync_functions import in_thread
+from ..application.durable.calls_from_sync_functions import current_thread_wait, in_thread
 from ..application.find_scheduler_in_app import FrameworkScheduler
+from ..application.lifecycle_hooks import HookFailed
 from ..clients import payloads, secret_reference
 from ..clients.client import Client
 from ..clients.connection.url_paths import path_of
@@ -43,7 +44,9 @@ from ..wire.locks import TTL_SECONDS_MAX
 from ..wire.parsing.encoded_attributes import split_traceparent
 from ..wire.parsing.stored_secret_references import EXPLICIT_SECRET, secret_names_in
 from . import fake_questions
-from .eager_attempt_runner import CompletedAttempt, EagerOutcome, FailedAttempt, Run, has_loop
+from .eager_attempt_runner import CompletedAttempt, EagerOutcome, FailedAttempt, Run
+from .eager_event_loop import POLL_SECONDS, EagerLoop
+from .eager_hooks import EagerHooks
 from .user_code_locations import record_unkeyed_submit
 
 if TYPE_CHECKING:
@@ -55,7 +58,6 @@ if TYPE_CHECKING:
     from .memory_node import MemoryNode
 
 T = TypeVar("T")
-POLL_SECONDS = 0.01  # while another thread or asyncio task of the test does something
 NESTED_MAX = 20  # attempts inside each other; each takes a dozen or more frames of the stack
 BYTES_MAX = 64 << 20  # the highest limit that a node takes for payloads and outputs
 OUTPUT_BYTES_DEFAULT = 64 << 10
@@ -113,10 +115,16 @@ class SubmittedJob(msgspec.Struct, kw_only=True):
 
 class SubmittedJobs(list[SubmittedJob]):
     """The list of a test's jobs and workflows, oldest first. Its methods control the in-memory
-    cluster's worker and clock."""
+    cluster's worker and clock.
+
+    Attributes:
+        raises: Whether the exception of a job that has failed for good is raised in the test.
+    """
 
     def __init__(self) -> None:
         super().__init__()
+        self.raises = False
+        self.loop = EagerLoop()
         self.clusters: list[FakeCluster] = []
         self.holds = 0
 
@@ -141,23 +149,6 @@ class SubmittedJobs(list[SubmittedJob]):
             raise ValueError(f"advance() moves the clock forward only, but got {duration!r}")
         for cluster in self.clusters:
             cluster.advance(round(seconds * 1000))
-
-
-class InlineLoop:
-    """Replaces the thread that serves blocking calls, so that jobs run in the caller's thread."""
-
-    is_alive = True
-
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
-        if not has_loop():
-            return asyncio.run(work)
-        with ThreadPoolExecutor(1) as executor:  # an async test that calls blocking code
-            return executor.submit(copy_context().run, asyncio.run, work).result()
-
-    call = run
-
-    def stop(self) -> None:
-        """Does nothing, because there is no thread to stop."""
 
 
 class DirectSubmitter:
@@ -194,6 +185,8 @@ class FakeCluster:
         self.jobs.clusters.append(self)
         self._app = app
         self._results = results
+        self._hooks = EagerHooks(app, self.jobs.loop)
+        self._failure: BaseException | None = None  # to be raised in the test
         self._runs_tasks = runs
         # Large values go to the node itself, so that a test never writes to the real store.
         self._mode = app._mode
@@ -223,6 +216,7 @@ class FakeCluster:
         client._mode = client.transport._mode = self._mode
         patches = (
             (client.transport, "_send_once", self._handle_request),
+            (client.transport, "request", partial(self._request, client.transport.request)),
             (client.transport, "close", lambda: _ready(None)),  # it has no connections
             (client.transport, "session", self._refuse_stream),
             (client, "submit_request", self._submit_request),
@@ -252,6 +246,9 @@ class FakeCluster:
             return self._started_node
 
     def close(self) -> None:
+        self._hooks.stop()
+        if len(self.jobs.clusters) == 1:
+            self.jobs.loop.close()
         with self._lock:
             self._is_closed = True
             self.jobs.clusters.remove(self)
@@ -262,23 +259,25 @@ class FakeCluster:
     # -- the client ------------------------------------------------------------------------------
 
     def _submit_request(self, request: JobRequest) -> Coroutine[Any, Any, Handle[Any]]:
-        """Submits a job. If the caller has no event loop, the job runs here, outside any loop,
-        because the test's database transaction is bound to the caller's thread and context."""
         _record_submissions([request])
-        submitting = Client.submit_request(self.client, request)
-        if has_loop():
-            return submitting
-        with self._lock:  # so that no other thread takes this job
-            handle = asyncio.run(_without_running_jobs(submitting))
-            job = self._take(self._min_runnable_id(), skips=True)
-        if job is not None:
-            _run_without_loop(self._attempt(job))
-            self.work_here()
-        return _ready(handle)
+        return Client.submit_request(self.client, request)
 
     def _submit_many(self, requests: Sequence[JobRequest]) -> Coroutine[Any, Any, Any]:
         _record_submissions(requests)
         return Client.submit_many(self.client, requests)
+
+    async def _request(self, send: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        """Sends a request. A failure is raised only afterwards, because the transport would take an
+        exception such as ConnectionError for its own."""
+        response = await send(*args, **options)
+        self._raise_failure()
+        return response
+
+    def _raise_failure(self) -> None:
+        """Raises a failure in the test, and never in a job, whose behaviour that would change."""
+        if self._failure is not None and not _ENCLOSING_RUNS.get():
+            failure, self._failure = self._failure, None
+            raise failure
 
     def _refuse_stream(self) -> NoReturn:
         raise QuorateError("the in-memory cluster does not support streams: use `local_node`")
@@ -619,11 +618,8 @@ class FakeCluster:
         are skipped."""
         if self._started_node is None or self.jobs.holds:
             return
-        work = self._run_jobs(skips=skips)
-        if has_loop():
-            InlineLoop().run(work)
-        else:
-            _run_without_loop(work)
+        self.jobs.loop.run(self._run_jobs(skips=skips))
+        self._raise_failure()
 
     def advance(self, duration_ms: int) -> None:
         """Advances the clock one timer at a time, and runs the due jobs after each timer, so that
@@ -712,11 +708,19 @@ class FakeCluster:
                 job, FailedAttempt(type(error).__name__, exception_message(error), False, None)
             )
             raise
+        run = self._runs.get(job.job_id)
         self._report(job, outcome)
+        ended = self._jobs_by_id[job.job_id]
+        if self.jobs.raises and ended.status == "failed" and self._failure is None:
+            self._failure = _exception_of(ended, None if run is None else run.error)
 
     async def _run(self, job: Assignment) -> EagerOutcome:
         try:
+            await self._hooks.start()
             payload = await self._with_secrets(job)
+        except HookFailed as error:
+            self._failure = error  # A real worker would not start.
+            return FailedAttempt(type(error).__name__, exception_message(error), False, None)
         except NonRetryable as error:
             return FailedAttempt(type(error).__name__, exception_message(error), False, None)
         run = self._runs.get(job.job_id)
@@ -732,11 +736,13 @@ class FakeCluster:
                 self._app.tasks[job.name],
                 NodeMailbox(self._node, self._lock, job.job_id),
             )
-            run = self._runs[job.job_id] = Run(task, job, events, self._run_child_call, mailbox)
+            secret = self._node.state.public_id_secret
+            run = Run(task, job, events, self._run_child_call, mailbox, secret)
+            self._runs[job.job_id] = run
         run.assignment, self._active[run] = job, self._next_id
         token = _ENCLOSING_RUNS.set((*_ENCLOSING_RUNS.get(), run))
         try:
-            return await run.attempt(payload)
+            return await run.attempt(payload, self._hooks.job_variables(), self.jobs.loop)
         finally:
             _ENCLOSING_RUNS.reset(token)
             del self._active[run]
@@ -754,7 +760,7 @@ class FakeCluster:
         reader.transport = transport
         filling = _without_running_jobs(reader.fill((job.job_id, job.attempt), payload))
         try:
-            return await filling if has_loop() else asyncio.run(filling)
+            return await filling
         except SecretMissing as error:
             if payload.find(EXPLICIT_SECRET) >= 0:
                 raise
@@ -767,10 +773,12 @@ class FakeCluster:
             self._with_inherited_fields(caller, call.request),
             list["Handle[Any]"](),
         )
-        if call.task is not None and call.task.kind == "async":
+        is_async = call.task is not None and call.task.kind == "async"
+        if is_async and current_thread_wait() is None:
             submitted.append(await self._submit_request(request))
-        else:  # a plain task runs in the thread of a plain caller
-            await in_thread(lambda: submitted.append(asyncio.run(self._submit_request(request))))
+        else:  # The job runs in the thread of a plain caller.
+            run = self.jobs.loop.run
+            await in_thread(lambda: submitted.append(run(self._submit_request(request))))
         (handle,) = submitted
         job = self._jobs_by_id[int(handle.id)]
         await self._run_jobs(until=lambda: job.status in FINISHED)
@@ -828,6 +836,13 @@ _FENCE = re.compile(rb'(?<="fence":)[1-9][0-9]*')
 _fields_of = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
+def _exception_of(job: SubmittedJob, error: BaseException | None) -> BaseException:
+    """Returns the exception that has failed the job, or else one that describes the failure."""
+    if isinstance(error, Exception) and job.error_type == type(error).__name__:
+        return error
+    return QuorateError(f"job {job.id} ({job.name}) failed: {job.error_type}: {job.error_message}")
+
+
 def _require_supported(method: str, path: str, parts: list[str], body: bytes) -> None:
     if not parts or parts[0] not in RESOURCES:
         raise QuorateError(f"the in-memory cluster does not support {method} {path}: {USE_A_NODE}")
@@ -863,17 +878,6 @@ def _record_submissions(requests: Iterable[JobRequest]) -> None:
     for request in requests:
         if request.unique_key is None:
             record_unkeyed_submit(request.name)
-
-
-def _run_without_loop(work: Coroutine[Any, Any, None]) -> None:
-    """Runs a coroutine of the in-memory worker to completion without an event loop. The worker then
-    starts a separate loop for each async task."""
-    with suppress(StopIteration):
-        work.send(None)
-        raise AssertionError(
-            "internal error in the in-memory cluster: a job awaited something outside of its own "
-            "event loop"
-        )
 
 
 async def _without_running_jobs(work: Coroutine[Any, Any, T]) -> T:

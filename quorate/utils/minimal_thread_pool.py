@@ -11,6 +11,7 @@ import asyncio
 import threading
 from collections import deque
 from collections.abc import Callable
+from concurrent import futures
 from typing import Any, TypeVar, cast
 
 T = TypeVar("T")
@@ -34,6 +35,8 @@ class ThreadPool:
     wakes the next one only if it leaves calls in the queue. The thread that ran last is woken
     first, because its memory is still in the processor's caches.
     """
+
+    can_interrupt = True  # An exception may be raised in a thread to stop its function.
 
     def __init__(self, threads_max: int | None = None) -> None:
         self._threads_max = threads_max
@@ -63,6 +66,14 @@ class ThreadPool:
             self._calls.append((ended, function, waiter))
             self._wake_one()
         return ended
+
+    def wait_for_loop(
+        self, loop: asyncio.AbstractEventLoop, start: Callable[[], None], ended: futures.Future[Any]
+    ) -> None:
+        """Calls `start` on the event loop, and blocks one of the pool's threads until `ended` is
+        done."""
+        loop.call_soon_threadsafe(start)
+        ended.exception()
 
     def _wake_one(self) -> None:
         if self._idle and not self._is_waking:

@@ -23,6 +23,7 @@ import os
 import socket
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
+from contextvars import Context as Variables
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Self
@@ -31,6 +32,7 @@ from msgspec.structs import astuple
 
 from ..application import declaration_sync
 from ..application.attempts.log_and_print_capture import capture_logs, capture_prints
+from ..application.lifecycle_hooks import StartVariables
 from ..application.task_kind_validation import Kind
 from ..clients.client import Client
 from ..clients.connection.credentials import Credentials
@@ -49,7 +51,7 @@ from ..executors.process_pool import RecycleLimits
 from ..utils.stop_signals import listen
 from ..wire.applications import VERSION_LABEL
 from ..wire.cluster import OWN_CELL_HEADER
-from ..wire.compatibility import VERSIONED_CODE
+from ..wire.compatibility import LEFT_PROCESSES, UNCHANGED, VERSIONED_CODE
 from ..wire.outgoing.allowed_ip_rules import AddressRules
 from ..wire.parsing.app_release_label import RELEASE_LABEL
 from ..wire.parsing.worker_price_label import PRICE_LABEL
@@ -175,6 +177,7 @@ class Worker:
     make_runner: type[Runner] = Runner
     make_executors = staticmethod(executors_for)
     _reports_usage = True
+    _mode = UNCHANGED  # that of the application; companions share it
     _announcer: VersionAnnouncer | None = None  # Companions share that of their worker.
 
     def __init__(
@@ -367,7 +370,7 @@ class Worker:
         runner.steps = steps = StepLink(self.nodes, self._credentials, outbox.steps, outputs.keep)
         labels = dict(self.labels)
         steps.release = self.labels.get(RELEASE_LABEL) or steps.release
-        self._watch_for_hangs(runner, watchdog)
+        self._prepare_runner(runner, watchdog)
         self._parts = LinkParts(
             self.nodes,
             WorkerIdentity(self.name, self.slots, self.queues, sorted(executors), labels),
@@ -387,7 +390,7 @@ class Worker:
         )
         if handle_signals:
             runner.guard_loop(watchdog.hand_over)
-        watchdog.start()
+        unmark = self._start_watchdog(watchdog)
         loop = asyncio.get_running_loop()
         background = (
             tools.warm_processes(self.processes or int(bool(tools.processes().modules))),
@@ -419,14 +422,36 @@ class Worker:
             await asyncio.wait(pending_tasks, timeout=1.0)
             await tools.close()
             await asyncio.gather(secrets.close(), costs.close(), steps.close())
+            unmark()
             await watchdog.close()
             remove_signal_handlers()
-            if is_graceful and self.app is not None:
-                self.app.hooks.stop_process()
-                await self.app.hooks.stop_worker()
+            if is_graceful:
+                await self._run_stop_hooks()
+
+    async def _run_stop_hooks(self) -> None:
+        if self.app is not None:
+            self._start_variables.run(self.app.hooks.stop_process)
+            await self._start_variables.run_async(self.app.hooks.stop_worker())
+
+    def _empty_variables(self) -> Variables:
+        return Variables()
+
+    def _job_variables(self) -> Variables:
+        return self._start_variables.copy()
+
+    def _start_watchdog(self, watchdog: Watchdog) -> Callable[[], object]:
+        """Starts the watchdog. In `quorate worker`, the processes of a named application's jobs
+        inherit its mark, so they end with the worker. Returns a function that removes the mark."""
+        watchdog.start()
+        if not (watchdog.mark and self.restarts and LEFT_PROCESSES.applies_to(self._mode)):
+            return _nothing
+        name, _, value = watchdog.mark.partition("=")
+        os.environ[name] = value
+        return partial(os.environ.pop, name, None)
 
     def _tools(self, watchdog: Watchdog) -> Tools:
         tools = Tools(self.slots)
+        tools.mode = self._mode
         tools.recycling, tools.measures = self.recycling, PRICE_LABEL in self.labels
         tools.log_prints, tools.http_to = self.log_prints, self._http_to
         tools.limits, tools.sandbox = self.limits, self._sandbox
@@ -451,10 +476,19 @@ class Worker:
             capture_prints()
         tasks = {task.name: task for task in added_tasks() if task.name not in self.without}
         if self.app is not None:
+            for worker in (self, *self.beside):
+                worker._mode = self.app._mode
+        variables = self._start_variables = StartVariables(self._mode, self._empty_variables())
+        if self.app is not None:
             self._prepare_declarations(self.app)
-            await self.app.hooks.start_worker()
-            self.app.hooks.start_process()
+            variables.warn_if_inherited()
+            await variables.run_async(self.app.hooks.start_worker())
+            variables.run(self.app.hooks.start_process)
             tasks |= self.app.tasks
+        if tasks:
+            from ..executors.job_processes import track_processes
+
+            track_processes()
         if any(task.signature().context is not None for task in tasks.values()):
             for module in DURABLE_MODULES:  # A slow import inside a job would block all others.
                 importlib.import_module(f"quorate.application.durable.{module}")
@@ -602,7 +636,8 @@ class Worker:
         self.restarts = self.needs_restart = False  # A signal asks for an exit, not a restart.
         self.stop()
 
-    def _watch_for_hangs(self, runner: Runner, watchdog: Watchdog) -> None:
+    def _prepare_runner(self, runner: Runner, watchdog: Watchdog) -> None:
+        runner.variables = self._job_variables()
         runner.on_hung = self._on_hung
         if self.restarts:
             watchdog.on_turn = partial(self._check_descriptors, FdLeakDetector(), runner)

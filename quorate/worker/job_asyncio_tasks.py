@@ -46,7 +46,7 @@ class AttemptTasks(JobPort):
         self._running: dict[AttemptKey, RunningAttempt] = {}
         self._stopping: dict[AttemptKey, RunningAttempt] = {}  # asked to stop, but still running
         self._outcomes = OutcomeReporter(reports)
-        self._variables = copy_context()  # Every job starts with these context variables.
+        self.variables = copy_context()  # Every job starts with these context variables.
         self._queue: deque[RunningAttempt] = deque()
         # The shared task that is scheduled to run the queue, but has not started yet.
         self._next_task: asyncio.Task[None] | None = None
@@ -93,10 +93,10 @@ class AttemptTasks(JobPort):
         work = self._run_attempt(run)
         if self._loop.get_task_factory() is not None:
             work = _start_after_yield(work)
-        run.task = self._loop.create_task(work, context=self._variables.copy())
+        run.task = self._loop.create_task(work, context=self.variables.copy())
 
     def _create_shared_task(self) -> asyncio.Task[None]:
-        variables = self._variables.copy()
+        variables = self.variables.copy()
         work = self._run_queued(variables)
         if self._loop.get_task_factory() is None:
             return SharedTask(work, loop=self._loop, context=variables)
@@ -181,7 +181,7 @@ class AttemptTasks(JobPort):
         if forked_child_exit.is_child:
             forked_child_exit.exit_if_forked(error)
         if run.created_context is not None:
-            error = await self.finish_pending_steps(run, error)
+            error = await self._finish(run, error)
         # Queue the report, and forget the attempt.
         run.stop_at = 0.0  # Reporting does not count towards the timeout.
         if self.costs is not None and self.costs.in_flight:
@@ -198,6 +198,15 @@ class AttemptTasks(JobPort):
         self.finished_count += 1
         if self._changed is not None:
             self._changed.set()
+
+    async def _finish(
+        self, run: RunningAttempt, error: BaseException | None
+    ) -> BaseException | None:
+        """Waits for the steps and processes that the function has left. Returns the attempt's
+        error."""
+        error = await self.finish_pending_steps(run, error)
+        processes = run.context().processes
+        return error if processes is None else await processes.finish(error)
 
     async def _store_or_check_size(self, key: AttemptKey, output: bytes) -> bytes:
         if self.store_large_output is None:

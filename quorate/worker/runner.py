@@ -271,6 +271,7 @@ class Runner(AttemptTasks):
     def abandon(self, run: RunningAttempt) -> None:
         """Reports the end of an attempt that does not stop. It keeps its slot until it really
         ends."""
+        _kill_processes(run)
         if run.is_reported or run.stop_reason == STOPPED:
             return
         if run.stop_reason == RELEASED:
@@ -295,6 +296,7 @@ class Runner(AttemptTasks):
                 run.is_late = True
                 self._reports.overrun(run.key)
                 self._interrupt(run)
+                _stop_processes(run)
             elif now - run.last_interrupt_at >= REINTERRUPT_SECONDS:
                 self._interrupt_again(run, now)
         if now >= self._next_stop_at:
@@ -358,6 +360,7 @@ class Runner(AttemptTasks):
                 self._changed.set()
         if run.task is not None:
             run.task.cancel()
+        _stop_processes(run)
 
     # -- leaving -------------------------------------------------------------------------------
 
@@ -378,6 +381,7 @@ class Runner(AttemptTasks):
         tasks = [*filter(None, [self._next_task])]
         for run in running:
             run.is_reported = True  # It has not failed, and runs again elsewhere.
+            _kill_processes(run)
             tasks += [run.task] if run.task is not None else []
         for task in tasks:
             task.cancel()
@@ -405,6 +409,17 @@ class Runner(AttemptTasks):
             if text := run.created_context.log_text():
                 texts[key] = text
         self._reports.resend_logs(texts)
+
+
+def _stop_processes(run: RunningAttempt) -> None:
+    """Ends the attempt's processes. A thread that waits for one cannot be interrupted before."""
+    if run.created_context is not None and run.created_context.processes is not None:
+        run.created_context.processes.stop()
+
+
+def _kill_processes(run: RunningAttempt) -> None:
+    if run.created_context is not None and run.created_context.processes is not None:
+        run.created_context.processes.kill()
 
 
 class LoopAlarm:

@@ -220,7 +220,8 @@ def _pids_with_mark(mark: bytes) -> list[int]:
     return [
         int(name)
         for name in _list_folder("/proc")
-        if name.isdecimal() and mark in _read_file(f"/proc/{name}/environ").split(b"\0")
+        if name.isdecimal() and int(name) != os.getpid()  # A restarted watchdog may have the mark.
+        if mark in _read_file(f"/proc/{name}/environ").split(b"\0")
     ]
 
 

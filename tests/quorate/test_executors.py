@@ -21,6 +21,7 @@ from quorate.executors.command import CommandFailed
 from quorate.executors.http import HttpFailed, HttpRefused
 from quorate.executors.simulate import SimulatedFailure
 from quorate.testing import ContextStub
+from quorate.wire.compatibility import Mode
 
 Run = Callable[..., Any]
 
@@ -196,6 +197,39 @@ async def test_background_children_do_not_outlive_a_finished_command(
     output = await started(tools, "command", {"command": f"sleep 100 & echo $! > {pids}"})
     assert output["exit_code"] == 0
     assert not alive(int(pids.read_text()))
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("is_named", [True, False])
+async def test_a_command_waits_for_its_background_programs(
+    tools: Tools, tmp_path: Path, is_named: bool
+) -> None:
+    tools.mode, done = Mode(named=is_named), tmp_path / "done"
+    command = f"nohup sh -c '(sleep 0.3; echo loaded > {done}) &' >/dev/null 2>&1 &"
+    env = {} if is_named else {"QUORATE_BACKGROUND": "wait"}
+    assert (await started(tools, "command", {"command": command, "env": env}))["exit_code"] == 0
+    assert done.read_text() == "loaded\n"
+
+
+@pytest.mark.real
+async def test_a_stop_ends_the_background_programs_that_a_command_waits_for(
+    tools: Tools, tmp_path: Path
+) -> None:
+    pids, context = tmp_path / "pids", ContextStub()
+    payload = {"command": f"sleep 100 & echo $! > {pids}", "env": {"QUORATE_BACKGROUND": "wait"}}
+    task = asyncio.ensure_future(started(tools, "command", payload, context))
+    async with asyncio.timeout(60):
+        while not context.lines:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
+    assert not alive(int(pids.read_text()))
+
+
+async def test_an_unknown_rule_for_background_programs_is_refused(tools: Tools) -> None:
+    with pytest.raises(NonRetryable, match='must be "wait" or "kill"'):
+        await started(tools, "command", {"command": "true", "env": {"QUORATE_BACKGROUND": "on"}})
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ import importlib
 import os
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, cast
@@ -26,7 +27,7 @@ EXAMPLES = ROOT / "examples"
 def examples(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.syspath_prepend(EXAMPLES)
     yield
-    for name in ("django_site", "fastapi_service", "sentry_worker"):
+    for name in ("django_site", "fastapi_service", "flask_site", "sentry_worker"):
         sys.modules.pop(name, None)
 
 
@@ -87,6 +88,42 @@ def test_a_worker_sets_up_the_project_of_django_that_is_named(tmp_path: Path) ->
         check=False,
     )
     assert (run.stdout, run.stderr) == ("shop_tasks:app\n", "")
+
+
+@pytest.mark.real
+async def test_flask(
+    observed: ObservedNode,
+    start_worker: StartWorker,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    pytest.importorskip("flask_sqlalchemy")
+    monkeypatch.setenv("SITE_DATABASE_URL", f"sqlite:///{tmp_path}/site.db")
+    example = importlib.import_module("flask_site")
+    example.app.use_nodes(observed.urls)
+    both_running = threading.Barrier(2, timeout=60)
+
+    @example.app.task()  # type: ignore[untyped-decorator]
+    def add(name: str) -> None:
+        example.db.session.add(example.User(name=name, greeting="added"))
+        both_running.wait()
+        if name == "bob":
+            example.db.session.rollback()
+        both_running.wait()
+        example.db.session.commit()
+
+    example.site.app_context().push()  # as the task modules of RQ applications do
+    await start_worker(example.app)
+    client = example.site.test_client()
+    await asyncio.to_thread(client.post, "/users/eve")
+    await add.submit_many(["ann", "bob"])
+    for job in (await example.app.client.jobs.list()).items:
+        await observed.finished(job.id)
+    greetings = {user.name: user.greeting for user in example.db.session.query(example.User)}
+    assert greetings == {"eve": "welcome, Eve", "ann": "added"}
+    example.db.session.remove()
+    example.db.engine.dispose()
+    await example.app.close()
 
 
 @pytest.mark.slow

@@ -98,6 +98,7 @@ def test_the_parsers_of_earlier_releases_are_attributes_of_their_package() -> No
     subprocess.run([sys.executable, "-c", source], cwd=ROOT, check=True)
 
 
+@pytest.mark.real
 def test_a_mock_of_asyncio_sleep_does_not_reach_the_renewal_of_a_lock() -> None:
     app = Scheduler("http://127.0.0.1:1")
 

@@ -82,7 +82,8 @@ def prepare_call(
         )
     if task.outbox is not None:
         raise TypeError(
-            f"ctx.call cannot submit {task.name} with an outbox, because a job has no transaction"
+            f"ctx.call cannot submit {task.name} with an outbox or after a commit, because a job "
+            "has no transaction"
         )
     outputs, returns = task.app.client.large_outputs, task.signature().returns
     return PreparedCall(task.job(*args, **kwargs), task.undo_request(), returns, outputs, task)

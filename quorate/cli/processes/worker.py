@@ -50,6 +50,7 @@ logger = logging.getLogger("quorate.worker")
 HERE = str(Path(__file__).parents[2])  # this package
 SPARE_SECONDS = 0.5  # Extra time for a worker that exits just at its deadline.
 EXIT_FAILED = 1
+EXIT_USAGE = 2
 EXIT_ABORTED = 130
 
 PRICE_OPTIONS = ("price", "regular_price", "preemptible", "off_peak")
@@ -259,13 +260,29 @@ def _process_count(text: str) -> int:
     return os.cpu_count() or 1
 
 
+class ApplicationFailed(UsageError):
+    """The application was found, but its code raised an exception while it was loaded."""
+
+
 def run(args: argparse.Namespace) -> int:
-    """Runs the worker, and returns 0 after a clean shutdown."""
+    """Runs the worker, and returns 0 after a clean shutdown.
+
+    Supervisors do not restart a worker that exits with code 2, so only wrong arguments cause that
+    code. Any other failure may pass, such as a database that is down.
+    """
+    from ...errors import QuorateError
+
     queues = queue_names(args.queues or None)  # None means the queue `default`.
     configure_logging(args.log_level.upper(), is_json=args.log_format == "json")
     fork_under_supervisor(restarts=args.restart or bool(args.processes))
     try:
         return _work(args, queues)
+    except ApplicationFailed as error:
+        raise QuorateError(str(error)) from error
+    except SystemExit as error:
+        if error.code != EXIT_USAGE:
+            raise
+        raise QuorateError(f"the application called sys.exit(2){_error_location(error)}") from None
     finally:
         report_planned_exit()
 
@@ -557,6 +574,8 @@ def load_module(spec: str) -> tuple[ModuleType, str]:
             f"{spec!r} names a file, but a module is needed: write "
             f"{suggested_module}:{name or 'app'}{folder_hint}"
         )
+    if not module_name or module_name.startswith("."):
+        raise UsageError(f"{spec!r} names no module: write it as shop.tasks:app")
     cwd = str(Path.cwd())
     if cwd not in sys.path:
         sys.path.insert(0, cwd)
@@ -564,9 +583,11 @@ def load_module(spec: str) -> tuple[ModuleType, str]:
         django_setup.set_up_django()
         return importlib.import_module(module_name), name or "app"
     except ModuleNotFoundError as error:
-        raise UsageError(f"cannot import {module_name!r}: {error}") from error
+        is_misnamed = f"{module_name}.".startswith(f"{error.name}.")
+        error_class = UsageError if is_misnamed else ApplicationFailed
+        raise error_class(f"cannot import {module_name!r}: {error}") from error
     except Exception as error:  # Importing user code can raise anything.
-        raise UsageError(
+        raise ApplicationFailed(
             f"cannot import {module_name!r}: {type(error).__name__}: "
             f"{error}{_error_location(error)}"
         ) from error
@@ -581,9 +602,9 @@ def load_app(spec: str) -> Scheduler:
     try:
         app = scheduler_of(getattr(module, name, None), module.__name__)
     except TaskDefinitionError as error:
-        raise UsageError(str(error)) from error
+        raise ApplicationFailed(str(error)) from error
     except Exception as error:  # Task modules may be imported only at this point.
-        raise UsageError(
+        raise ApplicationFailed(
             f"cannot load {spec!r}: {type(error).__name__}: {error}{_error_location(error)}"
         ) from error
     if app is None:
@@ -724,7 +745,8 @@ def _serve_metrics(address: str | None, worker: Worker) -> None:
     try:
         serve_metrics(address, worker)
     except (ValueError, OSError) as error:
-        raise UsageError(f"metrics cannot be served at --metrics {address}: {error}") from None
+        error_class = OSError if isinstance(error, OSError) else UsageError  # A port may get free.
+        raise error_class(f"metrics cannot be served at --metrics {address}: {error}") from None
 
 
 def _add_price_options(parser: argparse.ArgumentParser) -> None:

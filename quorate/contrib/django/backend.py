@@ -3,7 +3,7 @@ submission until the caller's transactions have committed."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
@@ -11,7 +11,7 @@ from typing import Any
 
 from asgiref.sync import sync_to_async
 from django.core import checks
-from django.db import DEFAULT_DB_ALIAS, connections, transaction
+from django.db import connections
 from django.utils import timezone
 from msgspec import Struct
 
@@ -19,6 +19,7 @@ from ...clients.response_types import JobView
 from ...errors import NotFound, QuorateError, Unavailable
 from ...extend import compute_keys, signature_of
 from ...wire import decoders
+from ..outbox.after_commit import after_commit, open_transactions
 from ..outbox.database_drivers import (
     CONNECT_SECONDS,
     Database,
@@ -201,39 +202,6 @@ class TaskBackend(BaseTaskBackend):
 
 def _aware(timestamp: datetime) -> datetime:
     return timezone.make_aware(timestamp) if timezone.is_naive(timestamp) else timestamp
-
-
-def open_transactions() -> list[str]:
-    """Returns the aliases of the databases with an open transaction.
-
-    Transactions that Django's `TestCase` opened are ignored. If there are no other transactions,
-    the result has one of the test's databases, preferably the default database.
-    """
-    in_transaction = [
-        each for each in connections.all(initialized_only=True) if each.in_atomic_block
-    ]
-    app_aliases = [
-        each.alias
-        for each in in_transaction
-        if any(not getattr(block, "_from_testcase", False) for block in each.atomic_blocks)
-    ]
-    test_aliases = sorted(
-        (each.alias for each in in_transaction), key=lambda name: name != DEFAULT_DB_ALIAS
-    )
-    return app_aliases or test_aliases[:1]
-
-
-def after_commit(aliases: list[str], do: Callable[[], None]) -> None:
-    """Calls `do` once all these databases have committed, and never if one rolls back."""
-    uncommitted = set(aliases)
-
-    def committed(alias: str) -> None:
-        uncommitted.discard(alias)
-        if not uncommitted:
-            do()
-
-    for alias in aliases:
-        transaction.on_commit(lambda alias=alias: committed(alias), using=alias)
 
 
 # -- outbox relay and results ----------------------------------------------------------------------

@@ -216,7 +216,9 @@ class _Reader:
         payload: dict[str, Any] = {"command": command}
         if shell != "/bin/sh":
             payload["command"] = [shell, "-c", command]
-        payload["env"] = {"PATH": _PATH, "SHELL": shell, **self._variables}
+        # Cron lets programs run that a line starts in the background.
+        defaults = {"PATH": _PATH, "SHELL": shell, "QUORATE_BACKGROUND": "wait"}
+        payload["env"] = defaults | self._variables
         if stdin is not None:
             payload["stdin"] = stdin
         return payload, assumptions

@@ -1,9 +1,9 @@
-"""The placeholder handles that a submission to the outbox returns."""
+"""The placeholder handles of jobs that wait for a transaction's commit."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
+from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, TypeVar, cast
 
 from ...clients.handle import Handle
 from ...clients.sync import LoopThread, SyncHandle
@@ -26,19 +26,26 @@ class Written(Handle[R]):
     so every query or action on the handle raises NotSubmitted."""
 
     name: str = ""
+    place: ClassVar[str] = "in the outbox"
 
     def __repr__(self) -> str:
-        return f"<a job of {self.name} in the outbox>"
+        return f"<a job of {self.name} {self.place}>"
 
     def _refuse(self, *args: Any, **kwargs: Any) -> NoReturn:
         raise NotSubmitted(
-            f"the job of task {self.name} is in the outbox: it is submitted once the transaction "
+            f"the job of task {self.name} is {self.place}: it is submitted once the transaction "
             "has committed, and has no id until then. To find it later, submit it with a `key`"
         )
 
     job = status = why = events = cancel = wait = result = reading = cast(
         "Callable[..., Any]", _refuse
     )
+
+
+class Uncommitted(Written[R]):
+    """The handle of a job that `after_commit` holds in memory."""
+
+    place: ClassVar[str] = "waiting for a commit"
 
 
 class _NoLoopThread:
@@ -57,4 +64,12 @@ def outbox_handle(name: str) -> Written[Any]:
 
 def sync_outbox_handle(name: str) -> SyncHandle[Any]:
     """Returns the blocking handle for a job of this task that was written to the outbox."""
-    return SyncHandle(outbox_handle(name), cast(LoopThread, _NoLoopThread()))
+    return without_loop_thread(outbox_handle(name))
+
+
+def uncommitted_handle(name: str) -> Uncommitted[Any]:
+    return Uncommitted(cast("Client", None), "", name=name)
+
+
+def without_loop_thread(handle: Written[Any]) -> SyncHandle[Any]:
+    return SyncHandle(handle, cast(LoopThread, _NoLoopThread()))

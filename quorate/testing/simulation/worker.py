@@ -3,23 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import random
 from collections.abc import Callable, Iterable
+from contextvars import Context as Variables
 from typing import TYPE_CHECKING, Any, cast
 
 from ...application.tasks import Task
-from ...executors import Executor, Tools
-from ...executors.async_function import AsyncFunction
-from ...executors.batched import Batched
+from ...executors import Executor, Tools, executor_in_process
 from ...executors.http import Http
 from ...executors.simulate import Simulate
-from ...executors.thread_function import ThreadFunction
 from ...worker import Worker
 from ...worker.runner import Runner
 from .deterministic_threads import SteppedThreadPool, ThreadScheduler
 from .patch_running_loop import NEVER, SimulatedLoop
-from .process_task_tracking import SEES_SKIPPED_TIME
+from .process_task_tracking import PROCESS, SEES_SKIPPED_TIME
 
 if TYPE_CHECKING:
     from ...application.app import Scheduler
@@ -42,10 +39,6 @@ class NoWatchdog:
 
 class SimulatedRunner(Runner):
     """A runner whose jobs and timeouts count skipped time, unlike the rest of the worker."""
-
-    def __init__(self, *parts: Any) -> None:
-        super().__init__(*parts)
-        self._variables.run(SEES_SKIPPED_TIME.set, True)
 
     def _queue_attempts(self, *parts: Any, **more: Any) -> None:
         token = SEES_SKIPPED_TIME.set(True)
@@ -88,6 +81,17 @@ class SimulatedWorker(Worker):
         self.process = process
         self._thread_scheduler = turns
 
+    def _empty_variables(self) -> Variables:
+        variables = Variables()
+        variables.run(PROCESS.set, self.process)
+        variables.run(SEES_SKIPPED_TIME.set, False)
+        return variables
+
+    def _job_variables(self) -> Variables:
+        variables = super()._job_variables()
+        variables.run(SEES_SKIPPED_TIME.set, True)
+        return variables
+
     def _tools(self, watchdog: Any) -> Tools:
         tools = Tools(self.slots)
         tools.nodes = self.nodes
@@ -102,13 +106,4 @@ class SimulatedWorker(Worker):
         simulate = Simulate(tools)
         simulate._random = random.Random(random.random())
         executors: dict[str, Executor] = {"simulate": simulate, "http": Http(tools)}
-        for task in tasks:
-            is_async = inspect.iscoroutinefunction(task.function)
-            executor_class = AsyncFunction if is_async else ThreadFunction
-            executor = (
-                Batched(task, tools) if task.batch is not None else executor_class(task, tools)
-            )
-            executor.repeats, executor.cleans_up = task.repeats, task.clean_up
-            executor.task = task
-            executors[task.name] = executor
-        return executors
+        return executors | {task.name: executor_in_process(task, tools) for task in tasks}

@@ -39,6 +39,7 @@ def test_a_users_lines_keep_their_shell_environment_input_and_comment() -> None:
     dump, mail = planned(USER)
     assert (dump.line, dump.mails) == (8, True)
     env = {"PATH": "/opt/bin:/bin", "MAILTO": "ops@example.org", "CRON_TZ": "Europe/Berlin"}
+    env["QUORATE_BACKGROUND"] = "wait"
     assert dump.body["payload"] == {
         "command": "cd; dump --date=$(date +%F) > dump.sql",
         "env": {**env, "SHELL": "/bin/sh"},

@@ -1,0 +1,132 @@
+"""Tests `task.after_commit()`, which submits jobs after a commit without an outbox."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from chaos.live.processes import ROOT
+from quorate import PayloadInvalid, QuorateError, Scheduler
+from quorate.errors import Conflict
+from quorate.testing import SubmittedJobs, submitted
+
+sqlalchemy = pytest.importorskip("sqlalchemy")
+orm = pytest.importorskip("sqlalchemy.orm")
+app = Scheduler("http://127.0.0.1:1", name="shop")
+SELECT = sqlalchemy.text("SELECT 1")
+
+
+@app.task()
+def confirm(order: int) -> None: ...
+
+
+@pytest.fixture
+def jobs() -> Iterator[SubmittedJobs]:
+    with submitted(app) as jobs:
+        yield jobs
+
+
+@pytest.fixture(params=["plain", "scoped"])
+def session(request: pytest.FixtureRequest) -> Iterator[Any]:
+    engine = sqlalchemy.create_engine("sqlite://")
+    make = orm.sessionmaker(engine)
+    session = make() if request.param == "plain" else orm.scoped_session(make)
+    yield session
+    session.close()
+    engine.dispose()
+
+
+def payloads(jobs: SubmittedJobs) -> list[int]:
+    return [job.payload for job in jobs]
+
+
+def test_only_committed_jobs_are_submitted(jobs: SubmittedJobs, session: Any) -> None:
+    later = confirm.after_commit(session)
+    for number, end in enumerate((session.rollback, session.close, session.commit)):
+        session.execute(SELECT)
+        handle = later.submit_sync(number)
+        with session.begin_nested():
+            later.submit_many_sync([10 + number])
+        savepoint = session.begin_nested()
+        with session.begin_nested():
+            later.submit_sync(99)
+        savepoint.rollback()
+        assert jobs == []
+        end()
+    session.commit()
+    assert payloads(jobs) == [2, 12]
+    with pytest.raises(QuorateError, match="waiting for a commit"):
+        handle.status()
+    assert later.submit_sync(3).status() == "pending"  # No transaction is open.
+
+
+def test_a_refused_job_is_raised_and_loses_no_other(jobs: SubmittedJobs, session: Any) -> None:
+    confirm.submit_sync(1, key="taken")
+    session.execute(SELECT)
+    with pytest.raises(PayloadInvalid):
+        confirm.after_commit(session).submit_sync("seven")  # type: ignore[call-overload]
+    confirm.after_commit(session).submit_sync(2, key="taken", on_conflict="reject")
+    confirm.after_commit(session).submit_sync(3)
+    with pytest.raises(Conflict, match="had committed"):
+        session.commit()
+    assert payloads(jobs) == [1, 3]
+    assert session.scalar(SELECT) == 1
+
+
+@pytest.mark.real
+async def test_an_async_session_submits_inside_its_commit(jobs: SubmittedJobs) -> None:
+    extension = pytest.importorskip("sqlalchemy.ext.asyncio")
+    engine = extension.create_async_engine("sqlite+aiosqlite://")
+    async with extension.AsyncSession(engine) as session:
+        for number, end in enumerate((session.rollback, session.commit)):
+            await session.execute(SELECT)
+            await confirm.after_commit(session).submit(number)
+            assert jobs == []
+            await end()
+    assert payloads(jobs) == [1]
+    await engine.dispose()
+
+
+def test_what_cannot_wait_for_a_commit_is_refused(jobs: SubmittedJobs) -> None:
+    with pytest.raises(TypeError, match="takes a SQLAlchemy session"):
+        confirm.after_commit(object()).submit_sync(1)
+    with pytest.raises(TypeError, match=r"not to task\.job"):
+        confirm.after_commit().job(1)
+    assert jobs == []
+
+
+DJANGO = """
+from django.conf import settings
+database = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
+settings.configure(DATABASES={"default": database})
+from django.db import transaction
+from quorate import Scheduler
+from quorate.testing import eager
+
+app, ran = Scheduler("http://127.0.0.1:1", name="shop"), []
+
+@app.task()
+def confirm(order: int) -> None:
+    ran.append(order)
+
+with eager(app):
+    with transaction.atomic():
+        confirm.after_commit().submit_sync(1)
+        with transaction.atomic():
+            confirm.after_commit("default").submit_sync(2)
+            transaction.set_rollback(True)
+        confirm.after_commit("default").submit_sync(3)
+        assert ran == []
+    assert confirm.after_commit().submit_sync(4).status() == "completed"
+assert ran == [1, 3, 4], ran
+"""
+
+
+@pytest.mark.real
+def test_django_submits_after_its_commit() -> None:
+    pytest.importorskip("django")
+    subprocess.run([sys.executable, "-c", DJANGO], cwd=ROOT, check=True)

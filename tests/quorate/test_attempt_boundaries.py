@@ -1,0 +1,391 @@
+"""Tests what an attempt starts with and what it waits for: context variables, hooks, processes."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import os
+import signal
+import threading
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from contextvars import ContextVar
+from pathlib import Path
+from typing import Any
+
+import pytest
+from observed_nodes import ObservedCluster, ObservedNode, StartProcess, StartWorker, simulation
+
+from quorate import Context, JobFailed, Scheduler
+from quorate.clients import strict_mode
+from quorate.testing import eager, simulated
+
+pytestmark = pytest.mark.usefixtures("forked")
+
+PUSHED: ContextVar[str] = ContextVar("pushed", default="unset")
+HOOKED: ContextVar[str] = ContextVar("hooked", default="unset")
+
+
+def decorated(function: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(function)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        return function(*args, **kwargs)
+
+    return wrapper
+
+
+def reading_app(nodes: Any, name: str | None) -> Scheduler:
+    app, tokens = Scheduler(nodes, name=name), []
+
+    @app.hooks.worker_start
+    async def start() -> None:
+        await asyncio.sleep(0)
+        tokens.append(HOOKED.set("hook"))
+
+    @app.hooks.worker_stop
+    def stop() -> None:
+        HOOKED.reset(tokens.pop())
+
+    @app.task()
+    def plain() -> list[str]:
+        seen = [PUSHED.get(), HOOKED.get()]
+        HOOKED.set("changed")
+        return seen
+
+    @app.task()
+    async def awaited() -> list[str]:
+        return list(plain.function())
+
+    return app
+
+
+async def read_twice(app: Scheduler) -> list[Any]:
+    return [await (await app.submit(name)).result() for name in ["plain", "awaited"] * 2]
+
+
+@pytest.mark.parametrize(("name", "pushed"), [("shop", "unset"), (None, "import")])
+async def test_jobs_of_a_named_application_get_only_the_variables_of_hooks(
+    observed: ObservedNode,
+    start_worker: StartWorker,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    name: str | None,
+    pushed: str,
+) -> None:
+    monkeypatch.setattr(strict_mode, "_warned", set())
+    PUSHED.set("import")
+    HOOKED.set("hook")  # The hook sets the same value again.
+    app = reading_app(observed.urls, name)
+    await start_worker(app)
+    assert await read_twice(app) == [[pushed, "hook"]] * 4
+    assert caplog.text.count("all jobs share the values") == (name is None)
+    await app.close()
+
+
+@pytest.mark.slow
+async def test_the_test_kit_gives_jobs_the_same_variables(caplog: pytest.LogCaptureFixture) -> None:
+    PUSHED.set("import")
+    app = reading_app("http://127.0.0.1:1", "shop")
+    with eager(app):
+        assert await read_twice(app) == [["unset", "hook"]] * 4
+    async with simulated(app, nodes=1, workers=1):
+        assert await read_twice(app) == [["unset", "hook"]] * 4
+    assert "lifecycle hook" not in caplog.text
+
+
+def hooked_app(nodes: Any, said: list[Any]) -> Scheduler:
+    app = Scheduler(nodes, name="shop")
+
+    @app.hooks.job_scope
+    @contextmanager
+    def session() -> Iterator[None]:
+        HOOKED.set("session")
+        said.append("open")
+        try:
+            yield
+        finally:
+            said.append("close")
+
+    @app.hooks.job_scope
+    @asynccontextmanager
+    async def async_session() -> AsyncIterator[None]:
+        said.append("async open")
+        try:
+            yield
+        finally:
+            said.append("async close")
+
+    @app.hooks.after_job
+    def after(ctx: Context, error: BaseException | None) -> None:
+        said.append(type(error).__name__)
+
+    async def body(how: str) -> int:
+        await asyncio.sleep(3600 if how == "hang" else 0)
+        said.append(HOOKED.get())
+        if how == "raise":
+            raise KeyError(how)
+        return id(asyncio.get_running_loop())
+
+    def unmarked(how: str) -> Any:
+        return body(how)
+
+    app.task("async", max_retries=0)(body)
+    app.task("wrapped", max_retries=0)(decorated(body))
+    app.task("unmarked", max_retries=0)(unmarked)
+    return app
+
+
+def around(*inside: str, error: str) -> list[str]:
+    return ["open", "async open", *inside, "async close", "close", error]
+
+
+@pytest.mark.parametrize("task", ["async", "wrapped", "unmarked"])
+async def test_hooks_surround_the_awaited_result(
+    observed: ObservedNode, start_worker: StartWorker, task: str
+) -> None:
+    said: list[Any] = []
+    app = hooked_app(observed.urls, said)
+    await start_worker(app)
+    assert await (await app.submit(task, "return")).result() == id(asyncio.get_running_loop())
+    failed = await (await app.submit(task, "raise")).wait()
+    late = await (await app.submit(task, "hang", timeout=1)).wait()
+    assert (failed.error_type, late.error_type) == ("KeyError", "timeout")
+    assert said == [
+        *around("session", error="NoneType"),
+        *around("session", error="KeyError"),
+        *around(error="CancelledError"),
+    ]
+    await app.close()
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("task", ["async", "wrapped", "unmarked"])
+def test_hooks_surround_the_awaited_result_under_eager(task: str) -> None:
+    said: list[Any] = []
+    app = hooked_app("http://127.0.0.1:1", said)
+    with eager(app):
+        assert len({app.submit_sync(name, "return").result() for name in (task, "async")}) == 1
+        said.clear()
+        with pytest.raises(JobFailed, match="timeout"):
+            app.submit_sync(task, "hang", timeout=0.01).result()
+    assert said in (around(error="CancelledError"), [])  # A stall may use up the timeout first.
+
+
+@simulation()
+async def test_a_decorated_durable_function_is_resumed_inside_its_hooks(
+    cluster: ObservedCluster,
+) -> None:
+    app, ended = cluster.app, list[str]()
+    app.hooks.after_job(lambda ctx, error: ended.append(type(error).__name__))
+
+    @app.task()
+    @decorated
+    async def order(ctx: Context) -> int:
+        first = await ctx.run("first", lambda: len(ended))
+        await ctx.sleep("pause", "5m")
+        return int(first) + 1
+
+    await cluster.start_worker()
+    assert await (await order.submit()).result("1h") == 1
+    assert ended == ["CancelledError", "NoneType"]
+
+
+# -- the test kit --------------------------------------------------------------------------------
+
+
+def test_eager_runs_the_start_hooks_and_all_async_jobs_on_one_loop() -> None:
+    app, loops = Scheduler("http://127.0.0.1:1", name="shop"), []
+
+    def note() -> None:
+        loops.append((asyncio.get_running_loop(), threading.current_thread()))
+
+    app.hooks.worker_start(note)
+    app.hooks.worker_stop(note)
+
+    @app.task()
+    async def query(number: int) -> None:
+        note()
+
+    @app.task()
+    def parent() -> None:
+        query.submit_sync(1)
+
+    with eager(app) as jobs:
+        query.submit_sync(1)
+        query.submit_many_sync([2, 3])
+        parent.submit_sync()
+        with jobs.held():
+            query.submit_sync(4)
+    assert len(loops) == 7
+    assert set(loops) == {(loops[0][0], threading.current_thread())}
+    assert loops[0][0].is_closed()
+
+
+def test_eager_leaves_out_the_start_hooks_without_a_name(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(strict_mode, "_warned", set())
+    app = reading_app("http://127.0.0.1:1", None)
+    with eager(app):
+        assert app.submit_sync("plain").result() == ["unset", "unset"]
+    assert "`eager` runs the hooks" in caplog.text
+
+
+def test_eager_raises_a_failed_start_hook() -> None:
+    app = reading_app("http://127.0.0.1:1", "shop")
+    app.hooks.worker_start(lambda: 1 / 0)
+    with eager(app), pytest.raises(Exception, match="failed: ZeroDivisionError"):
+        app.submit_sync("plain")
+
+
+def test_eager_can_raise_the_exception_of_a_job_that_has_failed_for_good() -> None:
+    app = Scheduler("http://127.0.0.1:1", name="shop")
+
+    @app.task(max_retries=1)
+    def mail(failures: int, ctx: Context) -> None:
+        if ctx.attempt <= failures:
+            raise ConnectionError("busy")
+
+    @app.task()
+    def parent() -> None:
+        mail.submit_sync(9)
+
+    with eager(app, raises=True) as jobs:
+        mail.submit_sync(1)
+        with pytest.raises(ConnectionError, match="busy"):
+            parent.submit_sync()
+        with pytest.raises(ConnectionError), jobs.held():
+            mail.submit_sync(9)
+    assert [job.status for job in jobs] == ["completed", "completed", "failed", "failed"]
+
+
+@pytest.mark.real
+def test_a_job_that_blocks_the_loop_of_eager_can_still_submit() -> None:
+    app = Scheduler("http://127.0.0.1:1", name="shop")
+
+    @app.task()
+    async def leaf() -> int:
+        return 1
+
+    @app.task()
+    async def blocks() -> int:
+        results = [leaf.submit_sync().result()]
+        thread = threading.Thread(target=lambda: results.append(leaf.submit_sync().result()))
+        thread.start()
+        thread.join()
+        return sum(results) + await asyncio.to_thread(lambda: leaf.submit_sync().result())
+
+    with eager(app):
+        assert blocks.submit_sync().result() == 3
+
+
+# -- processes -----------------------------------------------------------------------------------
+
+APP = """
+import asyncio, contextvars, os, subprocess
+from quorate import Context, Scheduler
+from quorate.executors import job_processes
+from quorate.worker import runner
+
+runner.COOPERATIVE_SECONDS = job_processes.TERM_SECONDS = 0.2
+app = Scheduler(name=NAME)
+SESSION = contextvars.ContextVar("session", default="unset")
+SESSION.set("import")
+
+def start(how: str, line: str) -> None:
+    if how == "system":
+        os.system(line)
+    elif how == "run":
+        subprocess.run(line, shell=True, capture_output=True)
+    else:
+        subprocess.Popen(line, shell=True, start_new_session=how == "detach")
+    if how == "raise":
+        raise KeyError(how)
+
+app.task("thread")(start)
+app.task("process", kind="process")(start)
+
+@app.task("async")
+async def start_async(how: str, line: str) -> None:
+    await (await asyncio.create_subprocess_shell(line)).wait()
+
+@app.task("step")
+async def start_in_step(how: str, line: str, ctx: Context) -> None:
+    await ctx.run("load", start, how, line)
+
+@app.task(kind="process")
+def session() -> str:
+    value = SESSION.get()
+    SESSION.set("changed")
+    return value
+"""
+
+
+def is_alive(pid: int) -> bool:
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
+    except OSError:
+        return False
+
+
+async def pid_in(path: Path) -> int:
+    async with asyncio.timeout(60):
+        while not path.exists() or not path.read_text():  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+    return int(path.read_text())
+
+
+@pytest.mark.real
+@pytest.mark.counts_work
+async def test_a_retry_never_runs_beside_the_processes_of_a_timed_out_attempt(
+    observed: ObservedNode, start_process: StartProcess, tmp_path: Path
+) -> None:
+    await start_process(APP.replace("NAME", "None"))
+    jobs = []
+    for task, how in [("thread", "run"), ("thread", "system"), ("async", ""), ("step", "run")]:
+        pid = tmp_path / f"{task}-{how}"
+        # The first attempt leaves a grandchild that ignores SIGTERM. The second one looks for it.
+        first = f"trap '' TERM; sleep 100 & echo $! > {pid}; wait"
+        second = f"grep -s '^State:.[RSD]' /proc/$(cat {pid})/status > {pid}.seen"
+        line = f"if test -e {pid}; then {second}; else {first}; fi"
+        job_id = await observed.add(task, {"how": how, "line": line}, timeout_seconds=3)
+        jobs.append((job_id, Path(f"{pid}.seen")))
+    for job_id, seen in jobs:
+        assert (await observed.finished(job_id))["status"] == "completed"
+        assert seen.read_text() == ""
+
+
+@pytest.mark.real
+@pytest.mark.counts_work
+async def test_a_job_of_a_named_application_ends_with_its_processes(
+    observed: ObservedNode, start_process: StartProcess, tmp_path: Path
+) -> None:
+    worker = await start_process(APP.replace("NAME", "'shop'"), "--slots", "1")
+
+    async def run(task: str, how: str, line: str) -> Any:
+        job_id = await observed.add(task, {"how": how, "line": line}, max_retries=0)
+        return (await observed.finished(job_id))["status"]
+
+    for task in ("thread", "process"):
+        done, late = tmp_path / f"{task}-done", tmp_path / f"{task}-late"
+        assert await run(task, "leave", f"sleep 0.3; touch {done}") == "completed"
+        assert done.exists()
+        assert await run(task, "raise", f"sleep 100; touch {late}") == "failed"
+        commands = (path for path in Path("/proc").glob("[0-9]*/cmdline"))
+        assert not any(str(late).encode() in read_or_empty(path) for path in commands)
+    for _ in range(2):
+        assert (await observed.finished(await observed.add("session")))["output"] == "unset"
+    assert await run("thread", "detach", f"echo $$ > {tmp_path}/pid; exec sleep 100") == "completed"
+    pid = await pid_in(tmp_path / "pid")
+    assert is_alive(pid)
+    os.kill(worker.pid, signal.SIGKILL)
+    async with asyncio.timeout(60):
+        while is_alive(pid):  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+
+
+def read_or_empty(path: Path) -> bytes:
+    try:
+        return path.read_bytes()
+    except OSError:
+        return b""
