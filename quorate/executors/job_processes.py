@@ -19,6 +19,7 @@ from subprocess import Popen
 from typing import Any
 
 from ..application.context import CURRENT, Context
+from ..application.durable.interruptible_thread_call import RUNNING, ThreadCall
 from ..clients.strict_mode import warn_once
 from ..wire.compatibility import LEFT_PROCESSES
 from .command import POLL_SECONDS, SHELL, TERM_SECONDS, WAIT_POLL_SECONDS, live_processes
@@ -34,14 +35,28 @@ class JobProcesses:
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self.children: list[Popen[Any] | Process] = []
+        # Each child, with the call of the plain function or step that has started it.
+        self._children: dict[Popen[Any] | Process, ThreadCall | None] = {}
         # The start times of the processes that were told to end, by id. Once its parent has ended,
         # a descendant cannot be found otherwise.
         self._signalled: dict[int, int] = {}
         self._ending: asyncio.Task[None] | None = None
 
+    def add(self, child: Popen[Any] | Process) -> None:
+        """Records a child that the calling thread has started, and forgets those that have
+        ended."""
+        running = {each: call for each, call in self._children.items() if _is_running(each)}
+        call = None if asyncio._get_running_loop() else RUNNING.get(threading.get_ident())
+        self._children = {**running, child: call}
+
     def _running(self) -> set[int]:
-        return {child.pid for child in self.children if _is_running(child)}
+        return {child.pid for child in self._children if _is_running(child)}
+
+    def _interrupt_starters(self) -> None:
+        """Otherwise a step could take the death of its process for a result, and be saved."""
+        for child, call in self._children.items():
+            if call is not None and not call.is_interrupted and _is_running(child):
+                call.interrupt()
 
     def _signal(self, number: int) -> bool:
         """Signals the processes and their descendants. Returns whether any is left."""
@@ -60,6 +75,7 @@ class JobProcesses:
 
     def kill(self) -> None:
         """Kills the processes at once, because the worker gives up on the attempt."""
+        self._interrupt_starters()
         self._signal(signal.SIGKILL)
 
     def stop(self) -> asyncio.Task[None]:
@@ -71,6 +87,7 @@ class JobProcesses:
     async def _end(self) -> None:
         loop = asyncio.get_running_loop()
         kill_at = loop.time() + TERM_SECONDS
+        self._interrupt_starters()
         is_left = self._signal(signal.SIGTERM)
         while is_left:
             await asyncio.sleep(POLL_SECONDS if loop.time() < kill_at else WAIT_POLL_SECONDS)
@@ -135,7 +152,7 @@ def _recording(construct: Callable[..., None]) -> Callable[..., None]:
         context = get_context()
         with _lock:
             processes = context.processes = context.processes or JobProcesses(context)
-            processes.children = [*filter(_is_running, processes.children), child]
+            processes.add(child)
 
     return construct_and_record
 

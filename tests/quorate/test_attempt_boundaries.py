@@ -182,7 +182,7 @@ async def test_a_decorated_durable_function_is_resumed_inside_its_hooks(
     @decorated
     async def order(ctx: Context) -> int:
         first = await ctx.run("first", lambda: len(ended))
-        await ctx.sleep("pause", "5m")
+        await ctx.sleep("pause", "2m")
         return int(first) + 1
 
     await cluster.start_worker()
