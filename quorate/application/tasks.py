@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Coroutine, Generator, Iterable
 from copy import copy
 from functools import wraps
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, ParamSpec, Self, TypeVar, Unpack
 
 import msgspec
 from msgspec import UNSET
@@ -118,6 +118,12 @@ def must_be_awaited(
     return call
 
 
+class AfterCommit(NamedTuple):
+    """Takes the place of an outbox for jobs that wait in memory until a transaction commits."""
+
+    transaction: Any
+
+
 class Task(Undoable, Generic[R]):
     """A task of an application. R is what the function returns (once awaited)."""
 
@@ -145,7 +151,7 @@ class Task(Undoable, Generic[R]):
         self.is_plain = is_plain
         self.batch = batch
         self.runs_in = runs_in or {}
-        self.outbox: Any = None  # set by `with_options`
+        self.outbox: Any = None  # set by `with_options` and `after_commit`
         self.cache = 0.0  # How long a successful result is reused, in seconds.
         self.clean_up = True  # A durable function is resumed for a cancellation or deadline.
         self.repeats: Collection[str] = INTERRUPTIONS
@@ -194,6 +200,21 @@ class Task(Undoable, Generic[R]):
         task_copy.options = {**self.options, **options}
         return task_copy
 
+    def after_commit(self, transaction: Any = None) -> Self:
+        """Returns a copy of the task that submits its jobs once a transaction has committed, and
+        never if it rolls back: `confirm.after_commit(session).submit_sync(7)`.
+
+        If no transaction is open, the job is submitted at once. Otherwise its handle has no id. A
+        crash right after the commit loses the job, which only `outbox=` prevents.
+
+        Args:
+            transaction: A SQLAlchemy session, or the alias of a Django database. Defaults to all of
+                Django's open transactions.
+        """
+        task_copy = copy(self)
+        task_copy.outbox = AfterCommit(transaction)
+        return task_copy
+
     @property
     def _title(self) -> str:
         return f"task {self.name}"
@@ -209,6 +230,8 @@ class Task(Undoable, Generic[R]):
         It takes the same arguments as `submit`. The cluster fills in a parameter `job:
         EndedJob`.
         """
+        if isinstance(self.outbox, AfterCommit):
+            raise TypeError("after_commit() applies to submit and submit_many, not to task.job()")
         if self.outbox is not None:
             raise TypeError(
                 "task.job() takes no outbox: write submit_many([task.job(...)], outbox=connection)"
@@ -316,11 +339,11 @@ class Task(Undoable, Generic[R]):
         None in tests that keep jobs in memory."""
         explicit_outbox = options.pop("outbox", None) if "outbox" not in names else None
         outbox = self.outbox if explicit_outbox is None else explicit_outbox
-        return outbox if self.app.client.has_outbox else None
+        return outbox if self.app.client.has_outbox or isinstance(outbox, AfterCommit) else None
 
     async def _submit_request(self, request: JobRequest, outbox: Any) -> Handle[R]:
         if outbox is not None:
-            return (await submit_to_outbox((request,), outbox))[0]
+            return (await self._submit_later((request,), outbox))[0]
         handle = await self.app.client.submit_request(request)
         return handle.reading(self._result_converter())
 
@@ -336,7 +359,7 @@ class Task(Undoable, Generic[R]):
 
     def _submit_request_sync(self, request: JobRequest, outbox: Any) -> SyncHandle[R]:
         if outbox is not None:
-            return submit_to_outbox_sync((request,), outbox)[0]
+            return self._submit_later_sync((request,), outbox)[0]
         client, thread = self.app.sync_parts()
         handle = thread.call(client.submit_request(request))
         handle.convert = self._result_converter()
@@ -349,7 +372,7 @@ class Task(Undoable, Generic[R]):
         handles in order."""
         requests, outbox = self._requests_and_outbox(payload_list, options)
         if outbox is not None:
-            return await submit_to_outbox(requests, outbox)
+            return await self._submit_later(requests, outbox)
         return await self._submit_requests(self.app.client, requests)
 
     def submit_many_sync(
@@ -358,10 +381,30 @@ class Task(Undoable, Generic[R]):
         """Submits like `submit_many`, for code without an event loop."""
         requests, outbox = self._requests_and_outbox(payload_list, options)
         if outbox is not None:
-            return submit_to_outbox_sync(requests, outbox)
+            return self._submit_later_sync(requests, outbox)
+        return self._submit_requests_sync(requests)
+
+    def _submit_requests_sync(self, requests: Sequence[JobRequest]) -> list[SyncHandle[R]]:
         client, thread = self.app.sync_parts()
         handles = thread.call(self._submit_requests(client, requests))
         return [SyncHandle(handle, thread) for handle in handles]
+
+    async def _submit_later(self, requests: Sequence[JobRequest], outbox: Any) -> list[Handle[R]]:
+        if not isinstance(outbox, AfterCommit):
+            return await submit_to_outbox(requests, outbox)
+        submit = extension_registry.hook("after_commit.submit")
+        handles: list[Handle[R]] = await submit(self.app, requests, outbox.transaction)
+        return handles or await self._submit_requests(self.app.client, requests)
+
+    def _submit_later_sync(
+        self, requests: Sequence[JobRequest], outbox: Any
+    ) -> list[SyncHandle[R]]:
+        if not isinstance(outbox, AfterCommit):
+            return submit_to_outbox_sync(requests, outbox)
+        submit = extension_registry.hook("after_commit.submit_sync")
+        return submit(self.app, requests, outbox.transaction) or self._submit_requests_sync(
+            requests
+        )
 
     def _requests_and_outbox(
         self, payload_list: Iterable[Any], options: SubmitOptions
