@@ -148,7 +148,7 @@ class Hooks:
     # -- for workers -----------------------------------------------------------------------------
 
     @property
-    def has_start_hooks(self) -> bool:
+    def _has_start_hooks(self) -> bool:
         return bool(self._worker_start or self._process_start)
 
     async def start_worker(self) -> None:

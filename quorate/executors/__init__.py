@@ -152,7 +152,6 @@ __all__ = [
     "Sandbox",
     "Tools",
     "added_tasks",
-    "executor_in_process",
     "executor_of",
     "executors_for",
     "read_payload",

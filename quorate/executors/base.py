@@ -95,7 +95,7 @@ class Tools:
 
     def __init__(self, slots: int) -> None:
         self.slots = slots
-        self.mode = UNCHANGED  # of the worker's application
+        self._mode = UNCHANGED  # of the worker's application
         self.process_groups: set[int] = set()  # alive right now, for an abort
         self.mark = ""  # NAME=VALUE in the environment of commands, to find them by
         self.on_groups: Callable[[set[int]], None] = lambda groups: None  # called after each change

@@ -148,7 +148,7 @@ class Command(Executor):
         """Returns "wait", "kill" or "warn"."""
         rule = request.env.get(BACKGROUND)
         if rule is None:
-            return "wait" if BACKGROUND_PROGRAMS.applies_to(self._tools.mode) else "warn"
+            return "wait" if BACKGROUND_PROGRAMS.applies_to(self._tools._mode) else "warn"
         if rule not in ("wait", "kill"):
             raise NonRetryable(f'{BACKGROUND} must be "wait" or "kill", not {rule!r}')
         return rule

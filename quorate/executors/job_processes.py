@@ -8,6 +8,7 @@ the job that starts it. A process with a session of its own is not the job's, as
 from __future__ import annotations
 
 import asyncio
+import inspect
 import os
 import signal
 import threading
@@ -55,7 +56,7 @@ class JobProcesses:
     def _interrupt_starters(self) -> None:
         """Otherwise a step could take the death of its process for a result, and be saved."""
         for child, call in self._children.items():
-            if call is not None and not call.is_interrupted and _is_running(child):
+            if call is not None and not call._stopped and _is_running(child):
                 call.interrupt()
 
     def _signal(self, number: int) -> bool:
@@ -169,8 +170,11 @@ def track_processes() -> None:
         return
     os.register_at_fork(after_in_child=_replace_lock)
     for kind in (Popen, Process):  # uvloop starts processes without `Popen`.
-        kind.__init__ = _recording(kind.__init__)  # type: ignore[method-assign]
+        if inspect.isclass(kind):  # A test may have replaced it with a mock.
+            kind.__init__ = _recording(kind.__init__)  # type: ignore[method-assign]
     original_system = os.system
+    if not inspect.isbuiltin(original_system):
+        return
 
     @wraps(original_system)
     def system(command: Any) -> int:

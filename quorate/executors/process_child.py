@@ -209,7 +209,8 @@ class Process:
     def _run_with_variables(self, task: Task[Any] | None, job: wire.Run) -> wire.Ended:
         if task is None or not INHERITED_VARIABLES.applies_to(task.app._mode):
             return self._run(task, job)
-        return self._variables[task.app].copy().run(self._run, task, job)
+        variables = self._variables.get(task.app)
+        return (Variables() if variables is None else variables.copy()).run(self._run, task, job)
 
     def _read(self) -> wire.ToProcess | None:
         body = wire.receive(self._link)

@@ -86,7 +86,7 @@ class ThreadFunction(Executor):
         try:
             while not result_future.done() and not closed.done():
                 is_cancelled = awaited is not None and awaited.cancel()
-                if not is_cancelled and self._tools.threads().can_interrupt:
+                if not is_cancelled and self._tools.threads()._can_interrupt:
                     call.interrupt()
                 with suppress(asyncio.CancelledError):
                     await asyncio.wait((result_future, closed), return_when=asyncio.FIRST_COMPLETED)
@@ -127,7 +127,7 @@ class AwaitedResult:
                 work.close()
                 ended.set_exception(asyncio.CancelledError())
 
-        self._tools.threads().wait_for_loop(self._loop, start, ended)
+        self._tools.threads()._wait_for_loop(self._loop, start, ended)
         return ended.result()
 
     async def _run(self, work: Coroutine[Any, Any, Any], ended: Future[Any]) -> None:

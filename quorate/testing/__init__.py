@@ -201,7 +201,7 @@ def faked(app: Scheduler, cluster: FakeCluster) -> Iterator[SubmittedJobs]:
     """Connects the application to this cluster, and closes the cluster afterwards."""
     patches = {
         "client": cluster.client,
-        "sync_parts": lambda: (cluster.client, cluster.jobs.loop),
+        "sync_parts": lambda: (cluster.client, cluster.jobs._loop),
         # `app.close()` must not reconnect to the real cluster.
         "_new_client": lambda: cluster.client,
     }

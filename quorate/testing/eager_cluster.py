@@ -124,7 +124,7 @@ class SubmittedJobs(list[SubmittedJob]):
     def __init__(self) -> None:
         super().__init__()
         self.raises = False
-        self.loop = EagerLoop()
+        self._loop = EagerLoop()
         self.clusters: list[FakeCluster] = []
         self.holds = 0
 
@@ -185,7 +185,7 @@ class FakeCluster:
         self.jobs.clusters.append(self)
         self._app = app
         self._results = results
-        self._hooks = EagerHooks(app, self.jobs.loop)
+        self._hooks = EagerHooks(app, self.jobs._loop)
         self._failure: BaseException | None = None  # to be raised in the test
         self._runs_tasks = runs
         # Large values go to the node itself, so that a test never writes to the real store.
@@ -248,7 +248,7 @@ class FakeCluster:
     def close(self) -> None:
         self._hooks.stop()
         if len(self.jobs.clusters) == 1:
-            self.jobs.loop.close()
+            self.jobs._loop.close()
         with self._lock:
             self._is_closed = True
             self.jobs.clusters.remove(self)
@@ -618,7 +618,7 @@ class FakeCluster:
         are skipped."""
         if self._started_node is None or self.jobs.holds:
             return
-        self.jobs.loop.run(self._run_jobs(skips=skips))
+        self.jobs._loop.run(self._run_jobs(skips=skips))
         self._raise_failure()
 
     def advance(self, duration_ms: int) -> None:
@@ -742,7 +742,7 @@ class FakeCluster:
         run.assignment, self._active[run] = job, self._next_id
         token = _ENCLOSING_RUNS.set((*_ENCLOSING_RUNS.get(), run))
         try:
-            return await run.attempt(payload, self._hooks.job_variables(), self.jobs.loop)
+            return await run.attempt(payload, self._hooks.job_variables(), self.jobs._loop)
         finally:
             _ENCLOSING_RUNS.reset(token)
             del self._active[run]
@@ -777,7 +777,7 @@ class FakeCluster:
         if is_async and current_thread_wait() is None:
             submitted.append(await self._submit_request(request))
         else:  # The job runs in the thread of a plain caller.
-            run = self.jobs.loop.run
+            run = self.jobs._loop.run
             await in_thread(lambda: submitted.append(run(self._submit_request(request))))
         (handle,) = submitted
         job = self._jobs_by_id[int(handle.id)]

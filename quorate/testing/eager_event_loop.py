@@ -68,6 +68,7 @@ class EagerLoop:
         self._creating = threading.Lock()
         self._turn = threading.Lock()  # Its holder runs the loop.
         self._holder = 0  # the id of that thread
+        self._is_closed = False
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop:
@@ -81,7 +82,8 @@ class EagerLoop:
         caller = CALLER.get()
         owner = caller.loop if caller is not None and caller.is_waiting else self
         if not has_loop():
-            return owner._run_here(work) if owner._responds() else _run_on_spare_loop(work)
+            is_usable = not owner._is_closed and owner._responds()
+            return owner._run_here(work) if is_usable else _run_on_spare_loop(work)
         # Async code makes a blocking call. If it runs on this loop, it blocks the loop.
         run = _run_on_spare_loop if owner._holder == threading.get_ident() else owner.run
         with futures.ThreadPoolExecutor(1) as executor:
@@ -144,10 +146,10 @@ class EagerLoop:
 
     def close(self) -> None:
         """Cancels the tasks that jobs have left, and closes the loop."""
-        runner, self._runner = self._runner, None
-        if runner is not None and not self._turn.locked():
+        self._is_closed = True
+        if self._runner is not None and not self._turn.locked():
             with without_loop():
-                runner.close()
+                self._runner.close()
 
 
 def _run_on_spare_loop(work: Coroutine[Any, Any, T]) -> T:
@@ -158,7 +160,7 @@ def _run_on_spare_loop(work: Coroutine[Any, Any, T]) -> T:
 class CallerThread(ThreadPool):
     """A thread pool that runs a function in the thread that has submitted its job."""
 
-    can_interrupt = False  # The thread may be running the event loop, or the test's next job.
+    _can_interrupt = False  # The thread may be running the event loop, or the test's next job.
 
     def __init__(self, eager_loop: EagerLoop) -> None:
         super().__init__()
@@ -191,7 +193,7 @@ class CallerThread(ThreadPool):
         super()._notify(ended, value, error, waiter)
         self.on_return()
 
-    def wait_for_loop(
+    def _wait_for_loop(
         self, loop: asyncio.AbstractEventLoop, start: Callable[[], None], ended: futures.Future[Any]
     ) -> None:
         async def start_and_wait() -> None:

@@ -42,7 +42,7 @@ class EagerHooks:
         track_processes()
         hooks, loop = self._app.hooks, asyncio.get_running_loop()
         if not EAGER_START_HOOKS.applies_to(self._app._mode):
-            if hooks.has_start_hooks:
+            if hooks._has_start_hooks:
                 warn_once(
                     "`eager` runs the hooks worker_start and process_start only for "
                     "Scheduler(name=...), so the test has to set up what they provide",

@@ -36,7 +36,7 @@ class ThreadPool:
     first, because its memory is still in the processor's caches.
     """
 
-    can_interrupt = True  # An exception may be raised in a thread to stop its function.
+    _can_interrupt = True  # An exception may be raised in a thread to stop its function.
 
     def __init__(self, threads_max: int | None = None) -> None:
         self._threads_max = threads_max
@@ -67,7 +67,7 @@ class ThreadPool:
             self._wake_one()
         return ended
 
-    def wait_for_loop(
+    def _wait_for_loop(
         self, loop: asyncio.AbstractEventLoop, start: Callable[[], None], ended: futures.Future[Any]
     ) -> None:
         """Calls `start` on the event loop, and blocks one of the pool's threads until `ended` is

@@ -451,7 +451,7 @@ class Worker:
 
     def _tools(self, watchdog: Watchdog) -> Tools:
         tools = Tools(self.slots)
-        tools.mode = self._mode
+        tools._mode = self._mode
         tools.recycling, tools.measures = self.recycling, PRICE_LABEL in self.labels
         tools.log_prints, tools.http_to = self.log_prints, self._http_to
         tools.limits, tools.sandbox = self.limits, self._sandbox

@@ -204,7 +204,7 @@ async def test_background_children_do_not_outlive_a_finished_command(
 async def test_a_command_waits_for_its_background_programs(
     tools: Tools, tmp_path: Path, is_named: bool
 ) -> None:
-    tools.mode, done = Mode(named=is_named), tmp_path / "done"
+    tools._mode, done = Mode(named=is_named), tmp_path / "done"
     command = f"nohup sh -c '(sleep 0.3; echo loaded > {done}) &' >/dev/null 2>&1 &"
     env = {} if is_named else {"QUORATE_BACKGROUND": "wait"}
     assert (await started(tools, "command", {"command": command, "env": env}))["exit_code"] == 0

@@ -72,10 +72,6 @@ class ThreadCall:
             ):  # At most one is pending, because each replaces the previous one.
                 is_done = is_sent
 
-    @property
-    def is_interrupted(self) -> bool:
-        return self._stopped
-
     def interrupt(self) -> None:
         """Interrupts the call, or prevents it from starting."""
         with self._lock:

@@ -26,14 +26,14 @@ class Written(Handle[R]):
     so every query or action on the handle raises NotSubmitted."""
 
     name: str = ""
-    place: ClassVar[str] = "in the outbox"
+    _place: ClassVar[str] = "in the outbox"
 
     def __repr__(self) -> str:
-        return f"<a job of {self.name} {self.place}>"
+        return f"<a job of {self.name} {self._place}>"
 
     def _refuse(self, *args: Any, **kwargs: Any) -> NoReturn:
         raise NotSubmitted(
-            f"the job of task {self.name} is {self.place}: it is submitted once the transaction "
+            f"the job of task {self.name} is {self._place}: it is submitted once the transaction "
             "has committed, and has no id until then. To find it later, submit it with a `key`"
         )
 
@@ -45,7 +45,7 @@ class Written(Handle[R]):
 class Uncommitted(Written[R]):
     """The handle of a job that `after_commit` holds in memory."""
 
-    place: ClassVar[str] = "waiting for a commit"
+    _place: ClassVar[str] = "waiting for a commit"
 
 
 class _NoLoopThread:
