@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
 from contextvars import ContextVar
 from datetime import UTC, date, datetime
 from typing import TYPE_CHECKING, Any, Literal, Protocol, cast
@@ -610,6 +610,9 @@ GetContext = Callable[[], Context]  # creates the Context on first use
 
 # The code that runs a job sets this variable.
 CURRENT = cast("ContextVar[GetContext]", current_job.CURRENT)
+# Blocks the job's thread until a coroutine has ended on an event loop, and returns its result. The
+# code that calls a plain function with hooks sets it.
+WAIT_FOR_RESULT: ContextVar[Callable[[Coroutine[Any, Any, Any]], Any]] = ContextVar("quorate_wait")
 
 
 def current() -> Context:

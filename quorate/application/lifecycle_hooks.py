@@ -10,7 +10,7 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, closing
 from contextvars import Context as Variables
-from contextvars import ContextVar, copy_context
+from contextvars import copy_context
 from functools import partial
 from itertools import filterfalse
 from types import coroutine
@@ -20,7 +20,7 @@ from ..clients.strict_mode import warn_once
 from ..errors import QuorateError, TaskDefinitionError
 from ..utils import django_connections
 from ..wire.compatibility import INHERITED_VARIABLES, Mode
-from .context import Context, current
+from .context import WAIT_FOR_RESULT, Context, current
 from .telemetry_observers import WATCHERS, with_watchers
 
 if TYPE_CHECKING:
@@ -32,9 +32,6 @@ F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
 Call = Callable[[], Any]
 
-# Blocks the job's thread until a coroutine has ended on an event loop, and returns its result. The
-# code that calls a plain function with hooks sets it.
-WAIT_FOR_RESULT: ContextVar[Callable[[Coroutine[Any, Any, Any]], Any]] = ContextVar("quorate_wait")
 # Libraries set these variables merely by being used, and create new values where they are missing.
 HARMLESS_VARIABLES = (
     "quorate_",

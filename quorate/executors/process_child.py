@@ -36,7 +36,7 @@ from ..application.attempts.log_and_print_capture import (
     capture_prints,
     flush_partial_line,
 )
-from ..application.context import CURRENT, Context
+from ..application.context import CURRENT, WAIT_FOR_RESULT, Context
 from ..application.durable.asyncio_hooks import observed
 from ..application.durable.calls_from_sync_functions import finish_from_thread, run_to_end
 from ..application.durable.interruptible_thread_call import ThreadCall, ThreadStopped
@@ -44,7 +44,7 @@ from ..application.durable.step_store_interface import Store
 from ..application.durable.stream_chunks import DONE
 from ..application.durable.sync_context import SyncContext
 from ..application.find_scheduler_in_app import scheduler_of
-from ..application.lifecycle_hooks import WAIT_FOR_RESULT, StartVariables
+from ..application.lifecycle_hooks import StartVariables
 from ..application.tasks import Task
 from ..application.telemetry_observers import notify_failed
 from ..application.workflow_functions import TaskStep

@@ -15,11 +15,10 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from ..application.context import CURRENT, GetContext
+from ..application.context import CURRENT, WAIT_FOR_RESULT, GetContext
 from ..application.durable.asyncio_hooks import observed
 from ..application.durable.interruptible_thread_call import ThreadCall, ThreadStopped
 from ..application.durable.sync_context import SyncContext
-from ..application.lifecycle_hooks import WAIT_FOR_RESULT
 from ..application.tasks import Task
 from .base import Executor, Tools
 from .cpu_and_memory_metering import LoopMeter, MeteredAwaitable, in_thread

@@ -24,6 +24,7 @@ import socket
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from contextvars import Context as Variables
+from contextvars import copy_context
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Self
@@ -32,7 +33,6 @@ from msgspec.structs import astuple
 
 from ..application import declaration_sync
 from ..application.attempts.log_and_print_capture import capture_logs, capture_prints
-from ..application.lifecycle_hooks import StartVariables
 from ..application.task_kind_validation import Kind
 from ..clients.client import Client
 from ..clients.connection.credentials import Credentials
@@ -81,6 +81,7 @@ from .websocket_link import WebSocketLink
 
 if TYPE_CHECKING:
     from ..application.app import Scheduler
+    from ..application.lifecycle_hooks import StartVariables
     from ..application.tasks import Task
     from ..executors.fork_server import ForkServer
     from .task_declarations import TaskDeclarer
@@ -177,6 +178,7 @@ class Worker:
     make_runner: type[Runner] = Runner
     make_executors = staticmethod(executors_for)
     _reports_usage = True
+    _start_variables: StartVariables  # Only a worker with an application has them.
     _mode = UNCHANGED  # that of the application; companions share it
     _announcer: VersionAnnouncer | None = None  # Companions share that of their worker.
 
@@ -428,6 +430,16 @@ class Worker:
             if is_graceful:
                 await self._run_stop_hooks()
 
+    async def _run_start_hooks(self, app: Scheduler) -> None:
+        from ..application.lifecycle_hooks import StartVariables
+
+        for worker in (self, *self.beside):
+            worker._mode = app._mode
+        variables = self._start_variables = StartVariables(app._mode, self._empty_variables())
+        variables.warn_if_inherited()
+        await variables.run_async(app.hooks.start_worker())
+        variables.run(app.hooks.start_process)
+
     async def _run_stop_hooks(self) -> None:
         if self.app is not None:
             self._start_variables.run(self.app.hooks.stop_process)
@@ -437,7 +449,7 @@ class Worker:
         return Variables()
 
     def _job_variables(self) -> Variables:
-        return self._start_variables.copy()
+        return copy_context() if self.app is None else self._start_variables.copy()
 
     def _start_watchdog(self, watchdog: Watchdog) -> Callable[[], object]:
         """Starts the watchdog. In `quorate worker`, the processes of a named application's jobs
@@ -476,14 +488,8 @@ class Worker:
             capture_prints()
         tasks = {task.name: task for task in added_tasks() if task.name not in self.without}
         if self.app is not None:
-            for worker in (self, *self.beside):
-                worker._mode = self.app._mode
-        variables = self._start_variables = StartVariables(self._mode, self._empty_variables())
-        if self.app is not None:
             self._prepare_declarations(self.app)
-            variables.warn_if_inherited()
-            await variables.run_async(self.app.hooks.start_worker())
-            variables.run(self.app.hooks.start_process)
+            await self._run_start_hooks(self.app)
             tasks |= self.app.tasks
         if tasks:
             from ..executors.job_processes import track_processes
