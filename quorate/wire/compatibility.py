@@ -75,6 +75,33 @@ MAPPING_ITEMS = Behaviour(
     "The items arrive.",
 )
 
+# -- attempts --------------------------------------------------------------------------------------
+
+INHERITED_VARIABLES = Behaviour(
+    "Context variables that were set before the worker started, such as a pushed Flask context",
+    "named",
+    "All jobs share their values, and the worker warns once.",
+    "A job starts with only the variables that hooks have set.",
+)
+LEFT_PROCESSES = Behaviour(
+    "A process that is still running when the function that started it returns or raises",
+    "named",
+    "The process keeps running, and the worker warns once.",
+    "The job waits for the process, or ends it if the function has raised.",
+)
+BACKGROUND_PROGRAMS = Behaviour(
+    "A program that a `command` without `QUORATE_BACKGROUND` leaves in the background",
+    "named",
+    "The program is killed when the command exits, and the worker warns once.",
+    "The job waits for the program.",
+)
+EAGER_START_HOOKS = Behaviour(
+    "The start and stop hooks of workers and processes under `eager`",
+    "named",
+    "They do not run, and the test kit warns once.",
+    "They run before the test's first job, and at its end.",
+)
+
 # -- durable functions -----------------------------------------------------------------------------
 
 UNUSABLE_RESULT_TYPES = Behaviour(
