@@ -11,6 +11,7 @@ from machine_workflows import raised, tell
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
+from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14
 from cluster.machine.feature_level_support import LEVEL_7
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage.submit_commands import JobGroup, SubmitJobs
@@ -217,3 +218,54 @@ def test_a_step_that_began_below_the_level_goes_on_above_it() -> None:
         complete(state, ids)
     (flow,) = state.tables.workflows.by_id.values()
     assert (flow.state, flow.steps[0].completed) == (lifecycle.COMPLETED, 3)
+
+
+def with_large_frames(level: int, monkeypatch: pytest.MonkeyPatch) -> State:
+    """Returns a fan-out over 30 items that each get a result of 700 bytes. Ten of them exceed the
+    limit for all items, and four the limit for open items."""
+    monkeypatch.setattr(items, "ITEMS_BYTES_MAX", 6_500)
+    monkeypatch.setattr(items, "OPEN_FRAMES_BYTES_MAX", 2_500)
+    monkeypatch.setattr(items, "READ_AT_ONCE", 7)
+    texts, inputs, shops = (b"[", b",", b"]"), (MAP_ITEM_REF, 0), msgspec.json.encode([*range(30)])
+    plan = StepPlan("each", JobSpec("each"), texts, inputs, (Edge(0),), items=shops)
+    state = raised(level)
+    tell(state, SubmitWorkflow("flow", (FIND, plan)))
+    complete(state, [2], b'"%b"' % (b"x" * 700))
+    return state
+
+
+def complete_items(state: State) -> list[int]:
+    """Completes all items, with a restore before each, and returns them in that order."""
+    done: list[int] = []
+    while ids := sorted(ready(state)):
+        assert len(ids) <= 3
+        state = snapshot.load([dump(state)])
+        item, result = msgspec.json.decode(state.tables.jobs[ids[0]].payload)
+        assert result == "x" * 700
+        done.append(item)
+        complete(state, ids[:1])
+        invariants.check_invariants(state)
+    assert state.tables.workflows.by_id[1].state == lifecycle.COMPLETED
+    return done
+
+
+def test_only_the_jobs_that_exist_at_once_count_towards_the_size_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    step = with_large_frames(LEVEL_13, monkeypatch).tables.workflows.by_id[1].steps[1]
+    assert step.state == lifecycle.FAILED and "6500 are allowed" in step.reason
+    assert complete_items(with_large_frames(LEVEL_14, monkeypatch)) == [*range(30)]
+
+
+def test_a_step_with_large_frames_stops_when_many_items_fail_and_a_retry_continues_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    state = with_large_frames(LEVEL_14, monkeypatch)
+    while ids := ready(state):
+        failure = c.JobFailure(ids[0], 1, "E", "broken", 0)
+        tell(state, c.AssignJobs(1, ids[:1]), c.FailJobs(1, [failure]))
+        invariants.check_invariants(state)
+    step = state.tables.workflows.by_id[1].steps[1]
+    assert len(state.tables.dead) == 12 and "18 of them have not started" in step.reason
+    tell(state, RetryWorkflow(1, True))
+    assert sorted(complete_items(state)) == [*range(30)]

@@ -9,7 +9,7 @@ import msgspec
 from msgspec import Raw
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import LEVEL_13
+from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import Rejected
 from cluster.machine.effects import Effects, Finished
@@ -419,7 +419,9 @@ def create_item_jobs(
     if state.level >= LEVEL_9 and _deadline_forbids(flow, plan, state.now_ms):
         return
     limit = min(plan.max_parallel or UNFINISHED_ITEMS_MAX, UNFINISHED_ITEMS_MAX)
-    while step.unstarted_items:
+    if frame_bytes := _large_frame_bytes(step):
+        limit = min(limit, OPEN_FRAMES_BYTES_MAX // frame_bytes or 1)
+    while step.unstarted_items and not _has_too_many_failures(step):
         count = min(limit - step.open, step.unstarted_items, CREATE_BATCH_SIZE)
         if count < min(step.unstarted_items, CREATE_BATCH_SIZE, max(limit // 10, 1)):
             return
@@ -475,6 +477,7 @@ def _item_ended(
     )
     if not is_stopping:
         yield from create_item_jobs(state, flow, step_index, effects)
+    is_stopping = is_stopping or _has_too_many_failures(step)
     if not step.open and (is_stopping or step.runs_again or not step.unstarted_items):
         _end_map_step(state, flow, step_index)
 
@@ -492,6 +495,11 @@ def _end_map_step(state: State, flow: Workflow, step_index: int) -> None:
             reason += f", the first by {step.errors[0][1]}"
         elif step.unstarted_items:
             reason = TIMEOUT_REASON
+        if step.unstarted_items and _has_too_many_failures(step):
+            reason += (
+                f"; {step.unstarted_items} of them have not started, because the failed items "
+                f"hold {ITEMS_BYTES_MAX >> 20} MiB"
+            )
     if is_outcome_read(state, flow, step_index):
         output = map_step_output(state.level, flow, step_index, failed)
         name, status = flow.plans[step_index].id, lifecycle.STATUS[state_after]
@@ -695,8 +703,13 @@ def dead_letter_purged(state: State, watcher: JobWatcher, job_id: int, payload: 
 #
 # If the earlier step is itself a map step, the items are its results, and `Step.cuts` has the
 # numbers of their blocks.
+#
+# The *frame* is what all payloads share, such as an earlier result. From level 14 on, its copies
+# may exceed ITEMS_BYTES_MAX. Such a step decodes its items into `Step.bare_items`, and limits the
+# jobs that exist at once.
 
 ITEMS_BYTES_MAX = 64 << 20
+OPEN_FRAMES_BYTES_MAX = 16 << 20
 READ_AT_ONCE = 1_000
 OUTPUT_KEY = b'"output":'  # the key in an outcome; inside a JSON string its quotes would be escaped
 SEPARATOR_CHARACTERS = b", \t\r\n"  # the characters that can separate two items
@@ -728,7 +741,7 @@ def prepare_map_items(state: State, flow: Workflow, step_index: int) -> Yielding
         payload_parts(plan, inputs, bytes(max(items, key=len)))  # Checks the largest payload.
     frame = tuple(map(b"".join, parts)) if items else ()
     frame_bytes = len(items) * sum(map(len, frame))
-    size = _checked_size(frame_bytes + (len(frame) - 1) * sum(map(len, items)))
+    size = _starting_size(level, frame_bytes, (len(frame) - 1) * sum(map(len, items)))
     for start in range(0, len(items), READ_AT_ONCE):
         yield
         chunk = items[start : start + READ_AT_ONCE]
@@ -750,10 +763,29 @@ def _prepare_mapped_results(
     frame = tuple(map(b"".join, _constant_parts(plan, inputs_of(state, flow, plan))))
     check_nesting_depth(plan, [b"0".join(frame)])
     frame_bytes = source.completed * sum(map(len, frame))
-    size = _checked_size(frame_bytes + (len(frame) - 1) * source.output_bytes)
+    size = _starting_size(state.level, frame_bytes, (len(frame) - 1) * source.output_bytes)
     step.total = step.unread = source.completed
     step.frame, step.cuts = frame, [max(blocks) + 1, *sorted(blocks, reverse=True)]
     return size
+
+
+def _starting_size(level: int, frame_bytes: int, item_bytes: int) -> int:
+    """Return the bytes of the payloads that may exist at once. Raises StepError."""
+    if level < LEVEL_14:
+        return _checked_size(frame_bytes + item_bytes)
+    open_frames = OPEN_FRAMES_BYTES_MAX if frame_bytes > ITEMS_BYTES_MAX else frame_bytes
+    return open_frames + _checked_size(item_bytes)
+
+
+def _large_frame_bytes(step: Step) -> int:
+    """Return the size of the step's frame if a copy for each item would be too much, or else 0."""
+    size = sum(map(len, step.frame))
+    return size if size * step.total > ITEMS_BYTES_MAX else 0
+
+
+def _has_too_many_failures(step: Step) -> bool:
+    """Return whether no further item may start. Failed items keep their payloads for a retry."""
+    return bool(step.bad) and len(step.bad) * _large_frame_bytes(step) > ITEMS_BYTES_MAX
 
 
 def _checked_size(size: int) -> int:
@@ -804,10 +836,11 @@ def _chunk_offsets(flow: Workflow, plan: StepPlan, items: list[Raw]) -> Yielding
 def take_payloads(state: State, flow: Workflow, step_index: int, count: int) -> list[bytes]:
     """Remove the next `count` items from the step and return their payloads."""
     step = flow.steps[step_index]
-    while len(step.items) < count and step.unread:
+    while len(step.items) + len(step.bare_items) < count and step.unread:
         _decode_next_chunk(state, flow, step_index)
     payloads = step.items[: -count - 1 : -1]
     del step.items[-count:]
+    payloads += [step.bare_items.pop().join(step.frame) for _ in range(count - len(payloads))]
     return payloads
 
 
@@ -823,10 +856,14 @@ def _decode_next_chunk(state: State, flow: Workflow, step_index: int) -> None:
     items = _decode(
         b"[%b]" % (text if plan.each is None else escape_for_payload(state.level, text))
     )
-    step.items = [bytes(item).join(step.frame) for item in reversed(items)] + step.items
+    is_large = bool(_large_frame_bytes(step))
+    if is_large:
+        step.bare_items = [*map(bytes, reversed(items)), *step.bare_items]
+    else:
+        step.items = [bytes(item).join(step.frame) for item in reversed(items)] + step.items
     step.unread -= len(items)
     if not step.unread:
-        step.frame, step.cuts = (), []
+        step.frame, step.cuts = step.frame if is_large else (), []
 
 
 def copy_unread_items(

@@ -76,7 +76,7 @@ RESOURCE_TYPE = ResourceType(
             *(ItemResults, RerunWithGraph, EvictWorkflows, NameAwaitedEvent),
             *("StepPlan.handles_failure", "StepPlan.teardown_of"),
         ),
-        LEVEL_14: ("StepPlan.failure_rule", "Header.stopped_at_level_13"),
+        LEVEL_14: ("StepPlan.failure_rule", "Step.bare_items", "Header.stopped_at_level_13"),
     },
     counts_as="workflows",
     tables=(WorkflowTable, ItemResults),

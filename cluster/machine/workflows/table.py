@@ -90,6 +90,8 @@ class Step(Struct, array_like=True, gc=False):
     runs_again: bool = False  # An earlier step was replayed, so this step is reset when it ends.
     has_old_inputs: bool = False  # A step that it read was rerun or marked after it had started.
     owed_payload: bytes | None = None  # for a teardown that is owed; see `teardowns`
+    # From level 14 on: the next items of a map step with a large frame, without that frame.
+    bare_items: list[bytes] = []
 
     @property
     def is_over(self) -> bool:
@@ -98,7 +100,7 @@ class Step(Struct, array_like=True, gc=False):
     @property
     def unstarted_items(self) -> int:
         """The number of items that have no job yet."""
-        return len(self.items) + self.unread
+        return len(self.items) + len(self.bare_items) + self.unread
 
 
 class Workflow(Struct, array_like=True, gc=False):
@@ -156,6 +158,7 @@ class Workflow(Struct, array_like=True, gc=False):
             len(step.outcome)
             + len(step.owed_payload or b"")
             + sum(map(len, step.items))
+            + sum(map(len, step.bare_items))
             + sum(map(len, step.frame))
             + sum(map(len, step.done))
             + sum(map(len, step.bad.values()))
