@@ -29,7 +29,7 @@ from .tasks import text
 
 MEMORY_MB, VOLUME_MB = 200, 1_024
 SENDERS = 4
-CONNECTIONS_MAX = 100
+CONNECTIONS_MAX, REPEATS_MAX = 100, 1_000
 BATCH = 1_000
 PHASE_S = 600.0
 NO_ROOM = ("memory_full", "disk_full")
@@ -240,11 +240,10 @@ class FullNode(Run):
 
     async def _repeat(self, path: str, body: object) -> None:
         """Repeat a bulk request for as long as it says that there are more."""
-
-        async def is_done() -> bool:
-            return not (await self.send("POST", path, body))["more"]
-
-        await self.cluster.until(is_done, path, PHASE_S)
+        for _ in range(REPEATS_MAX):
+            if not (await self.send("POST", path, body))["more"]:
+                return
+        self.check(False, f"{path} still has more")
 
     async def _remove_all(self, filler: Filler, accepted: Sequence[int]) -> None:
         await self._complete_ready()
