@@ -50,6 +50,17 @@ class OutcomeUnknown(Unavailable):
     code = "outcome_unknown"
 
 
+class ReplyUnknown(OutcomeUnknown):
+    """A message was stored, but its reply could not be read. Do not send the message again."""
+
+    def __init__(self, message: str, *, job_id: str = "", message_id: str = "") -> None:
+        advice = f"wait again with messages.reply({job_id!r}, {message_id!r})"
+        super().__init__(
+            f"message {message_id} was stored, but {message}; {advice}" if job_id else message
+        )
+        self.job_id, self.message_id = job_id, message_id
+
+
 class ClientClosed(QuorateError):
     """The client was closed before this call; make a new one."""
 

@@ -238,7 +238,7 @@ class MemoryStepStore(Store):
         kind = "message" if move.kind == "receive" else "event"
         wait = StepView(
             msgspec.json.decode(move.name), kind, "waiting", move.wait, move.began,
-            event="\n".join(move.events),
+            event="\n".join(move.events), seconds=move.seconds,
         )  # fmt: skip
         self._due_times[move.wait] = self.time() + move.seconds
         self.waiting.append(wait)

@@ -116,6 +116,12 @@ SKIPPED_STEPS = Behaviour(
     "The worker warns once. The job stops only if a skipped step has an undo.",
     "The job stops with `ReplayDiverged`.",
 )
+UNDECLARED_CHANGES = Behaviour(
+    "A release that adds, removes or renames a step or wait that a function has passed",
+    "named",
+    "The replay follows the new code.",
+    "The job stays on its version, unless the code declares the change, as with `ctx.added`.",
+)
 TRUTH_OF_ANSWERS = Behaviour(
     "`if await ctx.ask(...)` when the answer is No",
     "strict",

@@ -14,6 +14,7 @@ from .parsing.size_limits import COUNT_MAX
 from .questions import Asked
 
 STEPS_MAX = 10_000  # Per job.
+RECORDS_MAX = 3 * STEPS_MAX  # Including the undos of steps, and their tries.
 NAME_BYTES_MAX = 1_000  # as JSON
 STEP_BYTES_MAX = 4 << 20  # For one step's result.
 JOB_BYTES_MAX = 64 << 20  # For all step results of a job.
@@ -24,6 +25,12 @@ REPLAY_DIVERGED = "ReplayDiverged"  # the error type of an attempt that left its
 CLEAN_UP_NAME = b'"(has clean-up)"'
 CANCELLATION_NAME = b'"(cancelled)"'
 CUT_OFF = "(cut off)"  # The call was cancelled, by a timer or by the function.
+JOB_CANCELLED = "(job cancelled)"  # The function learnt here that its job was cancelled.
+CLEANED_UP = "(was clean-up)"  # The step has run in the handler of `ERROR_OUTSIDE_STEPS`.
+# The names of failed steps that stand for an error which a replay may not raise again.
+ERROR_OUTSIDE_STEPS = "(error outside steps)"  # Steps have run in its handler.
+UNDOING = "(undoing)"  # The undos of steps run because of it.
+UNDO = "(undo)"  # The last part of the name of such an undo.
 # The first part of the name of an event that only a cancelled wait had got before `BeginAgain`.
 UNCLAIMED_EVENT = "(unclaimed event)"
 ONLY_DEAD_FROM_STEP = (
@@ -187,6 +194,9 @@ class StepView(Answer):
     job_id: Annotated[str | None, Meta(description="The job that is waited for.")] = None
     by: Annotated[str | None, Meta(description="The person who answered the question.")] = None
     message_id: Annotated[str | None, Meta(description="The message that was received.")] = None
+    event_number: Annotated[
+        int, Meta(description="Events that were sent later have higher numbers.")
+    ] = 0
 
 
 class SavedStep(StepView):
@@ -202,7 +212,13 @@ class StepsAnswer(Answer):
     worker stops the cancelled job. `has_stopping_calls` is true while a cancelled call with an
     undo still runs. The steps with numbers above `release_since` were saved by the code that
     `release` identifies. `was_interrupted` is true if an attempt was lost, handed back or timed
-    out after the last saved step, so that a further step may have begun."""
+    out after the last saved step, so that a further step may have begun. That attempt ended at
+    `interrupted_at`.
+
+    `key_round` replaces `restarts` in the idempotency keys of steps, because a plain retry keeps
+    them. Until the function is next suspended, a replay need not reach the work between the two
+    record numbers in `unchecked`. `is_accepted` is true if an operator has asked for that. `unread`
+    has the id of the oldest unread message of each topic."""
 
     items: list[StepView]
     next_cursor: str | None = None
@@ -219,3 +235,8 @@ class StepsAnswer(Answer):
     logical_time: Annotated[
         dict[str, str] | None, Meta(description="The occurrence that an unfinished job works for.")
     ] = None
+    interrupted_at: Time | None = None
+    key_round: int | None = None
+    unchecked: tuple[int, int] | None = None
+    is_accepted: bool = False
+    unread: dict[str, str] = {}

@@ -24,7 +24,7 @@ from ..application.durable.stream_chunks import DONE, ChunkBuffer
 from ..application.durable.sync_context import SyncContext
 from ..application.durable.task_scope import call_unowned
 from ..application.tasks import Task
-from ..errors import BeginAgain, QuorateError
+from ..errors import BeginAgain, NonRetryable, QuorateError
 from ..executors import Executor
 from .actual_cost_reporting import CostReporter
 from .frame_decoding import AttemptKey
@@ -33,6 +33,21 @@ from .running_attempt import SUSPENDED, RunningAttempt
 from .step_store import StepLink
 
 logger = logging.getLogger("quorate.worker")
+
+
+async def _leave_to_undos(context: Context, refusal: str) -> bool:
+    """Lets a function whose restart was refused fail in one more attempt, which runs its undos.
+    Returns False if it has none."""
+    function = context.function()
+    try:
+        if not function.undos.declared and context.in_process is None:
+            return False
+        await function.undos.fail_in_next_attempt(
+            NonRetryable(f"BeginAgain was refused: {refusal}")
+        )
+    except (QuorateError, asyncio.CancelledError):
+        return False
+    return True
 
 
 class JobPort:
@@ -204,8 +219,12 @@ class JobPort:
             code, detail = answer.code, answer.detail
         except QuorateError as error:
             code, detail = error.code, exception_message(error)
+        is_refused = code not in ("", *JOB_LOST_CODES)
+        runs_undos = is_refused and await _leave_to_undos(context, detail)
         self._reports.release_acknowledged(context.key)
-        if code not in ("", *JOB_LOST_CODES):
+        if runs_undos:
+            self._reports.released(context.key)
+        elif is_refused:
             self._reports.add_failure(context.key, code, detail, False, context.log_text())
 
     def leave(self, context: Context, tasks: Iterable[asyncio.Task[Any]]) -> None:

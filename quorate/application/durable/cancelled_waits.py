@@ -14,7 +14,7 @@ from .step_journal import OLDER_MESSAGE
 from .step_store_interface import DurableRequest
 
 if TYPE_CHECKING:
-    from ...wire.durable import StepView
+    from ...wire.durable import Kind, StepView
     from .function_attempt import Function
     from .open_call import OpenCall
 
@@ -53,14 +53,14 @@ class CancelledWaits:
         if not move.events:
             return None
         saved, candidates = self._journal.saved, await self._holders(move)
-        if candidates and move.kind == "receive":
+        if candidates and (move.kind == "receive" or call.key in self._journal.abandoned):
             held = {saved[key].event for key in candidates}
             if other_topics := tuple(topic for topic in move.events if topic not in held):
-                self._fetch_oldest_message(other_topics)
+                self._fetch_oldest(move.kind, other_topics)
                 candidates = await self._holders(move)
         if not candidates:
             return None
-        source = min(candidates, key=lambda key: int(saved[key].message_id or saved[key].number))
+        source = min(candidates, key=lambda key: _age_of(saved[key]))
         del self.keys[source]
         record = call.result = saved.pop(source)
         call_name, source_name = msgspec.json.decode(call.key), msgspec.json.decode(source)
@@ -90,16 +90,15 @@ class CancelledWaits:
         candidates = [key for key in self.keys if key in saved and key not in self._function.used]
         return [key for key in candidates if _satisfies(saved[key], move)]
 
-    def _fetch_oldest_message(self, topics: tuple[str, ...]) -> None:
-        """Fetches the oldest unread message of these topics, by opening a receive and cancelling it
-        at once. `take_over` can then choose the oldest of all messages that cancelled receives
-        hold."""
+    def _fetch_oldest(self, kind: Kind, topics: tuple[str, ...]) -> None:
+        """Fetches the oldest unread message or event of these topics, by opening a wait and
+        cancelling it at once. `take_over` can then choose the oldest that cancelled waits hold."""
         number = self._function.sleeps.next_number()
         key = names.key_of((OLDER_MESSAGE, number))
         self.keys[key] = None
         self._function.send_in_background(
             DurableRequest(
-                "receive",
+                kind,
                 key,
                 began=self._function.known,
                 seconds=SECONDS_MIN,
@@ -152,6 +151,11 @@ class CancelledWaits:
             elif begins_again and record.kind == "event" and record.status == "completed":
                 number = self._journal.origins.get(record.number, record.number)
                 await self._function.store.send_move(DurableRequest("give_back", key, known=number))
+
+
+def _age_of(record: StepView) -> tuple[int, int]:
+    """Sorts messages or events in the order in which they were sent."""
+    return int(record.message_id or record.event_number), record.number
 
 
 def _satisfies(record: StepView, move: DurableRequest) -> bool:

@@ -21,7 +21,6 @@ from . import step_names as names
 from .calls_from_sync_functions import in_thread
 from .function_attempt import Function
 from .step_names import Name
-from .step_result_encoding import decode_step_result
 from .step_retries import Options
 from .step_store_interface import DurableRequest
 
@@ -107,7 +106,7 @@ async def call(function: Function, name: Name, asked: PreparedCall) -> Any:
         value = await asked.outputs.load(value, is_needed=asked.returns is not Any)
         output = msgspec.json.encode(value)
     decode = payloads.decoder_for(asked.returns, f"what job {outcome.id} returned")
-    return decode_step_result(decode, output, key)
+    return await function.decode(decode, output, key, record)
 
 
 async def _encode_call(prepared: PreparedCall) -> Raw:

@@ -92,6 +92,7 @@ class DurableMethods:
         max_retries: int | None = None,
         timeout: Duration | None = None,
         undo: Callable[[Any], Any] | None = None,
+        undo_retries: int | None = None,
     ) -> StepCaller:
         """Sets options for one step: `await ctx.with_options(max_retries=0).run(...)`.
 
@@ -100,6 +101,7 @@ class DurableMethods:
             timeout: The time limit of each try. By default only the job's timeout applies.
             undo: A function that compensates for the step. It is called with the step's result, as
                 a step of its own, if the job is cancelled or fails permanently.
+            undo_retries: How often the undo is retried. By default it keeps trying for about a day.
         """
         from .step_retries import Options
 
@@ -108,7 +110,7 @@ class DurableMethods:
             return StepCaller(self, Options(max_retries, seconds))
         _require_undo(undo)
         options = Options(max_retries, seconds, lambda value: _prepare_step(undo, (value,), {})[0])
-        return StepCaller(self, options)
+        return StepCaller(self, options._replace(undo_retries=undo_retries))
 
     def uninterrupted(self) -> AbstractContextManager[None]:
         """Makes the job's cancellation or deadline wait for the end of a block, as in
@@ -210,24 +212,37 @@ class DurableMethods:
         )
 
     def renamed(self, old: Name, new: Name) -> None:
-        """Declares that a step was renamed, so that a result saved as `old` is found as `new`. Call
-        it before the step."""
+        """Declares that a step or wait was renamed, so that code with either name finds its
+        result. Call it before the step."""
+        keys = names.key_of(old), names.key_of(new)
+        self._declare(lambda function: function.journal.rename(*keys))
+
+    def added(self, *names_: Name) -> None:
+        """Declares new steps or waits, which then also run in jobs that have passed this point.
+        Call it before them. A name also covers the longer names that begin with it."""
+        keys = [*map(names.key_of, names_)]
+        self._declare(lambda function: function.rule.added.extend(keys))
+
+    def removed(self, *names_: Name) -> None:
+        """Declares that steps or waits were removed, together with their undos. Call it in their
+        place. A name also covers the longer names that begin with it."""
+        keys = [*map(names.key_of, names_)]
+        self._declare(lambda function: function.rule.removed.extend(keys))
+
+    def _declare(self, change: Callable[[Function], None]) -> None:
+        async def declare() -> None:
+            change(self.function())
+
         if asyncio._get_running_loop() is None:  # The function lives on the worker's event loop.
-            self._rename_from_thread(old, new)
+            ThreadWait(typing.cast("Context", self), declare).value()
         else:
-            self.function().rename(old, new)
-
-    def _rename_from_thread(self, old: Name, new: Name) -> None:
-        async def rename() -> None:
-            self.function().rename(old, new)
-
-        ThreadWait(typing.cast("Context", self), rename).value()
+            change(self.function())
 
     @property
     def step_key(self) -> str:
         """An idempotency key of the running step, for external systems. It is the same in every
-        attempt, and changes if an operator has the step repeated. Raises LookupError outside a
-        step."""
+        attempt and after a retry by hand. It changes if the step was undone, or is repeated by a
+        retry from a step. Raises LookupError outside a step."""
         return self.function().step_key()
 
     @overload
@@ -274,7 +289,7 @@ class DurableMethods:
             to: A notification channel, which receives the question with a link for answering.
             remind: The interval of reminders.
             text: Background information for the person who answers.
-            name: The name of the wait. Defaults to the question.
+            name: The name of the wait. Without it, the wording of the question must not change.
 
         Returns:
             The answer, with `value`, `by` and `at`, or None after the timeout.

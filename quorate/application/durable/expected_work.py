@@ -1,9 +1,9 @@
-"""What a replay has yet to reach, and the check that it has not left its journal."""
+"""What a replay has yet to reach. `ReplayRule` decides how much of it must be reached."""
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
@@ -134,51 +134,16 @@ class ExpectedWork:
 
     # -- the check -------------------------------------------------------------------------------
 
-    def skipped_work(self, key: bytes | None) -> str:
-        """Returns an error message if the new call `key`, or the function's return (None), would
-        take the place of work that this very release has saved."""
-        if (since := self._journal.release_since) is None:
-            return ""
-        for entry in self.entries[bisect_right(self.entries, since, key=PLACE) :]:
-            if (record := entry.record) is not None and self.is_certain(entry):
-                action = "return" if key is None else f"start {names.format_key(key)!r}"
-                return (
-                    f"The replay would {action}, but an earlier attempt of "
-                    f"the same release went on to {name_text(record.name)!r} instead. Code "
-                    "between steps must decide the same way each time: move clock reads, random "
-                    "numbers and I/O into steps, and sort sets before you loop over them. Then "
-                    "deploy the fix as a new release."
-                )
-        return ""
+    def after(self, place: float | None) -> list[Expected]:
+        """Returns the entries after a place, or none without a place."""
+        return [] if place is None else self.entries[bisect_right(self.entries, place, key=PLACE) :]
 
-    def is_certain(self, entry: Expected) -> bool:
-        """Whether correct code must reach the entry. It may skip a sleep, which has no effect."""
-        record, since = entry.record, self._journal.release_since
-        if record is None or since is None or record.kind == "sleep":
-            return False
-        return (record.number if record.kind == "step" else record.began) > since
-
-    @property
-    def has_unreached_undo(self) -> bool:
-        """Whether the replay has yet to reach a step with an undo that this release has saved."""
-        return any(self.is_certain(entry) for entry, _ in self._steps_with_undo())
-
-    def _steps_with_undo(self) -> Iterator[tuple[Expected, StepView]]:
+    def steps_with_undo(self) -> Iterator[Expected]:
         for entry in self.entries if self._journal.with_undo else ():
             if (record := entry.record) is None or record.status != "completed":
                 continue
             if names.read(record.name) in self._journal.with_undo:
-                yield entry, record
-
-    def skipped_undo(self) -> str:
-        """Returns an error message if the replay has not reached a step that must be undone."""
-        for _, record in self._steps_with_undo():
-            return (
-                f"The job must undo the step {name_text(record.name)!r}, but its replay ended "
-                "before that step. It is tried again until a replay reaches the step. To end "
-                "the job without its undos, cancel it twice, at least 30 seconds apart."
-            )
-        return ""
+                yield entry
 
     def skipped_handler(self) -> str:
         """Returns an error message if an earlier attempt ended in the middle of an exception
@@ -212,7 +177,7 @@ class ExpectedWork:
             "a handler resumable, move the failing code into a step."
         )
 
-    def unknown_patch(self, key: bytes) -> str:
+    def unknown_patch(self, key: bytes, is_excused: Callable[[StepView], bool]) -> str:
         """Returns an error message if the code has passed a saved patch without asking for it, and
         has not followed the patched path either."""
         if not self._journal.patches:
@@ -221,7 +186,9 @@ class ExpectedWork:
         last = next((each for each in reversed(self.entries) if each.record), None)
         for patch in self._journal.patches:
             entry = self.find(patch)
-            if entry is None or not (entry.place < self.position or entry is first):
+            if entry is None or is_excused(patch):
+                continue
+            if not (entry.place < self.position or entry is first):
                 continue
             if entry is not last or patch.number > self._journal.last_began:
                 return (

@@ -18,27 +18,30 @@ from msgspec import Raw
 
 from ...clients import payloads, secret_reference
 from ...clients.durations import Duration
+from ...clients.job_request_builder import JobRequest
 from ...clients.strict_mode import warn_once, warn_or_raise
 from ...errors import BeginAgain, NonRetryable, QuorateError, ReplayDiverged
-from ...wire.compatibility import SKIPPED_STEPS, UNUSABLE_RESULT_TYPES
-from ...wire.durable import CUT_OFF, MoveAnswer, StepView
+from ...wire.compatibility import UNUSABLE_RESULT_TYPES
+from ...wire.durable import CUT_OFF, UNDO, MoveAnswer, StepView, decision_name
 from ...wire.parsing.encoded_attributes import mark_explicit_null
 from . import saved_errors
 from . import step_names as names
 from .asyncio_hooks import observed
 from .calls_from_sync_functions import current_thread_wait
 from .cancelled_waits import CancelledWaits
+from .changed_waits import ChangedWaits
 from .clean_up_promise import CleanUpPromise
 from .context_methods import SHIELDED
 from .expected_work import ExpectedWork
 from .job_cancellation import JobCancellation
 from .open_call import WAITS, OpenCall
-from .recorded_cancels_and_timeouts import NOT_PATCHED, NUMBERED, Decisions
+from .recorded_cancels_and_timeouts import NOT_PATCHED, NUMBERED, REFUSED, RENAMED, Decisions
 from .replay_order import Sequencer
+from .replay_rule import ReplayRule
 from .sleeps_and_waits import Event as Event  # noqa: PLC0414
 from .sleeps_and_waits import SleepsAndWaits
 from .sleeps_and_waits import wait_timeout_seconds as wait_timeout_seconds  # noqa: PLC0414
-from .step_journal import PATCHED, StepJournal
+from .step_journal import PATCHED, UNDO_END, StepJournal
 from .step_names import Name, StepNameError
 from .step_result_encoding import StepRefused, decode_step_result, result_decoder
 from .step_retries import NO_OPTIONS, Options
@@ -50,6 +53,7 @@ from .task_scope import call_unowned
 from .waits_and_suspension import OpenWaits
 
 if TYPE_CHECKING:
+    from ...clients.payloads import Decoder
     from ..context import Context
 
 # Error codes which mean that the cluster has no capacity for the step or call right now.
@@ -92,9 +96,11 @@ class Function:
         self.has_read_journal = False
         self._began_at = time.monotonic()
         self._name_counters: dict[bytes, names.Counter] = {}
+        self._deferred_closes: dict[bytes, DurableRequest] = {}
         self._patches: dict[bytes, bool] = {}
         self._buffered_log_lines: list[str] = []  # Log lines that may be repeats; see `silences`.
         self.expected = ExpectedWork(self.journal)
+        self.rule = ReplayRule(self)
         self.decisions = Decisions(self)
         self.sequencer = Sequencer(self)
         self.cancellation = JobCancellation(self)
@@ -171,11 +177,21 @@ class Function:
         for task in self.tasks():
             task.cancel()
 
-    @property
-    def must_follow_journal(self) -> bool:
-        """Whether skipped work stops the replay. No program that relies on the warning has a step
-        with an undo, because those are newer."""
-        return SKIPPED_STEPS.applies_to(self.context._mode) or self.expected.has_unreached_undo
+    async def stop(self, problem: str) -> NoReturn:
+        """Stops the job because its code does not match its journal."""
+        self.halt(ReplayDiverged(problem))
+        await self.refuse()
+
+    async def end_replay(self) -> bool:
+        """Deals with the saved work that an idle function has not reached. Returns False if that
+        has stopped the job."""
+        if problem := self.rule.early_wait():
+            self.halt(ReplayDiverged(problem))
+            return False
+        if not any(map(self.rule.is_added, self.open)):
+            await self.changed_waits.abandon_unreached()
+        self.rule.record_skipped()
+        return True
 
     def warn(self, problem: str) -> None:
         """Reports skipped work without `strict`. A released program may skip or add a step on
@@ -223,6 +239,10 @@ class Function:
                     self.context.log(line)
 
     @cached_property
+    def changed_waits(self) -> ChangedWaits:
+        return ChangedWaits(self)
+
+    @cached_property
     def _poll_lock(self) -> asyncio.Lock:
         return asyncio.Lock()
 
@@ -264,6 +284,14 @@ class Function:
     def go_live(self) -> None:
         self.is_live = True
         self._buffered_log_lines.clear()
+        self.send_deferred_closes()
+
+    def send_deferred_closes(self, only: bytes | None = None) -> None:
+        """Closes the waits that the code has cancelled during its replay. That is deferred, because
+        the cause may be an error that stops the job."""
+        for key in [*self._deferred_closes]:
+            if only in (None, key):
+                self.send_in_background(self._deferred_closes.pop(key))
 
     # -- the life of a call ----------------------------------------------------------------------
 
@@ -314,6 +342,7 @@ class Function:
         if not self.has_read_journal:
             await self.read_journal(call)
         if self.journal.cancellation or self.expected.entries:
+            self.journal.find_renamed(call.key)
             self.sequencer.wake()
         while self.journal.decisions.get(call.key):
             await self.decisions.replay(call)
@@ -329,21 +358,42 @@ class Function:
                 once_per=("unclosed generator", self.context.name),
             )
 
-    def take_record(self, call: OpenCall) -> StepView | None:
+    async def take_record(self, call: OpenCall) -> StepView | None:
         """Takes the saved record of this call, if there is one, and checks its kind."""
         if (record := self.journal.saved.pop(call.key, None)) is None:
             return None
-        self.expected.reach(record)
-        call.result = record
         kind = "step" if call.kind == "value" else call.kind
         saved_kind = record.kind if record.kind in ("step", "sleep") else "wait"
         if saved_kind != kind:
-            raise StepRefused(
-                f"{names.format_key(call.key)!r} was the name of a {saved_kind} in an earlier "
-                f"attempt of this job, and is the name of a {kind} now: give the {kind} a name of "
-                "its own"
-            )
+            await self.stop(names.other_kind(call.key, saved_kind, kind))
+        self.expected.reach(record)
+        call.result = record
         return record
+
+    async def decode(self, decode: Decoder, text: bytes, key: bytes, record: StepView) -> Any:
+        """Decodes the result that `record` has saved for a wait."""
+        try:
+            return decode_step_result(decode, text, key)
+        except StepRefused as error:
+            is_new = record.kind == "job" and record.number > self.journal.last_began
+            await self._refuse_result(key, error, None if is_new else record)
+
+    async def _refuse_result(
+        self, key: bytes, error: StepRefused, saved: StepView | None
+    ) -> NoReturn:
+        """Raises the error for a result that does not fit its type. If earlier code has accepted
+        the `saved` result, the type has changed, and the function's handlers must not see that."""
+        journal = self.journal
+        if key in journal.refused:
+            self.fail_for_good(error)
+        if saved is not None and not journal.is_accepted(saved):
+            reason = str(error.__cause__ or error).rpartition("its declared type: ")[2]
+            await self.stop(
+                f"The saved result of {names.format_key(key)!r} does not fit its current type: "
+                f"{reason}. Make the type accept it, for example with a default."
+            )
+        self.decisions.add(REFUSED, key)
+        self.fail_for_good(error)
 
     async def admit(self, call: OpenCall) -> None:
         """Returns when a call without a saved result may have an effect."""
@@ -352,6 +402,8 @@ class Function:
             context.unawaited.check_dropped()
         if self.expected.entries or self.journal.undoing or not self.is_alone:
             await self.sequencer.admission(call)
+            if self.rule.removed:
+                await self.changed_waits.abandon_removed()
         if self.promise.is_outdated:
             await self.promise.update()
             if self.sleeps.overtaken():
@@ -360,6 +412,8 @@ class Function:
             await self.cancellation.await_stopped_work(call)
         if call.has_undo or call.handled is not None:
             self.undos.note_start(call)
+        if self.journal.first_names:
+            self._record_rename(call.key)
         if self.decisions.are_unsaved:
             await self.decisions.save()
             if self.sleeps.overtaken():
@@ -373,6 +427,13 @@ class Function:
             self.cancelled_waits.report_unclaimed()
         if not self.is_live:
             self.go_live()
+
+    def _record_rename(self, key: bytes) -> None:
+        """Lets a release that has the old name find the call."""
+        for old_key in () if key.endswith(UNDO_END) else self.journal.earlier_names(key):
+            if self.journal.later_names.get(old_key) != key:
+                self.journal.later_names[old_key] = key
+                self.decisions.add(RENAMED, key).source = msgspec.json.decode(old_key)
 
     def close(self, call: OpenCall, error: BaseException | None = None) -> None:
         del self.open[call]
@@ -407,7 +468,9 @@ class Function:
         if call.is_cut_off_again:
             return
         if number := call.wait or self.sleeps.take_opened(key)[0]:
-            self.send_in_background(DurableRequest("close", key, wait=number))
+            self._deferred_closes[key] = DurableRequest("close", key, wait=number)
+            if self.rule.next_record() is None:
+                self.send_deferred_closes()
         decision = self.decisions.add(CUT_OFF, key)
         if call.branch is None or not self.sequencer.is_reacting:
             decision.seconds = self.age
@@ -522,10 +585,10 @@ class Function:
             if options.undo is not None:
                 await self.undos.declare(step, options, decode)
             await self.enter(step)
-            record = self.take_record(step) if self.journal.saved else None
+            record = await self.take_record(step) if self.journal.saved else None
             if record is None or record.status == "retrying":
                 await self.admit(step)
-                text = await self.steps.run(step, call, options, record)
+                text, record = await self.steps.run(step, call, options, record), None
             else:
                 await self.sequencer.turn(step, record.number)
                 if record.status == "failed":
@@ -535,7 +598,10 @@ class Function:
             self.close(step, error)
             raise
         self.close(step)
-        return decode_step_result(decode, text, step.key)
+        try:
+            return decode_step_result(decode, text, step.key)
+        except StepRefused as error:
+            await self._refuse_result(step.key, error, record)
 
     async def value(
         self, kind: str, name: Name | None, make: Callable[[], Any], returns: Any
@@ -585,8 +651,12 @@ class Function:
             return False
         if key not in self._patches:
             # An interrupted attempt may have begun the old path's step, and saved nothing.
+            # If it had this release, it would have saved the patch first.
+            received, since = self.decisions.received, journal.release_since
             may_have_begun = (
-                journal.was_interrupted and self.decisions.received <= journal.first_seen
+                journal.was_interrupted
+                and received <= journal.seen_if_interrupted
+                and (since is None or received <= since)
             )
             has_passed = may_have_begun or self.expected.has_calls_ahead
             self._patches[key] = key in journal.saved or not has_passed
@@ -623,31 +693,40 @@ class Function:
             return False
         return key not in journal.decisions and names.key_of(wait) not in journal.decisions
 
-    def rename(self, old: Name, new: Name) -> None:
-        """Makes the results saved as `old` available as `new`; see `Context.renamed`."""
-        self.journal.rename(old, new)
-
     def step_key(self) -> str:
         """Returns the idempotency key of the running step; see `Context.step_key`. The key depends
         on the job's creation time, because job ids can recur after a restore."""
-        step = STEP.get()
+        step, journal = STEP.get(), self.journal
         if step is None:
             raise LookupError(
                 "step_key is only available inside a step. Read it in the function that you "
                 "pass to ctx.run()."
             )
-        job = f"{self.context.job_id} {self.journal.created_at} {self.journal.restarts} "
-        identity = job.encode() + self.journal.first_name(step.key)
+        key_round = journal.restarts if journal.key_round is None else journal.key_round
+        job = f"{self.context.job_id} {journal.created_at} {key_round} "
+        identity = job.encode() + journal.first_name(step.key)
+        if journal.key_round is not None and journal.times_undone:
+            undo = step.key if step.key.endswith(UNDO_END) else decision_name(step.key, UNDO)
+            identity += b" undone" * journal.times_undone.get(undo, 0)
         return blake2b(identity, digest_size=16).hexdigest()
 
     async def begin_again(self, payload: Any) -> MoveAnswer:
         """Ends the attempt, and asks the cluster to restart the job with this payload
         (`BeginAgain`)."""
-        if (task := self.context._task) is not None:
+        task = self.context._task
+        if task is not None:
             payload = task._checked_payload(payload)
         value = Raw(
             mark_explicit_null(secret_reference.resolved_payload(payloads.encode_payload(payload)))
         )
+        if task is not None:
+            large_payloads, given = (
+                task.app.client._large_payloads,
+                [JobRequest(name=task.name, payload=value)],
+            )
+            sent = await large_payloads.offload(given)
+            await large_payloads.mark_used(given, sent, [self.context.job_id])
+            value = Raw(bytes(sent[0].payload))
         return await self.store.send_move(DurableRequest("again", value=value))
 
     def fail_for_good(self, error: BaseException) -> NoReturn:
@@ -671,9 +750,12 @@ class Function:
         error with which the attempt ends. A cancellation ends the wait for running steps only if
         `gives_up` says so."""
         context = self.context
+        error = _restart_in(error) or error
         try:
             if self.is_replayed and not (self.is_refused or context.cancelled):
                 await self._check_end(error)
+            if self._deferred_closes and self.halted is None:
+                self.send_deferred_closes()
             if context.is_cleaning_up and not self.is_refused:
                 with suppress(asyncio.CancelledError):  # The attempt is stopped or suspended.
                     await observed(context, self.cancellation.clean_up_branches())
@@ -707,17 +789,20 @@ class Function:
 
             if isinstance(self.context, SyncContext):  # It has ended before its first call.
                 await self.read_journal()
-        if error is not None and not isinstance(error, BeginAgain):
-            return
-        if self.expected.entries and not (self.scope.branches or self.journal.undoing):
-            if problem := self.expected.skipped_handler():
+        has_returned = error is None or isinstance(error, BeginAgain)
+        if self.expected.entries and not self.journal.undoing:
+            is_over = has_returned and not self.scope.branches
+            if is_over and (problem := self.expected.skipped_handler()):
                 self.halted = NonRetryable(problem)
-            elif problem := self.expected.skipped_work(None):
-                if self.must_follow_journal:
+            elif problem := self.rule.early_end(error):
+                if self.rule.is_enforced or not has_returned:
                     self.halted = ReplayDiverged(problem)
+                    self.halted.__cause__ = error
                 else:
                     self.warn(problem)
-        if self.journal.cancellation and self.halted is None:
+            if has_returned and self.halted is None:
+                await self.changed_waits.abandon_unreached()
+        if has_returned and self.journal.cancellation and self.halted is None:
             self.context.begin_clean_up()
 
     async def _compensate(self, error: BaseException | None) -> BaseException | None:
@@ -734,7 +819,15 @@ class Function:
         if error is not None and not self.context.is_cleaning_up:
             await self.undos.refuse_retry(error)
         if not await self.undos.are_due(error):
-            return error
+            return (isinstance(error, BeginAgain) and self.undos.interrupted_failure()) or error
         self.is_finishing = False
         failure: BaseException | None = await observed(self.context, self.undos.run(error))
         return failure
+
+
+def _restart_in(error: BaseException | None) -> BaseException | None:
+    """Returns the `BeginAgain` that a task group has wrapped, unless another task has failed."""
+    if not isinstance(error, BaseExceptionGroup) or error.split(BeginAgain)[1] is not None:
+        return None
+    first: BaseException = error.exceptions[0]
+    return _restart_in(first) or first

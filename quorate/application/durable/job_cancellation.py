@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 from ...clients.strict_mode import warn_once
 from ...errors import ReplayDiverged
 from ...wire.compatibility import CANCELLED_FINALLY
+from ...wire.durable import JOB_CANCELLED
 from .calls_from_sync_functions import STOP_SECONDS
 from .clean_up_blocks import chain, is_cleaning_up, stack
-from .recorded_cancels_and_timeouts import JOB_CANCELLED
 from .replay_order import ORDER_SECONDS, REACH_SECONDS, THREAD_SECONDS
 from .task_scope import START
 
@@ -133,7 +133,7 @@ class JobCancellation:
             return ""
         sequencer = self._function.sequencer
         is_checked = sequencer.checks_release and sequencer.is_new(call)
-        return self._function.expected.skipped_work(call.key) if is_checked else ""
+        return self._function.rule.skipped_by(call) if is_checked else ""
 
     def _before_divergence(self, calls: set[OpenCall]) -> Collection[OpenCall] | None:
         """Like `calls_before`, for calls that would skip saved work. They start only if that work
@@ -164,7 +164,7 @@ class JobCancellation:
         if (recorded := self._journal.cancelled_at) is None:
             problem = next(filter(None, map(self._skipped_by, function.open)), "")
             if problem and function.expected.has_effects_ahead:
-                if function.must_follow_journal:
+                if function.rule.is_enforced:
                     function.halt(ReplayDiverged(problem))
                     return
                 function.warn(

@@ -27,7 +27,6 @@ from .sleeps_and_waits import SECONDS_MIN, wait_timeout_seconds
 from .step_result_encoding import (
     StepRefused,
     current_task,
-    decode_step_result,
     encode_step_result,
     result_decoder,
 )
@@ -86,7 +85,7 @@ async def receive(
         is_answered = function.has_saved(("reply", message_id))
         if is_answered or function.has_continued_without(rejection, wait_name, record):
             # An earlier release accepted the message, so skipping it would change the replay.
-            payload = decode_step_result(decode, text, names.key_of(wait_name))
+            payload = await function.decode(decode, text, names.key_of(wait_name), record)
             return Message(message_id, record.event or "", payload)
         wait_name = function.cancelled_waits.next_receives[key] = (*parts, "after", message_id)
         try:

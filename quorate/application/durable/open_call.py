@@ -30,6 +30,7 @@ class OpenCall(Struct, eq=False):
     is_shielded: bool = False  # See `Context.uninterrupted`.
     is_hurried: bool = False  # It times out at once, because a cancellation waits behind it.
     has_undo: bool = False
+    is_named_by_wording: bool = False  # A question without a name.
     is_cut_off_again: bool = False  # Its cancellation is recorded already.
     result: StepView | None = None  # Saved, but not received by the code yet.
     wait: int = 0  # The number of the wait that is open for it at the cluster.

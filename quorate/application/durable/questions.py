@@ -24,7 +24,7 @@ from ..context import CURRENT
 from . import step_names as names
 from .function_attempt import wait_timeout_seconds
 from .step_names import Name
-from .step_result_encoding import StepRefused, current_task, decode_step_result
+from .step_result_encoding import StepRefused, current_task
 from .step_store_interface import DurableRequest
 
 if TYPE_CHECKING:
@@ -86,7 +86,7 @@ async def ask(
     record = await function.wait(wait_name, move)
     if record is None:
         return None
-    value = decode_step_result(decode, bytes(record.result), names.key_of(wait_name))
+    value = await function.decode(decode, bytes(record.result), names.key_of(wait_name), record)
     assert record.ended_at is not None
     return Answer(value, record.by or "", record.ended_at)
 

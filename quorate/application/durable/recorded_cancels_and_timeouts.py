@@ -21,7 +21,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from ...wire import decoders
-from ...wire.durable import CUT_OFF, StepView, decision_name
+from ...wire.durable import CLEANED_UP, CUT_OFF, JOB_CANCELLED, StepView, decision_name
 from .step_store_interface import DurableRequest
 from .task_scope import TIMERS_MAX, TimerId
 
@@ -34,20 +34,18 @@ NOT_PATCHED = "(not patched)"  # `ctx.patched` has returned False.
 HAS_UNDO = "(has undo)"  # A step with an undo begins.
 IN_HANDLER = "(in handler)"  # A call begins in the handler of an error from outside steps.
 NUMBERED = "(numbered)"  # I/O has decided which branch got this unnamed call.
-CLEANED_UP = "(was clean-up)"  # The step has run in the handler of `ERROR_OUTSIDE_STEPS`.
-JOB_CANCELLED = "(job cancelled)"  # The function learnt here that its job was cancelled.
 TOOK_OVER = "(took over)"  # The wait got the event that a cancelled wait had received.
+ABANDONED = "(abandoned)"  # The code has changed or removed this wait.
+RENAMED = "(renamed)"  # The call begins under a new name.
+SKIPPED = "(skipped)"  # After a repair, the function has gone on without this saved work.
+REFUSED = "(refused)"  # The call's result did not fit its type, and the code got that error.
 # Only earlier releases save these two, in place of TIMERS.
 TIMED_OUT = "(still waiting)"  # A timer expired, but the call went on.
 BEGAN_AFTER_TIMER = "(began after a timer)"  # An unknown timer or I/O has caused the call.
 KINDS = (
     CUT_OFF, TIMERS, NOT_PATCHED, HAS_UNDO, IN_HANDLER, NUMBERED, CLEANED_UP, JOB_CANCELLED,
-    TOOK_OVER, TIMED_OUT, BEGAN_AFTER_TIMER,
+    TOOK_OVER, ABANDONED, RENAMED, SKIPPED, REFUSED, TIMED_OUT, BEGAN_AFTER_TIMER,
 )  # fmt: skip
-# The names of failed steps that stand for an error which a replay may not raise again.
-ERROR_OUTSIDE_STEPS = "(error outside steps)"  # Steps have run in its handler.
-UNDOING = "(undoing)"  # The undos of steps run because of it.
-UNDO = "(undo)"  # The last part of the name of such an undo.
 
 
 class SavedInterruption(msgspec.Struct, omit_defaults=True):
@@ -56,6 +54,10 @@ class SavedInterruption(msgspec.Struct, omit_defaults=True):
     `of` is the name of the call, and `after` the number of the last result that the code had
     received. `source` is the name of the wait whose event was taken over. `fired` are the timers
     that have expired. With a `deadline` (Unix time), they have yet to expire at that time.
+
+    For ABANDONED, `source` is the name that holds what the wait has received, and the wait had the
+    timeout `seconds`, which ends at `deadline`. For RENAMED it is the old name, and for SKIPPED a
+    list of names.
 
     Earlier releases saved positions instead: `timers` among the timers of the call's task, from the
     innermost, and `outer_timers` among those of the tasks that await that task. `is_late` means

@@ -198,7 +198,7 @@ class Sequencer:
         function = self._function
         if function.journal.undoing is None or function.is_refused or function.undos.is_running:
             return False
-        if {call.state for call in function.open} != {"waiting"} or self._expected.skipped_undo():
+        if {call.state for call in function.open} != {"waiting"} or function.rule.skipped_undo():
             return False
         error = function.undos.interrupted_failure()
         assert error is not None
@@ -221,7 +221,7 @@ class Sequencer:
         elif self._keeps_order and self._function.is_busy:
             if not (found or self._turns or self._new or self._function.cancellation.is_pending):
                 return self._fire_due() or self._reprieve()
-            seconds = REACH_SECONDS if expected.is_certain(missing) else ORDER_SECONDS
+            seconds = REACH_SECONDS if self._function.rule.must_reach(missing) else ORDER_SECONDS
             if scope.root is not None and self.has_time(missing, seconds):
                 return self._fire_due(only_busy=True)
             self._keeps_order = False
@@ -291,7 +291,13 @@ class Sequencer:
         function = self._function
         if function.sleeps.overtaken():
             return False
-        effect = next((call for call in calls if call.kind not in ("sleep", "value")), None)
+        rule, effect = function.rule, None
+        if self._expected.entries or function.journal.undoing:
+            if rule.added and not function.journal.undoing:  # They may lead to the saved work.
+                calls = [*filter(rule.is_added, calls)] or calls
+            has_effect = (call for call in calls if call.kind not in ("sleep", "value"))
+            checked = has_effect if function.journal.undoing else filter(rule.is_checked, calls)
+            effect = next(checked, None)
         if effect is not None and not function.is_refused and not function.undos.is_running:
             problem = self._problem_of(effect) if self._expected.entries else ""
             if problem is None:
@@ -311,12 +317,16 @@ class Sequencer:
 
     def _problem_of(self, call: OpenCall) -> str | None:
         """Returns why the call must not start, "" if it may, or None if that is not known yet."""
-        expected, scope = self._expected, self._scope
-        in_any_release = expected.skipped_handler() or self._unknown_patch(call)
-        problem = in_any_release or (expected.skipped_work(call.key) if self.checks_release else "")
+        expected, scope, rule = self._expected, self._scope, self._function.rule
+        in_any_release = (
+            expected.skipped_handler() or self._unknown_patch(call) or rule.misled(call)
+        )
+        problem = in_any_release or (rule.skipped_by(call) if self.checks_release else "")
         if not problem or self._function.undos.interrupted_failure():
             return ""
-        if not (in_any_release or self._function.must_follow_journal):
+        if added := [*filter(rule.is_added, self._function.open)]:  # Saved work may follow them.
+            return "" if all(each.state == "waiting" for each in added) else None
+        if not (in_any_release or rule.is_enforced):
             has_waited = scope.root is not None and not self._keeps_order
             if has_waited or not self._function.is_busy:
                 self.checks_release = False
@@ -344,9 +354,9 @@ class Sequencer:
         """Returns the error for a patch that the code has not asked for. Without `strict` it only
         warns, because the manual of release 0.2.0 said to remove the call."""
         context = self._function.context
-        if not (problem := self._expected.unknown_patch(call.key)):
+        if not (problem := self._expected.unknown_patch(call.key, self._function.rule.is_excused)):
             return ""
-        if REMOVED_PATCHES.applies_to(context._mode):
+        if REMOVED_PATCHES.applies_to(context._mode) or self._function.rule.covers_all_releases:
             return (
                 f"{problem} The job was stopped before that had an effect. If this step is new, "
                 "move it after the ctx.patched() call. After a rollback, deploy a release that "

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -74,7 +74,7 @@ class SleepsAndWaits:
         with self._call(name, "sleep") as call:
             call.is_brief = seconds <= BRIEF_SECONDS
             await function.enter(call)
-            record = function.take_record(call)
+            record = await function.take_record(call)
             if record is not None and record.status != "waiting":
                 await function.sequencer.turn(call, journal.place_of(record))
                 return
@@ -130,31 +130,56 @@ class SleepsAndWaits:
             if call.handled is not None and call.is_brief and function.undos.may_compensate(call):
                 function.undos.note_handler(call.handled, call.key)
             cancelled.note_begun(call, wanted)
+            function.send_deferred_closes(call.key)
             await function.enter(call)
+            if wanted.question is not None and function.expected.entries:
+                self._note_question(call, wanted.question.text)
             if call.key in cancelled.keys:  # Its earlier wait may have ended before it was closed.
                 with function.sequencer.holding():
                     await function.poll()
+            latest_due = math.inf
+            if function.expected.entries:
+                await function.changed_waits.follow(call, wanted)
+                if wanted.question is not None and call.key in self._journal.opened:
+                    latest_due = function.changed_waits.due_of_question(call.key, wanted)
             number, due = self.take_opened(call.key)
-            if (record := function.take_record(call)) is not None:
+            if (record := await function.take_record(call)) is not None:
                 await function.sequencer.turn(call, record.number)
             elif number:
                 call.wait = number
                 cancelled.report_unclaimed()
-                record = await self._await_result(call, due)
+                record = await self._await_result(call, min(due, latest_due))
                 function.go_live()
             else:
                 record = await self._open_wait(call, wanted, value)
             cancelled.note_returned(call.key)
         return None if record is None or record.status == "missed" else record
 
+    def _note_question(self, call: OpenCall, text: str) -> None:
+        """A question without a name is saved under its wording, also if it has a name by now."""
+        with suppress(StepNameError):  # The wording is too long for a name.
+            wording = names.key_of(text)
+            call.is_named_by_wording = wording == call.key
+            record = self._journal.saved.get(wording) or self._journal.opened.get(wording)
+            is_next = record is not None and record is self._function.rule.next_record()
+            is_saved = call.key in self._journal.saved or call.key in self._journal.opened
+            if is_next and not is_saved:
+                self._journal.rename(wording, call.key)
+
     async def _open_wait(
         self, call: OpenCall, move: DurableRequest, value: Callable[[], Awaitable[Raw]] | None
     ) -> StepView | None:
         function, cancelled = self._function, self._function.cancelled_waits
         await function.admit(call)
+        if function.expected.entries and move.events:
+            await function.changed_waits.abandon_rivals(move)
         if cancelled.keys and (record := await cancelled.take_over(call, move)) is not None:
             return record
         to_seconds(move.seconds)
+        if self._journal.abandoned:
+            move = replace(
+                move, seconds=function.changed_waits.seconds_left(call.key, move.seconds)
+            )
         if call.is_hurried:
             move = replace(move, seconds=SECONDS_MIN)
         if value is not None:

@@ -9,29 +9,39 @@ from collections import deque
 from contextvars import Context as Variables
 from datetime import datetime
 from functools import cached_property
+from typing import Any
 
 from msgspec.structs import replace
 
-from ...wire.durable import UNCLAIMED_EVENT, StepView, decision_name
-from . import step_names as names
-from .recorded_cancels_and_timeouts import (
+from ...wire.durable import (
     ERROR_OUTSIDE_STEPS,
-    HAS_UNDO,
-    IN_HANDLER,
     JOB_CANCELLED,
-    NOT_PATCHED,
-    NUMBERED,
-    TIMERS,
-    TOOK_OVER,
+    UNCLAIMED_EVENT,
     UNDO,
     UNDOING,
+    StepsAnswer,
+    StepView,
+    decision_name,
+)
+from . import step_names as names
+from .recorded_cancels_and_timeouts import (
+    ABANDONED,
+    HAS_UNDO,
+    IN_HANDLER,
+    NOT_PATCHED,
+    NUMBERED,
+    REFUSED,
+    RENAMED,
+    SKIPPED,
+    TIMERS,
+    TOOK_OVER,
     SavedInterruption,
     interruption_of,
 )
-from .step_names import Name
 from .step_store_interface import Store
 
 PATCHED = "patched"  # The part of a name that marks the record of `ctx.patched`.
+UNDO_END = b',"%b"]' % UNDO.encode()  # The end of the key of an undo.
 SLEEP_RESULT = b"true"  # The result of a sleep whose end was saved, because other calls were open.
 
 # The first part of the name of a receive that only looks for an older message than a cancelled
@@ -62,10 +72,20 @@ class StepJournal:
         self.unclaimed: list[bytes] = []  # See `OLDER_MESSAGE` and `UNCLAIMED_EVENT`.
         self.inherited = 0  # So many records are events from before `BeginAgain`.
         self.origins: dict[int, int] = {}  # For an event that was taken over: its first number.
-        self.first_seen = 0  # The number of the last record from before this attempt.
         self.last_began = 0  # How many records existed when an earlier attempt last began a call.
         self.release_since: int | None = None  # See `StepsAnswer`, also for the next field.
         self.was_interrupted = False
+        self.seen_if_interrupted = 0  # The last record that an interrupted attempt may have seen.
+        self.key_round: int | None = None  # See `StepsAnswer`, also for the next three fields.
+        self._unchecked: tuple[int, int] | None = None
+        self._is_accepted = False
+        self.unread: dict[str, str] = {}
+        self.skipped: set[bytes] = set()  # See `SKIPPED`.
+        self.refused: set[bytes] = set()  # See `REFUSED`.
+        self.abandoned: dict[bytes, SavedInterruption] = {}  # The first decision for each wait.
+        self.later_names: dict[bytes, bytes] = {}  # See `RENAMED`.
+        self.times_undone: dict[bytes, int] = {}  # By the key of the undo.
+        self.has_calls = False  # A child job has ended.
         self.cancellation = 0  # The number of the record that says that the job is cancelled.
         self.last_step = 0  # The number of the last step that an earlier attempt has saved.
         self._renamed: dict[bytes, bytes] = {}  # old names to new ones
@@ -126,8 +146,10 @@ class StepJournal:
                     self._end_times.append(item.ended_at)
                     self._numbers.append(item.number)
         self.created_at = "" if answer.created_at is None else answer.created_at.isoformat()
-        self.first_seen, self.release_since = self.seen, answer.release_since
-        self.was_interrupted = answer.was_interrupted
+        self.release_since = answer.release_since
+        self.key_round = answer.key_round
+        if self.seen or self.opened or answer.was_interrupted:
+            self._note_history(answer)
         if (last := self.in_handler) is not None:
             calls = (*self.saved.values(), *self.opened.values())
             later = (each for each in calls if each.began > last.number and each.kind != "sleep")
@@ -138,15 +160,54 @@ class StepJournal:
         self.restarts, self.holds = answer.restarts, answer.holds
         self.room_pause_seconds = answer.room_pause_seconds
 
+    def _note_history(self, answer: StepsAnswer) -> None:
+        self._unchecked, self._is_accepted = answer.unchecked, answer.is_accepted
+        self.was_interrupted, self.unread = answer.was_interrupted, answer.unread
+        if answer.was_interrupted:
+            ends, at = zip(self._numbers, self._end_times, strict=True), answer.interrupted_at
+            unseen = (number for number, ended_at in ends if at is not None and ended_at > at)
+            self.seen_if_interrupted = max(min(unseen, default=self.seen + 1) - 1, self.last_began)
+
     def _drop_undone_steps(self) -> None:
         """Makes a retried job repeat the steps that were undone, unless it continues its undos."""
         undoing_from = self.undoing.number if self.undoing else self.cancellation or math.inf
-        for key, step in [*self.saved.items()]:
-            undo = self.saved.get(undo_key := decision_name(key, UNDO))
-            if undo is not None and undo.number < undoing_from:
-                del self.saved[undo_key]
-                if step.number < undo.number and undo.status == "completed":
-                    del self.saved[key]
+        undos = {key: each for key, each in self.saved.items() if key.endswith(UNDO_END)}
+        stale = {key: each for key, each in undos.items() if each.number < undoing_from}
+        for key, step in [*self.saved.items()] if stale else ():
+            undo = self._latest_undo(key, stale)
+            if key in stale:
+                del self.saved[key]
+            elif undo is not None and step.number < undo.number and undo.status == "completed":
+                del self.saved[key]
+                if self._unchecked is not None:  # The step may now have another result.
+                    self._unchecked = min(self._unchecked[0], step.number), self._unchecked[1]
+
+    def _latest_undo(self, key: bytes, undos: dict[bytes, StepView]) -> StepView | None:
+        found = (
+            undos.get(decision_name(each, UNDO)) for each in (key, self.later_names.get(key, key))
+        )
+        return max(filter(None, found), key=lambda each: each.number, default=None)
+
+    def is_unchecked(self, record: StepView) -> bool:
+        """Returns whether a repair allows the replay to go on without this work."""
+        if self._unchecked is None:
+            return False
+        after, until = self._unchecked
+        return (
+            record.number > after
+            and (record.number if record.kind == "step" else record.began) <= until
+        )
+
+    def is_accepted(self, record: StepView) -> bool:
+        return self._is_accepted and self.is_unchecked(record)
+
+    def note_abandoned(self, decision: SavedInterruption) -> None:
+        """Sets aside what the wait has received, for whichever wait takes it over."""
+        key, holder = self.key_of(decision.of), names.read(decision.source)
+        self.abandoned.setdefault(key, decision)
+        if (record := self.saved.pop(key, None)) is not None:
+            self.saved[holder] = record
+            self.unclaimed.append(holder)
 
     def _add_record(self, key: bytes, item: StepView) -> None:
         if item.name == UNDOING:
@@ -161,6 +222,10 @@ class StepJournal:
                 is_patch = isinstance(item.name, list) and PATCHED in item.name[:-1]
                 if is_patch and bytes(item.result) == b"true":
                     self.patches.append(item)
+                elif item.status == "completed" and key.endswith(UNDO_END):
+                    self.times_undone[key] = self.times_undone.get(key, 0) + 1
+            elif item.kind == "job":
+                self.has_calls = True
             elif isinstance(item.name, list) and item.name[:1] == [OLDER_MESSAGE]:
                 self.unclaimed.append(key)
             elif isinstance(item.name, list) and item.name[:1] == [UNCLAIMED_EVENT]:
@@ -183,7 +248,16 @@ class StepJournal:
             self.cancelled_at = decision
         elif decision.kind == NOT_PATCHED:
             self.not_patched.add(self.key_of(decision.of))
+        elif decision.kind == ABANDONED:
+            self.note_abandoned(decision)
+        elif decision.kind == RENAMED:
+            self.later_names[names.read(decision.source)] = names.read(decision.of)
+        elif decision.kind == SKIPPED:
+            self.skipped.update(map(names.read, decision.source))
+        elif decision.kind == REFUSED:
+            self.refused.add(self.key_of(decision.of))
         elif decision.kind != TOOK_OVER:
+            self.abandoned.pop(self.key_of(decision.of), None)  # The name is free again.
             self.decisions.setdefault(self.key_of(decision.of), deque()).append(decision)
         elif (event := self.saved.pop(self.key_of(decision.source), None)) is not None:
             taken_over = replace(event, number=item.number, began=item.began)
@@ -244,16 +318,33 @@ class StepJournal:
 
     # -- names -----------------------------------------------------------------------------------
 
-    def rename(self, old: Name, new: Name) -> None:
+    def rename(self, old_key: bytes, new_key: bytes) -> None:
         """Makes records that were saved under the old name available under the new name."""
-        old_key, new_key = names.key_of(old), names.key_of(new)
-        self._renamed[old_key], self.first_names[new_key] = new_key, old_key
-        if old_key in self.saved and new_key not in self.saved:
-            self.saved[new_key] = self.saved.pop(old_key)
-        if old_key in self.opened and new_key not in self.opened:
-            self.opened[new_key] = self.opened.pop(old_key)
-        if old_key in self.decisions and new_key not in self.decisions:
-            self.decisions[new_key] = self.decisions.pop(old_key)
+        self.first_names[new_key] = old_key
+        self.first_names[decision_name(new_key, UNDO)] = decision_name(old_key, UNDO)
+        self._move(old_key, new_key)
+
+    def find_renamed(self, key: bytes) -> None:
+        """After a rollback, makes records that have a newer name available under this one."""
+        if key in self.later_names and key not in self._renamed:
+            self._move(self.later_names.pop(key), key)
+
+    def _move(self, source: bytes, target: bytes) -> None:
+        tables: list[dict[bytes, Any]] = [
+            self.saved,
+            self.opened,
+            self.decisions,
+            self.abandoned,
+            self.times_undone,
+        ]
+        undos = decision_name(source, UNDO), decision_name(target, UNDO)
+        for old_key, new_key in ((source, target), undos):
+            self._renamed[old_key] = new_key
+            for table in tables:
+                if old_key in table and new_key not in table:
+                    table[new_key] = table.pop(old_key)
+        if source in self.refused:
+            self.refused.add(target)
 
     def key_of(self, name: object) -> bytes:
         key = names.read(name)

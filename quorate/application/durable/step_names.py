@@ -13,6 +13,15 @@ from ...wire.durable import NAME_BYTES_MAX, name_text
 from ...wire.durable import Name as Name  # noqa: PLC0414
 
 _PARTS: ContextVar[tuple[Name, ...]] = ContextVar("quorate_parts", default=())
+_KINDS = {
+    "step": "a step",
+    "sleep": "a sleep",
+    "wait": "a wait",
+    "event": "a wait for an event",
+    "message": "a wait for a message",
+    "question": "a question",
+    "job": "a call of a task",
+}
 
 
 class StepNameError(NonRetryable, ValueError):
@@ -90,6 +99,23 @@ def _is_name(name: object) -> bool:
 def format_key(key: bytes) -> str:
     """Formats a key for display, as in `mail / ann@example.org`."""
     return name_text(msgspec.json.decode(key))
+
+
+def begins_with(key: bytes, prefixes: Iterable[bytes]) -> bool:
+    """Returns whether a name is one of `prefixes`, or continues one with further parts."""
+    return any(_parts(key).startswith(_parts(prefix)) for prefix in prefixes)
+
+
+def _parts(key: bytes) -> bytes:
+    return (key[1:-1] if key.startswith(b"[") else key) + b","
+
+
+def other_kind(key: bytes, saved_kind: str, kind: str) -> str:
+    """Returns the message for a name that the code now uses for another kind of call."""
+    return (
+        f"{format_key(key)!r} was the name of {_KINDS[saved_kind]} in an earlier attempt of this "
+        f"job, and is the name of {_KINDS[kind]} now. Give the new call a name of its own."
+    )
 
 
 def read(stored_name: object) -> bytes:

@@ -33,9 +33,13 @@ class Options(NamedTuple):
     timeout_seconds: float | None = None
     undo: Callable[[Any], Callable[[], Awaitable[Any]]] | None = None  # It binds the result.
     kind: str = "step"  # "value" for a step without an effect, such as `ctx.now`
+    undo_retries: int | None = None
+    is_undo: bool = False
 
 
 NO_OPTIONS = Options()
+# The delay between the tries of an undo doubles from a second to an hour. They last about a day.
+UNDO_RETRIES, UNDO_DELAY_SECONDS_MAX = 35, 3_600.0
 
 
 class RetryState(msgspec.Struct):
@@ -97,6 +101,8 @@ class StepRetries(msgspec.Struct):
         encoded = Raw(msgspec.json.encode(RetryState(self._count, kind, message)))
         after_ms = retry_after_ms(error)
         pause = None if after_ms is None else after_ms / 1000
+        if pause is None and self._options.is_undo and self._options.max_retries is not None:
+            pause = min(2.0 ** min(self._count - 1, UNDO_RETRIES), UNDO_DELAY_SECONDS_MAX)
         return DurableRequest(
             "tried", self._key, encoded, began, self.seconds, known=self._count, pause=pause
         )

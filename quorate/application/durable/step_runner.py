@@ -10,6 +10,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Raw
+from msgspec.structs import replace
 
 from ...wire.durable import STEPS_MAX, StepView
 from . import saved_errors, stream_chunks
@@ -45,7 +46,7 @@ class StepRunner:
         self._cancelled_steps: set[bytes] = set()  # They may have sent stream chunks.
         self._capacity_checked_at = -math.inf
 
-    async def run(  # noqa: PLR0912  (a helper would cost every step a call)
+    async def run(  # noqa: PLR0912, PLR0915  (a helper would cost every step a call)
         self, step: OpenCall, call: Call, options: Options, record: StepView | None
     ) -> bytes:
         """Returns the saved result, or raises the saved error. `record` has the earlier tries."""
@@ -76,21 +77,33 @@ class StepRunner:
                     await threads.stop()  # Its time is up, but its thread may still run.
                     await self._save_failure(step, move, error)
                     continue
-                text = encode_step_result(value, key, step.codec)
-                if options.undo is not None:
-                    function.undos.note_result(key, function.known + 1, text)
-                    if deferred is not None:
-                        raise deferred
-                if self._context.has_sent and (chunks := self._context.sending) is not None:
-                    await chunks.taken()  # A replay of the step sends no chunks.
-                if function.decisions.are_unsaved and not (
-                    self._context.cancelled or function.is_refused
-                ):
-                    await function.decisions.save()  # A replay must not deliver the result first.
-                if function.unacknowledged:
-                    function.unacknowledged.discard(key)
-                move = DurableRequest("completed", key, Raw(text), began, tries.seconds)
-                await function.send_move(move, step)
+                try:
+                    text = encode_step_result(value, key, step.codec)
+                    if step.has_undo:
+                        function.undos.note_result(key, function.known + 1, text)
+                        if deferred is not None:
+                            raise deferred
+                    if self._context.has_sent and (chunks := self._context.sending) is not None:
+                        await chunks.taken()  # A replay of the step sends no chunks.
+                    if function.decisions.are_unsaved and not (
+                        self._context.cancelled or function.is_refused
+                    ):
+                        await (
+                            function.decisions.save()
+                        )  # A replay must not deliver the result first.
+                    if function.unacknowledged:
+                        function.unacknowledged.discard(key)
+                    move = DurableRequest("completed", key, Raw(text), began, tries.seconds)
+                    if options.is_undo:  # Only the HTTP route tells an undo from other steps.
+                        move = replace(move, is_shown=True)
+                    await function.send_move(move, step)
+                except StepRefused as refusal:
+                    text = None
+                    try:
+                        await self._save_refusal(step, refusal, value, began)
+                    finally:
+                        if deferred is not None:
+                            raise deferred
             except asyncio.CancelledError:
                 self._on_cancelled(step, threads, tries, began, text)
                 raise
@@ -122,6 +135,16 @@ class StepRunner:
         stream_chunks.invalidate_chunks(self._context, step.key)
         await self._wait_before_retry(step, self._store.time() + answer.seconds)
 
+    async def _save_refusal(
+        self, step: OpenCall, refusal: StepRefused, value: Any, began: int
+    ) -> None:
+        """Fails a step whose result cannot be saved, so that no replay runs it again."""
+        if step.has_undo:
+            outcome = await self._function.undos.undo_unsaved(step.key, value, began)
+            refusal = StepRefused(f"{str(refusal).rstrip('.')}. {outcome}")
+        saved = saved_errors.encode_error(refusal, names.format_key(step.key))
+        await self._save_failure(step, DurableRequest("failed", step.key, saved, began), refusal)
+
     async def _resume_step(
         self, step: OpenCall, tries: StepRetries, record: StepView | None
     ) -> None:
@@ -139,7 +162,7 @@ class StepRunner:
     async def _await_ownership_and_capacity(self, step: OpenCall) -> None:
         """Returns when this attempt certainly owns the job, and the cluster can save a result."""
         await self.wait_for_capacity(step)
-        if self._function.known >= STEPS_MAX:
+        if self._function.known >= STEPS_MAX and not self._function.undos.is_running:
             raise StepRefused(
                 f"Step {names.format_key(step.key)!r} was not started, because a job has at "
                 f"most {STEPS_MAX} steps and waits. Raise BeginAgain to restart the job "

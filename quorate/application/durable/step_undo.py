@@ -7,29 +7,25 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
 import msgspec
+from msgspec import Raw
 
 from ...clients.strict_mode import warn_once
 from ...errors import BeginAgain, NonRetryable, ReplayDiverged
 from ...wire.compatibility import STEPS_IN_HANDLERS
-from ..attempts.exception_reports import is_retry_later
+from ...wire.durable import CLEANED_UP, ERROR_OUTSIDE_STEPS, UNDO, UNDOING, decision_name
+from ..attempts.exception_reports import exception_message, is_retry_later
 from . import saved_errors
 from . import step_names as names
-from .recorded_cancels_and_timeouts import (
-    CLEANED_UP,
-    ERROR_OUTSIDE_STEPS,
-    HAS_UNDO,
-    IN_HANDLER,
-    UNDO,
-    UNDOING,
-)
+from .recorded_cancels_and_timeouts import HAS_UNDO, IN_HANDLER
 from .step_result_encoding import decode_step_result
+from .step_retries import UNDO_RETRIES, Options
 from .step_store_interface import DurableRequest
+from .step_threads import STEP, StepThreads
 
 if TYPE_CHECKING:
     from ...clients.payloads import Decoder
     from .function_attempt import Function
     from .open_call import OpenCall
-    from .step_retries import Options
 
 HANDLED_MAX = 100
 
@@ -50,6 +46,7 @@ class Undos:
         self.declared[step.key], step.has_undo = (options, decode), True
         self._function.promise.note_found()
         await journal.ready()
+        journal.find_renamed(step.key)
         if (record := journal.saved.get(step.key)) and record.status == "completed":
             self.note_result(step.key, record.number, bytes(record.result))
         elif journal.was_interrupted and step.key in journal.with_undo and record is None:
@@ -110,7 +107,7 @@ class Undos:
         key = self._clean_up_step(error)
         if key is None or function.has_raised(error) or isinstance(error, BeginAgain):
             return
-        if not self._is_final(error):
+        if not self.is_final(error):
             function.go_live()
             cause = (
                 f"the step {names.format_key(key)!r} has run in the handler of this "
@@ -155,7 +152,7 @@ class Undos:
                 return key
         return None
 
-    def _is_final(self, error: BaseException) -> bool:
+    def is_final(self, error: BaseException) -> bool:
         context = self._function.context
         if self._function.has_raised(error):
             return True
@@ -172,9 +169,9 @@ class Undos:
         """Raises ReplayDiverged if they are, but the replay has not registered all of them."""
         function = self._function
         is_over = function.context.is_cleaning_up or function.journal.undoing is not None
-        if not (is_over or (error is not None and self._is_final(error))):
+        if not (is_over or (error is not None and self.is_final(error))):
             return False
-        if problem := function.expected.skipped_undo():
+        if problem := function.rule.skipped_undo():
             has_acted = self._handled or function.is_live
             if error is not None and has_acted and not (is_over or function.journal.cancellation):
                 await self._save_error(UNDOING, error)  # The next replay may only run the undos.
@@ -200,10 +197,40 @@ class Undos:
                 undo = options.undo(decode_step_result(decode, self._results[key][1], key))
                 parts = name if isinstance(name, tuple) else (name,)
                 with function.context.uninterrupted():
-                    await function.run((*parts, UNDO), _without_result(undo), None)
+                    await function.run(
+                        (*parts, UNDO), _without_result(undo), None, self._options(options)
+                    )
             except Exception as failure:
                 failures.append(failure)
         return failures[0] if failures else error
+
+    def _options(self, step_options: Options) -> Options:
+        """An attempt that is past its timeout cannot wait long, so it uses the job's retries."""
+        if self._function.context.is_stopped:
+            return Options(is_undo=True)
+        retries = step_options.undo_retries
+        return Options(UNDO_RETRIES if retries is None else retries, is_undo=True)
+
+    async def undo_unsaved(self, key: bytes, value: Any, began: int) -> str:
+        """Tries the undo of a step whose result cannot be saved, while that result is still in
+        memory. Returns a sentence about the outcome."""
+        (options, _), undo_key = self.declared[key], decision_name(key, UNDO)
+        assert options.undo is not None
+        self._results.pop(key, None)
+        token = STEP.set(StepThreads(undo_key))
+        try:
+            await options.undo(value)()
+        except Exception as error:
+            return f"The step's undo has failed too: {exception_message(error)}"
+        finally:
+            STEP.reset(token)
+        move = DurableRequest("completed", undo_key, Raw(b"null"), began, is_shown=True)
+        await self._function.send_move(move)
+        return "The step was undone."
+
+    async def fail_in_next_attempt(self, error: BaseException) -> None:
+        """Makes the next attempt run the undos, and then fail with this error."""
+        await self._save_error(UNDOING, error)
 
 
 def _as_name(stored: Any) -> Any:

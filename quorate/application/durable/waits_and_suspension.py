@@ -215,6 +215,9 @@ class OpenWaits:
         function, code = self._function, "news"
         with function.sequencer.holding():
             try:
+                if function.expected.entries and not await function.end_replay():
+                    return
+                function.send_deferred_closes()
                 self._save_long_timers()
                 await function.decisions.save()
                 if function.calls and function.promise.is_outdated:

@@ -15,7 +15,9 @@ from ...errors import (
     NotFound,
     PayloadInvalid,
     QuorateError,
+    ReplyUnknown,
     ResultTimeout,
+    Unavailable,
 )
 from ...wire.compatibility import CHANGED_VALUES
 from ...wire.mailboxes import DEFAULT_TOPIC, MailboxView, MessageView, SentMessage, StateView
@@ -170,13 +172,18 @@ class Messages(Resource[MessageView]):
         timeout: Duration | None = None,
         idempotency_key: str | None = None,
     ) -> Any:
-        """Sends a message and returns the function's reply. Raises as `send` and `reply` do."""
+        """Sends a message and returns the function's reply. Raises as `send` and `reply` do. If
+        the cluster becomes unavailable after it has stored the message, raises OutcomeUnknown with
+        `job_id` and `message_id`."""
         _deadline_after(timeout)  # A wrong timeout or type must not send the message.
         payloads.decoder_for(returns, "the reply")
         sent = await self.send(
             to, payload, topic=topic, expects_reply=True, idempotency_key=idempotency_key
         )
-        return await self.reply(sent.job_id, sent.id, returns=returns, timeout=timeout)
+        try:
+            return await self.reply(sent.job_id, sent.id, returns=returns, timeout=timeout)
+        except Unavailable as error:
+            raise ReplyUnknown(str(error), job_id=sent.job_id, message_id=sent.id) from error
 
     async def reply(
         self, job_id: str, message_id: str, *, returns: Any = Any, timeout: Duration | None = None

@@ -1,0 +1,203 @@
+"""Makes the waits of earlier attempts follow the code, after a release has changed or removed them.
+
+Such a wait is *abandoned*: it is closed, and what it has received passes to the next wait that
+accepts it, as after a cancellation (cancelled_waits.py). A wait that the code still has is then
+opened again. Its timeout counts from when it was first opened.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from . import step_names as names
+from .recorded_cancels_and_timeouts import ABANDONED
+from .sleeps_and_waits import SECONDS_MIN
+from .step_store_interface import DurableRequest
+
+if TYPE_CHECKING:
+    from ...wire.durable import StepView
+    from .function_attempt import Function
+    from .open_call import OpenCall
+
+TOLERANCE_SECONDS = 5.0  # Deadlines that differ by less count as the same.
+CONSUMERS = ("event", "message")
+
+
+class ChangedWaits:
+    """Compares the saved waits of one attempt with the waits of its code."""
+
+    def __init__(self, function: Function) -> None:
+        self._function, self._journal = function, function.journal
+
+    # -- waits that the code has reached ---------------------------------------------------------
+
+    async def follow(self, call: OpenCall, wanted: DurableRequest) -> None:
+        """Abandons the saved wait of this call if the code now wants another one."""
+        function, journal = self._function, self._journal
+        record = journal.saved.get(call.key) or journal.opened.get(call.key)
+        if record is None or record.kind in ("step", "sleep") or record.status == "missed":
+            return
+        had, wants = _kind_of(record), _wanted_kind(wanted)
+        if had != wants and ("job" in (had, wants) or not self._is_unconsumed(record)):
+            await function.stop(names.other_kind(call.key, had, wants))
+        if had == wants and not self._is_outdated(call.key, record, wanted):
+            return
+        function.expected.reach(record)
+        await function.admit(call)
+        await self._abandon(call.key, keeps_answer=had == wants)
+
+    def _is_outdated(self, key: bytes, record: StepView, wanted: DurableRequest) -> bool:
+        if record.status == "waiting":
+            if _split(record.event or "") != _split(", ".join(wanted.events)):
+                return True
+            actual = self._deadline_of(record)
+            change = self._wanted_deadline(key, record, wanted.seconds) - actual
+            # A question that is asked again gets another link, so it is kept if possible.
+            return (change if wanted.question else abs(change)) > TOLERANCE_SECONDS
+        if not (wanted.events and self._is_unconsumed(record)):
+            return False
+        if record.event not in wanted.events:
+            return True
+        if record.message_id:
+            unread = (self._journal.unread.get(topic) for topic in wanted.events)
+            return any(int(each) < int(record.message_id) for each in unread if each)
+        # Only a new wait can show whether an added event had arrived earlier.
+        may_be_new = len(wanted.events) > 1 and not self._is_of_this_release(record)
+        return may_be_new and self._function.rule.covers_all_releases
+
+    def _is_unconsumed(self, record: StepView) -> bool:
+        """Whether no attempt can have acted on the end of this wait."""
+        journal = self._journal
+        if record.status == "waiting":
+            return True
+        return record.number > max(journal.last_began, journal.seen_if_interrupted)
+
+    def _is_of_this_release(self, record: StepView) -> bool:
+        since = self._journal.release_since
+        return since is not None and record.began > since
+
+    # -- timeouts --------------------------------------------------------------------------------
+
+    def _now(self) -> float:
+        return self._function.store.now().timestamp()
+
+    def _deadline_of(self, opened: StepView) -> float:
+        """Returns when an open wait times out, in Unix time. It is 0 for a child job."""
+        if opened.due_seconds is None:
+            return 0.0
+        return self._now() + self._journal.due_of(opened) - self._function.store.time()
+
+    def _wanted_deadline(self, key: bytes, opened: StepView, seconds: float) -> float:
+        actual, first = self._deadline_of(opened), self._journal.abandoned.get(key)
+        if not (actual and opened.seconds):
+            return actual
+        if first is not None and first.deadline:
+            return self._moved(first.deadline, first.seconds, seconds)
+        if self._is_of_this_release(opened):
+            return actual
+        return self._moved(actual, opened.seconds, seconds)
+
+    def _moved(self, deadline: float, old_seconds: float, seconds: float) -> float:
+        """Returns the deadline after a timeout has changed from `old_seconds` to `seconds`. Code
+        that computes the timeout from the clock asks for the time that is left."""
+        left = max(deadline - self._now(), 0.0)
+        if seconds < 0 or not old_seconds or abs(seconds - left) <= TOLERANCE_SECONDS:
+            return deadline
+        return deadline - old_seconds + seconds
+
+    def due_of_question(self, key: bytes, wanted: DurableRequest) -> float:
+        """Returns when an open question times out for this code, on the store's clock."""
+        deadline = self._wanted_deadline(key, self._journal.opened[key], wanted.seconds)
+        return self._function.store.time() + deadline - self._now()
+
+    def seconds_left(self, key: bytes, seconds: float) -> float:
+        """Returns the timeout with which to open a wait that may have been abandoned."""
+        first = self._journal.abandoned.get(key)
+        if first is None or not first.deadline or not seconds:
+            return seconds
+        return max(self._moved(first.deadline, first.seconds, seconds) - self._now(), SECONDS_MIN)
+
+    # -- waits that the code has not reached -----------------------------------------------------
+
+    async def abandon_removed(self) -> None:
+        """Abandons the waits that the code has declared as removed."""
+        rule = self._function.rule
+        for record in self._unreached():
+            if rule.is_removed(record):
+                await self._abandon(self._journal.key_of(record.name))
+
+    async def abandon_rivals(self, wanted: DurableRequest) -> None:
+        """Abandons the waits that would keep an event or message from a new wait."""
+        for record in self._unreached():
+            is_shared = not _split(record.event or "").isdisjoint(_split(", ".join(wanted.events)))
+            if _kind_of(record) == _wanted_kind(wanted) and is_shared:
+                await self._abandon(self._journal.key_of(record.name))
+
+    async def abandon_unreached(self) -> None:
+        """Abandons the waits for events and messages, before the function is suspended or ends."""
+        for record in self._unreached():
+            if _kind_of(record) in CONSUMERS or self._journal.is_accepted(record):
+                await self._abandon(self._journal.key_of(record.name))
+
+    def _unreached(self) -> list[StepView]:
+        """Returns the unreached waits that may be given up, and on which no attempt has acted."""
+        rule = self._function.rule
+        return [
+            record
+            for entry in self._function.expected.after(self._journal.last_began)
+            if (record := entry.record) is not None and record.status != "missed"
+            if _kind_of(record) in (*CONSUMERS, "question") and self._is_unconsumed(record)
+            if not rule.must_reach(entry)
+        ]
+
+    # -- abandoning ------------------------------------------------------------------------------
+
+    async def _abandon(self, key: bytes, *, keeps_answer: bool = False) -> None:
+        """The work is in the background, so that a call of this name waits for it."""
+        function = self._function
+        if key not in function.background:
+            function.keep_in_background(key, self._close(key, keeps_answer))
+        closing = function.background[key]
+        await asyncio.wait((closing,))
+        closing.result()
+
+    async def _close(self, key: bytes, keeps_answer: bool) -> None:
+        function, journal = self._function, self._journal
+        deadline = seconds = 0.0
+        if (opened := journal.opened.pop(key, None)) is not None:
+            function.expected.reach(opened)
+            deadline, seconds = self._deadline_of(opened), opened.seconds
+            await function.send_move(DurableRequest("close", key, wait=opened.number))
+            await function.poll()  # The wait may have ended first.
+        if (record := journal.saved.get(key)) is not None:
+            if keeps_answer and _kind_of(record) == "question":
+                return
+            function.expected.reach(record)
+        elif opened is None:
+            return
+        decision = function.decisions.add(ABANDONED, key)
+        decision.source = [ABANDONED, function.sleeps.next_number()]
+        decision.deadline, decision.seconds = deadline, seconds
+        journal.note_abandoned(decision)
+        if record is not None:
+            function.cancelled_waits.keys[msgspec.json.encode(decision.source)] = None
+        await function.decisions.save()
+
+
+def _kind_of(record: StepView) -> str:
+    """The test kit's store shows a question as a wait for no event."""
+    return "question" if record.kind == "event" and not record.event else record.kind
+
+
+def _wanted_kind(wanted: DurableRequest) -> str:
+    if wanted.question is not None:
+        return "question"
+    return {"call": "job", "receive": "message"}.get(wanted.kind, "event")
+
+
+def _split(events: str) -> set[str]:
+    return {*re.split(", |\n", events)}

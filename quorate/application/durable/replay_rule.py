@@ -1,0 +1,230 @@
+"""The rule of every replay: it reaches the saved work before it starts other work or ends.
+
+A named application follows the rule in every release, except for the changes that its code
+declares. Any other application follows it within one release. For both, an error or a reworded
+question never takes the place of saved work. `check-replay` and `apps plan` run this code too.
+
+Each method that judges a replay returns the reason to stop it, or "".
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from ...errors import BeginAgain, NonRetryable
+from ...wire.compatibility import SKIPPED_STEPS, UNDECLARED_CHANGES
+from ...wire.durable import UNDO, StepView, name_text
+from ..attempts.exception_reports import exception_message, is_retry_later, type_name
+from . import step_names as names
+from .recorded_cancels_and_timeouts import SKIPPED
+from .task_scope import START
+
+if TYPE_CHECKING:
+    from .expected_work import Expected
+    from .function_attempt import Function
+    from .open_call import OpenCall
+
+DETERMINISM = (
+    "Code between steps must decide the same way each time: move clock reads, random numbers and "
+    "I/O into steps, and sort sets before you loop over them."
+)
+DECLARE = "declare the change with ctx.added, ctx.removed, ctx.renamed or ctx.patched."
+
+
+class ReplayRule:
+    """Judges the replay of one attempt. `added` and `removed` have the names that the code has
+    declared so far. Each also stands for the longer names that begin with it."""
+
+    def __init__(self, function: Function) -> None:
+        self._function = function
+        self._journal, self._expected = function.journal, function.expected
+        self.added: list[bytes] = []
+        self.removed: list[bytes] = []
+
+    # -- what must be reached --------------------------------------------------------------------
+
+    @property
+    def covers_all_releases(self) -> bool:
+        """Below feature level 14, the cluster does not record which steps a retry repeats."""
+        journal = self._journal
+        is_known = journal.key_round is not None or not journal.restarts
+        return is_known and UNDECLARED_CHANGES.applies_to(self._function.context._mode)
+
+    @property
+    def is_enforced(self) -> bool:
+        """Whether skipped work stops the replay. No program that relies on the warning has a step
+        with an undo, because those are newer."""
+        if SKIPPED_STEPS.applies_to(self._function.context._mode) or self.covers_all_releases:
+            return True
+        return any(map(self.must_reach, self._expected.steps_with_undo()))
+
+    def is_added(self, call: OpenCall) -> bool:
+        return names.begins_with(call.key, self.added)
+
+    def is_removed(self, record: StepView) -> bool:
+        return names.begins_with(self._journal.key_of(record.name), self.removed)
+
+    def is_checked(self, call: OpenCall) -> bool:
+        """Whether a new call counts as other work."""
+        is_harmless = call.kind in ("sleep", "value") and not self.covers_all_releases
+        return not (is_harmless or self.is_added(call))
+
+    def is_excused(self, record: StepView) -> bool:
+        """Whether the code or an operator has given up this work, or only a failure leads to it."""
+        is_undo = isinstance(record.name, list) and record.name[-1:] == [UNDO]
+        if is_undo or self.is_removed(record) or self._journal.is_unchecked(record):
+            return True
+        return names.read(record.name) in self._journal.skipped
+
+    def must_reach(self, entry: Expected) -> bool:
+        record, since = entry.record, self._journal.release_since
+        if record is None:
+            return False
+        if not self.covers_all_releases:
+            if since is None or record.kind == "sleep":
+                return False
+            if (record.number if record.kind == "step" else record.began) <= since:
+                return False
+        return not self.is_excused(record)
+
+    def unreached(self) -> Iterator[StepView]:
+        """Yields the saved work that the replay has not reached, whichever release saved it."""
+        records = (entry.record for entry in self._expected.entries if entry.record is not None)
+        return (record for record in records if not self.is_excused(record))
+
+    # -- judgements ------------------------------------------------------------------------------
+
+    def skipped_work(self, action: str) -> str:
+        """Judges an action that the replay would take now, such as "return"."""
+        entries = self._expected.entries
+        if not self.covers_all_releases:
+            entries = self._expected.after(self._journal.release_since)
+        entry = next(filter(self.must_reach, entries), None)
+        if entry is None or entry.record is None:
+            return ""
+        saved = name_text(entry.record.name)
+        if self.covers_all_releases:
+            return (
+                f"The replay would {action}, but an earlier attempt went on to {saved!r} instead. "
+                f"If the code has changed, {DECLARE} {DETERMINISM}"
+            )
+        return (
+            f"The replay would {action}, but an earlier attempt of the same release went on to "
+            f"{saved!r} instead. {DETERMINISM} Then deploy the fix."
+        )
+
+    def skipped_by(self, call: OpenCall) -> str:
+        if not self.is_checked(call):
+            return ""
+        return self.skipped_work(f"start {names.format_key(call.key)!r}")
+
+    def misled(self, call: OpenCall) -> str:
+        """Judges a new call by the parts of the rule that every application follows."""
+        if (record := self.next_record()) is None:
+            return ""
+        saved = name_text(record.name)
+        if call.is_named_by_wording and record.kind == "question":
+            return (
+                f"The replay would ask {names.format_key(call.key)!r}, but an earlier attempt has "
+                f"asked {saved!r} at this point. A question without `name=` is identified by its "
+                f"wording. If you have reworded it, pass name={saved!r}. Otherwise, {DECLARE}"
+            )
+        if call.handled is not None and self._is_accident(call.handled):
+            return _raised(call.handled, record)
+        return ""
+
+    def early_end(self, error: BaseException | None) -> str:
+        """Judges a function that has returned or raised."""
+        function, branches = self._function, self._function.scope.branches
+        if error is None or isinstance(error, BeginAgain):
+            may_go_on = any(each.is_durable or not self.covers_all_releases for each in branches)
+            return "" if may_go_on else self.skipped_work("return")
+        if not self._is_own_error(error):
+            return ""
+        if self.covers_all_releases:
+            record = next(self.unreached(), None)
+            return "" if record is None else _raised(error, record)
+        has_undos = self._journal.with_undo or self._journal.has_calls
+        if not (has_undos and self._is_accident(error) and function.undos.is_final(error)):
+            return ""
+        record = self.next_record()
+        return "" if record is None else _raised(error, record)
+
+    def early_wait(self) -> str:
+        """Judges a function that only waits."""
+        function = self._function
+        if not self.covers_all_releases or self._journal.undoing or function.undos.is_running:
+            return ""
+        if function.is_busy or function.scope.has_concurrent_io or function.scope.timers:
+            return ""
+        if not function.open or any(map(self.is_added, function.open)):
+            return ""
+        return self.skipped_work(f"wait in {names.format_key(next(iter(function.open)).key)!r}")
+
+    def skipped_undo(self) -> str:
+        """Judges a job that has to run its undos."""
+        for entry in self._expected.steps_with_undo():
+            record = entry.record
+            assert record is not None
+            is_given_up = names.read(record.name) in self._journal.skipped
+            if is_given_up or self.is_removed(record) or self._journal.is_accepted(record):
+                continue
+            return (
+                f"The job must undo the step {name_text(record.name)!r}, but its replay ended "
+                "before that step. It is tried again until a replay reaches the step. To give the "
+                "undo up, declare the step with ctx.removed."
+            )
+        return ""
+
+    def next_record(self) -> StepView | None:
+        """Returns the saved work that should come next, unless the job has gone on without it."""
+        if self._function.is_live:
+            return None
+        for entry in self._expected.ahead():
+            record = entry.record
+            if record is None or self.is_excused(record):
+                continue
+            if record.status != "waiting" or record.began >= self._journal.last_began:
+                return record
+        return None
+
+    def _is_own_error(self, error: BaseException) -> bool:
+        """Whether this replay's code has caused the error, and no earlier attempt has acted on
+        it."""
+        if not isinstance(error, Exception) or isinstance(error, BeginAgain):
+            return False
+        if is_retry_later(error) or self._function.has_raised(error):
+            return False
+        return not (self._journal.undoing or self._journal.has_outside_error)
+
+    def _is_accident(self, error: BaseException) -> bool:
+        """Without a name, a program may give a job up at any point of a replay."""
+        is_deliberate = isinstance(error, NonRetryable) and error.code == NonRetryable.code
+        is_timeout = isinstance(error.__context__, asyncio.CancelledError)
+        return self._is_own_error(error) and not (is_deliberate or is_timeout)
+
+    # -- repairs ---------------------------------------------------------------------------------
+
+    def record_skipped(self) -> None:
+        """Records which of the unchecked work the function has left out. The cluster checks the
+        rest again once the function is suspended."""
+        records = (entry.record for entry in self._expected.entries if entry.record is not None)
+        journal = self._journal
+        left_out = [
+            record.name
+            for record in records
+            if journal.is_unchecked(record) and names.read(record.name) not in journal.skipped
+            if journal.is_accepted(record) or names.read(record.name) not in journal.with_undo
+        ]
+        if left_out:
+            self._function.decisions.add(SKIPPED, START).source = left_out
+            journal.skipped.update(map(names.read, left_out))
+
+
+def _raised(error: BaseException, record: StepView) -> str:
+    return (
+        f"The replay raises {type_name(error)}: {exception_message(error)}. An earlier attempt has "
+        f"passed this point and went on to {name_text(record.name)!r}, so no handler or undo runs."
+    )
