@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from ..application.attempts.exception_reports import exception_message, type_name
 from ..application.durable import step_names as names
+from ..application.durable.recorded_cancels_and_timeouts import ABANDONED
 from ..application.durable.saved_errors import restore_error
 from ..application.durable.step_store_interface import DurableRequest
 from ..application.task_kind_validation import ENGINE_KINDS
@@ -23,10 +24,11 @@ from ..clients.response_types import read
 from ..errors import AccessDenied, BeginAgain, NotFound, QuorateError, ReplayDiverged, Unavailable
 from ..wire import decoders
 from ..wire.compatibility import REMOVED_PATCHES
-from ..wire.durable import MoveAnswer, StepsAnswer, name_text
+from ..wire.durable import REPLAY_DIVERGED, MoveAnswer, StepsAnswer, StepView, name_text
 from ..wire.jobs import JobView
 from ..wire.schedule_logical_time import LogicalTime
 from .memory_step_store import MemoryStepStore
+from .mocked_steps import Call, StepScript
 from .run_single_attempt import END_SECONDS, run_attempt
 from .stub_context import ContextStub
 
@@ -39,6 +41,7 @@ JOBS_AT_ONCE = 16
 WATCH_SECONDS = 0.05
 PAGE_JOBS = 500
 NAMES_SHOWN_MAX = 3
+ABANDONED_END = b'"%b"]' % ABANDONED.encode()
 
 Verdict = Literal["resumes", "changes", "stops", "unknown"]
 
@@ -47,9 +50,9 @@ class Replay(NamedTuple):
     """What one job would do with the new code. `verdict` is one of:
 
     * `resumes`: the function gets back to where it was.
-    * `changes`: it starts new work, or ends, before it gets there. That is allowed, but the replay
-      could not go further without running a step.
-    * `stops`: it raises an exception or leaves its journal.
+    * `changes`: it leaves out saved work, changes a wait or starts new work before it gets there,
+      and the replay rule allows that. The rest could not be checked without running a step.
+    * `stops`: it raises an exception or breaks the replay rule.
     * `unknown`: it could not be replayed.
     """
 
@@ -70,8 +73,9 @@ class JournalCopy(MemoryStepStore):
 
     def __init__(self, journal: StepsAnswer, stub: ContextStub) -> None:
         super().__init__()
-        self._journal = replace(journal, release_since=None, room_pause_seconds=0.0)
+        self._journal = replace(journal, room_pause_seconds=0.0)
         self._stub = stub
+        self._abandoned: list[Any] = []  # The names of waits that the code no longer has.
         self.verdict = asyncio.Future[tuple[Verdict, str]]()
         self.on_new_work = self._on_new_work
 
@@ -83,6 +87,10 @@ class JournalCopy(MemoryStepStore):
             self._on_idle()
         elif move.kind == "failed" and isinstance(move.value, msgspec.Raw):
             self.on_end(restore_error(move.value))  # Compensation for this error would follow.
+        elif move.name.endswith(ABANDONED_END) and isinstance(move.value, msgspec.Raw):
+            name = msgspec.json.decode(move.value)["of"]
+            if not self._stub.function().rule.is_removed(StepView(name)):
+                self._abandoned.append(name)
         return MoveAnswer()
 
     def stays(self, tasks: Collection[asyncio.Task[Any]], seconds: float) -> bool:
@@ -103,40 +111,58 @@ class JournalCopy(MemoryStepStore):
                 self.decide("unknown", f"the code between steps took more than {seconds:g} s")
 
     def _on_idle(self) -> None:
+        function = self._stub.function()
+        if problem := function.rule.early_wait():
+            self.decide("stops", problem)
         # A worker would notice an unknown patch only when the wait has ended.
-        problem = self._stub.function().expected.unknown_patch(b'"its next step"')
-        if problem:
+        if problem := function.expected.unknown_patch(b'"its next step"', function.rule.is_excused):
             stops = REMOVED_PATCHES.applies_to(self._stub._mode)
             self.decide("stops" if stops else "changes", problem)
-        self.decide("resumes")
+        self._conclude("waits")
 
     async def _on_new_work(self, key: bytes, kind: str) -> None:
-        if unreached := self._unreached():
-            for call in self._stub.function().open:
-                if call.key == key and isinstance(call.handled, Exception):
-                    self.on_end(call.handled)  # The step belongs to a handler of this error.
-            self.decide("changes", f"starts the new {kind} {names.format_key(key)!r} {unreached}")
-        self.decide("resumes")
+        """Returns only for a declared step, which `UnrunSteps` then replaces."""
+        function = self._stub.function()
+        call = next(call for call in function.open if call.key == key)
+        if key in function.journal.opened or key in function.journal.saved:
+            self._conclude(f"changes the wait {names.format_key(key)!r}", is_change=True)
+        elif kind == "step" and function.rule.is_added(call) and self._unreached():
+            return
+        elif self._unreached() and isinstance(call.handled, Exception):
+            self.on_end(call.handled)  # The step belongs to a handler of this error.
+        self._conclude(f"starts the new {kind} {names.format_key(key)!r}")
         await asyncio.Future()
 
     def on_end(self, error: BaseException | None) -> None:
         """Judges a function that has returned or raised."""
-        unreached = self._unreached()
         if isinstance(error, ReplayDiverged):
             self.decide("stops", exception_message(error))
         elif isinstance(error, Exception) and not isinstance(error, BeginAgain):
             self.decide("stops", f"raises {type_name(error)}: {exception_message(error)}")
-        elif unreached:
-            self.decide("changes", f"ends {unreached}")
+        self._conclude("ends")
+
+    def on_unknown_result(self, key: bytes) -> None:
+        self.decide("changes", f"starts the new step {names.format_key(key)!r} {self._unreached()}")
+
+    def _conclude(self, action: str, *, is_change: bool = False) -> None:
+        """Judges a replay that the rule lets go on."""
+        function, unreached = self._stub.function(), self._unreached()
+        is_past = not function.expected.has_effects_ahead or action in ("waits", "ends")
+        may_go_on = any(map(function.rule.is_added, function.open))
+        if is_past and not may_go_on and (problem := function.rule.skipped_undo()):
+            self.decide("stops", f"if it fails or is cancelled: {problem}")
+        if unreached or is_change:
+            self.decide("changes", f"{action} {unreached}".rstrip())
         self.decide("resumes")
 
     def _unreached(self) -> str:
         """Describes the saved work that the function has not come to, or returns ""."""
         function = self._stub.function()
-        records = [entry.record for entry in function.expected.ahead() if entry.record]
-        if not function.calls:
-            records = self._journal.items
-        texts = [repr(name_text(record.name)) for record in records]
+        if not function.has_read_journal:
+            unreached = [record.name for record in self._journal.items]
+        else:
+            unreached = [*(record.name for record in function.rule.unreached()), *self._abandoned]
+        texts = [repr(name_text(name)) for name in unreached]
         more = ", ..." if len(texts) > NAMES_SHOWN_MAX else ""
         return f"before it reaches {', '.join(texts[:NAMES_SHOWN_MAX])}{more}" if texts else ""
 
@@ -144,6 +170,23 @@ class JournalCopy(MemoryStepStore):
         """Sets the verdict, unless there is one."""
         if not self.verdict.done():
             self.verdict.set_result((verdict, detail))
+
+
+class UnrunSteps(StepScript):
+    """Stands in for the steps that the code has declared as added. The replay can go on past such a
+    step only if its annotation says that it has no result."""
+
+    def __init__(self, store: JournalCopy) -> None:
+        super().__init__({}, {})
+        self._store = store
+
+    def call_of(self, key: bytes, call: Call, returns: Any) -> Call:
+        async def leave_out() -> None:
+            if returns not in (None, type(None)):
+                self._store.on_unknown_result(key)
+                await asyncio.Future()
+
+        return leave_out
 
 
 async def replay_jobs(
@@ -250,7 +293,10 @@ async def _replay(
     if journal.logical_time is not None:
         stub.logical_time = LogicalTime.read(journal.logical_time)
         payload = stub.logical_time.filled(payload)
+    if job.error_type != REPLAY_DIVERGED:  # A stopped job is checked in any release.
+        journal = replace(journal, release_since=None)
     store = stub.recorder.store = JournalCopy(journal, stub)
+    stub.recorder.script = UnrunSteps(store)
     attempt = asyncio.create_task(run_attempt(task, payload, stub))
     attempt.add_done_callback(
         lambda _: store.on_end(None if attempt.cancelled() else attempt.exception())

@@ -214,9 +214,13 @@ class JobCancelRequest(Request):
 
 
 class JobRetryRequest(RepeatRequest):
-    """Retries a dead letter. `failed_steps` has no effect with `from_step` or a new payload."""
+    """Retries a dead letter. `failed_steps` has no effect with `from_step` or a new payload.
+
+    It also resumes a durable function whose replay has stopped. With `accept_changes`, that
+    function goes on although its code leaves out saved work or adds steps before it."""
 
     failed_steps: FailedSteps = "refuse"
+    accept_changes: bool = False
 
 
 class JobPatchRequest(JobChangesRequest):

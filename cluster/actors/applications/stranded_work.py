@@ -21,6 +21,7 @@ from quorate.wire.workers import BUILT_IN_TASKS
 
 ANY_QUEUE = "*"
 DIFFERS = "their schedule or workflow differs from the code of the live workers"
+STOPPED = "their saved steps do not match the code of the live workers"
 
 Lane = tuple[str, str]  # a queue and a task
 
@@ -124,7 +125,11 @@ def stranded_jobs(
         is_unmet = RequirementChecker(state, *withheld.key).find(wants)[0]
         if not is_unmet or not footprint.has(*withheld.key):
             continue
-        waiting = filter(None, map(tables.jobs.get, ready_job_ids(withheld)))
+        ids = [*ready_job_ids(withheld)]
+        if stopped := len(tables.functions.declarations.diverged.intersection(ids)):
+            yield Stranded(*withheld.key, stopped, STOPPED)
+        others = (each for each in ids if each not in tables.functions.declarations.diverged)
+        waiting = filter(None, map(tables.jobs.get, others))
         if not (jobs := sum(fit.is_bound_to(application, job) for job in waiting)):
             continue
         problem = footprint.problem(outline, current.served, *withheld.key, is_bound=True)

@@ -50,6 +50,7 @@ def _jobs_of_steps(command: Any) -> Mapping[str, int]:
 
 
 GROWTH: dict[str, Growth | str] = {
+    "AcceptChanges": NOTHING,
     "AcknowledgeIncident": UPKEEP,
     "AcquireLock": Growth("locks", is_essential=True),
     "ActivateTemplate": NOTHING,

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from itertools import islice, takewhile
+from itertools import islice
 
 from msgspec.structs import replace
 
+from cluster.actors.applications import stopped_functions
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.machine import views
 from cluster.machine.commands import (
@@ -37,8 +38,6 @@ from cluster.raft_state import RaftState
 from quorate.wire.durable import REPLAY_DIVERGED
 
 POSTPONED_MIN_MS = 100  # A task that always postpones itself must not keep the cluster busy.
-# The delay after a diverged replay doubles from the first of these values to the second.
-DIVERGED_MIN_MS, DIVERGED_MAX_MS = 10_000, 600_000
 
 LOST_LOGS_CHARS_MAX = 256 << 10  # The live log text that is saved for all jobs of one lost worker.
 
@@ -59,10 +58,15 @@ class FailurePolicy:
         failures: list[JobFailure] = []
         outages: list[JobFailure] = []
         postponements: list[JobPostponement] = []
+        moves: list[Command] = []
         now_ms = self._now_ms()
         for error in errors:
-            if error.postpones and (divergence := self._divergence(error, now_ms)):
-                failures.append(divergence)
+            if error.postpones and (job := self._stopped_job(error)):
+                after_ms = stopped_functions.delay_ms(len(stopped_functions.stopped_attempts(job)))
+                if move := stopped_functions.avoiding_its_version(self._raft.state, job):
+                    moves.append(move)
+                    after_ms = 0  # Another version may try at once.
+                failures.append(self._failure(replace(error, retry_after_ms=after_ms), now_ms))
             elif error.postpones and may_postpone:
                 postponements.append(_postponement(error, now_ms))
             elif has_breakers and error.retryable and is_outage_error(error.error_type):
@@ -74,7 +78,7 @@ class FailurePolicy:
             commands.append(FailByOutage(worker_id, outages))
         if failures or not commands:
             commands.append(FailJobs(worker_id, failures))
-        return commands
+        return commands + moves
 
     def loss_commands(
         self,
@@ -136,18 +140,13 @@ class FailurePolicy:
             return failure
         return replace(failure, retry_at_ms=self._retry_at_ms(job, self._now_ms(), None))
 
-    def _divergence(self, error: AttemptError, now_ms: int) -> JobFailure | None:
-        """Return the failure for a durable function whose replay has diverged, or None for any
-        other report. Workers send it as a postponement, which older nodes understand."""
+    def _stopped_job(self, error: AttemptError) -> Job | None:
+        """Return the job of a durable function whose replay has stopped, or None for any other
+        report. Workers send it as a postponement, which older nodes understand."""
         tables = self._raft.state.tables
-        if error.error_type != REPLAY_DIVERGED or (job := tables.jobs.get(error.job_id)) is None:
-            return None
-        if not tables.functions.declarations.is_declared(job.id, error.attempt):
-            return None
-        attempts = reversed((job.extra.attempts if job.extra is not None else None) or ())
-        repeats = len([*takewhile(lambda each: each.error_type == REPLAY_DIVERGED, attempts)])
-        delay_ms = min(DIVERGED_MIN_MS << repeats, DIVERGED_MAX_MS)
-        return self._failure(replace(error, retry_after_ms=delay_ms), now_ms)
+        is_declared = tables.functions.declarations.is_declared(error.job_id, error.attempt)
+        is_stopped = error.error_type == REPLAY_DIVERGED and is_declared
+        return tables.jobs.get(error.job_id) if is_stopped else None
 
     def _has_breakers(self) -> bool:
         """Return whether any circuit breaker is configured."""

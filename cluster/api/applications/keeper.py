@@ -13,7 +13,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from cluster.actors.actor import Actor
+from cluster.actors.applications.stopped_functions import next_try_ms
 from cluster.actors.applications.stranded_work import ready_job_ids, stranded_jobs, withheld_lanes
+from cluster.actors.applications.waiting_functions import WaitingFunctions
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
@@ -48,6 +50,7 @@ class ApplicationKeeper(Actor):
         super().__init__()
         self._raft, self._services = raft, services
         self._slow_round_ms = 0
+        self._waiting_functions = WaitingFunctions()
         raft.on_effects(self._on_workers, "workers_changed", "workers_left")
         raft.on_effects(self._on_schedules, "schedule_events")
         raft.on_level(lambda _: self._wake())
@@ -71,6 +74,7 @@ class ApplicationKeeper(Actor):
 
     async def on_start(self) -> None:
         self._slow_round_ms = 0
+        self._waiting_functions = WaitingFunctions()
         self._wake()
 
     async def receive(self, message: Any) -> None:
@@ -79,7 +83,9 @@ class ApplicationKeeper(Actor):
         is_slow_round = (now_ms := services.clock.monotonic_ms()) >= self._slow_round_ms
         with suppress(NotLeader, OutcomeUnknown, Overloaded):
             await _reconcile_all(services, retries=is_slow_round)
+            await self._waiting_functions.find(self._raft.state, TimeSlicer(services.clock))
             commands = [*await _run_updates(services), *_releases(services)]
+            commands += self._waiting_functions.commands(self._raft.state)
             if is_slow_round:
                 self._slow_round_ms = now_ms + SLOW_ROUND_MS
                 commands += [*_attempt_counts(services), *_missing_alerts(services)]
@@ -124,7 +130,12 @@ def _releases(services: Services) -> Iterator[Command]:
             job, wants = tables.jobs.get(job_id), tables.job_keys.wants(job_id)
             if job is None or wants != avoiding or job_id in tables.outdated_runs.by_id:
                 continue
-            stale = {k for k, each in versions.items() if not (each and fit.job_problem(each, job))}
+            is_stopped = services.clock.now_ms() < next_try_ms(services.raft.state, job)
+            stale = {
+                label
+                for label, version in versions.items()
+                if version is None or not (is_stopped or fit.job_problem(version, job))
+            }
             if stale:
                 wants = replace(
                     avoiding, avoids=tuple(p for p in avoiding.avoids if p[0] not in stale)

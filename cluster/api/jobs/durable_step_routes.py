@@ -35,7 +35,7 @@ from cluster.api.jobs.secret_reference_escaping import with_data_quoted
 from cluster.api.jobs.step_journal_queries import find_step_journal, records_before_step
 from cluster.api.jobs.worker_mailbox_operations import MAILBOX_KINDS, mailbox_operation
 from cluster.api.jobs.write_route_helpers import CAPACITY_ERRORS, propose
-from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13, LEVEL_14
 from cluster.machine.command_results import PerJobCodes, Rejected
 from cluster.machine.durable import step_journal as records
 from cluster.machine.durable.step_journal import (
@@ -48,15 +48,17 @@ from cluster.machine.durable.step_journal import (
     Leave,
     Record,
     Renew,
+    Repair,
     Save,
     Wait,
 )
+from cluster.machine.durable.steps_kept_on_retry import is_completed_undo
 from cluster.machine.feature_level_support import LEVEL_10
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.jobs.create_cancel_expire import logical_time_of
 from cluster.machine.mailboxes.delivery import is_receive
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
-from cluster.machine.shared_value_types import RetrySpec
+from cluster.machine.shared_value_types import Attempt, RetrySpec
 from cluster.machine.views import JobView
 from cluster.policy.retry_backoff import retry_delay_ms
 from cluster.state_memory.spilling import load_spilled
@@ -89,7 +91,16 @@ KIND_AND_STATUS = {
     records.CLEAN_UP: ("clean_up", "completed"),
     records.CANCELLED: ("cancellation", "completed"),
 }
-AFTER_LAST_RECORD = wire.STEPS_MAX + 1  # higher than any record number
+AFTER_LAST_RECORD = wire.RECORDS_MAX + 2  # higher than any record number
+# The marks of records, by the reserved last part of their names.
+MARKS = {
+    wire.UNDO: records.UNDO_MARK,
+    wire.UNDOING: records.ENDING_MARK,
+    wire.ERROR_OUTSIDE_STEPS: records.ENDING_MARK,
+    wire.CLEANED_UP: records.ENDING_MARK,
+    wire.JOB_CANCELLED: records.ENDING_MARK,
+    wire.CUT_OFF: records.ENDING_MARK,
+}
 STEP_RECORD_KINDS = (records.COMPLETED, records.FAILED, records.TRIED)
 INTERRUPTIONS = ("lost", "released", "timeout")  # outcomes of attempts
 _rng = random.SystemRandom()
@@ -301,7 +312,15 @@ def _operation_of(
     if move.kind == "tried":
         pause_ms = _pause_ms(retry, move.known) if move.pause is None else to_ms(move.pause)
     record = Record(name, KINDS[move.kind], value, move.began, now_ms + pause_ms, took_ms)
+    if services.raft.feature_level >= LEVEL_14:
+        record = replace(record, event_number=_mark_of(move.name))
     return Save(*move_identity, record), pause_ms
+
+
+def _mark_of(name: Raw) -> int:
+    parts = json.decode(name)
+    last = parts[-1] if isinstance(parts, list) and parts else parts
+    return MARKS.get(last, 0) if isinstance(last, str) else 0
 
 
 def _pause_ms(retry: RetrySpec, failures: int) -> int:
@@ -340,7 +359,7 @@ async def get_steps(call: ApiRequest[None, StepsQuery]) -> wire.StepsAnswer:
     row, query = replace(row), replace(call.query, after=after)  # The row may change meanwhile.
     page = await load_spilled(_page(row, query))
     with acting_as_job(services, view.spec.queue, view.id):  # shows event names without the tenant
-        return _steps_answer(services, view, row, after, page)
+        return _steps_answer(services, view, row, query, page)
 
 
 def _page(row: Function, query: StepsQuery) -> list[Record]:
@@ -360,14 +379,17 @@ def _page(row: Function, query: StepsQuery) -> list[Record]:
 
 
 def _steps_answer(
-    services: Services, view: JobView, row: Function, after: int, page: list[Record]
+    services: Services, view: JobView, row: Function, query: StepsQuery, page: list[Record]
 ) -> wire.StepsAnswer:
     tables, now_ms = services.raft.state.tables, services.raft.now_ms
     is_finished = lifecycle.is_finished(view.state)
     steps = [
-        _record_view(each, n, now_ms, is_over=is_finished) for n, each in enumerate(page, after + 1)
+        _record_view(each, number, now_ms, is_over=is_finished)
+        for number, each in enumerate(page, query.after + 1)
+        if not (query.from_step and is_completed_undo(each))
     ]
-    last = after + len(steps)
+    last, repair = query.after + len(page), row.repair or Repair()
+    interruption = last_interruption(view, row)
     is_last = last >= len(row.records)
     job = tables.jobs.get(view.id)
     logical = None if job is None else logical_time_of(job)
@@ -390,19 +412,30 @@ def _steps_answer(
         has_stopping_calls=bool(tables.callers.stopping_calls(view.id)),
         release=None if declaration is None else declaration.release,
         release_since=None if declaration is None else declaration.release_since,
-        was_interrupted=was_interrupted(view, row),
+        was_interrupted=interruption is not None,
         logical_time=None if logical is None else logical.request(),
+        interrupted_at=None if interruption is None else time_field(interruption.ended_ms),
+        key_round=repair.key_round,
+        unchecked=repair.unchecked,
+        is_accepted=repair.is_accepted,
+        unread={} if query.news else _oldest_unread(services, view.id),
     )
 
 
-def was_interrupted(view: JobView, row: Function | None) -> bool:
-    """Returns whether an attempt was cut short, and no later one has saved or suspended."""
-    cut_short = [each.number for each in view.attempts or () if each.outcome in INTERRUPTIONS]
+def _oldest_unread(services: Services, job_id: int) -> dict[str, str]:
+    mailbox = services.raft.state.tables.mailboxes.by_job.get(job_id)
+    messages = () if mailbox is None else reversed(mailbox.unread.values())
+    return {each.topic: str(each.id) for each in messages}
+
+
+def last_interruption(view: JobView, row: Function | None) -> Attempt | None:
+    """Returns the last attempt that was cut short, unless a later one has saved or suspended."""
+    cut_short = [each for each in view.attempts or () if each.outcome in INTERRUPTIONS]
     if not cut_short or row is None:
-        return bool(cut_short)
+        return cut_short[-1] if cut_short else None
     own = (each for each in reversed(row.records) if each.kind in SELF_SAVED_KINDS)
     last_saver = next((each.attempt for each in own if each.kind != records.CLEAN_UP), 0)
-    return cut_short[-1] >= max(last_saver, row.away)
+    return cut_short[-1] if cut_short[-1].number >= max(last_saver, row.away) else None
 
 
 def holds_lock_or_limit(services: Services, view: JobView) -> bool:
@@ -424,13 +457,14 @@ def _record_view(record: Record, number: int, now_ms: int, *, is_over: bool) -> 
     return wire.StepView(
         Raw(record.name), "message" if is_message else kind, status, number,
         record.began, Raw(value if value not in (b"", NO_PAYLOAD) else b"null"),
-        None if is_answer else _event_name(record.event) or None, record.attempt,
+        _event_name(record.event) if record.kind == records.RECEIVED else None, record.attempt,
         record.took_ms / 1000,
         None if is_in_future else time_field(record.at_ms),
         time_field(record.at_ms) if is_in_future else None,
         (record.at_ms - now_ms) / 1000 if is_in_future else None,
         by=record.event if is_answer else None,
         message_id=str(record.event_number) if is_message else None,
+        event_number=record.event_number if record.kind == records.RECEIVED else 0,
     )  # fmt: skip
 
 
@@ -439,6 +473,7 @@ def _wait_views(waits: Sequence[Wait], now_ms: int) -> Iterator[wire.StepView]:
         yield wire.StepView(
             Raw(wait.name), _kind_of(wait), "waiting", wait.number, wait.began,
             event=", ".join(map(_event_name, wait.events)) or None,
+            seconds=max(wait.due_ms - wait.opened_ms, 0) / 1000,
             due_at=time_field(wait.due_ms),
             due_seconds=max(wait.due_ms - now_ms, 0) / 1000 if wait.due_ms else None,
             job_id=str(wait.awaited_job) if wait.awaited_job else None,

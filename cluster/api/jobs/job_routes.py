@@ -8,6 +8,7 @@ from aiohttp import web
 from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
+from cluster.actors.applications.stopped_functions import resuming
 from cluster.actors.payloads.tenant_key_cache import tenant_of
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
@@ -95,10 +96,11 @@ from cluster.machine import views
 from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13, LEVEL_14
 from cluster.machine.command_results import PerJobCodes, Rejected, Submitted
 from cluster.machine.commands import CancelJobs, JobGroup, RetryJobs
+from cluster.machine.durable.step_journal import AcceptChanges
 from cluster.machine.durable.steps_kept_on_retry import KEEP, REPEAT
 from cluster.machine.feature_level_support import LEVEL_10
 from cluster.machine.jobs import lifecycle, wait_reasons
-from cluster.machine.jobs.commands import CancelWithoutCleanUp, ChangeJob
+from cluster.machine.jobs.commands import CancelWithoutCleanUp
 from cluster.machine.jobs.dead_letters import RetryFunctions
 from cluster.machine.jobs.links.commands import DatedGroup, LinkedGroup
 from cluster.machine.schedules.ledger_updates import ledger_of
@@ -397,6 +399,9 @@ async def retry_job(call: ApiRequest[JobRetryRequest, Query]) -> web.Response:
     live = views.job(call.services.raft.state, job_id)
     if live is not None and has_diverged(call.services, live):
         return await _resume_diverged(call.services, job_id, call.body)
+    if call.body.accept_changes:
+        detail = "Only a durable function whose replay has stopped has changes to accept."
+        raise ProblemError("not_retryable", detail)
     command = retry_command(call.services, [job_id], call.body)
     command = with_failed_steps(call.services, command, call.body.failed_steps)
     if step is not None:
@@ -413,14 +418,17 @@ async def retry_job(call: ApiRequest[JobRetryRequest, Query]) -> web.Response:
 
 async def _resume_diverged(services: Services, job_id: int, body: JobRetryRequest) -> web.Response:
     """Starts the next attempt of a function whose replay has diverged, with all its saved steps."""
-    if body != JobRetryRequest():
+    if body != JobRetryRequest(accept_changes=body.accept_changes):
         raise ProblemError(
             "not_retryable",
-            "This job has stopped on a diverged replay, and can only be retried without options. "
-            "To start from a step, cancel it with `--no-clean-up`, and use `quorate jobs clone ID "
-            "--from STEP`.",
+            "This job has stopped on a diverged replay, and can only be retried without options, "
+            "or with `--accept-changes`. To start from a step, cancel it with `--no-clean-up`, and "
+            "use `quorate jobs clone ID --from STEP`.",
         )
-    await propose(services, ChangeJob(job_id, run_at_ms=0))
+    if body.accept_changes:
+        require_level(services.raft.feature_level, LEVEL_14, "accepting changes needs")
+        await propose(services, AcceptChanges(job_id))
+    await services.proposer.propose(resuming(services.raft.state, job_id))  # It may have started.
     return respond(await fetch_job_response(services, job_id))
 
 

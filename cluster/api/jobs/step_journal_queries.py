@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from cluster.actors.applications.stopped_functions import next_try_ms, stopped_attempts
 from cluster.actors.durable_step_backpressure import ADVICE
 from cluster.actors.history.cluster_reads import (
     HistoryRead,
@@ -15,9 +16,11 @@ from cluster.actors.history.cluster_reads import (
 )
 from cluster.actors.payloads.tenant_key_cache import tenant_of
 from cluster.actors.services_for_api import Services
+from cluster.api.access.payload_redaction import visible_error
 from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.response_decryption import decrypt_payload
+from cluster.api.access.response_decryption import decrypt_payload, decrypted_text
 from cluster.api.access.tenant_name_prefixes import without_tenant
+from cluster.api.applications.job_versions import version_of_attempt
 from cluster.api.job_rendering import time_field, time_text
 from cluster.api.jobs.name_validation import validation_error
 from cluster.machine.base.feature_levels import LEVEL_13
@@ -114,6 +117,8 @@ def describe_cancellation(services: Services, view: JobView) -> str:
     if row is None or (record := row.cancellation()) is None:
         return ""
     cause = "passed its total timeout" if record.event_number else "was cancelled"
+    if record.event:
+        cause = f"has failed ({record.event})"
     stage = "waits for a worker to run" if view.state == lifecycle.READY else "ends after"
     advice = f"run `quorate jobs cancel {view.id} --no-clean-up`"
     if services.raft.feature_level < LEVEL_13:
@@ -125,7 +130,27 @@ def has_diverged(services: Services, view: JobView) -> bool:
     """Returns whether a job waits for its next attempt because its replay has diverged."""
     declarations = services.raft.state.tables.functions.declarations
     is_latest = declarations.is_declared(view.id, view.attempt)
-    return view.state == lifecycle.RETRYING and is_latest and view.id in declarations.diverged
+    is_pending = view.state in (lifecycle.RETRYING, lifecycle.READY)
+    return is_pending and is_latest and view.id in declarations.diverged
+
+
+def describe_stop(services: Services, view: JobView) -> tuple[str, int]:
+    """Explains why a function's replay has stopped, and returns the time of its next try."""
+    state = services.raft.state
+    job = state.tables.jobs[view.id]
+    stops = stopped_attempts(job)
+    message = visible_error(decrypted_text(services, stops[0].error_message)) if stops else ""
+    next_ms = view.run_at_ms if view.state == lifecycle.RETRYING else next_try_ms(state, job)
+    versions = (version_of_attempt(services, each.worker_id) for each in stops)
+    refusing = ", ".join(dict.fromkeys(filter(None, versions)))
+    text = f"it has stopped, because its code does not match its saved steps ({message}). "
+    if refusing:
+        text += f"It cannot run on {refusing}, and waits for a worker of another version. "
+    text += (
+        f"Deploy a fix. It is tried again at {time_text(next_ms)}, or when you run `quorate jobs "
+        f"retry {view.id}`. Add `--accept-changes` to let it go on with the code as it is"
+    )
+    return text, next_ms
 
 
 def describe_waits(services: Services, view: JobView) -> Iterator[tuple[str, int]]:

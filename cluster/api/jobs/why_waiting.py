@@ -22,6 +22,7 @@ from cluster.api.jobs.lookup_and_listing import find_job, parse_job_id
 from cluster.api.jobs.step_journal_queries import (
     NO_ROOM_MESSAGE,
     describe_cancellation,
+    describe_stop,
     describe_waits,
     has_diverged,
     is_suspended_for_capacity,
@@ -148,12 +149,8 @@ def _not_due_obstacles(services: Services, view: JobView) -> Iterator[Obstacle]:
         for text, due_ms in describe_waits(services, view):
             yield Obstacle("waiting", text, "passes", time_field(due_ms))
     elif has_diverged(services, view):
-        message = visible_error(decrypted_text(services, view.error_message))
-        text = (
-            f"it has stopped, because its code does not match its saved steps ({message}). Deploy "
-            f"a fix. The job resumes at {until}, or when you run `quorate jobs retry {view.id}`"
-        )
-        yield Obstacle("retrying", text, "yours", time_field(view.run_at_ms))
+        text, next_ms = describe_stop(services, view)
+        yield Obstacle("retrying", text, "yours", time_field(next_ms))
     elif is_suspended_for_capacity(view):
         text = f"its first step has not started: {NO_ROOM_MESSAGE}. It asks again at {until}"
         yield Obstacle("waiting", text, "passes", time_field(view.run_at_ms))
@@ -293,6 +290,8 @@ def _no_worker(services: Services, view: JobView) -> Obstacle:
 
 def _requirement_obstacle(services: Services, view: JobView) -> Obstacle | None:
     """Describes the job's requirement that no worker meets. Returns None if there is none."""
+    if has_diverged(services, view) and view.wants is not None and view.wants.avoids:
+        return None  # `describe_stop` names the versions that it avoids.
     if text := why_no_version(services, view):
         return Obstacle("no_worker", text, "operator")
     release, text = release_of(view.wants), view.unmet

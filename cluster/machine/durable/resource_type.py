@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12, LEVEL_13
+from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12, LEVEL_13, LEVEL_14
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
 from cluster.machine.durable.child_call_table import Callers
 from cluster.machine.durable.declarations import Declarations
-from cluster.machine.durable.step_journal import AdvanceFunctions
+from cluster.machine.durable.step_journal import AcceptChanges, AdvanceFunctions
 from cluster.machine.durable.table import Functions, PastEvents
 from cluster.machine.durable.unconsumed_event_backlogs import (
     AwaitedTopics,
@@ -38,11 +38,15 @@ def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator
 RESOURCE_TYPE = ResourceType(
     name="function",
     level=LEVEL_10,
-    later={LEVEL_12: (Backlogs, AwaitedTopics), LEVEL_13: (Declarations,)},
+    later={
+        LEVEL_12: (Backlogs, AwaitedTopics),
+        LEVEL_13: (Declarations,),
+        LEVEL_14: (AcceptChanges, "Function.repair"),
+    },
     counts_as="steps",
     counted_apart={PastEvents: "events", Backlogs: "events", AwaitedTopics: "events"},
     tables=(Functions, PastEvents, Callers, Backlogs, AwaitedTopics, Declarations),
-    commands=(AdvanceFunctions,),
+    commands=(AdvanceFunctions, AcceptChanges),
     reducers=("durable.step_and_wait_reducers",),
     forget=_delete_tenant_rows,
     refusals={

@@ -9,7 +9,7 @@ from collections.abc import Container
 from msgspec import json
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13, LEVEL_14
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding, run_to_end
 from cluster.machine.command_results import DONE, PerJobCodes, Rejected, Result
@@ -26,8 +26,11 @@ from cluster.machine.durable.questions import (
 from cluster.machine.durable.step_journal import (
     ANSWER,
     CLEAN_UP,
+    ENDING_MARK,
     RECEIVED,
     SELF_SAVED_KINDS,
+    UNDO_MARK,
+    AcceptChanges,
     AdvanceFunctions,
     Await,
     Begin,
@@ -41,6 +44,7 @@ from cluster.machine.durable.step_journal import (
     MailboxOperation,
     Record,
     Renew,
+    Repair,
     Save,
     Wait,
 )
@@ -56,7 +60,7 @@ from cluster.machine.mailboxes import delivery
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
 from cluster.machine.state import State
 from cluster.machine.tables import Job
-from quorate.wire.durable import JOB_BYTES_MAX, STEPS_MAX, UNCLAIMED_EVENT
+from quorate.wire.durable import JOB_BYTES_MAX, RECORDS_MAX, STEPS_MAX, UNCLAIMED_EVENT
 
 # Prefix of a record number in `Function.event_positions`. The value is the attempt that gave the
 # event back. No event name contains this character.
@@ -115,6 +119,8 @@ def continue_as_new(
     table.declarations.restart(row)
     delivery.reset_for_restart(state, job)
     row.restarts, row.away = row.restarts + 1, 0
+    if state.level >= LEVEL_14:
+        row.repair = Repair(row.restarts)
     job.payload, job.failures = payload, 0
     suspend_attempt(state, job, state.now_ms, effects)
 
@@ -160,6 +166,16 @@ def notify_question(state: State, command: TellQuestion, effects: Effects) -> Re
         message = create_group(state, command.messages, effects)[-1]
         notified += 1
     table.put(replace(row, notifications=notified, message=message, notify_ms=command.next_ms))
+    return DONE
+
+
+@reduces(AcceptChanges)
+def accept_changes(state: State, command: AcceptChanges, effects: Effects) -> Result:
+    table = durable_functions(state)
+    if command.job_id not in table.declarations.diverged:
+        return Rejected.NOT_READY
+    row = table.by_job[command.job_id]
+    row.note_repair(unchecked=(0, len(row.records)), is_accepted=True)
     return DONE
 
 
@@ -260,7 +276,16 @@ def _declare(state: State, row: Function, move: Declare) -> Rejected | int:
     if state.level < LEVEL_13:
         return Rejected.NOT_READY
     state.tables.functions.by_job[row.job_id] = row
-    state.tables.functions.declarations.declare(row, move)
+    declarations = state.tables.functions.declarations
+    old = declarations.by_job.get(row.job_id)
+    declarations.declare(row, move)
+    if old is None or state.level < LEVEL_14:
+        return 0
+    if old.has_diverged:
+        row.note_repair(stopped_attempt=old.attempt)
+    if row.repair is not None and row.attempt <= row.repair.stopped_attempt > 0:
+        # Another release does not end the stop. Only a replay that goes on does.
+        declarations.by_job[row.job_id].release_since = old.release_since
     return 0
 
 
@@ -281,10 +306,20 @@ def _save(state: State, table: Functions, job: Job, row: Function, move: Save) -
         if wait is None:
             return Rejected.NOT_READY
         table.close(row, wait)
-    elif rejection := _check_limits(table, row, size, state.level):
+    elif (rejection := _check_limits(table, row, size, state.level)) and not _fits_reserve(
+        table, row, record, state.level
+    ):
         return rejection
     table.add(row, record, size)
     return 0
+
+
+def _fits_reserve(table: Functions, row: Function, record: Record, level: int) -> bool:
+    """Return whether a record may exceed the limits of its job, so that the undos can run."""
+    if level < LEVEL_14 or record.event_number not in (UNDO_MARK, ENDING_MARK):
+        return False
+    fits = len(row.records) < RECORDS_MAX and row.size + record.size <= 2 * JOB_BYTES_MAX
+    return fits and table.has_room(row, record.size, level)
 
 
 def _apply_control_move(
@@ -299,6 +334,8 @@ def _apply_control_move(
         if row.job_id in table.by_job and has_journal:
             row.away, row.left_ms = job.attempt, state.now_ms
             row.times_away += 1
+            if row.repair is not None:  # The worker has recorded what its replay has left out.
+                row.note_repair(unchecked=None, is_accepted=False)
         else:
             table.drop(job.id)  # It waits for room for its first step, and has not begun.
         suspend_attempt(state, job, move.run_at_ms, effects)

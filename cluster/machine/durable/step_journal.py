@@ -8,9 +8,10 @@ them.
 from __future__ import annotations
 
 from operator import attrgetter, indexOf
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, Struct, json
+from msgspec.structs import replace
 
 from cluster.machine.base.cold_values import ColdBytes
 from cluster.machine.base.schedule_timing_types import Count, Id, Ms
@@ -39,12 +40,17 @@ from quorate.wire.durable import CANCELLATION_NAME, RELEASE_CHARACTERS_MAX
 ) = range(10)
 # From feature level 12 on; see `cleanup_on_cancel.py`. CLEAN_UP: the function has steps to run when
 # it is cancelled. CANCELLED: it was cancelled, for the reason in `value`; if its total timeout was
-# the cause, `event_number` is that timeout in milliseconds.
+# the cause, `event_number` is that timeout in milliseconds. From level 14 on, `event` is the error
+# type of any other failure that the clean-up precedes.
 CLEAN_UP, CANCELLED = 20, 21
 # The kinds of records that the function itself saves.
 SELF_SAVED_KINDS = frozenset(
     {COMPLETED, FAILED, TRIED, SLEPT, WAIT_TIMED_OUT, QUESTION_TIMED_OUT, CLEAN_UP}
 )
+# From feature level 14 on, the `event_number` of a step's record may have one of these marks. Both
+# kinds of record may exceed the limits of a job. UNDO_MARK: the step is an undo. ENDING_MARK: the
+# record leads to the undos.
+UNDO_MARK, ENDING_MARK = 3, 4
 EVENTS_MAX = 20  # event names per wait
 LARGE_VALUE_BYTES = 256  # From this length on, a node keeps the value of a record on disk.
 ROW_BYTES = 200  # overhead of a record or wait, in addition to its texts
@@ -102,6 +108,21 @@ class Wait(Struct, array_like=True, frozen=True, gc=False):
         return len(self.name) + ROW_BYTES + self.weight
 
 
+class Repair(Struct, array_like=True, frozen=True, gc=False):
+    """What restarts, stopped replays and operators have done to a function.
+
+    * `key_round`: the value of `restarts` on which the idempotency keys of its steps are based.
+    * `unchecked`: until the function is next suspended, a replay may leave out the records between
+      these numbers, because a retry has removed an earlier record, or because `is_accepted`.
+    * `stopped_attempt`: the last attempt whose replay has stopped.
+    """
+
+    key_round: int | None = None
+    unchecked: tuple[int, int] | None = None
+    is_accepted: bool = False
+    stopped_attempt: int = 0
+
+
 class Function(Struct, array_like=True, gc=False):
     """The durable state of one job: its records and open waits.
 
@@ -125,6 +146,10 @@ class Function(Struct, array_like=True, gc=False):
     left_ms: int = 0
     tenant: str = ""
     size: int = 0
+    repair: Repair | None = None  # From feature level 14 on.
+
+    def note_repair(self, **changes: Any) -> None:
+        self.repair = replace(self.repair or Repair(), **changes)
 
     def wait(self, number: int) -> Wait | None:
         return next((wait for wait in self.waits if wait.number == number), None)
@@ -271,3 +296,9 @@ class AdvanceFunctions(Struct, array_like=True, frozen=True, gc=False, tag=140):
 
     worker_id: Id
     moves: list[JournalOperation | Begin]
+
+
+class AcceptChanges(Struct, array_like=True, frozen=True, gc=False, tag=360):
+    """Let a function whose replay has stopped go on without the work that its code leaves out."""
+
+    job_id: Id

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import LEVEL_12
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14
 from cluster.machine.command_results import Rejected
 from cluster.machine.durable.step_journal import (
     CANCELLED,
@@ -17,8 +17,10 @@ from cluster.machine.durable.step_journal import (
     FAILED,
     JOB_UNSUCCESSFUL,
     TRIED,
+    UNDO_MARK,
     Function,
     Record,
+    Repair,
 )
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
 
@@ -70,6 +72,8 @@ def why_not_retryable(state: State, job_id: int, failed_steps: int = REFUSE) -> 
     row = state.tables.functions.find(job_id)
     if row is None or state.level < LEVEL_12 or failed_steps == REPEAT:
         return None
+    if failed_steps == REFUSE and _has_unfinished_undo(row):
+        return None
     repeats_calls = failed_steps != KEEP and row.cancellation() is None
     for record in row.records[: records_before_last_step(row)]:
         if repeats_calls and _is_undone(record):
@@ -79,6 +83,18 @@ def why_not_retryable(state: State, job_id: int, failed_steps: int = REFUSE) -> 
         ):
             return Rejected.STEPS_FOLLOWED
     return None
+
+
+def _is_undo(record: Record) -> bool:
+    return record.kind in (COMPLETED, FAILED, TRIED) and record.event_number == UNDO_MARK
+
+
+def _has_unfinished_undo(row: Function) -> bool:
+    """Return whether an undo has failed, or the job has ended between two of its tries."""
+    undos = [*filter(_is_undo, row.records)]
+    if any(each.kind == FAILED for each in undos):
+        return True
+    return bool(undos) and undos[-1].kind == TRIED and undos[-1] is row.records[-1]
 
 
 def _is_repaired(record: Record) -> bool:
@@ -101,7 +117,8 @@ def trim_for_retry(
 
     With `keep_count`, keep that many records. Otherwise keep all records except failures, or none
     if `drop_all` is true. With KEEP, failures that other steps have followed stay too. Calls that
-    were undone stay only together with a cancellation.
+    were undone stay only together with a cancellation. With REFUSE, a function with an unfinished
+    undo loses only the failures of its undos, so that the retry finishes them.
     """
     table = state.tables.functions
     row = table.find(job_id)
@@ -110,8 +127,15 @@ def trim_for_retry(
     table.close_all(job_id)
     if drop_all:
         state.tables.callers.forget_failed(job_id)
-    if keep_count is not None:  # Earlier failures stay: they decided the function's path.
-        keep_mask = [n < keep_count and each.kind != TRIED for n, each in enumerate(row.records)]
+    is_plain = keep_count is None and not drop_all
+    finishes_undos = is_plain and failed_steps == REFUSE and _has_unfinished_undo(row)
+    if finishes_undos:
+        keep_mask = [each.kind == COMPLETED or not _is_undo(each) for each in row.records]
+    elif keep_count is not None:  # Earlier failures stay: they decided the function's path.
+        keep_mask = [
+            (n < keep_count and each.kind != TRIED) or is_completed_undo(each)
+            for n, each in enumerate(row.records)
+        ]
     else:
         handled_records = records_before_last_step(row) if failed_steps == KEEP else 0
         keep_mask = [
@@ -119,14 +143,37 @@ def trim_for_retry(
             and (each.kind not in FAILURE_KINDS or (n < handled_records and each.kind != TRIED))
             for n, each in enumerate(row.records)
         ]
-    if not any(each.kind == CANCELLED for each in compress(row.records, keep_mask)):
+    kept = compress(row.records, keep_mask)
+    if not (finishes_undos or any(each.kind == CANCELLED for each in kept)):
         keep_mask = [keep_mask[n] and not _is_undone(each) for n, each in enumerate(row.records)]
+    if state.level >= LEVEL_14:
+        row.repair = _repair_of(row, keep_mask, keeps_keys=is_plain)
     row.event_positions = _rewound_positions(row, keep_mask)
     state.tables.mailboxes.rewind(job_id, row.records, keep_mask)
     table.put_records(row, _filter_records(row.records, keep_mask))
     table.declarations.restart(row)
     row.restarts, row.away = row.restarts + 1, 0
     return True
+
+
+def is_completed_undo(record: Record) -> bool:
+    """Every retry keeps such a record, because it makes the undone step run again."""
+    return record.kind == COMPLETED and _is_undo(record)
+
+
+def _repair_of(row: Function, keep_mask: Sequence[bool], *, keeps_keys: bool) -> Repair:
+    """Return what a retry means for the keys of steps, and for the check of its replays. A step
+    that runs again may end differently, so the code may leave out what had followed it."""
+    old, kept_count = row.repair or Repair(), sum(keep_mask)
+    key_round = row.restarts if old.key_round is None else old.key_round
+    pairs = enumerate(zip(row.records, keep_mask, strict=True))
+    gaps = (n for n, (record, is_kept) in pairs if not is_kept and record.kind != TRIED)
+    first = next(gaps, len(keep_mask))
+    after = sum(keep_mask[: first if old.unchecked is None else min(first, old.unchecked[0])])
+    return Repair(
+        key_round if keeps_keys else row.restarts + 1,
+        (after, kept_count) if after < kept_count else None,
+    )
 
 
 def seed_journal(state: State, records: tuple[Record, ...]) -> None:
@@ -156,6 +203,7 @@ def _rewound_positions(row: Function, keep_mask: Sequence[bool]) -> dict[str, in
     """Rewind the function's event positions, so that events in dropped records arrive again."""
     positions = dict(row.event_positions or {})
     for record, is_kept in zip(row.records, keep_mask, strict=True):
-        if record.event and not is_kept and not record.event.startswith(TOPIC_PREFIX):
+        is_event = record.kind != CANCELLED and not record.event.startswith(TOPIC_PREFIX)
+        if record.event and not is_kept and is_event:
             positions[record.event] = min(positions.get(record.event, 0), record.event_number - 1)
     return positions or None

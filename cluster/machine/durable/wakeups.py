@@ -14,6 +14,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.failed_attempts import make_due_now
 from cluster.machine.published_event_table import Event
 from cluster.machine.state import State
+from cluster.machine.tables import Job
 
 DELIVERIES_PER_YIELD = 500
 
@@ -50,6 +51,19 @@ def end_wait(
         effects.functions_woken.append((job.worker_id, job.id, job.attempt))
     elif job.state == lifecycle.RETRYING and table.is_suspended(job.id, job.attempt):
         make_due_now(state, job, effects)
+
+
+def may_replay_early(state: State, job: Job) -> bool:
+    """Return whether a suspended function has a wait that a new release may have changed. A job
+    with a queue timeout could expire while it waits for that replay."""
+    table = durable_functions(state)
+    if job.state != lifecycle.RETRYING or not table.is_suspended(job.id, job.attempt):
+        return False
+    if job.run_at_ms == lifecycle.BLOCKED_DUE_MS or (
+        job.extra is not None and job.extra.expires_at_ms
+    ):
+        return False
+    return any(not wait.awaited_job for wait in table.by_job[job.id].waits)
 
 
 def deliver_event(state: State, event: Event, ttl_ms: int, effects: Effects) -> Yielding[int]:

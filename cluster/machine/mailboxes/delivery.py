@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import LEVEL_12
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.base.yielding_generators import run_to_end
@@ -23,9 +23,9 @@ from cluster.machine.durable.step_journal import (
     Reply,
     Wait,
 )
-from cluster.machine.durable.wakeups import end_wait
+from cluster.machine.durable.wakeups import end_wait, may_replay_early
 from cluster.machine.effects import Effects
-from cluster.machine.jobs.ending.failed_attempts import cancellation_reason
+from cluster.machine.jobs.ending.failed_attempts import cancellation_reason, make_due_now
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
     find_prior_result,
     form_in_use,
@@ -229,10 +229,23 @@ def send_message(state: State, command: SendMessage, effects: Effects) -> Result
     mailbox.unread[message.id] = message
     state.tables.mailboxes.grow(mailbox, size)
     deliver(state, job_id, effects)
+    if state.level >= LEVEL_14 and message.id in mailbox.unread:
+        _replay_for_new_topic(state, mailbox, message, effects)
     result = Submitted(job_id, int(is_new), [job_id, message.id])
     if command.request_key:
         remember_request(state, request, result)
     return result
+
+
+def _replay_for_new_topic(
+    state: State, mailbox: Mailbox, message: Message, effects: Effects
+) -> None:
+    """Wake a function for the first unread message of a topic, which a new release may want."""
+    job = state.tables.jobs.row(mailbox.job_id)
+    if job is None or not may_replay_early(state, job):
+        return
+    if next(each for each in mailbox.unread.values() if each.topic == message.topic) is message:
+        make_due_now(state, state.mutable_job(job.id) or job, effects)
 
 
 def recipient(state: State, group: JobGroup) -> int:

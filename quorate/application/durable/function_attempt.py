@@ -395,7 +395,7 @@ class Function:
         self.decisions.add(REFUSED, key)
         self.fail_for_good(error)
 
-    async def admit(self, call: OpenCall) -> None:
+    async def admit(self, call: OpenCall) -> None:  # noqa: PLR0912  (a helper would cost every step a call)
         """Returns when a call without a saved result may have an effect."""
         context = self.context
         if context.unawaited is not None and context.unawaited.unchecked:

@@ -141,6 +141,11 @@ def add(verbs: Subparsers) -> None:
     retry.add_argument(
         "--release", help="with job ids: retry on workers of this release (default: any release)"
     )
+    retry.add_argument(
+        "--accept-changes",
+        action="store_true",
+        help="with job ids: let durable functions whose replay has stopped go on with the new code",
+    )
     saved_steps.add_failed_steps_option(retry)
     saved_steps.add(verbs)
     _add_clone(verbs)
@@ -339,6 +344,8 @@ def run_cancel(args: argparse.Namespace) -> int:
 
 def run_retry(args: argparse.Namespace) -> int:
     """Runs `quorate jobs retry`."""
+    if args.accept_changes and (args.from_step is not None or args.dry_run or not args.ids):
+        raise UsageError("--accept-changes needs job ids, and works without --from and --dry-run")
     if args.from_step is not None:
         names = [*FILTERS["retry"], *NOTES]
         is_filter = any(getattr(args, name.replace("-", "_")) for name in names)
@@ -352,6 +359,8 @@ def _function_options(args: argparse.Namespace) -> dict[str, Any]:
     """Returns the request fields for the flags that concern durable functions."""
     if getattr(args, "no_clean_up", False):
         return {"clean_up": False}
+    if getattr(args, "accept_changes", False):
+        return {"accept_changes": True, **saved_steps.failed_steps_of(args)}
     return saved_steps.failed_steps_of(args)
 
 

@@ -175,6 +175,7 @@ class Jobs(Resource[JobView]):
         *,
         from_step: Name | None = None,
         failed_steps: FailedSteps = "refuse",
+        accept_changes: bool = False,
         payload: Any = None,
         **changes: Unpack[SubmitOptions],
     ) -> JobView:
@@ -184,13 +185,16 @@ class Jobs(Resource[JobView]):
             from_step: Run a durable function again from this step, keeping the earlier results.
             failed_steps: Whether to "repeat" or "keep" a failed step. This is required if the
                 function ran further steps after it.
+            accept_changes: Let a function whose replay has stopped go on with the code as it is.
 
         Raises:
             Conflict: The job is not in the dead-letter queue.
         """
-        body = (_changes(payload, changes, from_step) or {}) | _failed_steps(failed_steps) or None
+        body = (_changes(payload, changes, from_step) or {}) | _failed_steps(failed_steps)
+        if accept_changes:
+            body["accept_changes"] = True
         return await self._request(
-            JobView, "POST", self._item_path(job_id, "retry"), body, replayable=False
+            JobView, "POST", self._item_path(job_id, "retry"), body or None, replayable=False
         )
 
     async def change(
