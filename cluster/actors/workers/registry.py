@@ -51,6 +51,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.reclaimed_attempts import reclaimable_job
 from cluster.machine.workers.table import ReclaimAttempts
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
+from cluster.machine.jobs.commands import ChangeJob
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job
@@ -484,7 +485,10 @@ class WorkerRegistry:
             # Only the watchdog can report for a blocked worker.
             session.has_culprit |= session.blocked_seconds > 0
         for command in self._failure_policy.commands(worker_id, errors):
-            refused += await self._propose_for_refused_ids(command)
+            if isinstance(command, ChangeJob):  # A job that has gone on meanwhile refuses it.
+                await outlast_stall(partial(self._proposer.propose, command))
+            else:
+                refused += await self._propose_for_refused_ids(command)
         if (tally := self.completions.tallies.get(worker_id)) is not None:
             stale = {*refused}
             tally.failed += sum(not (each.postpones or each.job_id in stale) for each in errors)

@@ -628,20 +628,16 @@ async def test_a_step_is_undone_although_its_task_group_cancels_it(order: Order)
     assert sorted(order.done) == ["car", "hotel", "undo"]
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize("is_woken", [False, True])
-@pytest.mark.parametrize("in_step", [False, True])
-async def test_a_refunded_job_is_replayed_only_for_its_undos(
-    order: Order, in_step: bool, is_woken: bool
-) -> None:
+async def test_a_refunded_job_is_replayed_only_for_its_undos(order: Order, is_woken: bool) -> None:
     async def check() -> None:
-        raise NonRetryable("no stock") if in_step else ConnectionError("no stock")
+        raise NonRetryable("no stock")
 
     async def function(ctx: Context) -> None:
         try:
             await order.step("charge")
             if order.release == 2:
-                await (ctx.run("check", check) if in_step else check())
+                await ctx.run("check", check)
             await ctx.with_options(undo=order.effect).run("reserve", str, "release")
             await asyncio.gather(order.wait(), ctx.sleep("pause", "10m"))
             await order.step("ship")

@@ -84,7 +84,7 @@ async def test_a_result_that_cannot_be_saved_or_read_is_not_retried() -> None:
     store = MemoryStepStore()
     store.put("number", "seven")
     said = await Attempts(changed, store).attempt()
-    assert said is not None and said[0] == "dead" and "--from number" in said[1]
+    assert said is not None and said[1].startswith("ReplayDiverged: The saved result of 'number'")
 
 
 async def test_errors_for_misused_calls_name_the_fix() -> None:

@@ -280,8 +280,8 @@ async def test_a_release_with_another_type_does_not_skip_an_old_message(live: Sc
     async with Worker(live):
         await handle.wait()
         await live.client.jobs.retry(handle.id)
-        with pytest.raises(JobFailed, match="does not fit its current type"):
-            await handle.result()
+        await asyncio.sleep(1)
+        assert "does not fit its current type" in (await live.client.jobs.why(handle.id)).explanation
 
 
 def stall_once(ctx: Context, kind: str) -> asyncio.Event:

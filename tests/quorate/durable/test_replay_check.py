@@ -79,7 +79,7 @@ VERDICTS = {
     "": ("resumes", ""),
     "awaits a signal": ("resumes", ""),
     "submits": ("resumes", ""),
-    "step removed": ("resumes", ""),
+    "step removed": ("changes", "waits before it reaches 'ledger'"),
     "declares a new name": ("resumes", ""),
     "new name": ("changes", "new step 'pay' before it reaches 'charge'"),
     "wait removed": ("changes", "ends before it reaches"),

@@ -1,0 +1,374 @@
+"""A sleeping function whose code changes either goes on correctly, or stops before an effect."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+from shop_releases import Shop, open_shop
+
+from quorate import Context, SyncContext
+from quorate.errors import Conflict
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(params=["shop", None])
+async def shop(request: pytest.FixtureRequest) -> AsyncIterator[Shop]:
+    async with open_shop(request.param) as found:
+        yield found
+
+
+@pytest.fixture
+async def named() -> AsyncIterator[Shop]:
+    async with open_shop("shop") as found:
+        yield found
+
+
+def order_of(shop: Shop, *lines: str) -> Any:
+    """Returns a function with these steps. A line may also be a declaration or another call."""
+
+    async def function(ctx: Context) -> None:
+        for line in lines:
+            verb, *words = line.split()
+            if verb in ("added", "removed", "renamed"):
+                getattr(ctx, verb)(*words)
+            elif verb == "go":
+                await shop.wait()
+            elif verb == "uuid":
+                await ctx.uuid()
+            elif verb == "publish":
+                await ctx.publish("state", 1)
+            elif verb == "sleep":
+                await ctx.sleep(words[0], 0.1)
+            else:
+                await shop.step(verb, *words)
+
+    return function
+
+
+# -- the rule --------------------------------------------------------------------------------------
+
+OLD = ("uuid", "publish", "sleep nap", "charge refund", "go", "ship")
+
+
+def changed(old: str, *new: str) -> list[str]:
+    place = OLD.index(old)
+    return [*OLD[:place], *new, *OLD[place + 1 :]]
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        changed("uuid"),
+        changed("uuid", "uuid", "uuid"),
+        changed("publish"),
+        changed("sleep nap", "sleep rest"),
+        changed("charge refund"),
+        changed("charge refund", "pay refund"),
+        changed("go", "audit", "go"),
+        changed("go"),
+    ],
+)
+async def test_an_undeclared_change_waits_for_its_version(named: Shop, lines: list[str]) -> None:
+    await named.begin(order_of(named, *OLD))
+    assert (await named.check(order_of(named, *lines))).verdict == "stops"
+    await named.deploy(order_of(named, *lines))
+    await named.send()
+    why = await named.why()
+    assert "cannot run on shop@" in why and "--accept-changes" in why and named.done == ["charge"]
+    assert (await named.site.client.apps.get("shop")).stranded
+    await named.add(order_of(named, *OLD))
+    await asyncio.sleep(1)
+    assert (named.done, await named.job.status()) == (["charge", "ship"], "completed")
+
+
+@pytest.mark.parametrize(
+    ("lines", "more"),
+    [
+        (changed("publish", "removed publish"), []),
+        (changed("charge refund", "removed charge"), []),
+        (changed("charge refund", "renamed charge pay", "pay refund"), []),
+        (changed("go", "added audit", "audit", "go"), ["audit"]),
+        (changed("go", "removed go"), []),
+        (["charge refund", *changed("charge refund")], []),
+    ],
+)
+async def test_a_declared_change_moves_the_job(named: Shop, lines: Any, more: list[str]) -> None:
+    await named.begin(order_of(named, *OLD))
+    assert (await named.check(order_of(named, *lines))).verdict == (
+        "changes" if more else "resumes"
+    )
+    await named.deploy(order_of(named, *lines))
+    if "go" in lines:
+        await named.send()
+    assert (named.done, await named.job.status()) == (["charge", *more, "ship"], "completed")
+
+
+async def test_a_plain_function_declares_changes(named: Shop) -> None:
+    def function(ctx: SyncContext) -> None:
+        ctx.removed("charge")
+        ctx.added("audit")
+        ctx.run(("audit", 1), named.effect, "audit")
+        ctx.receive("go", timeout="1d")
+
+    await named.begin(order_of(named, "charge", "go"))
+    await named.deploy(function)
+    await named.send()
+    assert (named.done, await named.job.status()) == (["charge", "audit"], "completed")
+
+
+async def test_a_check_goes_on_past_an_added_step_without_a_result(named: Shop) -> None:
+    async def audit() -> None:
+        named.done.append("audit")
+
+    async def function(ctx: Context) -> None:
+        ctx.added("audit")
+        await ctx.run("audit", audit)
+        await named.step("pay")
+
+    await named.begin(order_of(named, "charge", "go"))
+    assert (await named.check(function)).verdict == "stops" and named.done == ["charge"]
+
+
+async def test_an_operator_accepts_one_difference(named: Shop) -> None:
+    await named.begin(order_of(named, "mail", "charge", "go", "ship"))
+    with pytest.raises(Conflict):
+        await named.retry(accept_changes=True)
+    await named.deploy(order_of(named, "charge", "go", "ship"))
+    await named.retry(accept_changes=True)
+    assert "waits for a message" in await named.why()
+    await named.deploy(order_of(named, "pay", "go", "ship"))
+    assert "would start 'pay'" in await named.why()
+    await named.deploy(order_of(named, "charge", "go", "ship"))
+    await named.send()
+    assert named.done == ["mail", "charge", "ship"]
+
+
+async def test_a_stop_outlasts_a_new_release_of_the_same_code(shop: Shop) -> None:
+    flag = ["A"]
+
+    async def function(ctx: Context) -> None:
+        await shop.step(flag[0])
+        await shop.wait()
+
+    await shop.begin(function)
+    flag[0] = "B"
+    await shop.send()
+    for _ in range(2):
+        await shop.deploy(function)
+        await shop.retry()
+    assert (await shop.check(function)).verdict == "stops"
+    flag[0] = "A"
+    await asyncio.sleep(170)
+    assert (shop.done, await shop.job.status()) == (["A"], "completed")
+
+
+async def test_both_releases_find_a_renamed_step(shop: Shop) -> None:
+    await shop.begin(order_of(shop, "renamed charge pay", "pay refund", "go", "ship"))
+    await shop.deploy(order_of(shop, "charge refund", "go", "ship"))
+    await shop.job.cancel()
+    await asyncio.sleep(2)
+    assert shop.done == ["pay", "refund"]
+
+
+async def test_without_a_name_the_check_reports_what_is_left_out() -> None:
+    async with open_shop(None) as shop:
+        await shop.begin(order_of(shop, *OLD))
+        verdicts = [
+            (await shop.check(order_of(shop, *changed(line)))).verdict
+            for line in ("uuid", "publish", "charge refund")
+        ]
+    assert verdicts == ["changes", "changes", "stops"]
+
+
+# -- errors ----------------------------------------------------------------------------------------
+
+
+@dataclass
+class Parcel:
+    carrier: str
+
+
+@pytest.mark.parametrize("fault", ["type", "typo in a handler", "typo"])
+async def test_an_error_before_the_end_of_the_journal_stops_the_job(shop: Shop, fault: str) -> None:
+    async def ship_parcel() -> Parcel:
+        raise AssertionError
+
+    def release(is_broken: bool) -> Any:
+        async def function(ctx: Context) -> None:
+            await shop.step("charge", "undo")
+            try:
+                if is_broken and fault == "type":
+                    await ctx.run("ship", ship_parcel)
+                await shop.step("ship")
+                if is_broken and fault == "typo in a handler":
+                    raise NameError("odrer")
+            except Exception:
+                await shop.step("refund")
+                return
+            if is_broken:
+                raise NameError("odrer")
+            await shop.wait()
+
+        return function
+
+    shop.options = {"max_retries": 0}
+    await shop.begin(release(False))
+    await shop.deploy(release(True))
+    await shop.send()
+    assert "has stopped" in await shop.why()
+    await shop.deploy(release(False))
+    await asyncio.sleep(12)
+    assert (shop.done, await shop.job.status()) == (["charge", "ship"], "completed")
+
+
+async def test_a_stopped_task_group_keeps_its_question(named: Shop) -> None:
+    def release(is_broken: bool) -> Any:
+        async def function(ctx: Context) -> None:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(ctx.confirm("Pay?", timeout="1d"))
+                await named.step("charge")
+                if is_broken:
+                    raise NameError("odrer")
+                await named.wait()
+
+        return function
+
+    await named.begin(release(False))
+    await named.deploy(release(True))
+    assert "odrer" in await named.why()
+    assert len((await named.site.client.questions.list()).items) == 1
+
+
+# -- waits -----------------------------------------------------------------------------------------
+
+
+def listening(shop: Shop, *topics: str, name: str = "go", timeout: Any = "1d") -> Any:
+    async def function(ctx: Context) -> None:
+        for turn in range(2):
+            message = await shop.wait((name, turn), topic=topics, timeout=timeout)
+            await ctx.run(("got", turn), shop.effect, message and message.payload)
+
+    return function
+
+
+@pytest.mark.parametrize("is_up", [True, False])
+async def test_a_receive_gets_an_added_topic_first(shop: Shop, is_up: bool) -> None:
+    await shop.begin(listening(shop, "ship"))
+    await (shop.deploy(listening(shop, "ship", "cancel")) if is_up else shop.stop())
+    await shop.send("cancel", "cancel")
+    assert shop.done == ["cancel"] * is_up
+    await shop.send("ship", "ship")
+    await shop.deploy(listening(shop, "ship", "cancel"))
+    assert shop.done == ["cancel", "ship"]
+
+
+async def test_a_removed_topic_is_not_received(shop: Shop) -> None:
+    await shop.begin(listening(shop, "ship", "old"))
+    await shop.stop()
+    for topic in ("old", "ship"):
+        await shop.send(topic, topic)
+    await shop.deploy(listening(shop, "ship"))
+    await shop.deploy(listening(shop, "ship", "old"))
+    await shop.send("late", "other")
+    assert shop.done == ["ship", "old"]
+
+
+@pytest.mark.parametrize("naps", [False, True])
+async def test_a_removed_receive_consumes_nothing(shop: Shop, naps: bool) -> None:
+    async def function(ctx: Context) -> None:
+        if shop.name:
+            ctx.removed("go")
+        await shop.step("audit")
+        await ctx.sleep("nap", naps * 1.5)
+        await listening(shop, "default", name="next")(ctx)
+
+    await shop.begin(listening(shop, "default"))
+    await shop.stop()
+    for number in (1, 2):
+        await shop.send(number)
+    await shop.deploy(function)
+    assert shop.done == ["audit", 1, 2]
+
+
+async def test_an_event_wait_becomes_a_receive(shop: Shop) -> None:
+    async def function(ctx: Context) -> None:
+        await ctx.event(("go", 0), "go", timeout="1d")
+
+    await shop.begin(function)
+    assert (await shop.check(listening(shop, "default"))).verdict == "changes"
+    await shop.deploy(listening(shop, "default"))
+    await shop.send(1)
+    assert shop.done == [1]
+
+
+@pytest.mark.parametrize("is_up", [True, False])
+async def test_a_wait_gets_an_added_event_first(named: Shop, is_up: bool) -> None:
+    def release(*events: str) -> Any:
+        async def function(ctx: Context) -> None:
+            for turn in range(2):
+                event = await ctx.event(turn, *events, timeout="1d")
+                await named.step(event and event.name)
+
+        return function
+
+    await named.begin(release("paid"))
+    await (named.deploy(release("paid", "failed")) if is_up else named.stop())
+    for name in ("failed", "paid"):
+        await named.site.client.events.send(name)
+    await named.deploy(release("paid", "failed"))
+    assert named.done == ["failed", "paid"]
+
+
+@pytest.mark.parametrize(("old", "new"), [("1d", 30), (15, 30)])
+async def test_a_changed_timeout_counts_from_the_start(named: Shop, old: Any, new: int) -> None:
+    await named.begin(listening(named, "default", timeout=old))
+    for _ in range(2):
+        await asyncio.sleep(7)
+        await named.deploy(listening(named, "default", timeout=new))
+    await asyncio.sleep(7)
+    assert named.done == []
+    await asyncio.sleep(5)
+    assert named.done == [None]
+
+
+async def test_a_timeout_from_the_clock_keeps_its_deadline(named: Shop) -> None:
+    deadline = asyncio.get_running_loop().time() + 30
+
+    async def function(ctx: Context) -> None:
+        await named.wait(timeout=deadline - asyncio.get_running_loop().time())
+
+    await named.begin(function)
+    await asyncio.sleep(18)
+    await named.deploy(function)
+    assert await named.job.status() == "pending"
+
+
+# -- questions and patches -------------------------------------------------------------------------
+
+
+def asking(shop: Shop, text: str, name: str | None = None) -> Any:
+    async def function(ctx: Context) -> None:
+        await shop.step("pay" if await ctx.confirm(text, timeout="1d", name=name) else "reject")
+
+    return function
+
+
+@pytest.mark.parametrize(
+    ("text", "name"), [("Pay this invoice?", "Pay this invoce?"), ("Pay this invoce?", "pay?")]
+)
+async def test_a_reworded_question_keeps_its_approval(shop: Shop, text: str, name: str) -> None:
+    await shop.begin(asking(shop, "Pay this invoce?"))
+    (question,) = (await shop.site.client.questions.list()).items
+    assert (await shop.check(asking(shop, "Pay this invoice?"))).verdict == "stops"
+    await shop.deploy(asking(shop, "Pay this invoice?"))
+    await shop.site.client.questions.answer(question.id, True)
+    await asyncio.sleep(1)
+    assert "pass name='Pay this invoce?'" in await shop.why()
+    await shop.deploy(asking(shop, text, name))
+    await asyncio.sleep(10)
+    assert shop.done == ["pay"]

@@ -1,0 +1,290 @@
+"""Every outcome of a step is saved, every failure runs the undos, and repairs count per step."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import pytest
+from shop_releases import Shop, open_shop
+
+from quorate import BeginAgain, Context, NonRetryable, Scheduler, StepRefused, Worker
+from quorate.errors import OutcomeUnknown, Unavailable
+from quorate.testing import local_node, simulated
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+async def shop() -> AsyncIterator[Shop]:
+    async with open_shop("shop") as found:
+        found.options = {"max_retries": 0}
+        yield found
+
+
+# -- keys and retries ------------------------------------------------------------------------------
+
+
+async def test_a_step_keeps_its_key_unless_it_is_undone_or_repeated(shop: Shop) -> None:
+    async def charge() -> None:
+        await shop.effect("charge")
+        raise TimeoutError
+
+    async def function(ctx: Context) -> None:
+        await shop.step("reserve", "release")
+        await ctx.run("charge", charge)
+
+    await shop.begin(function)
+    for _ in range(2):
+        await shop.retry(failed_steps="repeat")
+    assert [len({*shop.keys[name]}) for name in ("reserve", "release", "charge")] == [3, 3, 1]
+    await shop.retry(from_step="charge")
+    assert shop.done == ["reserve", "charge", "release"] * 4
+    assert [len({*shop.keys[name]}) for name in ("reserve", "release", "charge")] == [4, 4, 2]
+
+
+async def test_a_dead_letter_is_checked_up_to_its_failure(shop: Shop) -> None:
+    async def ship() -> None:
+        if await shop.effect("ship") and len(shop.done) == 2:
+            raise ConnectionError
+
+    def release(charge: str) -> Any:
+        async def function(ctx: Context) -> None:
+            await shop.step(charge)
+            try:
+                await ctx.run("ship", ship)
+            except ConnectionError:
+                await shop.step("alert")
+                raise
+            await shop.wait()
+            await shop.step("mail")
+
+        return function
+
+    await shop.begin(release("charge"))
+    await shop.deploy(release("pay"))
+    await shop.site.client.dlq.replay([shop.job.id], failed_steps="repeat")
+    await asyncio.sleep(1)
+    assert "would start 'pay'" in await shop.why()
+    await shop.deploy(release("charge"))
+    await shop.send()
+    assert shop.done == ["charge", "ship", "alert", "ship", "mail"]
+    assert len({*shop.keys["ship"]}) == 1
+
+
+@pytest.mark.parametrize("how", [{}, {"from_step": "charge / (undo)"}])
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_a_retry_finishes_the_undos(shop: Shop, how: Any, is_cancelled: bool) -> None:
+    async def refund(_: str) -> None:
+        await shop.effect("refund")
+        if shop.done.count("refund") == 1:
+            raise ConnectionError
+
+    async def function(ctx: Context) -> None:
+        await shop.step("reserve", "release")
+        await ctx.with_options(undo=refund, undo_retries=0).run("charge", shop.effect, "charge")
+        await shop.wait()
+        raise NonRetryable("no stock")
+
+    await shop.begin(function)
+    await (shop.job.cancel() if is_cancelled else shop.send())
+    await asyncio.sleep(1)
+    await shop.retry(**how)
+    assert shop.done == ["reserve", "charge", "refund", "release", "refund"]
+    assert len({*shop.keys["refund"]}) == 1 + bool(how)
+    view = await shop.job.job()
+    assert view.status == "cancelled" if is_cancelled else view.error_message == "no stock"
+
+
+async def test_an_undo_keeps_trying_for_a_day() -> None:
+    app, tries = Scheduler(), list[None]()
+
+    async def refund(_: None) -> None:
+        tries.append(None)
+        raise ConnectionError
+
+    @app.task()
+    async def order(ctx: Context) -> None:
+        await ctx.with_options(undo=refund).run("charge", asyncio.sleep, 0)
+        raise NonRetryable("no stock")
+
+    async with simulated(app, nodes=1, workers=1) as world:
+        job = await order.submit()
+        await world.run("23h")
+        assert "charge / (undo) has failed" in (await app.client.jobs.why(job.id)).explanation
+        await world.run("3h")
+        assert await job.status() == "failed" and len(tries) == 36
+
+
+async def test_undos_are_exempt_from_the_limit(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.application.durable.step_runner.STEPS_MAX", 10)
+    monkeypatch.setattr("cluster.machine.durable.step_and_wait_reducers.STEPS_MAX", 10)
+
+    async def function(ctx: Context) -> None:
+        for number in range(9):
+            await shop.step(number, f"undo {number}")
+
+    await shop.begin(function)
+    assert shop.done == [*range(5), *(f"undo {number}" for number in range(4, -1, -1))]
+
+
+# -- outcomes --------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("kind", ["nan", "large", "decimal"])
+async def test_a_refused_result_is_the_error_of_its_step(shop: Shop, kind: str) -> None:
+    async def tool() -> Any:
+        await shop.effect("tool")
+        return {"nan": float("nan"), "large": "x" * (5 << 20), "decimal": Decimal(1)}[kind]
+
+    async def function(ctx: Context) -> None:
+        with pytest.raises(StepRefused, match="was undone"):
+            await ctx.with_options(undo=lambda _: shop.effect("undo")).run("tool", tool)
+        await shop.wait()
+
+    await shop.begin(function)
+    await shop.send()
+    assert (shop.done, await shop.job.status()) == (["tool", "undo"], "completed")
+
+
+async def test_a_result_that_never_fitted_its_type_does_not_stop_the_job(shop: Shop) -> None:
+    async def tool() -> int:
+        return "seven"  # type: ignore[return-value]
+
+    async def function(ctx: Context) -> None:
+        with pytest.raises(StepRefused):
+            await ctx.run("tool", tool)
+        await shop.wait()
+
+    await shop.begin(function)
+    await shop.send()
+    assert await shop.job.status() == "completed"
+
+
+async def test_an_expired_function_cleans_up(shop: Shop) -> None:
+    async def function(ctx: Context) -> None:
+        try:
+            await shop.step("charge", "refund")
+            await shop.wait()
+            await shop.step("ship")
+        finally:
+            await shop.step("mail")
+
+    await shop.begin(function, queue_timeout=8)
+    await shop.stop()
+    await shop.send()
+    await asyncio.sleep(20)
+    await shop.deploy(function)
+    assert (shop.done, (await shop.job.job()).error_type) == (
+        ["charge", "mail", "refund"],
+        "expired",
+    )
+
+
+async def test_a_function_whose_workers_keep_dying_runs_its_undos() -> None:
+    app, done = Scheduler(), list[str]()
+
+    @app.task(max_retries=0)
+    async def order(ctx: Context) -> None:
+        await ctx.with_options(undo=done.append).run("charge", str, "refund")
+        await ctx.run("crash", asyncio.sleep, 200)
+
+    async with simulated(app, nodes=1, workers=1) as world:
+        job = await order.submit()
+        for _ in range(2):
+            await world.run("90s")
+            world.kill_worker()
+        await world.settle("1h")
+        assert (done, (await job.job()).error_type) == (["refund"], "worker_lost")
+
+
+async def test_a_timeout_after_a_saved_step_uses_no_retry(shop: Shop) -> None:
+    async def function(ctx: Context) -> None:
+        for number in range(6):
+            await ctx.run(number, asyncio.sleep, 1.4)
+        await ctx.run("hangs", asyncio.sleep, 99)
+
+    shop.options = {"max_retries": 1, "timeout": 2}
+    await shop.begin(function)
+    await asyncio.sleep(25)
+    view = await shop.job.job()
+    assert (view.error_type, view.failures, len(await shop.jobs.steps(view.id))) == (
+        "timeout",
+        2,
+        6,
+    )
+
+
+async def test_a_job_that_only_the_new_release_has_run_takes_the_patch(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("QUORATE_RELEASE", "2")
+    app = Scheduler()
+
+    @app.task()
+    async def order(ctx: Context) -> bool:
+        await ctx.run("charge", str)
+        await ctx.receive("go", timeout="1d")
+        return await ctx.patched("fraud")
+
+    async with simulated(app, nodes=1, workers=1) as world:
+        job = await order.submit()
+        await world.run("5s")
+        world.kill_worker()
+        await job.send()
+        assert await job.result()
+
+
+# -- restarts and requests -------------------------------------------------------------------------
+
+
+async def test_a_task_group_may_begin_again(shop: Shop) -> None:
+    async def function(ctx: Context, turn: int = 0) -> None:
+        await shop.step("charge", "refund")
+        async with asyncio.TaskGroup() as group:
+            if not turn:
+                group.create_task(shop.wait())
+                await ctx.sleep("nap", 0.1)
+                raise BeginAgain({"turn": 1})
+
+    await shop.begin(function)
+    assert (shop.done, await shop.job.status()) == (["charge"] * 2, "completed")
+
+
+@pytest.mark.parametrize("has_store", [True, False])
+async def test_a_large_payload_for_a_restart(tmp_path: Path, has_store: bool) -> None:
+    app, done = Scheduler(large_outputs=str(tmp_path) if has_store else None), list[str]()
+
+    @app.task()
+    async def chat(history: str, ctx: Context) -> int:
+        await ctx.with_options(undo=done.append).run("charge", str, "refund")
+        if not history:
+            raise BeginAgain({"history": "x" * 300_000})
+        return len(history)
+
+    async with local_node() as url:
+        app.use_nodes(url)
+        async with Worker(app):
+            view = await (await chat.submit("")).wait(30)
+        await app.close()
+    assert (view.output, done) == ((300_000, []) if has_store else (None, ["refund"]))
+    assert has_store or "BeginAgain was refused" in str(view.error_message)
+
+
+async def test_a_request_without_its_reply_names_the_message(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def function(ctx: Context) -> None:
+        await shop.wait()
+
+    async def poll(*_: Any) -> None:
+        raise Unavailable("no node answered")
+
+    await shop.begin(function)
+    monkeypatch.setattr(type(shop.site.client.messages), "_poll", poll)
+    with pytest.raises(OutcomeUnknown, match=r"messages.reply\('1', '2'\)") as caught:
+        await shop.site.client.messages.request(shop.job.id, 5)
+    assert vars(caught.value)["message_id"] == "2"
