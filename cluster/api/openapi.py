@@ -14,6 +14,7 @@ from cluster.api.errors import KINDS, PROBLEM_TYPE, Problem
 from cluster.api.http.minimal_http import INDEX_HEADER, LEADER_HEADER
 from quorate.wire.base import Answer, Items, Page, ReadAsDict
 from quorate.wire.cross_field_rules import FieldRules
+from quorate.wire.durable import VALUE_TYPES
 
 # The order of the sections in /docs, most important first. Tags in neither list go in between.
 TAGS_FIRST = (
@@ -51,7 +52,7 @@ RESPONSE_HEADER_OF = {
 def build_document(table: Iterable[Endpoint], version: str) -> dict[str, Any]:
     """Builds the OpenAPI document for these endpoints."""
     endpoints = sorted(table, key=_tag_order)
-    types: list[Any] = [Problem, str]
+    types: list[Any] = [Problem, str, *VALUE_TYPES]
     for endpoint in endpoints:
         types += [t for t in (endpoint.body, endpoint.answer, endpoint.query) if t is not None]
         types += [other.answer for other in endpoint.other_responses]

@@ -15,7 +15,6 @@ from msgspec.structs import replace
 
 from ..application.attempts.exception_reports import exception_message, type_name
 from ..application.durable import step_names as names
-from ..application.durable.recorded_cancels_and_timeouts import ABANDONED
 from ..application.durable.saved_errors import restore_error
 from ..application.durable.step_store_interface import DurableRequest
 from ..application.task_kind_validation import ENGINE_KINDS
@@ -25,6 +24,7 @@ from ..errors import AccessDenied, BeginAgain, NotFound, QuorateError, ReplayDiv
 from ..wire import decoders
 from ..wire.compatibility import REMOVED_PATCHES
 from ..wire.durable import REPLAY_DIVERGED, MoveAnswer, StepsAnswer, StepView, name_text
+from ..wire.durable_values import ABANDONED
 from ..wire.jobs import JobView
 from ..wire.schedule_logical_time import LogicalTime
 from .memory_step_store import MemoryStepStore

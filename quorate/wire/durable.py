@@ -8,6 +8,7 @@ from typing import Annotated, Any, ClassVar, Literal
 from msgspec import UNSET, Meta, Raw, UnsetType, field
 
 from .base import Answer, JsonValue, Request, Time, choice
+from .durable_values import CallOutcome, Decision, RetryState, SavedError
 from .jobs import AttemptNumber, JobId, JobRequest
 from .parsing.job_fields import YEAR_SECONDS, Label, LaterRequest
 from .parsing.size_limits import COUNT_MAX
@@ -24,9 +25,6 @@ RELEASE_CHARACTERS_MAX = 200
 REPLAY_DIVERGED = "ReplayDiverged"  # the error type of an attempt that left its journal
 CLEAN_UP_NAME = b'"(has clean-up)"'
 CANCELLATION_NAME = b'"(cancelled)"'
-CUT_OFF = "(cut off)"  # The call was cancelled, by a timer or by the function.
-JOB_CANCELLED = "(job cancelled)"  # The function learnt here that its job was cancelled.
-CLEANED_UP = "(was clean-up)"  # The step has run in the handler of `ERROR_OUTSIDE_STEPS`.
 # The names of failed steps that stand for an error which a replay may not raise again.
 ERROR_OUTSIDE_STEPS = "(error outside steps)"  # Steps have run in its handler.
 UNDOING = "(undoing)"  # The undos of steps run because of it.
@@ -53,6 +51,15 @@ RoomPause = Annotated[
         "read the job's steps again after this many seconds."
     ),
 ]
+
+
+MOVE_VALUE = (
+    "A SavedError for `failed`, a RetryState for `tried`, a CallRequest for `call`, a "
+    "FunctionStart for `begin`, and a FunctionDecision for a decision. Otherwise any JSON value."
+)
+STEP_RESULT = (
+    "A CallOutcome for the kind `job`. Otherwise the `value` of the move, event or message."
+)
 
 
 def _null() -> Raw:
@@ -83,6 +90,9 @@ class Move(Request):
       which a restart then keeps under the name `["(unclaimed event)", N]`.
     * `publish`: sets the state named in `events` to `value`.
     * `close_mailbox`: further messages are refused.
+
+    The undo of a step is a step whose name has the further part `(undo)`. Before the undos, the
+    job's error is saved as the failed step `(undoing)`.
     """
 
     job_id: JobId
@@ -92,7 +102,7 @@ class Move(Request):
     name: Annotated[Raw, Meta(description="Any JSON value that identifies the step.")] = field(
         default_factory=_null
     )
-    value: Annotated[Raw | UnsetType, Meta(description="Any JSON value.")] = UNSET
+    value: Annotated[Raw | UnsetType, Meta(description=MOVE_VALUE)] = UNSET
     began: Number = 0
     seconds: Seconds = 0.0
     events: Annotated[list[Label], Meta(max_length=20)] = []
@@ -120,6 +130,9 @@ class CallRequest(Request):
     undo: LaterRequest | None = None
     inherit: list[Literal["metadata", "keys"]] | None = None
 
+
+# The types inside `Move.value` and `StepView.result`, for the OpenAPI document.
+VALUE_TYPES = (FunctionStart, CallRequest, CallOutcome, SavedError, RetryState, Decision)
 
 Name = str | int | tuple["Name", ...]  # The name of a step, as code gives it.
 
@@ -152,11 +165,33 @@ def size_fault(size: int) -> str:
     return f"{message}: store it elsewhere, and return its address"
 
 
+MOVE_CODES = (
+    *("", "news", "again", "stale_attempt", "unknown_job", "not_cancellable"),
+    *("steps_full", "queue_full", "memory_full", "too_busy", "quota_exceeded", "overloaded"),
+    *(
+        "too_many_steps",
+        "payload_too_large",
+        "conflict",
+        "validation",
+        "feature_level",
+        "forbidden",
+    ),
+)
+
+
 class MoveAnswer(Answer, omit_defaults=True):
     """The outcome of one move. `code` is set if it was refused. `seconds` is the delay before a
-    `tried` step is retried. `number` is the record's number in `GET /v1/jobs/{id}/steps`."""
+    `tried` step is retried. `number` is the record's number in `GET /v1/jobs/{id}/steps`.
 
-    code: str = ""
+    * `news`: a wait has ended meanwhile. Read the steps, and do not repeat the move.
+    * `again`: an earlier move of the job was refused. Send this one again, with a new `number`.
+    * `stale_attempt`, `unknown_job`, `not_cancellable`: the attempt no longer owns the job.
+    * `steps_full`, `queue_full`, `memory_full`, `too_busy`, `quota_exceeded`, `overloaded`: there
+      is no room now. Send the move again later, with a new `number`.
+    * Any other code is permanent. A `call` may get every code of POST /v1/jobs.
+    """
+
+    code: Annotated[str, Meta(examples=[*MOVE_CODES])] = ""
     detail: str = ""
     seconds: float = 0.0
     number: int = 0
@@ -184,7 +219,7 @@ class StepView(Answer):
     ] = ""
     number: int = 0
     began: int = 0
-    result: Annotated[Raw, Meta(description="Any JSON value.")] = field(default_factory=_null)
+    result: Annotated[Raw, Meta(description=STEP_RESULT)] = field(default_factory=_null)
     event: str | None = None
     attempt: int = 0
     seconds: Annotated[float, Meta(description="The actual or planned duration.")] = 0.0

@@ -24,7 +24,8 @@ from cluster.machine.effects import Effects
 from cluster.machine.jobs.lifecycle import RUNNING
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
-from quorate.wire.durable import CUT_OFF, decision_name
+from quorate.wire.durable import decision_name
+from quorate.wire.durable_values import CUT_OFF
 from quorate.wire.frames.from_worker import PiecesItem
 
 JOB_BYTES_MAX = 1 << 20

@@ -64,6 +64,7 @@ from cluster.policy.retry_backoff import retry_delay_ms
 from cluster.state_memory.spilling import load_spilled
 from quorate.wire import decoders
 from quorate.wire import durable as wire
+from quorate.wire.durable_values import DECISIONS
 from quorate.wire.parsing.encoded_attributes import NO_PAYLOAD
 
 routes = Routes("jobs")
@@ -95,11 +96,7 @@ AFTER_LAST_RECORD = wire.RECORDS_MAX + 2  # higher than any record number
 # The marks of records, by the reserved last part of their names.
 MARKS = {
     wire.UNDO: records.UNDO_MARK,
-    wire.UNDOING: records.ENDING_MARK,
-    wire.ERROR_OUTSIDE_STEPS: records.ENDING_MARK,
-    wire.CLEANED_UP: records.ENDING_MARK,
-    wire.JOB_CANCELLED: records.ENDING_MARK,
-    wire.CUT_OFF: records.ENDING_MARK,
+    **dict.fromkeys((wire.UNDOING, wire.ERROR_OUTSIDE_STEPS, *DECISIONS), records.ENDING_MARK),
 }
 STEP_RECORD_KINDS = (records.COMPLETED, records.FAILED, records.TRIED)
 INTERRUPTIONS = ("lost", "released", "timeout")  # outcomes of attempts

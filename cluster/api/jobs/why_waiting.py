@@ -99,7 +99,8 @@ async def why_job(call: ApiRequest[None, Query]) -> Why:
         obstacles.insert(0, Obstacle("waiting", cancellation, "passes"))
     position, estimate = None, None
     row = wait_reasons.live_row(services.raft.state, view.id)
-    if services.raft.is_leader and view.state == lifecycle.READY and row is not None:
+    is_queued = view.state == lifecycle.READY and not has_diverged(services, view)
+    if services.raft.is_leader and is_queued and row is not None:
         position = services.ready.jobs_ahead(row)
         obstacles += _queueing_obstacles(services, view, position)
         now_ms = services.clock.now_ms()
@@ -290,8 +291,6 @@ def _no_worker(services: Services, view: JobView) -> Obstacle:
 
 def _requirement_obstacle(services: Services, view: JobView) -> Obstacle | None:
     """Describes the job's requirement that no worker meets. Returns None if there is none."""
-    if has_diverged(services, view) and view.wants is not None and view.wants.avoids:
-        return None  # `describe_stop` names the versions that it avoids.
     if text := why_no_version(services, view):
         return Obstacle("no_worker", text, "operator")
     release, text = release_of(view.wants), view.unmet

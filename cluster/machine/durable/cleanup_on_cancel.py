@@ -56,10 +56,11 @@ def end_if_cancellation_ignored(state: State, job: Job, effects: Effects) -> boo
         return False
     if not table.may_ignore_cancellation(row, job.attempt):
         return False
-    if record.event_number:
+    if record.event_number or record.event:
         effects.jobs_stopped.append((job.worker_id, job.id, job.attempt))
         state.release_worker(job)
-        finished = Finished(job, state.now_ms, None, "deadline", DEADLINE_TEXT)
+        text = cancellation_reason(state, job) if record.event else DEADLINE_TEXT
+        finished = Finished(job, state.now_ms, None, record.event or "deadline", text or "")
         state.dead_letter(job, finished, effects)
     else:
         cancel_one(state, job, cancellation_reason(state, job) or "", effects)

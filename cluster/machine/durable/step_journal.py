@@ -49,7 +49,7 @@ SELF_SAVED_KINDS = frozenset(
 )
 # From feature level 14 on, the `event_number` of a step's record may have one of these marks. Both
 # kinds of record may exceed the limits of a job. UNDO_MARK: the step is an undo. ENDING_MARK: the
-# record leads to the undos.
+# record is a decision or an error, which may have to be saved before the undos.
 UNDO_MARK, ENDING_MARK = 3, 4
 EVENTS_MAX = 20  # event names per wait
 LARGE_VALUE_BYTES = 256  # From this length on, a node keeps the value of a record on disk.

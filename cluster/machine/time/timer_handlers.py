@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from cluster.machine import broker_records, locks
-from cluster.machine.base.feature_levels import LEVEL_13
+from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.checkins import TIMER_PREFIX as CHECKIN
 from cluster.machine.checkins import on_due_timer
@@ -21,6 +21,7 @@ from cluster.machine.jobs.create_cancel_expire import fail_pending_job
 from cluster.machine.jobs.ending.failed_attempts import (
     DEADLINE_TEXT,
     clean_up_after_deadline,
+    clean_up_before,
     make_due_now,
 )
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import expire_keys
@@ -44,6 +45,7 @@ from cluster.machine.undo.log import PREFIX as UNDO
 from cluster.machine.workflows.event_delivery import expire_wait
 from cluster.machine.workflows.table import WAIT_TIMER_PREFIX
 
+EXPIRED_TEXT = "nobody started it before expires_at"
 EXPIRED = lifecycle.transitions("expire")
 KEYS_PER_YIELD = 100  # keys between yields; each may start a workflow step
 
@@ -120,7 +122,15 @@ def _jobs_expired(state: State, due_ms: int, members: list[int], effects: Effect
         if state.level >= LEVEL_13 and was_waiting and is_cleaning_up(state, job.id):
             job.extra.expires_at_ms = 0  # Its clean-up waits for a worker without a limit.
         elif job.state in EXPIRED and was_waiting:
-            fail_pending_job(state, job, "expired", "nobody started it before expires_at", effects)
+            is_stopped = (
+                state.level >= LEVEL_14 and job.id in state.tables.functions.declarations.diverged
+            )
+            if is_stopped or clean_up_before(state, job, "expired", EXPIRED_TEXT):
+                job.extra.expires_at_ms = 0  # It waits for a worker that can run it, or clean up.
+                if job.state == lifecycle.RETRYING and not is_stopped:
+                    make_due_now(state, job, effects)
+            else:
+                fail_pending_job(state, job, "expired", EXPIRED_TEXT, effects)
 
 
 def _jobs_deadline(state: State, due_ms: int, members: list[int], effects: Effects) -> None:

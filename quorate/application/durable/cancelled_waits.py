@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from ...wire.durable_values import TOOK_OVER
 from . import step_names as names
-from .recorded_cancels_and_timeouts import TOOK_OVER, SavedInterruption
+from .recorded_cancels_and_timeouts import SavedInterruption
 from .sleeps_and_waits import SECONDS_MIN
 from .step_journal import OLDER_MESSAGE
 from .step_store_interface import DurableRequest

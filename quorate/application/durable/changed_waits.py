@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from ...wire.durable_values import ABANDONED
 from . import step_names as names
-from .recorded_cancels_and_timeouts import ABANDONED
 from .sleeps_and_waits import SECONDS_MIN
 from .step_store_interface import DurableRequest
 

@@ -17,6 +17,7 @@ from ...clients.job_request_builder import JobRequest, encode_requests, job_requ
 from ...clients.large_outputs import MARK, LargeOutputStore
 from ...errors import JobCancelled, JobFailed, JobSkipped, NonRetryable, QuorateError
 from ...wire import decoders
+from ...wire.durable_values import CallOutcome
 from . import step_names as names
 from .calls_from_sync_functions import in_thread
 from .function_attempt import Function
@@ -40,17 +41,6 @@ def inheriting(**wanted: bool) -> Iterator[None]:
         yield
     finally:
         INHERITED.reset(token)
-
-
-class Outcome(msgspec.Struct):
-    """The outcome of the called job, as the cluster reports it."""
-
-    id: str
-    status: str = "completed"
-    attempt: int = 0
-    error_type: str | None = None
-    error_message: str | None = None
-    output: Raw = Raw(b"null")
 
 
 class PreparedCall(NamedTuple):
@@ -97,7 +87,7 @@ async def call(function: Function, name: Name, asked: PreparedCall) -> Any:
     key = names.key_of(name)
     record = await function.wait(name, DurableRequest("call"), partial(_encode_call, asked))
     assert record is not None, "a call has no timeout"
-    outcome = decoders.decode(record.result, type=Outcome)
+    outcome = decoders.decode(record.result, type=CallOutcome)
     if outcome.status != "completed":
         function.fail_for_good(_error_of(outcome))
     output = bytes(outcome.output)
@@ -121,7 +111,7 @@ async def _encode_call(prepared: PreparedCall) -> Raw:
     return Raw(secret_reference.encode_secret_refs(text + b"}"))
 
 
-def _error_of(outcome: Outcome) -> QuorateError:
+def _error_of(outcome: CallOutcome) -> QuorateError:
     if outcome.status == "cancelled":
         return JobCancelled(outcome.id)
     if outcome.status == "skipped":

@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from ...wire.durable import CUT_OFF, StepView, name_text
+from ...wire.durable import StepView, name_text
+from ...wire.durable_values import CUT_OFF, TIMERS
 from . import step_names as names
-from .recorded_cancels_and_timeouts import TIMERS, SavedInterruption
+from .recorded_cancels_and_timeouts import SavedInterruption
 
 if TYPE_CHECKING:
     from .step_journal import StepJournal

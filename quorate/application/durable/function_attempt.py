@@ -22,7 +22,8 @@ from ...clients.job_request_builder import JobRequest
 from ...clients.strict_mode import warn_once, warn_or_raise
 from ...errors import BeginAgain, NonRetryable, QuorateError, ReplayDiverged
 from ...wire.compatibility import UNUSABLE_RESULT_TYPES
-from ...wire.durable import CUT_OFF, UNDO, MoveAnswer, StepView, decision_name
+from ...wire.durable import UNDO, MoveAnswer, StepView, decision_name
+from ...wire.durable_values import CUT_OFF, NOT_PATCHED, NUMBERED, REFUSED, RENAMED
 from ...wire.parsing.encoded_attributes import mark_explicit_null
 from . import saved_errors
 from . import step_names as names
@@ -35,7 +36,7 @@ from .context_methods import SHIELDED
 from .expected_work import ExpectedWork
 from .job_cancellation import JobCancellation
 from .open_call import WAITS, OpenCall
-from .recorded_cancels_and_timeouts import NOT_PATCHED, NUMBERED, REFUSED, RENAMED, Decisions
+from .recorded_cancels_and_timeouts import Decisions
 from .replay_order import Sequencer
 from .replay_rule import ReplayRule
 from .sleeps_and_waits import Event as Event  # noqa: PLC0414

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from ...clients.strict_mode import warn_once
 from ...errors import ReplayDiverged
 from ...wire.compatibility import CANCELLED_FINALLY
-from ...wire.durable import JOB_CANCELLED
+from ...wire.durable_values import JOB_CANCELLED
 from .calls_from_sync_functions import STOP_SECONDS
 from .clean_up_blocks import chain, is_cleaning_up, stack
 from .replay_order import ORDER_SECONDS, REACH_SECONDS, THREAD_SECONDS

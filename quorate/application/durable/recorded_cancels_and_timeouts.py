@@ -21,7 +21,15 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from ...wire import decoders
-from ...wire.durable import CLEANED_UP, CUT_OFF, JOB_CANCELLED, StepView, decision_name
+from ...wire.durable import StepView, decision_name
+from ...wire.durable_values import (
+    BEGAN_AFTER_TIMER,
+    CUT_OFF,
+    DECISIONS,
+    IN_HANDLER,
+    TIMERS,
+    Decision,
+)
 from .step_store_interface import DurableRequest
 from .task_scope import TIMERS_MAX, TimerId
 
@@ -29,26 +37,8 @@ if TYPE_CHECKING:
     from .function_attempt import Function
     from .open_call import OpenCall
 
-TIMERS = "(timers)"  # asyncio timers have expired.
-NOT_PATCHED = "(not patched)"  # `ctx.patched` has returned False.
-HAS_UNDO = "(has undo)"  # A step with an undo begins.
-IN_HANDLER = "(in handler)"  # A call begins in the handler of an error from outside steps.
-NUMBERED = "(numbered)"  # I/O has decided which branch got this unnamed call.
-TOOK_OVER = "(took over)"  # The wait got the event that a cancelled wait had received.
-ABANDONED = "(abandoned)"  # The code has changed or removed this wait.
-RENAMED = "(renamed)"  # The call begins under a new name.
-SKIPPED = "(skipped)"  # After a repair, the function has gone on without this saved work.
-REFUSED = "(refused)"  # The call's result did not fit its type, and the code got that error.
-# Only earlier releases save these two, in place of TIMERS.
-TIMED_OUT = "(still waiting)"  # A timer expired, but the call went on.
-BEGAN_AFTER_TIMER = "(began after a timer)"  # An unknown timer or I/O has caused the call.
-KINDS = (
-    CUT_OFF, TIMERS, NOT_PATCHED, HAS_UNDO, IN_HANDLER, NUMBERED, CLEANED_UP, JOB_CANCELLED,
-    TOOK_OVER, ABANDONED, RENAMED, SKIPPED, REFUSED, TIMED_OUT, BEGAN_AFTER_TIMER,
-)  # fmt: skip
 
-
-class SavedInterruption(msgspec.Struct, omit_defaults=True):
+class SavedInterruption(Decision, msgspec.Struct, omit_defaults=True):
     """A saved cancellation, timeout or takeover of one durable call.
 
     `of` is the name of the call, and `after` the number of the last result that the code had
@@ -67,8 +57,6 @@ class SavedInterruption(msgspec.Struct, omit_defaults=True):
     the attempt, so a replay waits at most that long for the same timer.
     """
 
-    kind: str
-    of: Any
     fired: list[TimerId] = []
     deadline: float = 0.0
     restarts: int = 0  # For IN_HANDLER: the count of manual retries.
@@ -108,7 +96,7 @@ class SavedInterruption(msgspec.Struct, omit_defaults=True):
 def interruption_of(item: StepView) -> SavedInterruption | None:
     """Returns the decision that a journal record holds, or None for any other record."""
     name = item.name
-    if item.kind != "step" or not isinstance(name, list) or not name or name[-1] not in KINDS:
+    if item.kind != "step" or not isinstance(name, list) or not name or name[-1] not in DECISIONS:
         return None
     try:
         decision = decoders.decode(item.result, type=SavedInterruption)

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING
 from ...errors import BeginAgain, NonRetryable
 from ...wire.compatibility import SKIPPED_STEPS, UNDECLARED_CHANGES
 from ...wire.durable import UNDO, StepView, name_text
+from ...wire.durable_values import SKIPPED
 from ..attempts.exception_reports import exception_message, is_retry_later, type_name
 from . import step_names as names
-from .recorded_cancels_and_timeouts import SKIPPED
 from .task_scope import START
 
 if TYPE_CHECKING:
@@ -224,6 +224,8 @@ class ReplayRule:
 
 
 def _raised(error: BaseException, record: StepView) -> str:
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
     return (
         f"The replay raises {type_name(error)}: {exception_message(error)}. An earlier attempt has "
         f"passed this point and went on to {name_text(record.name)!r}, so no handler or undo runs."

@@ -15,6 +15,7 @@ import msgspec
 
 from ...errors import QuorateError
 from ...wire import decoders
+from ...wire.durable_values import SavedError
 from ..attempts.exception_reports import MESSAGE_CHARS_MAX, exception_message, type_name
 from .exception_field_encoding import FieldDecoder, FieldEncoder, lookup_class, place_of
 from .generated_error_classes import inherit_generated
@@ -33,26 +34,6 @@ class StepFailed(QuorateError):
     def __init__(self, message: str, error_type: str = "") -> None:
         super().__init__(message)
         self.error_type = error_type
-
-
-class SavedError(msgspec.Struct, omit_defaults=True):
-    """An exception as it is stored. Earlier releases wrote and read the fields up to `cause`."""
-
-    type: str
-    message: str
-    place: str = ""  # The class, as `module:name`.
-    arguments: list[Any] | None = None  # `args`, if they are plain JSON.
-    attributes: dict[str, Any] = {}  # The fields that are plain JSON.
-    notes: list[str] = []
-    errors: list[SavedError] = []  # The members of a group.
-    faults: list[dict[str, Any]] = []  # The findings of a pydantic model.
-    cause: SavedError | None = None
-    step: str = ""  # Only the outermost error has it.
-    bases: list[str] = []  # The base classes, for a process that lacks the class itself.
-    typed_arguments: list[Any] | None = None  # `args` as a `FieldEncoder` writes them.
-    typed_attributes: dict[str, Any] = {}
-    slots: dict[str, Any] = {}  # Fields outside `__dict__`, as a `FieldEncoder` writes them.
-    unsaved: dict[str, str] = {}  # The reason for each missing field, or position in `args`.
 
 
 # -- saving ----------------------------------------------------------------------------------------

@@ -15,7 +15,6 @@ from msgspec.structs import replace
 
 from ...wire.durable import (
     ERROR_OUTSIDE_STEPS,
-    JOB_CANCELLED,
     UNCLAIMED_EVENT,
     UNDO,
     UNDOING,
@@ -23,11 +22,11 @@ from ...wire.durable import (
     StepView,
     decision_name,
 )
-from . import step_names as names
-from .recorded_cancels_and_timeouts import (
+from ...wire.durable_values import (
     ABANDONED,
     HAS_UNDO,
     IN_HANDLER,
+    JOB_CANCELLED,
     NOT_PATCHED,
     NUMBERED,
     REFUSED,
@@ -35,9 +34,9 @@ from .recorded_cancels_and_timeouts import (
     SKIPPED,
     TIMERS,
     TOOK_OVER,
-    SavedInterruption,
-    interruption_of,
 )
+from . import step_names as names
+from .recorded_cancels_and_timeouts import SavedInterruption, interruption_of
 from .step_store_interface import Store
 
 PATCHED = "patched"  # The part of a name that marks the record of `ctx.patched`.

@@ -12,6 +12,7 @@ from msgspec import Raw
 
 from ...errors import NonRetryable
 from ...wire import decoders
+from ...wire.durable_values import RetryState
 from ..attempts.exception_reports import (
     exception_message,
     is_retry_later,
@@ -40,14 +41,6 @@ class Options(NamedTuple):
 NO_OPTIONS = Options()
 # The delay between the tries of an undo doubles from a second to an hour. They last about a day.
 UNDO_RETRIES, UNDO_DELAY_SECONDS_MAX = 35, 3_600.0
-
-
-class RetryState(msgspec.Struct):
-    """The saved state of a step that will be retried."""
-
-    tries: int
-    type: str = ""
-    message: str = ""
 
 
 class StepRetries(msgspec.Struct):

@@ -12,11 +12,11 @@ from msgspec import Raw
 from ...clients.strict_mode import warn_once
 from ...errors import BeginAgain, NonRetryable, ReplayDiverged
 from ...wire.compatibility import STEPS_IN_HANDLERS
-from ...wire.durable import CLEANED_UP, ERROR_OUTSIDE_STEPS, UNDO, UNDOING, decision_name
+from ...wire.durable import ERROR_OUTSIDE_STEPS, UNDO, UNDOING, decision_name
+from ...wire.durable_values import CLEANED_UP, HAS_UNDO, IN_HANDLER
 from ..attempts.exception_reports import exception_message, is_retry_later
 from . import saved_errors
 from . import step_names as names
-from .recorded_cancels_and_timeouts import HAS_UNDO, IN_HANDLER
 from .step_result_encoding import decode_step_result
 from .step_retries import UNDO_RETRIES, Options
 from .step_store_interface import DurableRequest

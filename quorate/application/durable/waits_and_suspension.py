@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING
 from ...clients.strict_mode import warn_once
 from ...errors import QuorateError
 from ...wire.compatibility import OWN_WAITS
+from ...wire.durable_values import TIMERS
 from .clean_up_blocks import chain
-from .recorded_cancels_and_timeouts import TIMERS
 from .step_store_interface import JOB_LOST_CODES, DurableRequest, Store
 
 if TYPE_CHECKING:

@@ -478,6 +478,9 @@ class Judge:
             self.faults.append(f"the job is {status}: {output}")
         elif output != (expected := self.expected(program)):
             self.faults.append(f"the result is {output}, but should be {expected}")
+        return self.faults_of_steps()
+
+    def faults_of_steps(self) -> list[str]:
         for name, entries in self._by_name.items():
             self._check_step(name, entries)
         return self.faults

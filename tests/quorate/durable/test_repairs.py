@@ -14,6 +14,7 @@ from shop_releases import Shop, open_shop
 from quorate import BeginAgain, Context, NonRetryable, Scheduler, StepRefused, Worker
 from quorate.errors import OutcomeUnknown, Unavailable
 from quorate.testing import local_node, simulated
+from quorate.worker.step_store import WorkerStepStore
 
 pytestmark = pytest.mark.slow
 
@@ -184,7 +185,10 @@ async def test_an_expired_function_cleans_up(shop: Shop) -> None:
     )
 
 
-async def test_a_function_whose_workers_keep_dying_runs_its_undos() -> None:
+async def test_a_function_whose_workers_keep_dying_runs_its_undos(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(WorkerStepStore, "is_held", lambda *_: True)  # A check counts as progress.
     app, done = Scheduler(), list[str]()
 
     @app.task(max_retries=0)
@@ -256,7 +260,7 @@ async def test_a_task_group_may_begin_again(shop: Shop) -> None:
 
 @pytest.mark.parametrize("has_store", [True, False])
 async def test_a_large_payload_for_a_restart(tmp_path: Path, has_store: bool) -> None:
-    app, done = Scheduler(large_outputs=str(tmp_path) if has_store else None), list[str]()
+    app, done = Scheduler(large_outputs=tmp_path.as_uri() if has_store else None), list[str]()
 
     @app.task()
     async def chat(history: str, ctx: Context) -> int:

@@ -5,6 +5,8 @@ A report for any attempt other than the running one is refused.
 
 from __future__ import annotations
 
+from itertools import takewhile
+
 import msgspec
 
 from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14
@@ -12,6 +14,7 @@ from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import NONE_REFUSED, Result, Settled
 from cluster.machine.commands import FailByOutage, FailJobs, JobFailure, PostponeJobs, ReleaseJobs
+from cluster.machine.durable.step_journal import COMPLETED
 from cluster.machine.effects import Effects, Finished, note_returning
 from cluster.machine.feature_level_support import LEVEL_5, LEVEL_7, LEVEL_10
 from cluster.machine.jobs import lifecycle
@@ -135,7 +138,14 @@ def fail_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) 
         if is_deadline and clean_up_after_deadline(state, job):
             _requeue(state, job, state.now_ms, effects)
             return
+    if failure.outcome == "timeout" and failure.retry_at_ms and _has_saved_step(state, job):
+        _requeue(state, job, state.now_ms, effects)
+        return
     job.failures += 1
+    is_lost_for_good = failure.outcome == "lost" and not failure.retry_at_ms
+    if is_lost_for_good and clean_up_before(state, job, failure.error_type, failure.error_message):
+        _requeue(state, job, state.now_ms, effects)
+        return
     retry_at_ms = failure.retry_at_ms and max(failure.retry_at_ms, state.now_ms)
     if not retry_at_ms or 0 < extra.deadline_ms <= retry_at_ms:
         finished = Finished(
@@ -146,6 +156,30 @@ def fail_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) 
     state.totals.retries += 1
     effects.jobs_retrying += 1
     _requeue(state, job, retry_at_ms, effects)
+
+
+def _has_saved_step(state: State, job: Job) -> bool:
+    """Return whether this attempt of a durable function has completed a step. Its timeout then uses
+    no retry. Jobs on external engines save steps too, but do not declare themselves."""
+    table = state.tables.functions
+    if state.level < LEVEL_14 or not table.declarations.is_declared(job.id, job.attempt):
+        return False
+    own = takewhile(
+        lambda each: each.attempt == job.attempt, reversed(table.by_job[job.id].records)
+    )
+    return any(each.kind == COMPLETED for each in own)
+
+
+def clean_up_before(state: State, job: Job, error_type: str, message: str) -> bool:
+    """Handle a permanent failure that no worker has seen. If the job's function cleans up, cancel
+    the function and return True. The caller then lets the job run, and it fails afterwards."""
+    table = state.tables.functions
+    row = table.find(job.id) if state.level >= LEVEL_14 else None
+    if row is None or not row.records or row.cancellation() or not table.cleans_up(job, state):
+        return False
+    record = row.new_cancellation(message, state.now_ms, job.attempt)
+    table.add(row, msgspec.structs.replace(record, event=error_type))
+    return True
 
 
 def cancellation_reason(state: State, job: Job) -> str | None:
@@ -177,6 +211,13 @@ def _end_cleaned_up(state: State, job: Job, reason: str, log: str, effects: Effe
     """End a job after its clean-up steps, with the outcome that it would have had without them."""
     row = state.tables.functions.by_job[job.id]
     record, text = row.cancellation(), CLEANED_UP_TEXT
+    if record is not None and record.event:
+        if record is row.records[-1]:  # No clean-up step has run, so a retry can continue.
+            state.tables.functions.put_records(row, row.records[:-1])
+        state.dead_letter(
+            job, Finished(job, state.now_ms, None, record.event, reason, log), effects
+        )
+        return
     if record is None or not record.event_number:
         _cancel_stopping_job(state, job, reason or "cancelled", log, effects)
         return
@@ -263,7 +304,7 @@ def postpone_jobs(state: State, command: PostponeJobs, effects: Effects) -> Resu
 
 def _requeued_row(state: State, job: Job, run_at_ms: int) -> Job:
     """Return a new row for a requeued job and restart its queue timeout, which is the distance
-    between the start of its last wait and its expiry. Below level 5 a requeued job does not expire."""
+    between the start of its last wait and its expiry. Below level 5 it does not expire."""
     job, extra = state.replace_with_copy(job), job.extra
     row = state.tables.functions.by_job.get(job.id)
     has_journal = row is not None and (row.attempt or row.records or state.level < LEVEL_13)
@@ -378,7 +419,13 @@ def _is_refused(state: State, job: Job) -> bool:
 
 
 def _end_without_failure(
-    state: State, job: Job, run_at_ms: int, effects: Effects, *, latest_ms: int = 0, keeps_place: bool = False
+    state: State,
+    job: Job,
+    run_at_ms: int,
+    effects: Effects,
+    *,
+    latest_ms: int = 0,
+    keeps_place: bool = False,
 ) -> None:
     """End an attempt without a failure and requeue the job, unless it was asked to stop or is past
     its deadline. The deadline is compared with `latest_ms`, or else with `run_at_ms`."""

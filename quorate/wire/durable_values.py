@@ -1,0 +1,85 @@
+"""The JSON values that moves and step records contain. Nodes store most of them unread, so these
+types are the contract between the workers of a durable function, in whichever language."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, ClassVar
+
+import msgspec
+from msgspec import Meta, Raw
+
+from .base import choice
+
+# The kinds of decisions. A decision is saved as a completed step whose name ends with its kind.
+CUT_OFF = "(cut off)"  # The call was cancelled, by a timer or by the function.
+JOB_CANCELLED = "(job cancelled)"  # The function learnt here that its job was cancelled.
+CLEANED_UP = "(was clean-up)"  # The step has run in the handler of `ERROR_OUTSIDE_STEPS`.
+TIMERS = "(timers)"  # asyncio timers have expired.
+NOT_PATCHED = "(not patched)"  # `ctx.patched` has returned False.
+HAS_UNDO = "(has undo)"  # A step with an undo begins.
+IN_HANDLER = "(in handler)"  # A call begins in the handler of an error from outside steps.
+NUMBERED = "(numbered)"  # I/O has decided which branch got this unnamed call.
+TOOK_OVER = "(took over)"  # The wait got the event that a cancelled wait had received.
+ABANDONED = "(abandoned)"  # The code has changed or removed this wait.
+RENAMED = "(renamed)"  # The call begins under a new name.
+SKIPPED = "(skipped)"  # After a repair, the function has gone on without this saved work.
+REFUSED = "(refused)"  # The call's result did not fit its type, and the code got that error.
+# Only earlier releases save these two, in place of TIMERS.
+TIMED_OUT = "(still waiting)"  # A timer expired, but the call went on.
+BEGAN_AFTER_TIMER = "(began after a timer)"  # An unknown timer or I/O has caused the call.
+DECISIONS = (
+    CUT_OFF, TIMERS, NOT_PATCHED, HAS_UNDO, IN_HANDLER, NUMBERED, CLEANED_UP, JOB_CANCELLED,
+    TOOK_OVER, ABANDONED, RENAMED, SKIPPED, REFUSED, TIMED_OUT, BEGAN_AFTER_TIMER,
+)  # fmt: skip
+
+
+class SavedError(msgspec.Struct, omit_defaults=True):
+    """An exception as it is stored. Earlier releases wrote and read the fields up to `cause`."""
+
+    type: str
+    message: str
+    place: str = ""  # The class, as `module:name`.
+    arguments: list[Any] | None = None  # `args`, if they are plain JSON.
+    attributes: dict[str, Any] = {}  # The fields that are plain JSON.
+    notes: list[str] = []
+    errors: list[SavedError] = []  # The members of a group.
+    faults: list[dict[str, Any]] = []  # The findings of a pydantic model.
+    cause: SavedError | None = None
+    step: str = ""  # Only the outermost error has it.
+    bases: list[str] = []  # The base classes, for a process that lacks the class itself.
+    typed_arguments: list[Any] | None = None  # `args` as a `FieldEncoder` writes them.
+    typed_attributes: dict[str, Any] = {}
+    slots: dict[str, Any] = {}  # Fields outside `__dict__`, as a `FieldEncoder` writes them.
+    unsaved: dict[str, str] = {}  # The reason for each missing field, or position in `args`.
+
+
+class RetryState(msgspec.Struct):
+    """The saved state of a step that will be retried."""
+
+    tries: int
+    type: str = ""
+    message: str = ""
+
+
+class CallOutcome(msgspec.Struct):
+    """The outcome of the called job, as the cluster reports it."""
+
+    id: str
+    status: Annotated[str, choice("completed", "failed", "cancelled", "skipped")] = "completed"
+    attempt: int = 0
+    error_type: str | None = None
+    error_message: str | None = None
+    output: Annotated[Raw, Meta(description="Any JSON value.")] = msgspec.field(
+        default_factory=lambda: Raw(b"null")
+    )
+
+
+class Decision(msgspec.Struct):
+    """The value of a step whose name is that of a call, followed by a `kind`. It records what the
+    result of the call does not tell. A worker must not start such a step, and may ignore the kinds
+    that it never saves itself. `of` is the name of the call."""
+
+    COMPONENT: ClassVar[str] = "FunctionDecision"
+
+    kind: Annotated[str, choice(*DECISIONS)]
+    of: Any

@@ -1,0 +1,150 @@
+"""Random functions change while they sleep. Each job gets the ledger of one release or of the
+declared migration, or stops before an effect, as the plan of the deploy has predicted.
+
+`CHANGED_FUNCTIONS=3000 pytest -m nightly tests/quorate/durable/test_changed_functions.py` runs that
+many pairs. `CHANGED_FUNCTIONS_SEED` is the first seed, to repeat a world that has failed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections import defaultdict
+from collections.abc import Callable
+from random import Random
+from typing import Any
+
+import pytest
+import random_functions as functions
+from changed_functions import ChangedRun, Pair, pair_of
+from random_functions import Judge, Outside
+from shop_releases import Shop, open_shop
+
+from quorate import Context, Scheduler, Worker
+from quorate.testing.deploy_plan import plan_deploy
+
+PAIRS = 30  # in one world
+WAYS = ("replace", "replace while down", "roll", "roll back")
+
+
+class World:
+    """The jobs of one seed. `faults` has what went wrong."""
+
+    def __init__(self, shop: Shop, seed: int) -> None:
+        self.shop, self.client, self.rng = shop, shop.site.client, Random(seed)
+        self.pairs = [pair_of(seed * PAIRS + number) for number in range(PAIRS)]
+        self.ledgers = defaultdict[int, list[str]](list)
+        self.way = WAYS[seed % len(WAYS)]
+        self.ids: list[str] = []
+        self.faults: list[str] = []
+
+    def app(self, release: str) -> Scheduler:
+        async def order(job: int, ctx: Context) -> None:
+            await ChangedRun(ctx, job, self.ledgers[job]).release(getattr(self.pairs[job], release))
+
+        app = self.shop.app(order)
+        app.task(name="child")(functions.child.function)
+        return app
+
+    async def start(self, release: str) -> Worker:
+        return await self.shop.site.start(self.app(release), release=release, slots=PAIRS)
+
+    def require(self, job: int, is_right: bool, fault: str) -> None:
+        pair: Pair = self.pairs[job]
+        if not is_right:
+            self.faults.append(
+                f"{self.way}, {pair.change} at a {pair.pause}: {fault}\n"
+                f"  ledger {self.ledgers[job]}\n  old {pair.old}\n  new {pair.new}"
+            )
+
+    async def run(self) -> None:
+        old = await self.start("old")
+        assert old.app is not None
+        self.ids = [(await old.app.tasks["order"].submit(job)).id for job in range(PAIRS)]
+        await asyncio.sleep(12)
+        await self.check_plan()
+        if self.way != "roll":
+            await self.shop.stop()
+        if self.way == "replace while down":
+            await self.wake()
+        await self.start("new")
+        if self.way != "replace while down":
+            await asyncio.sleep(self.rng.uniform(0, 3))
+            await self.wake()
+        if self.way.startswith("replace"):
+            await asyncio.sleep(14)
+            await self.check_new_release()
+        else:
+            await asyncio.sleep(self.rng.uniform(0, 0.3))
+        if self.way == "roll back":
+            await self.shop.stop()
+            await self.start("old")
+            await asyncio.sleep(4)
+        await self.start("old" if self.way.startswith("replace") else "new")
+        await asyncio.sleep(14)
+        await self.check_end()
+
+    async def wake(self) -> None:
+        for job_id, pair in zip(self.ids, self.pairs, strict=True):
+            if pair.pause == "failure":
+                await self.client.dlq.replay([job_id], failed_steps="repeat")
+            elif pair.pause == "receive":
+                topics = ["cancel", "go"] if self.way.startswith("replace") else ["go"]
+                for topic in topics:
+                    await self.client.messages.send(job_id, topic=topic)
+        for question in await self.client.questions.list():
+            await self.client.questions.answer(question.id, True)
+
+    async def check_plan(self) -> None:
+        plan = await plan_deploy(self.app("new"), self.client, release="new")
+        problems = {job_id: each.problem for each in plan.affected for job_id in each.ids}
+        for job, pair in enumerate(self.pairs):
+            problem = problems.get(self.ids[job])
+            is_right = pair.pause == "failure" or bool(problem) == pair.stops
+            self.require(job, is_right, f"the plan says {problem}")
+
+    async def check_new_release(self) -> None:
+        for job, pair in enumerate(self.pairs):
+            why = await self.client.jobs.why(self.ids[job])
+            if pair.stops:
+                is_right = "has stopped" in why.explanation and len(self.ledgers[job]) == 3
+            else:
+                is_right = why.status == "completed" and self.ledgers[job] == pair.ledgers[-1]
+            self.require(job, is_right, why.explanation)
+
+    async def check_end(self) -> None:
+        for job, pair in enumerate(self.pairs):
+            why = await self.client.jobs.why(self.ids[job])
+            is_right = why.status == "completed" and self.ledgers[job] in pair.ledgers
+            self.require(job, is_right, f"in the end, {why.explanation}")
+            entries = [each for each in functions.outside.entries if each.job == job]
+            faults = Judge(pair.old, entries, set()).faults_of_steps()
+            self.require(job, not faults, str(faults))
+
+
+async def run_world(seed: int, monkeypatch: pytest.MonkeyPatch) -> str:
+    monkeypatch.setattr(functions, "outside", Outside())
+    async with open_shop("shop") as shop:
+        shop.options = {**functions.RETRY}
+        world = World(shop, seed)
+        await world.run()
+    return "".join(f"seed {seed}: {fault}\n" for fault in world.faults)
+
+
+@pytest.mark.matrix(1)
+@pytest.mark.parametrize("seed", range(len(WAYS)))
+async def test_functions_that_change(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    if report := await run_world(seed, monkeypatch):
+        pytest.fail(report, pytrace=False)
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(0)
+async def test_many_functions_that_change(
+    monkeypatch: pytest.MonkeyPatch, record_property: Callable[[str, Any], None]
+) -> None:
+    first = int(os.environ.get("CHANGED_FUNCTIONS_SEED", "100"))
+    seeds = range(first, first - (-int(os.environ.get("CHANGED_FUNCTIONS", "3000")) // PAIRS))
+    record_property("seeds", [*seeds])
+    if report := "".join([await run_world(seed, monkeypatch) for seed in seeds]):
+        pytest.fail(report, pytrace=False)
