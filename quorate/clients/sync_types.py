@@ -425,7 +425,7 @@ class SyncMessages:
         """Sends a message to the job that holds the key of `job`, and submits `job` first if there is none. Returns the handle of the job that received the message."""
         ...
     def request(self, to: Recipient, payload: Any=None, *, returns: Any=..., topic: str=..., timeout: Duration | None=None, idempotency_key: str | None=None) -> Any:
-        """Sends a message and returns the function's reply. Raises as `send` and `reply` do."""
+        """Sends a message and returns the function's reply. Raises as `send` and `reply` do. If the cluster becomes unavailable after it has stored the message, raises OutcomeUnknown with `job_id` and `message_id`."""
         ...
     def reply(self, job_id: str, message_id: str, *, returns: Any=..., timeout: Duration | None=None) -> Any:
         """Waits for the reply to a message that was sent with `expects_reply`."""
@@ -673,7 +673,7 @@ class SyncJobs:
     def cancel(self, job_id: str, *, clean_up: bool=True) -> JobView:
         """Cancels a job. Raises Conflict if it has already finished."""
         ...
-    def retry(self, job_id: str, *, from_step: Name | None=None, failed_steps: FailedSteps='refuse', payload: Any=None, **changes: Unpack[SubmitOptions]) -> JobView:
+    def retry(self, job_id: str, *, from_step: Name | None=None, failed_steps: FailedSteps='refuse', accept_changes: bool=False, payload: Any=None, **changes: Unpack[SubmitOptions]) -> JobView:
         """Runs a failed job again, optionally with another payload or other options."""
         ...
     def change(self, job_id: str, *, payload: Any=None, **changes: Unpack[SubmitOptions]) -> JobView:

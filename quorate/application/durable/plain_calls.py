@@ -42,14 +42,15 @@ class PlainDurableMethods:
     def run(self, name: Name, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         ...
 
-    def with_options(self, *, max_retries: int | None=None, timeout: Duration | None=None, undo: Callable[[Any], Any] | None=None) -> PlainStepCaller:
+    def with_options(self, *, max_retries: int | None=None, timeout: Duration | None=None, undo: Callable[[Any], Any] | None=None, undo_retries: int | None=None) -> PlainStepCaller:
         """Sets options for one step: `await ctx.with_options(max_retries=0).run(...)`.
 
 Args:
     max_retries: How often the step is retried. Defaults to the job's `max_retries`.
     timeout: The time limit of each try. By default only the job's timeout applies.
     undo: A function that compensates for the step. It is called with the step's result, as
-        a step of its own, if the job is cancelled or fails permanently."""
+        a step of its own, if the job is cancelled or fails permanently.
+    undo_retries: How often the undo is retried. By default it keeps trying for about a day."""
         ...
 
     def uninterrupted(self) -> AbstractContextManager[None]:
@@ -104,15 +105,25 @@ Returns:
         ...
 
     def renamed(self, old: Name, new: Name) -> None:
-        """Declares that a step was renamed, so that a result saved as `old` is found as `new`. Call
-it before the step."""
+        """Declares that a step or wait was renamed, so that code with either name finds its
+result. Call it before the step."""
+        ...
+
+    def added(self, *names_: Name) -> None:
+        """Declares new steps or waits, which then also run in jobs that have passed this point.
+Call it before them. A name also covers the longer names that begin with it."""
+        ...
+
+    def removed(self, *names_: Name) -> None:
+        """Declares that steps or waits were removed, together with their undos. Call it in their
+place. A name also covers the longer names that begin with it."""
         ...
 
     @property
     def step_key(self) -> str:
         """An idempotency key of the running step, for external systems. It is the same in every
-attempt, and changes if an operator has the step repeated. Raises LookupError outside a
-step."""
+attempt and after a retry by hand. It changes if the step was undone, or is repeated by a
+retry from a step. Raises LookupError outside a step."""
         ...
 
     @overload
