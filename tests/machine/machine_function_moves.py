@@ -6,11 +6,12 @@ from machine_values import Move, later, pick, spec_of
 from msgspec.structs import replace
 
 from cluster.machine import commands as c
-from cluster.machine.base.feature_levels import LEVEL_12
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14
 from cluster.machine.durable.questions import AnswerQuestion, Question, TellQuestion, questions
 from cluster.machine.durable.step_journal import (
     CLEAN_UP,
     SELF_SAVED_KINDS,
+    AcceptChanges,
     AdvanceFunctions,
     Await,
     Begin,
@@ -38,6 +39,8 @@ from cluster.machine.state import State
 def function(state: State, m: Move) -> c.Command:
     """Generates the next operations of some running functions, mostly in a valid order."""
     moves: list[JournalOperation | Begin] = []
+    if m.b == 3 and m.d == 3 and state.level >= LEVEL_14:
+        return AcceptChanges(min(state.tables.functions.declarations.diverged, default=m.a))
     if m.b == 6:
         moves.append(Begin(0, 0, 0, (Record(b'"s"', m.c % 4, b"1", m.d % 2),)))
     running = [job for job in state.tables.jobs.values() if job.state == lifecycle.RUNNING]

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 
-from cluster.actors.applications.live_versions import active_workers
 from cluster.actors.time_slicing import TimeSlicer
+from cluster.machine.applications.reducers import workers_of
 from cluster.machine.applications.tables import Application, Version
 from cluster.machine.durable.wakeups import may_replay_early
 from cluster.machine.jobs.commands import ChangeJob
@@ -23,7 +23,7 @@ class WaitingFunctions:
 
     def __init__(self) -> None:
         self._deploys: dict[str, int] = {}  # by application: the time of the last handled deploy
-        self._mixed_until_ms: dict[str, int] = {}  # when workers of two versions were last seen
+        self._rolling: set[str] = set()  # applications whose old workers have outlived the deploy
         self._due: deque[tuple[int, int]] = deque()  # job ids, with their suspended attempts
 
     async def find(self, state: State, slicer: TimeSlicer) -> None:
@@ -32,7 +32,8 @@ class WaitingFunctions:
             if (version := self._rolled_out(state, row)) is None:
                 continue
             deployed_ms = self._deploys[row.name] = row.deploys[-1].at_ms
-            since_ms = max(deployed_ms, self._mixed_until_ms.pop(row.name, 0))
+            since_ms = state.now_ms if row.name in self._rolling else deployed_ms
+            self._rolling.discard(row.name)
             queues = {*version.outline.queues, *version.served}
             for function in [*state.tables.functions.by_job.values()]:
                 job = state.tables.jobs.get(function.job_id)
@@ -46,10 +47,11 @@ class WaitingFunctions:
         if not row.deploys or self._deploys.get(row.name) == row.deploys[-1].at_ms:
             return None
         versions = state.tables.versions.of(row.name)
-        live = [each for each in versions if any(active_workers(state, each))]
+        live = [each for each in versions if workers_of(state, each.name)]
         if [each.name for each in live] == [row.current]:
             return live[0]
-        self._mixed_until_ms[row.name] = state.now_ms
+        if live:
+            self._rolling.add(row.name)
         return None
 
     def commands(self, state: State) -> Iterator[ChangeJob]:

@@ -47,7 +47,8 @@ class CleanUpPromise:
             self.note_found()  # The tasks between the two are not tracked.
         if call.is_shielded or not (thread is None or thread.is_own):
             self.note_found()
-        for frame, blocks in stack(sys._getframe(2) if thread is None else thread.frame):
+        # The innermost four frames always belong to this package.
+        for frame, blocks in stack(sys._getframe(4) if thread is None else thread.frame):
             if blocks.has_clean_up or is_cleaning_up(frame):
                 self.note_found()
             elif frame.f_lasti in blocks.managers:

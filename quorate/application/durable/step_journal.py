@@ -24,6 +24,7 @@ from ...wire.durable import (
 )
 from ...wire.durable_values import (
     ABANDONED,
+    CLEANED_UP,
     HAS_UNDO,
     IN_HANDLER,
     JOB_CANCELLED,
@@ -236,6 +237,10 @@ class StepJournal:
     def _add_decision(self, decision: SavedInterruption, item: StepView) -> None:
         if decision.kind == IN_HANDLER:
             self.in_handler = decision
+        elif decision.kind == CLEANED_UP and (first := self.saved.get(self.key_of(decision.of))):
+            # The error of that handler need not recur.
+            handler = (key for key, each in self.saved.items() if each.number >= first.number)
+            self.skipped.update(key for key in handler if key not in self.with_undo)
         if decision.kind == HAS_UNDO:
             self.with_undo.add(self.key_of(decision.of))
         elif decision.kind == NUMBERED:

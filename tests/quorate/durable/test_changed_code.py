@@ -11,6 +11,7 @@ import pytest
 from shop_releases import Shop, open_shop
 
 from quorate import Context, SyncContext
+from quorate.cli.command_line import run
 from quorate.errors import Conflict
 
 pytestmark = pytest.mark.slow
@@ -146,6 +147,16 @@ async def test_an_operator_accepts_one_difference(named: Shop) -> None:
     await named.deploy(order_of(named, "charge", "go", "ship"))
     await named.send()
     assert named.done == ["mail", "charge", "ship"]
+
+
+async def test_the_command_accepts_a_difference(named: Shop) -> None:
+    await named.begin(order_of(named, "mail", "go", "ship"))
+    await named.deploy(order_of(named, "go", "ship"))
+    await named.send()
+    words = ["jobs", "retry", named.job.id, "--accept-changes", "--nodes", named.site.url]
+    assert await asyncio.to_thread(run, words) == 0
+    await asyncio.sleep(1)
+    assert named.done == ["mail", "ship"]
 
 
 async def test_a_stop_outlasts_a_new_release_of_the_same_code(shop: Shop) -> None:

@@ -76,6 +76,25 @@ async def test_a_dead_letter_is_checked_up_to_its_failure(shop: Shop) -> None:
     assert len({*shop.keys["ship"]}) == 1
 
 
+async def test_a_retry_may_leave_out_the_handler_of_an_outside_error(shop: Shop) -> None:
+    async def function(ctx: Context) -> None:
+        try:
+            await shop.step("charge")
+            if ctx.attempt == 1:
+                raise ConnectionError
+        except ConnectionError:
+            await shop.step("alert")
+            await shop.step("mail")
+            raise
+        await shop.wait()
+        await shop.step("ship")
+
+    await shop.begin(function)
+    await shop.retry(failed_steps="repeat")
+    await shop.send()
+    assert shop.done == ["charge", "alert", "mail", "ship"]
+
+
 @pytest.mark.parametrize("how", [{}, {"from_step": "charge / (undo)"}])
 @pytest.mark.parametrize("is_cancelled", [False, True])
 async def test_a_retry_finishes_the_undos(shop: Shop, how: Any, is_cancelled: bool) -> None:

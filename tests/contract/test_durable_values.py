@@ -1,0 +1,35 @@
+"""The OpenAPI document describes the values that workers of durable functions exchange."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec import json
+
+from cluster.api.openapi import build_document
+from quorate.application.durable.function_attempt import CAPACITY_CODES
+from quorate.application.durable.recorded_cancels_and_timeouts import SavedInterruption
+from quorate.application.durable.saved_errors import encode_error
+from quorate.application.durable.step_store_interface import JOB_LOST_CODES
+from quorate.wire.durable import MOVE_CODES
+from quorate.wire.durable_values import CUT_OFF, CallOutcome, RetryState
+
+jsonschema = pytest.importorskip("jsonschema")
+
+
+def test_the_values_of_the_sdk_fit_their_schemas() -> None:
+    components = build_document([], "0")["components"]
+    values = {
+        "SavedError": encode_error(ExceptionGroup("both", [KeyError("a")]), "charge"),
+        "RetryState": RetryState(1),
+        "CallOutcome": CallOutcome("7"),
+        "FunctionDecision": SavedInterruption(CUT_OFF, "charge"),
+        "FunctionStart": {"release": "1"},
+        "CallRequest": {"job": {"name": "mail"}},
+    }
+    for name, value in values.items():
+        schema = {"$ref": f"#/components/schemas/{name}", "components": components}
+        jsonschema.validate(json.decode(json.encode(value)), schema)
+
+
+def test_the_codes_on_which_the_sdk_acts_are_listed() -> None:
+    assert {*CAPACITY_CODES, *JOB_LOST_CODES, "news", "again"} <= {*MOVE_CODES}
