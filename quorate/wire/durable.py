@@ -8,7 +8,7 @@ from typing import Annotated, Any, ClassVar, Literal
 from msgspec import UNSET, Meta, Raw, UnsetType, field
 
 from .base import Answer, JsonValue, Request, Time, choice
-from .durable_values import CallOutcome, Decision, RetryState, SavedError
+from .durable_values import CallOutcome, FunctionDecision, RetryState, SavedError
 from .jobs import AttemptNumber, JobId, JobRequest
 from .parsing.job_fields import YEAR_SECONDS, Label, LaterRequest
 from .parsing.size_limits import COUNT_MAX
@@ -132,7 +132,7 @@ class CallRequest(Request):
 
 
 # The types inside `Move.value` and `StepView.result`, for the OpenAPI document.
-VALUE_TYPES = (FunctionStart, CallRequest, CallOutcome, SavedError, RetryState, Decision)
+VALUE_TYPES = (FunctionStart, CallRequest, CallOutcome, SavedError, RetryState, FunctionDecision)
 
 Name = str | int | tuple["Name", ...]  # The name of a step, as code gives it.
 

@@ -3,7 +3,7 @@ types are the contract between the workers of a durable function, in whichever l
 
 from __future__ import annotations
 
-from typing import Annotated, Any, ClassVar
+from typing import Annotated, Any
 
 import msgspec
 from msgspec import Meta, Raw
@@ -74,12 +74,10 @@ class CallOutcome(msgspec.Struct):
     )
 
 
-class Decision(msgspec.Struct):
+class FunctionDecision(msgspec.Struct):
     """The value of a step whose name is that of a call, followed by a `kind`. It records what the
     result of the call does not tell. A worker must not start such a step, and may ignore the kinds
     that it never saves itself. `of` is the name of the call."""
-
-    COMPONENT: ClassVar[str] = "FunctionDecision"
 
     kind: Annotated[str, choice(*DECISIONS)]
     of: Any

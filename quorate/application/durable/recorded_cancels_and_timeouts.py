@@ -28,7 +28,7 @@ from ...wire.durable_values import (
     DECISIONS,
     IN_HANDLER,
     TIMERS,
-    Decision,
+    FunctionDecision,
 )
 from .step_store_interface import DurableRequest
 from .task_scope import TIMERS_MAX, TimerId
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from .open_call import OpenCall
 
 
-class SavedInterruption(Decision, msgspec.Struct, omit_defaults=True):
+class SavedInterruption(FunctionDecision, msgspec.Struct, omit_defaults=True):
     """A saved cancellation, timeout or takeover of one durable call.
 
     `of` is the name of the call, and `after` the number of the last result that the code had

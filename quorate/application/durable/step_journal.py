@@ -232,15 +232,19 @@ class StepJournal:
                 self.unclaimed.append(key)
                 self.inherited += 1
         else:
+            if decision.kind == CLEANED_UP:
+                self._skip_handler(self.key_of(decision.of))
             self._add_decision(decision, item)
+
+    def _skip_handler(self, first_key: bytes) -> None:
+        """Lets a replay leave out the steps of a handler, because its error need not recur."""
+        if (first := self.saved.get(first_key)) is not None:
+            handler = (key for key, each in self.saved.items() if each.number >= first.number)
+            self.skipped.update(key for key in handler if key not in self.with_undo)
 
     def _add_decision(self, decision: SavedInterruption, item: StepView) -> None:
         if decision.kind == IN_HANDLER:
             self.in_handler = decision
-        elif decision.kind == CLEANED_UP and (first := self.saved.get(self.key_of(decision.of))):
-            # The error of that handler need not recur.
-            handler = (key for key, each in self.saved.items() if each.number >= first.number)
-            self.skipped.update(key for key in handler if key not in self.with_undo)
         if decision.kind == HAS_UNDO:
             self.with_undo.add(self.key_of(decision.of))
         elif decision.kind == NUMBERED:

@@ -285,6 +285,8 @@ async def test_a_removed_topic_is_not_received(shop: Shop) -> None:
         await shop.send(topic, topic)
     await shop.deploy(listening(shop, "ship"))
     await shop.deploy(listening(shop, "ship", "old"))
+    if not shop.name:  # Only a named application's deploy causes a replay.
+        await shop.send("other", "other")
     assert shop.done == ["ship", "old"]
 
 
