@@ -240,6 +240,15 @@ class SavedStep(StepView):
     result: JsonValue = None
 
 
+class RepeatedStep(Answer):
+    """A step that a retry by hand runs again, before other saved work. If it now completes, the
+    code may leave out the records between the numbers `after` and `until`."""
+
+    name: JsonValue
+    after: int = 0
+    until: int = 0
+
+
 class StepsAnswer(Answer):
     """A page of a durable function's steps. `restarts` counts manual retries that repeated
     steps. `holds` is true if the job holds locks, limits or resources while it is on a worker.
@@ -274,4 +283,5 @@ class StepsAnswer(Answer):
     key_round: int | None = None
     unchecked: tuple[int, int] | None = None
     is_accepted: bool = False
+    repeated: list[RepeatedStep] = []
     unread: dict[str, str] = {}

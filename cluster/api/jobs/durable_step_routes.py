@@ -415,6 +415,9 @@ def _steps_answer(
         key_round=repair.key_round,
         unchecked=repair.unchecked,
         is_accepted=repair.is_accepted,
+        repeated=[
+            wire.RepeatedStep(Raw(each.name), each.after, each.until) for each in repair.repeated
+        ],
         unread={} if query.news else _oldest_unread(services, view.id),
     )
 

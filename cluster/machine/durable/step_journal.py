@@ -108,12 +108,22 @@ class Wait(Struct, array_like=True, frozen=True, gc=False):
         return len(self.name) + ROW_BYTES + self.weight
 
 
+class Repeated(Struct, array_like=True, frozen=True, gc=False):
+    """A step or call whose record a retry has removed. If it was a failure, the records between the
+    numbers `after` and `until` had followed it."""
+
+    name: bytes
+    after: int
+    until: int
+
+
 class Repair(Struct, array_like=True, frozen=True, gc=False):
     """What restarts, stopped replays and operators have done to a function.
 
     * `key_round`: the value of `restarts` on which the idempotency keys of its steps are based.
     * `unchecked`: until the function is next suspended, a replay may leave out the records between
-      these numbers, because a retry has removed an earlier record, or because `is_accepted`.
+      these numbers, because `is_accepted`, or because a retry has too many steps for `repeated`.
+    * `repeated`: the steps that retries run again before later records.
     * `stopped_attempt`: the last attempt whose replay has stopped.
     """
 
@@ -121,6 +131,7 @@ class Repair(Struct, array_like=True, frozen=True, gc=False):
     unchecked: tuple[int, int] | None = None
     is_accepted: bool = False
     stopped_attempt: int = 0
+    repeated: tuple[Repeated, ...] = ()
 
 
 class Function(Struct, array_like=True, gc=False):

@@ -21,6 +21,7 @@ from cluster.machine.durable.step_journal import (
     Function,
     Record,
     Repair,
+    Repeated,
 )
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
 
@@ -36,6 +37,7 @@ REFUSE, REPEAT, KEEP = range(3)
 REPAIRED_MARK = 1
 # The `event_number` of the record of a call that was undone when its caller failed for good.
 UNDONE_MARK = 2
+REPEATED_MAX = 50  # A retry of more steps leaves all later records unchecked.
 
 
 def has_begun(state: State, job_id: int) -> bool:
@@ -164,16 +166,27 @@ def is_completed_undo(record: Record) -> bool:
 def _repair_of(row: Function, keep_mask: Sequence[bool], *, keeps_keys: bool) -> Repair:
     """Return what a retry means for the keys of steps, and for the check of its replays. A step
     that runs again may end differently, so the code may leave out what had followed it."""
-    old, kept_count = row.repair or Repair(), sum(keep_mask)
+    old, kept_before = row.repair or Repair(), [*accumulate(keep_mask, initial=0)]
     key_round = row.restarts if old.key_round is None else old.key_round
-    pairs = enumerate(zip(row.records, keep_mask, strict=True))
-    gaps = (n for n, (record, is_kept) in pairs if not is_kept and record.kind != TRIED)
-    first = next(gaps, len(keep_mask))
-    after = sum(keep_mask[: first if old.unchecked is None else min(first, old.unchecked[0])])
-    return Repair(
-        key_round if keeps_keys else row.restarts + 1,
-        (after, kept_count) if after < kept_count else None,
-    )
+    repair, until = Repair(key_round if keeps_keys else row.restarts + 1), kept_before[-1]
+
+    def renumbered(number: int) -> int:
+        return kept_before[min(number, len(keep_mask))]
+
+    repeated = [
+        replace(each, after=renumbered(each.after), until=renumbered(each.until))
+        for each in old.repeated
+        if renumbered(each.after) < until or each.after == each.until
+    ]
+    for number, record in enumerate(row.records):
+        if keep_mask[number] or record.kind == TRIED or _is_undo(record):
+            continue
+        if (after := kept_before[number]) < until:
+            repeated.append(Repeated(record.name, after, after if _is_undone(record) else until))
+    if old.unchecked is None and len(repeated) <= REPEATED_MAX:
+        return replace(repair, repeated=(*repeated,) if until else ())
+    starts = [*(each.after for each in repeated), *map(renumbered, (old.unchecked or ())[:1])]
+    return replace(repair, unchecked=(min(starts), until))
 
 
 def seed_journal(state: State, records: tuple[Record, ...]) -> None:

@@ -590,6 +590,8 @@ class Function:
             if record is None or record.status == "retrying":
                 await self.admit(step)
                 text, record = await self.steps.run(step, call, options, record), None
+                if self.journal.repeated:
+                    self.journal.note_completed(step.key)
             else:
                 await self.sequencer.turn(step, record.number)
                 if record.status == "failed":

@@ -293,7 +293,7 @@ class Sequencer:
             return False
         rule, effect = function.rule, None
         if self._expected.entries or function.journal.undoing:
-            if rule.added and not function.journal.undoing:  # They may lead to the saved work.
+            if not function.journal.undoing:  # Added calls may lead to the saved work.
                 calls = [*filter(rule.is_added, calls)] or calls
             has_effect = (call for call in calls if call.kind not in ("sleep", "value"))
             checked = has_effect if function.journal.undoing else filter(rule.is_checked, calls)

@@ -61,7 +61,8 @@ class ReplayRule:
         return any(map(self.must_reach, self._expected.steps_with_undo()))
 
     def is_added(self, call: OpenCall) -> bool:
-        return names.begins_with(call.key, self.added)
+        """A step that a retry repeats may start before saved work too."""
+        return call.key in self._journal.repeated or names.begins_with(call.key, self.added)
 
     def is_removed(self, record: StepView) -> bool:
         return names.begins_with(self._journal.key_of(record.name), self.removed)
@@ -218,9 +219,10 @@ class ReplayRule:
             if journal.is_unchecked(record) and names.read(record.name) not in journal.skipped
             if journal.is_accepted(record) or names.read(record.name) not in journal.with_undo
         ]
-        if left_out:
+        if journal.unchecked:
             self._function.decisions.add(SKIPPED, START).source = left_out
             journal.skipped.update(map(names.read, left_out))
+            journal.unchecked = []
 
 
 def _raised(error: BaseException, record: StepView) -> str:

@@ -153,6 +153,8 @@ class SleepsAndWaits:
             else:
                 record = await self._open_wait(call, wanted, value)
             cancelled.note_returned(call.key)
+            if self._journal.repeated and record is not None and record.status == "completed":
+                self._journal.note_completed(call.key)
         return None if record is None or record.status == "missed" else record
 
     def _note_question(self, call: OpenCall, text: str) -> None:

@@ -76,9 +76,11 @@ class StepJournal:
         self.release_since: int | None = None  # See `StepsAnswer`, also for the next field.
         self.was_interrupted = False
         self.seen_if_interrupted = 0  # The last record that an interrupted attempt may have seen.
-        self.key_round: int | None = None  # See `StepsAnswer`, also for the next three fields.
-        self._unchecked: tuple[int, int] | None = None
-        self._is_accepted = False
+        self.key_round: int | None = None  # See `StepsAnswer`, also for the next fields.
+        self.unchecked: list[tuple[int, int]] = []
+        self._accepted: tuple[int, int] | None = None
+        self.repeated: dict[bytes, tuple[int, int]] = {}
+        self._last_skip = 0  # The number of the last SKIPPED decision.
         self.unread: dict[str, str] = {}
         self.skipped: set[bytes] = set()  # See `SKIPPED`.
         self.refused: set[bytes] = set()  # See `REFUSED`.
@@ -161,7 +163,14 @@ class StepJournal:
         self.room_pause_seconds = answer.room_pause_seconds
 
     def _note_history(self, answer: StepsAnswer) -> None:
-        self._unchecked, self._is_accepted = answer.unchecked, answer.is_accepted
+        if answer.unchecked is not None:
+            self.unchecked.append(answer.unchecked)
+            self._accepted = answer.unchecked if answer.is_accepted else None
+        for each in answer.repeated:
+            self.repeated[key := self.key_of(each.name)] = each.after, each.until
+            record = self.saved.get(key)
+            if record and record.status == "completed" and record.number > self._last_skip:
+                self.note_completed(key)
         self.was_interrupted, self.unread = answer.was_interrupted, answer.unread
         if answer.was_interrupted:
             ends, at = zip(self._numbers, self._end_times, strict=True), answer.interrupted_at
@@ -179,8 +188,7 @@ class StepJournal:
                 del self.saved[key]
             elif undo is not None and step.number < undo.number and undo.status == "completed":
                 del self.saved[key]
-                if self._unchecked is not None:  # The step may now have another result.
-                    self._unchecked = min(self._unchecked[0], step.number), self._unchecked[1]
+                self.repeated.setdefault(key, (0, 0))
 
     def _latest_undo(self, key: bytes, undos: dict[bytes, StepView]) -> StepView | None:
         found = (
@@ -188,18 +196,17 @@ class StepJournal:
         )
         return max(filter(None, found), key=lambda each: each.number, default=None)
 
+    def note_completed(self, key: bytes) -> None:
+        """If a retry has repeated this step, the code may now take another path than before."""
+        if (followers := self.repeated.get(key)) is not None and followers[0] < followers[1]:
+            self.unchecked.append(followers)
+
     def is_unchecked(self, record: StepView) -> bool:
         """Returns whether a repair allows the replay to go on without this work."""
-        if self._unchecked is None:
-            return False
-        after, until = self._unchecked
-        return (
-            record.number > after
-            and (record.number if record.kind == "step" else record.began) <= until
-        )
+        return any(_is_between(record, *numbers) for numbers in self.unchecked)
 
     def is_accepted(self, record: StepView) -> bool:
-        return self._is_accepted and self.is_unchecked(record)
+        return self._accepted is not None and _is_between(record, *self._accepted)
 
     def note_abandoned(self, decision: SavedInterruption) -> None:
         """Sets aside what the wait has received, for whichever wait takes it over."""
@@ -262,6 +269,7 @@ class StepJournal:
             self.later_names[names.read(decision.source)] = names.read(decision.of)
         elif decision.kind == SKIPPED:
             self.skipped.update(map(names.read, decision.source))
+            self._last_skip = item.number
         elif decision.kind == REFUSED:
             self.refused.add(self.key_of(decision.of))
         elif decision.kind != TOOK_OVER:
@@ -344,6 +352,7 @@ class StepJournal:
             self.decisions,
             self.abandoned,
             self.times_undone,
+            self.repeated,
         ]
         undos = decision_name(source, UNDO), decision_name(target, UNDO)
         for old_key, new_key in ((source, target), undos):
@@ -368,6 +377,12 @@ class StepJournal:
     def first_name(self, key: bytes) -> bytes:
         """Returns the key that this step had before `ctx.renamed`, or the key itself."""
         return self.first_names.get(key, key)
+
+
+def _is_between(record: StepView, after: int, until: int) -> bool:
+    """A wait counts from its start, because it may end much later."""
+    start = record.number if record.kind == "step" else record.began
+    return record.number > after and start <= until
 
 
 def _is_sleep_start(item: StepView) -> bool:

@@ -215,7 +215,8 @@ class OpenWaits:
         function, code = self._function, "news"
         with function.sequencer.holding():
             try:
-                if function.expected.entries and not await function.end_replay():
+                has_rest = function.expected.entries or function.journal.unchecked
+                if has_rest and not await function.end_replay():
                     return
                 function.send_deferred_closes()
                 self._save_long_timers()

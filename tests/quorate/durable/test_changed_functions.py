@@ -87,7 +87,11 @@ class World:
     async def wake(self) -> None:
         for job_id, pair in zip(self.ids, self.pairs, strict=True):
             if pair.pause == "failure":
-                await self.client.dlq.replay([job_id], failed_steps="repeat")
+                # A repeated failure in a race could give the race another winner.
+                has_race = "'race'" in str(pair.old)
+                await self.client.dlq.replay(
+                    [job_id], failed_steps="keep" if has_race else "repeat"
+                )
             elif pair.pause == "receive":
                 topics = ["cancel", "go"] if self.way.startswith("replace") else ["go"]
                 for topic in topics:

@@ -76,6 +76,22 @@ async def test_a_dead_letter_is_checked_up_to_its_failure(shop: Shop) -> None:
     assert len({*shop.keys["ship"]}) == 1
 
 
+async def test_a_step_that_fails_again_leaves_later_steps_checked(shop: Shop) -> None:
+    def release(charge: str) -> Any:
+        async def function(ctx: Context) -> None:
+            with pytest.raises(ZeroDivisionError):
+                await ctx.run("optional", divmod, 1, 0)
+            await shop.step(charge)
+            raise NonRetryable("no stock")
+
+        return function
+
+    await shop.begin(release("charge"))
+    await shop.deploy(release("pay"))
+    await shop.retry(failed_steps="repeat")
+    assert "would start 'pay'" in await shop.why()
+
+
 async def test_a_retry_may_leave_out_the_handler_of_an_outside_error(shop: Shop) -> None:
     async def function(ctx: Context) -> None:
         try:
