@@ -24,7 +24,7 @@ REPORTED = frozenset({
     "SetPayloadKey", "SetSecret", "BindSecret", "SetQuotas", "DropTenant",
     "SetAlert", "SetEscalatingAlert", "AcknowledgeIncident", "SetChannel",
     "PutCheckin", "DeleteCheckin", "HearCheckin",
-    "SetBreaker", "SetLimit", "SetControl", "PurgeDead", "Undo",
+    "SetBreaker", "SetLimit", "SetControl", "PurgeDead", "Undo", "AcceptChanges",
     "AcquireLock", "ReleaseLock", "SizeLock",
     "PutHook", "DeleteHook", "PutRule", "DeleteRule",
     "PutSchedule", "PutLinkedSchedule", "PutOpenSchedule", "PutPipelineSchedule", "DeleteSchedule",

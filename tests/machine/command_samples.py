@@ -48,6 +48,7 @@ from cluster.machine.checkins import Checkin, DeleteCheckin, HearCheckin, PutChe
 from cluster.machine.commands import Command
 from cluster.machine.durable.questions import AnswerQuestion, Question, TellQuestion
 from cluster.machine.durable.step_journal import (
+    AcceptChanges,
     AdvanceFunctions,
     Await,
     Begin,
@@ -390,6 +391,7 @@ SAMPLES: list[Command] = [
         KeySet((JobKey("a", "b"),)),
         b"n",
     ),
+    AcceptChanges(1),
     AnswerQuestion(2, b"true", "ann (k1)"),
     TellQuestion(2, 1, 5, c.JobGroup(SPEC, [b"x"])),
     SetBreaker("key", "api", "x", True, "why"),

@@ -53,7 +53,7 @@ class StepJournal:
     """One attempt's view of the step journal. It reads all records once, and then only new ones. A
     result is kept until the code asks for it."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: Store) -> None:  # noqa: PLR0915
         self._store = store
         self.saved: dict[bytes, StepView] = {}  # records that were not replayed yet
         self.opened: dict[bytes, StepView] = {}  # open waits that were not reached yet
