@@ -48,14 +48,14 @@ from cluster.machine.commands import (
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import COMMAND_LEVELS
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.ending.reclaimed_attempts import reclaimable_job
-from cluster.machine.workers.table import ReclaimAttempts
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
 from cluster.machine.jobs.commands import ChangeJob
+from cluster.machine.jobs.ending.reclaimed_attempts import reclaimable_job
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workers.capability_labels import CELERY_LABEL, EXPLANATIONS, UNDECLARED
+from cluster.machine.workers.table import ReclaimAttempts
 from cluster.projections.lazy_prometheus_client import gauge
 from cluster.raft_state import RaftState
 from quorate.wire.applications import VERSION_LABEL

@@ -138,7 +138,11 @@ async def test_the_command_sees_the_jobs_of_its_key(
         return code, capsys.readouterr().out
 
     code, text = await check("red", "broken", "--no-json")
-    assert code == 1 and "(order) stops: The replay raises KeyError" in text and "1 would resume" in text
+    assert (
+        code == 1
+        and "(order) stops: The replay raises KeyError" in text
+        and "1 would resume" in text
+    )
     code, text = await check("root", "same", "--json")
     assert (code, [json.loads(line)["verdict"] for line in text.splitlines()]) == (
         0,
