@@ -120,23 +120,26 @@ class Hooks:
         `app.hooks.job_scope(flask_app.app_context)`. A plain context manager applies to all tasks,
         and an async one only to async tasks.
         """
+        is_plain = False  # Whether `make` has returned a plain context manager in a thread.
 
         def around_plain(context: Context, call: Call) -> Any:
+            nonlocal is_plain
             scope = make()
             if not isinstance(scope, AbstractContextManager):
                 _require_async_scope(make, scope)
                 return call()
+            is_plain = True
             with scope:
                 return call()
 
         async def around_async(context: Context, call: Call) -> Any:
+            if is_plain and WAIT_FOR_RESULT.get(None) is not None:
+                return await call()  # The job's thread has entered the scope.
             scope = make()
-            if not isinstance(scope, AbstractContextManager):
-                async with _require_async_scope(make, scope):
+            if isinstance(scope, AbstractContextManager):
+                with scope:
                     return await call()
-            if WAIT_FOR_RESULT.get(None) is not None:  # The job's thread has entered a scope.
-                return await call()
-            with scope:
+            async with _require_async_scope(make, scope):
                 return await call()
 
         self._around += [around_plain, around_async]

@@ -136,7 +136,8 @@ def _is_running(child: Popen[Any] | Process) -> bool:
         return False
     try:
         if hasattr(os, "waitid"):
-            has_ended = os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+            options = os.WEXITED | os.WNOHANG | os.WNOWAIT
+            has_ended = os.waitid(os.P_PID, child.pid, options) is not None
         else:  # macOS before Python 3.13
             has_ended = isinstance(child, Popen) and child.poll() is not None
         return not has_ended and os.getsid(child.pid) == os.getsid(0)
