@@ -39,7 +39,7 @@ __all__ = [  # noqa: RUF022 (grouped by purpose)
     "mask_urls", "strip_credentials",
     # Build requests.
     "Transport", "encode_payload", "check_task", "check_schedule_request", "checked_requests",
-    "compute_keys", "Duration",
+    "compute_keys", "Duration", "mode_of",
     # Run the tasks of another framework or engine.
     "FrameworkScheduler", "WorkerDefaults", "WorkerFlags", "Hooks", "add_worker_options",
     "run_worker", "ThreadCall", "short_traceback", "StepRecords", "JobFeed", "BlockingRunner",
@@ -56,7 +56,7 @@ HELPERS = {
     "quorate.application.computed_limit_keys": "compute_keys",
     "quorate.application.durable.interruptible_thread_call": "ThreadCall",
     "quorate.application.durable.step_store_interface": "StepRecords",
-    "quorate.application.find_scheduler_in_app": "FrameworkScheduler",
+    "quorate.application.find_scheduler_in_app": "FrameworkScheduler mode_of",
     "quorate.application.lifecycle_hooks": "Hooks",
     "quorate.application.option_validation": ("check_schedule_request check_task checked_requests"),
     "quorate.application.telemetry_observers": "Outcome Watcher watch",
@@ -91,7 +91,7 @@ if TYPE_CHECKING:
     from .application.computed_limit_keys import compute_keys
     from .application.durable.interruptible_thread_call import ThreadCall
     from .application.durable.step_store_interface import StepRecords
-    from .application.find_scheduler_in_app import FrameworkScheduler
+    from .application.find_scheduler_in_app import FrameworkScheduler, mode_of
     from .application.lifecycle_hooks import Hooks
     from .application.option_validation import check_schedule_request, check_task, checked_requests
     from .application.static_task_types import TaskOptions as TaskOptions  # noqa: PLC0414

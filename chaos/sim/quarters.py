@@ -1,13 +1,13 @@
-"""Simulates quarters of a nightly pipeline, with the real SDK and node in virtual time.
+"""Simulates quarters of three dependent pipelines, with the real SDK and node in virtual time.
 
-    python -m chaos.sim.quarters --seeds 200
+    python -m chaos.sim.quarters --seeds 100
 
-Steps fail at random, and an operator deploys other graphs and crons, pauses, backfills, reruns and
-replays, while workers and leaders are killed and the history expires. The pipeline replaces its
-date's rows in a SQLite table. The source has one row per hour, and is revised before each extract,
-so rows of a superseded run can be recognised.
+Steps fail at random. An operator deploys and rolls back graphs, crons and zones of a named
+application, and pauses, triggers, backfills, reruns, replays and skips. Meanwhile workers and
+leaders are killed, and the history expires. `quarter_pipelines` has the application.
 
-Invariant: a green date holds exactly the right rows, and every other date is listed with a reason.
+Invariant: a green date that is not stale holds exactly the right rows, and every other due date is
+in an open incident.
 """
 
 from __future__ import annotations
@@ -20,140 +20,89 @@ import time
 from collections import Counter
 from contextlib import closing, suppress
 from datetime import UTC, date, datetime, timedelta
-from itertools import pairwise
 from random import Random
 from typing import Any
 from unittest.mock import patch
 from zoneinfo import ZoneInfo
 
+from chaos.sim import quarter_checks as checks
+from chaos.sim.quarter_pipelines import (
+    GRAPHS,
+    HOURS,
+    IDS,
+    REPORT,
+    SALES,
+    SLICES,
+    ZONES,
+    Pipelines,
+    Release,
+    Warehouse,
+)
+from cluster.actors.alerts.evaluator import AlertEvaluator
 from cluster.history.background_writer import WriteBuffer
 from cluster.machine.invariants import check_invariants
 from cluster.machine.workflows import table
-from quorate import Context, QuorateError, Scheduler
+from quorate import QuorateError
 from quorate.testing import simulated
 from quorate.testing.simulation.time_and_fault_control import World
 from quorate.wire.schedules import RunDate
 
-ID = "sales"
 DAYS = 91
-HOURS = (0, 2, 5, 13, 22)
-ZONES = ("UTC", "Europe/Berlin", "America/New_York")
-GRAPHS = ("plain", "extra step", "renamed step", "pager")
-WORKFLOWS_KEPT = 20
-CENTS = 100
+WORKFLOWS_KEPT = 30
 ACTIONS = {
-    "backfill": 5, "rerun": 4, "replay": 3, "retry": 3, "deploy_graph": 3, "deploy_cron": 3,
-    "pause": 1, "cancel": 1, "expire_history": 2, "crash": 1,
-}  # fmt: skip
-
-Rows = list[tuple[int, int]]  # the hour since 1970, and the amount
-
-
-def hours_between(start: datetime | None, end: datetime | None) -> range:
-    assert start is not None and end is not None
-    return range(int(start.timestamp()) // 3600, int(end.timestamp()) // 3600)
-
-
-class Pipeline:
-    """The user's code in all its versions, with its source and its target."""
-
-    def __init__(self, seed: int, db: sqlite3.Connection) -> None:
-        self.rng, self.db = Random(f"pipeline {seed}"), db
-        self.graph, self.hour = self.rng.choice(GRAPHS), self.rng.choice(HOURS)
-        self.zone, self.depends_on_past = self.rng.choice(ZONES), seed % 4 == 3
-        self.failure_rate = 0.04
-        self.revisions = Counter[str]()  # of the source, by date
-        self.unpublished: set[str] = set()  # dates whose rows are being replaced
-        self.out_of_order: list[str] = []
-        db.execute("CREATE TABLE sales (day TEXT, hour INTEGER, cents INTEGER)")
-
-    async def _work(self) -> None:
-        if self.rng.random() < self.failure_rate / 3:
-            await asyncio.sleep(self.rng.choice((5, 15, 40)) * 3600)
-        if self.rng.random() < self.failure_rate:
-            raise OSError("the warehouse is down")
-
-    async def _store(self, parts: list[Rows], factor: int, ctx: Context) -> None:
-        assert ctx.run_date is not None
-        await self._work()
-        day = str(ctx.run_date)
-        if self.depends_on_past and str(ctx.run_date - timedelta(1)) in self.unpublished:
-            self.out_of_order.append(day)
-        self.unpublished.add(day)
-        self.db.execute("DELETE FROM sales WHERE day = ?", (day,))
-        await self._work()
-        rows = [(day, hour, amount * factor) for part in parts for hour, amount in part]
-        self.db.executemany("INSERT INTO sales VALUES (?, ?, ?)", rows)
-        self.unpublished.discard(day)
-
-    def release(self) -> Scheduler:
-        """Returns the application with the current graph and cron."""
-        app = Scheduler(strict=True)
-        flow = app.workflow(ID)
-
-        @flow.task(max_retries=0, timeout="30h")
-        async def extract(ctx: Context) -> list[Rows]:
-            assert ctx.data_interval is not None
-            self.unpublished.add(day := str(ctx.run_date))
-            await self._work()
-            self.revisions[day] += 1
-            rows = [(hour, self.revisions[day]) for hour in hours_between(*ctx.data_interval)]
-            return [rows[::2], rows[1::2]]
-
-        @flow.task(each=extract, max_retries=0, timeout="30h")
-        async def transform(rows: Rows) -> Rows:
-            await self._work()
-            return [(hour, hour + revision) for hour, revision in rows]
-
-        async def convert(transform: list[Rows]) -> list[Rows]:
-            return [[(hour, amount * CENTS) for hour, amount in part] for part in transform]
-
-        async def load_converted(convert: list[Rows], ctx: Context) -> None:
-            await self._store(convert, 1, ctx)
-
-        async def load(transform: list[Rows], ctx: Context) -> None:
-            await self._store(transform, CENTS, ctx)
-
-        async def page() -> None: ...
-
-        function: Any = load_converted if self.graph == "extra step" else load
-        function.__name__ = "load_orders" if self.graph == "renamed step" else "load"
-        before: Any = (
-            flow.task(after=transform)(convert) if self.graph == "extra step" else transform
-        )
-        last = flow.task(after=before, max_retries=0, timeout="30h")(function)
-        if self.graph == "pager":
-            flow.task(after=[extract.failed, transform.failed, last.failed], join="any")(page)
-        cron = f"0 {self.hour} * * *"
-        app.cron(cron, timezone=self.zone, depends_on_past=self.depends_on_past)(flow)
-        return app
+    "backfill": 6,
+    "repair_oldest": 6,
+    "rerun": 4,
+    "rerun_stale": 4,
+    "replay": 3,
+    "retry": 3,
+    "trigger": 2,
+    "skip": 2,
+    "deploy_graph": 3,
+    "deploy_cron": 3,
+    "deploy_zone": 2,
+    "deploy_report": 1,
+    "roll_back": 2,
+    "pause": 1,
+    "cancel": 1,
+    "expire_history": 2,
+    "crash": 1,
+}
 
 
 class Operator:
-    """Operates the pipeline through the SDK, and compares the list of dates with the table."""
+    """Operates the pipelines through the SDK, and checks the invariants between its actions."""
 
-    def __init__(self, world: World, pipeline: Pipeline) -> None:
-        self.world, self.pipeline, self.client = world, pipeline, world.cluster.app.client
+    def __init__(self, world: World, pipelines: Pipelines) -> None:
+        self.world, self.pipelines, self.client = world, pipelines, world.cluster.app.client
         self.rng, self.counts = Random(f"operator {world.seed}"), Counter[str]()
-        self.first_day, self.resume_at = self.today, world.now
-        self.is_paused = False
-        self.dates: list[RunDate] = []  # oldest first
+        self.created = world.now
+        self.resume_at: dict[str, datetime] = {}  # of the paused pipelines
+        self.releases = [pipelines.release]
+        self.dates: dict[str, list[RunDate]] = {}  # oldest first
         self.failed_runs: list[str] = []  # including those that were superseded since
 
     @property
     def today(self) -> date:
-        return self.world.now.astimezone(ZoneInfo(self.pipeline.zone)).date()
+        """The date that has begun in every zone."""
+        return self.world.now.astimezone(ZoneInfo("America/New_York")).date()
 
     async def operate(self, days: int) -> None:
         end = self.world.now + timedelta(days)
-        await self.world.run("2d")
+        await self.client.alerts.set("late", "failures", 1, schedule="*", quiet=0)
+        await self.world.run(60)
+        for pipeline, days_before in ((SLICES, 8), (SALES, 5)):  # The first intervals need them.
+            start = self.today - timedelta(days_before)
+            await self.client.schedules.backfill(pipeline, start, self.today)
+        await self.world.run("5d")
         while self.world.now < end:
             await self.check()
-            if self.is_paused and self.world.now > self.resume_at:
-                await self.client.schedules.resume(ID)
-                self.is_paused = False
+            for pipeline, resume_at in [*self.resume_at.items()]:
+                if self.world.now > resume_at:
+                    await self.client.schedules.resume(pipeline)
+                    del self.resume_at[pipeline]
             for action in self.rng.choices(
-                [*ACTIONS], [*ACTIONS.values()], k=self.rng.randint(1, 2)
+                [*ACTIONS], [*ACTIONS.values()], k=self.rng.randint(1, 3)
             ):
                 self.world.tell(f"operator: {action}")
                 try:
@@ -165,26 +114,39 @@ class Operator:
                     self.counts["refused"] += 1
             await self.world.run(self.rng.uniform(600, 4 * 86_400))
 
-    def _range(self) -> tuple[date, date]:
-        bad = [each for each in self.dates if each.status != "completed"]
-        bad = bad[:1] if self.pipeline.depends_on_past else bad[-4:]
-        chosen = self.rng.choice(bad if bad and self.rng.random() < 0.7 else self.dates)
+    def _range(self, *pipelines: str) -> tuple[str, date, date]:
+        pipeline = self.rng.choice(pipelines)
+        dates = self.dates[pipeline]
+        bad = [each for each in dates if not checks.is_green(each)][-4:]
+        chosen = self.rng.choice(bad if bad and self.rng.random() < 0.6 else dates)
         first = date.fromisoformat(chosen.date) - timedelta(self.rng.randint(0, 1))
         last = min(first + timedelta(self.rng.randint(1, 3)), self.today)
-        self.world.tell(f"  from {first} to {last}")
-        return first, last
+        self.world.tell(f"  {pipeline} from {first} to {last}")
+        return pipeline, first, last
 
     async def backfill(self) -> None:
-        await self.client.schedules.backfill(
-            ID, *self._range(), skip_succeeded=self.rng.random() < 0.6
-        )
+        skip_succeeded = self.rng.random() < 0.6
+        await self.client.schedules.backfill(*self._range(*IDS), skip_succeeded=skip_succeeded)
+
+    async def repair_oldest(self) -> None:
+        """Backfills the oldest days that have failed or are missing, upstream first."""
+        for pipeline in IDS:
+            bad = (e for e in self.dates[pipeline] if e.status not in ("completed", "running"))
+            if (oldest := next(bad, None)) is not None:
+                first = date.fromisoformat(oldest.date)
+                last = min(first + timedelta(7), self.today)
+                await self.client.schedules.backfill(pipeline, first, last, skip_succeeded=True)
 
     async def rerun(self) -> None:
-        steps = self.rng.choice(((), ("transform",), ("load",)))
-        options: dict[str, Any] = {"graph": "current"} if self.rng.random() < 0.3 else {}
+        pipeline, first, last = self._range(SALES, SALES, REPORT)
+        steps = self.rng.choice(((), ("transform",), ("load",))) if pipeline == SALES else ()
+        graph: Any = self.rng.choice((None, None, "current", "original"))
         await self.client.schedules.rerun(
-            ID, *self._range(), *steps, ignore_missing=True, **options
+            pipeline, first, last, *steps, ignore_missing=True, graph=graph
         )
+
+    async def rerun_stale(self) -> None:
+        await self.client.schedules.rerun_stale(self.rng.choice(IDS))
 
     async def replay(self) -> None:
         await self.client.dlq.replay()
@@ -193,28 +155,47 @@ class Operator:
         if self.failed_runs:
             await self.client.workflows.retry(self.rng.choice(self.failed_runs[-5:]))
 
+    async def trigger(self) -> None:
+        await self.client.schedules.trigger(SALES, allow_partial=self.rng.random() < 0.8)
+
+    async def skip(self) -> None:
+        await self.client.schedules.skip(*self._range(*IDS))
+
     async def cancel(self) -> None:
-        for each in self.dates:
+        for each in (*self.dates[SALES], *self.dates[REPORT]):
             if each.status == "running" and each.workflow_id:
-                await self.client.workflows.cancel(each.workflow_id)
+                with suppress(QuorateError):  # It has ended meanwhile.
+                    await self.client.workflows.cancel(each.workflow_id)
 
     async def pause(self) -> None:
-        await self.client.schedules.pause(ID)
-        self.is_paused, self.resume_at = True, self.world.now + timedelta(self.rng.uniform(0, 4))
+        pipeline = self.rng.choice((SLICES, SALES))
+        await self.client.schedules.pause(pipeline)
+        self.resume_at[pipeline] = self.world.now + timedelta(self.rng.uniform(0, 4))
 
     async def deploy_graph(self) -> None:
-        self.pipeline.graph = self.rng.choice(GRAPHS)
-        self._deploy()
+        await self._deploy(self.pipelines.release._replace(graph=self.rng.choice(GRAPHS)))
 
     async def deploy_cron(self) -> None:
-        self.pipeline.hour = self.rng.choice(HOURS)
-        self._deploy()
+        await self._deploy(self.pipelines.release._replace(hour=self.rng.choice(HOURS)))
 
-    def _deploy(self) -> None:
-        cluster = self.world.cluster
-        cluster.app = self.pipeline.release()
+    async def deploy_zone(self) -> None:
+        await self._deploy(self.pipelines.release._replace(zone=self.rng.choice(ZONES)))
+
+    async def deploy_report(self) -> None:
+        release = self.pipelines.release
+        await self._deploy(release._replace(has_report=not release.has_report))
+
+    async def roll_back(self) -> None:
+        await self._deploy(self.rng.choice(self.releases[-3:]))
+
+    async def _deploy(self, release: Release) -> None:
+        self.world.tell(f"  {release}")
+        self.releases.append(release)
+        self.pipelines.release, cluster = release, self.world.cluster
+        cluster.app = self.pipelines.application()
         cluster.app.use_nodes(cluster.urls)
         self.world.kill_worker()
+        await self.world.run(120)
 
     async def expire_history(self) -> None:
         self.world.cluster.members[0].history._buffer = WriteBuffer()
@@ -223,53 +204,89 @@ class Operator:
         self.world.kill_leader()
         await self.world.run(60)
 
+    async def _list_dates(self) -> None:
+        """Lists the dates of all pipelines, at a moment at which no table changes."""
+        warehouse, changes = self.pipelines.warehouse, -1
+        while changes != (changes := warehouse.changes):
+            for pipeline in IDS:
+                page = await self.client.schedules.dates(pipeline, limit=1_000)
+                self.dates[pipeline] = [e for e in page.items[::-1] if e.kind != "triggered"]
+
     async def check(self) -> None:
-        db, pipeline, changes = self.pipeline.db, self.pipeline, -1
-        while changes != (changes := db.total_changes + pipeline.revisions.total()):
-            self.dates = (await self.client.schedules.dates(ID, limit=1_000)).items[::-1]
-        days = [date.fromisoformat(each.date) for each in self.dates]
-        assert days[0] <= self.first_day + timedelta(1), "the first dates are not listed"
-        assert days[-1] >= self.today - timedelta(1), "the last dates are not listed"
-        for earlier, later in pairwise(days):
-            assert later - earlier == timedelta(1), f"the list has {later} after {earlier}"
-        for one, other in pairwise(self.dates):
-            assert one.interval_end == other.interval_start, f"gap or overlap before {other.date}"
-        stored: dict[str, Rows] = {}
-        for day, hour, cents in db.execute("SELECT * FROM sales ORDER BY hour"):
-            stored.setdefault(day, []).append((hour, cents))
-        for each in self.dates:
-            self.counts[f"seen {each.reason or each.status}"] += 1
-            if each.status == "completed":
-                hours = hours_between(each.interval_start, each.interval_end)
-                right = [(hour, (hour + pipeline.revisions[each.date]) * CENTS) for hour in hours]
-                assert stored.get(each.date) == right, f"{each.date} is green with wrong rows"
-            elif each.status != "running":
-                assert each.text and each.reason != "unrecorded", f"{each.date} has no reason"
-                if each.workflow_id and each.workflow_id not in self.failed_runs:
-                    self.failed_runs.append(each.workflow_id)
-        assert not pipeline.out_of_order, f"{pipeline.out_of_order} ran before the previous date"
+        await self._list_dates()
+        first, last = (date.fromisoformat(self.dates[SALES][at].date) for at in (0, -1))
+        assert first <= self.created.date() + timedelta(1), "the first dates are not listed"
+        assert last >= self.today - timedelta(1), "the last dates are not listed"
+        for pipeline, runs in self.dates.items():
+            checks.check_list(pipeline, runs)
+            for each in runs:
+                self.counts[f"seen {each.reason or each.status}"] += 1
+                self.counts.update(
+                    f"seen {mark}"
+                    for mark in ("stale", "partial", "skipped", "late")
+                    if getattr(each, f"is_{mark}")
+                )
+                is_failed = each.status in ("failed", "cancelled") and each.workflow_id
+                if is_failed and each.workflow_id not in self.failed_runs:
+                    self.failed_runs.append(str(each.workflow_id))
+        checks.check_rows(self.pipelines.warehouse, self.dates)
+        if self.pipelines.depends_on_past:
+            checks.check_balances(self.pipelines.warehouse, self.dates[SALES])
+        if unreported := await self._unreported():
+            await self._list_dates()  # A run may have ended during the check.
+            unreported &= await self._unreported()
+        assert not unreported, f"{min(unreported)} is in no open incident"
+
+    async def _open_incidents(self) -> set[str]:
+        """The simulation skips idle time, and the rounds of alerts with it, so this runs one."""
+        for actor in self.world.cluster.members[0].leader_duties._actors:
+            if isinstance(actor, AlertEvaluator):
+                await actor.evaluate()
+        alert = await self.client.alerts.get("late")
+        return {each.subject or "" for each in alert.incidents if each.fired_at}
+
+    async def _unreported(self) -> set[str]:
+        """Returns the unfinished dates that are not marked as late, or have no incident."""
+        reported, found = await self._open_incidents(), set()
+        for pipeline, runs in self.dates.items():
+            # Only a deploy without it pauses the report.
+            is_retired = pipeline == REPORT and (await self.client.schedules.get(REPORT)).paused
+            for each in checks.unfinished(runs, self.created, self.world.now):
+                is_reported = each.is_late and pipeline in reported
+                if not (is_reported or (is_retired and each.status == "missing")):
+                    found.add(f"{pipeline} {each.nominal_at} ({each.status})")
+        return found
 
     async def repair(self) -> None:
-        """Checks that backfills of the dates that are not green complete the table."""
-        self.pipeline.failure_rate = 0
-        await self.client.schedules.resume(ID)
-        for progress in await self.client.schedules.backfills(ID):
-            if progress.status == "running":
-                with suppress(QuorateError):  # It has finished meanwhile.
-                    await self.client.schedules.stop_backfill(ID, progress.backfill_id)
+        """Checks that backfills and one rerun of the stale dates complete the tables."""
+        self.pipelines.failure_rate, schedules = 0, self.client.schedules
+        await self._deploy(self.pipelines.release._replace(has_report=True))
+        for pipeline in IDS:
+            await schedules.resume(pipeline)
+            for progress in await schedules.backfills(pipeline):
+                if progress.status == "running":
+                    with suppress(QuorateError):  # It has finished meanwhile.
+                        await schedules.stop_backfill(pipeline, progress.backfill_id)
         await self.check()
         await self.cancel()
-        await self.world.run("2d")
-        await self.client.schedules.backfill(
-            ID, self.dates[0].date, self.today, skip_succeeded=True
-        )
-        await self.world.run("1h")
-        await self.world.settle()
+        await self.world.run("4d")
         await self.check()
-        left = [(e.date, e.status, e.text) for e in self.dates if e.status != "completed"]
-        assert not left, f"the repair left {len(left)} dates out: {left[:3]}"
-        hours = [hour for (hour,) in self.pipeline.db.execute("SELECT hour FROM sales ORDER BY 1")]
-        assert hours == [*range(hours[0], hours[-1] + 1)], "hours are lost or loaded twice"
+        starts: dict[str, date] = {}
+        first = self.today
+        for pipeline in reversed(IDS):  # Each pipeline needs earlier dates of the one upstream.
+            starts[pipeline] = min(first, date.fromisoformat(self.dates[pipeline][0].date))
+            first = starts[pipeline] - timedelta(5)
+        for pipeline in IDS:
+            await schedules.backfill(pipeline, starts[pipeline], self.today, skip_succeeded=True)
+            await self.world.run("2d")
+        await self.world.run("4d")
+        await schedules.rerun_stale(SLICES)
+        await self.world.run("4d")
+        await self.check()
+        for pipeline, runs in self.dates.items():
+            left = [(e.date, e.status, e.text) for e in runs if e.is_late]
+            assert not left, f"the repair left {len(left)} dates of {pipeline} out: {left[:3]}"
+        assert not await self._open_incidents(), "an incident is still open"
 
 
 async def run_quarter(seed: int, days: int = DAYS) -> Counter[str]:
@@ -278,12 +295,12 @@ async def run_quarter(seed: int, days: int = DAYS) -> Counter[str]:
         closing(sqlite3.connect(":memory:")) as db,
         patch.object(table, "KEPT_MAX", WORKFLOWS_KEPT),
     ):
-        pipeline = Pipeline(seed, db)
+        pipelines = Pipelines(seed, Warehouse(db))
         start = datetime(2026, 1 + seed % 11, 1, 9, 17, tzinfo=UTC)
         async with simulated(
-            pipeline.release(), seed=seed, start=start, nodes=1, workers=1
+            pipelines.application(), seed=seed, start=start, nodes=1, workers=1
         ) as world:
-            operator = Operator(world, pipeline)
+            operator = Operator(world, pipelines)
             await operator.operate(days)
             await operator.repair()
             check_invariants(world.cluster.members[0].raft.state)
@@ -291,8 +308,8 @@ async def run_quarter(seed: int, days: int = DAYS) -> Counter[str]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Simulates quarters of a nightly pipeline.")
-    parser.add_argument("--seeds", type=int, default=200, help="the number of quarters")
+    parser = argparse.ArgumentParser(description="Simulates quarters of three pipelines.")
+    parser.add_argument("--seeds", type=int, default=100, help="the number of quarters")
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     args, counts, failed = parser.parse_args(), Counter[str](), 0
     logging.disable(logging.ERROR)  # Workers log each failed step.

@@ -14,7 +14,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from cluster.machine.base.cold_values import ColdBytes, WarmRows
-from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12, LEVEL_13
+from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12, LEVEL_13, LEVEL_14
 from cluster.machine.base.named_resources import tenant_row_deleter
 from cluster.machine.base.reducer_registry import KeyedTable
 from cluster.machine.base.resource_type import ResourceType
@@ -36,11 +36,20 @@ PREFIX = "e:"  # prefix of this table's expiry timers
 Name = Annotated[str, Meta(min_length=1, max_length=NAME_CHARACTERS_MAX)]
 
 
+class EventOrigin(Struct, array_like=True, frozen=True, gc=False):
+    """The date of a schedule whose run has sent an event, and the sending step if it is known."""
+
+    schedule_id: str
+    nominal_ms: Ms
+    step: str = ""
+
+
 class Event(Struct, array_like=True, frozen=True, gc=False):
     name: Name
     payload: ColdBytes
     sent_ms: Ms
     expires_ms: Ms
+    origin: EventOrigin | None = None
 
 
 class SendEvent(Struct, array_like=True, frozen=True, gc=False, tag=84):
@@ -63,6 +72,7 @@ class PublishEvent(SendEvent, array_like=True, frozen=True, gc=False, tag=210):
     fingerprint: Id = 0
     request_ttl_ms: Ms = 0
     job_ids: list[Id] = []
+    origin: EventOrigin | None = None
 
 
 class MakeRoomForEvent(Struct, array_like=True, frozen=True, gc=False, tag=211):
@@ -138,6 +148,7 @@ class Events(KeyedTable[str, Event]):
         super().__init__()
         self.by_name = self._rows
         self._names, self._bytes = TenantUsage(), TenantUsage()
+        self._by_date: dict[tuple[str, int], set[str]] = {}  # names, by the date of their origin
         self.handled = HandledEvents()  # shared with `Tables`; a mark ends with its event
         self.warm = WarmRows()  # shared with `Tables`
 
@@ -165,12 +176,25 @@ class Events(KeyedTable[str, Event]):
         self.by_name[row.name] = row
         self._count(row, +1)
         self.warm.events.add(row.name)
+        if row.origin is not None:
+            date = row.origin.schedule_id, row.origin.nominal_ms
+            self._by_date.setdefault(date, set()).add(row.name)
 
     def drop(self, name: str) -> None:
         old = self.by_name.pop(name, None)
         if old is not None:
             self._count(old, -1)
             self.handled.drop(name)
+            if old.origin is not None:
+                date = old.origin.schedule_id, old.origin.nominal_ms
+                self._by_date[date].remove(name)
+                if not self._by_date[date]:
+                    del self._by_date[date]
+
+    def sent_by(self, schedule_id: str, nominal_ms: int) -> list[Event]:
+        """Return the kept events that the runs of this date have sent."""
+        names = self._by_date.get((schedule_id, nominal_ms), ())
+        return [self.by_name[name] for name in sorted(names)]
 
     def _count(self, row: Event, sign: int) -> None:
         owner = prefix_owner(row.name)
@@ -202,6 +226,7 @@ RESOURCE_TYPE = ResourceType(
     later={
         LEVEL_12: (PublishEvent, MakeRoomForEvent),
         LEVEL_13: (HandledEvents, WorkflowTopics, DroppedTopics),
+        LEVEL_14: ("Event.origin", "PublishEvent.origin"),
     },
     commands=(SendEvent, PublishEvent, MakeRoomForEvent),
     sealed={SendEvent: ("payload",), PublishEvent: ("payload",)},

@@ -29,7 +29,7 @@ REPORTED = frozenset({
     "PutHook", "DeleteHook", "PutRule", "DeleteRule",
     "PutSchedule", "PutLinkedSchedule", "PutOpenSchedule", "PutPipelineSchedule", "DeleteSchedule",
     "PauseSchedule", "ResumeSchedule", "PutCalendar", "DeleteCalendar",
-    "StartBackfill", "StartDatedBackfill", "StopBackfill", "CancelBackfill",
+    "StartBackfill", "StartDatedBackfill", "StopBackfill", "CancelBackfill", "SkipIntervals",
     "DeleteDeclaration", "PutRecord", "DeleteRecords",
     "StoreTemplate", "ActivateTemplate", "TagTemplate", "ShareTemplate", "DeleteTemplate",
     "PutCell", "PlaceTenant", "JoinCells", "BeginSplit", "CancelSplit", "SplitOff",
@@ -38,7 +38,7 @@ REPORTED = frozenset({
 
 # The cluster or a worker has recorded its progress. The new primary repeats that work by itself.
 ROUTINE = frozenset({
-    "EvictWorkflows", "NameAwaitedEvent",
+    "EvictWorkflows", "NameAwaitedEvent", "NoteInput",
     "StoreVersion", "SwitchVersion", "CountAttempts", "ChooseGraphs", "UpdateRuns",
     "AssignJobs", "AssignNew", "AssignSubmitted", "AssignRun", "AssignMany", "AssignNext",
     "CompleteJobs", "CompleteMany", "FailJobs", "FailByOutage", "ReleaseJobs", "PostponeJobs",

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from ..wire.compatibility import Mode
 from .app import Scheduler
 from .worker_defaults import WorkerFlags
 
@@ -67,3 +68,8 @@ def scheduler_of(value: Any, module: str = "") -> Scheduler | None:
 def has_scheduler(value: Any) -> bool:
     """Returns whether `scheduler_of` would find a scheduler."""
     return isinstance(value, Scheduler) or hasattr(type(value), CARRIER)
+
+
+def mode_of(app: Scheduler) -> Mode:
+    """Returns what an application has asked for, for the rows of `quorate.wire.compatibility`."""
+    return app._mode

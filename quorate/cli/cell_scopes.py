@@ -68,7 +68,7 @@ _DECLARED = {
         messages send request list state
         questions show answer
         schedules show pause resume trigger runs timeline delete create apply change next diff
-        schedules backfill rerun backfills stop-backfill dates import
+        schedules backfill rerun backfills stop-backfill dates import skip
         workflows show cancel retry pause resume rerun mark
     """,
     Scope.ALL: """

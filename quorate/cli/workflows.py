@@ -136,6 +136,7 @@ def rerun_printer(answer: RerunAnswer) -> Printer:
     lines += [f"Warning: {warning}" for warning in answer.warnings]
     steps, runs = sum(len(run.steps) for run in answer.runs), len(answer.runs)
     count = f"{steps} step{'s' * (steps != 1)} in {runs} workflow{'s' * (runs != 1)}"
+    count += f", using the {answer.graph} graph" if answer.graph else ""
     if not runs:
         lines.append("No step needs to be cleared. Nothing was changed.")
     elif answer.dry_run:

@@ -54,6 +54,7 @@ class TimingOptions(NeedsOptions, total=False):
     catchup_max_runs: int
     keep_runs: int
     depends_on_past: bool
+    max_active_runs: int
 
 
 class ScheduleOptions(TimingOptions, total=False):
@@ -213,4 +214,5 @@ _SCHEDULE_OPTIONS = {
     *("name", "id", "schedule", "every_seconds", "timezone", "dst", "on_holiday", "outside_window"),
     *("max_executions", "overlap", "catchup", "catchup_max_runs", "paused", "note", "payload"),
     *("workflow", "template", "template_version", "parameters", "keep_runs", "depends_on_past"),
+    "max_active_runs",
 }

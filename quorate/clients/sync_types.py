@@ -45,7 +45,7 @@ from quorate.wire.parsing.job_fields import TaskOptions
 from quorate.wire.questions import QuestionView
 from quorate.wire.queues import PurgedQueue, QueueView
 from quorate.wire.scaling import PoolView, ReleasedView
-from quorate.wire.schedules import Backfill, BackfillOrder, BackfillProgress, Forecast, RunDates, ScheduleChange, ScheduleDiff, ScheduleEvent, ScheduleResumed, ScheduleView
+from quorate.wire.schedules import Backfill, BackfillOrder, BackfillProgress, Forecast, RunDates, ScheduleChange, ScheduleDiff, ScheduleEvent, ScheduleResumed, ScheduleView, SkippedDates, StaleRerun
 from quorate.wire.secrets import SecretView
 from quorate.wire.tasks import DeclareAnswer, TaskNameView
 from quorate.wire.templates import ActivatedTemplate, ComparedTemplates, FilledAnswer, TemplateContent, TemplateDiff, TemplateHistory, TemplateView
@@ -140,7 +140,7 @@ class SyncSchedules:
     def resume(self, schedule_id: str) -> ScheduleResumed:
         """Resumes the schedule at its next future run, and reports the runs that the pause skipped."""
         ...
-    def trigger(self, schedule_id: str, *, payload: Any=None, queue: str | None=None, priority: Priority | None=None, max_retries: int | None=None, timeout: Duration | None=None, overlap: Overlap | None=None) -> str | None:
+    def trigger(self, schedule_id: str, *, payload: Any=None, queue: str | None=None, priority: Priority | None=None, max_retries: int | None=None, timeout: Duration | None=None, overlap: Overlap | None=None, allow_partial: bool=False) -> str | None:
         """Runs the schedule once now, optionally with other options. Returns the id of the job or the workflow, or None if the `overlap` policy (default allow_all) buffers or skips it."""
         ...
     def backfill(self, schedule_id: str, start: date | str, end: date | str, *, overlap: Overlap | None=None, per_minute: int | None=None, note: str | None=None, dry_run: bool=False, max_parallel: int | None=None, order: BackfillOrder | None=None, skip_succeeded: bool=False, current_timing: bool | None=None) -> Backfill:
@@ -148,6 +148,15 @@ class SyncSchedules:
         ...
     def rerun(self, schedule_id: str, start: date | str, end: date | str, *steps: str, downstream: bool=True, only_failed: bool=False, ignore_missing: bool=False, dry_run: bool=False, max_parallel: int=..., graph: Literal['original', 'current'] | None=None) -> RerunAnswer:
         """Clears steps in the workflows of a range of dates, so that they run again. The range is as for `backfill`, and the other arguments are as for `Workflows.rerun`."""
+        ...
+    def rerun_stale(self, schedule_id: str, start: date | str | None=None, end: date | str | None=None, *, downstream: bool=True, max_parallel: int | None=None, dry_run: bool=False) -> StaleRerun:
+        """Backfills the stale dates of a range, or else all stale dates of the schedule."""
+        ...
+    def skip(self, schedule_id: str, start: date | str, end: date | str, *, dry_run: bool=False) -> SkippedDates:
+        """Accepts the dates of a range that have failed, are missing or are stale. They are then no longer late, and `depends_on_past` does not wait for them."""
+        ...
+    def record_use(self, schedule_id: str, start: datetime, end: datetime, *, step: str | None=None) -> None:
+        """Records that the current job's run uses this schedule's data from `start` to `end`. If that data is repeated, the run's date becomes stale. `sensors.schedule_run` calls this. Outside a scheduled run, it does nothing."""
         ...
     def backfills(self, schedule_id: str, *, consistency: Consistency | None=None) -> Sequence[BackfillProgress]:
         """Returns the progress of the schedule's backfills."""

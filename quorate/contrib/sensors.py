@@ -20,26 +20,38 @@ import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
-from datetime import date, datetime, timedelta
-from functools import cache, partial
+from datetime import date, datetime
+from functools import cache
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 from ..application.context import current
 from ..clients.durations import to_seconds
 from ..errors import NonRetryable, QuorateError, RetryLater
-from ..extend import Duration, must_be_awaited, run_in_thread, strip_credentials
+from ..extend import Duration, mode_of, must_be_awaited, run_in_thread, strip_credentials
+from ..wire.compatibility import SENSOR_INTERVALS
+from ..wire.schedule_logical_time import DataInterval
+from .run_sensors import FAILURE_STATUSES, Awaited, Upstream
 
 if TYPE_CHECKING:
     from ..application.app import Scheduler
     from ..clients.client import Client
+    from ..wire.schedule_logical_time import LogicalTime
     from ..wire.schedules import RunDate
 
-__all__ = ["NotReady", "Sensor", "SensorTimeout", "file", "http", "schedule_run", "sql"]
+__all__ = [
+    "NotReady",
+    "Sensor",
+    "SensorTimeout",
+    "file",
+    "http",
+    "previous_run",
+    "schedule_run",
+    "sql",
+]
 
 T = TypeVar("T")
 
 CHECKPOINT = "quorate.sensor"  # the name under which the start of the wait is saved
-FAILURE_STATUSES = ("failed", "cancelled")
 REQUEST_SECONDS = 30.0
 QUERY_SECONDS_MAX = 600
 LOCK_SECONDS = 1  # A query waits so long for a lock. Then the job gives its slot back.
@@ -341,21 +353,91 @@ class _HttpSensor(Sensor[Any]):
 
 
 def schedule_run(
-    app: Scheduler, schedule_id: str, when: date | None = None, *, fail_fast: bool = False
+    app: Scheduler,
+    schedule_id: str,
+    when: date | DataInterval | None = None,
+    *,
+    step: str | None = None,
+    fail_fast: bool = False,
 ) -> Sensor[list[RunDate]]:
-    """Returns a sensor that waits until another schedule's run of the same date has completed. If
-    that schedule has several occurrences on the date, the sensor waits for all of them. Its result
-    is their runs, oldest first.
+    """Returns a sensor that waits until the completed runs of another schedule cover a time. Its
+    result is those runs, oldest first. If one of them is repeated later, the date of the waiting
+    run becomes stale.
 
     Args:
         app: The application whose client asks the cluster.
         schedule_id: The id of the other schedule.
-        when: A date in the other schedule's time zone, or the `datetime` of one occurrence. It
-            defaults to the `run_date` of the current job.
+        when: A pair of a start and an end, a date of the other schedule, or the `datetime` of one
+            occurrence. It defaults to the current job's `data_interval` in a named application, and
+            otherwise to its `run_date`.
+        step: Waits only for this step of each run.
         fail_fast: Fails the job if a run has failed or was cancelled. By default the sensor keeps
             waiting, because somebody may rerun it.
     """
-    return _RunSensor(app, schedule_id, when, fail_fast)
+    own = _own_time()
+    if when is None and own is None:
+        raise NonRetryable(
+            f"No schedule has started this job, so it has no date for which to wait for "
+            f"{schedule_id}. Pass the date as `when`."
+        )
+    if when is None and own is not None:
+        has_interval = 0 < own.start_ms < own.nominal_ms
+        by_interval = has_interval and SENSOR_INTERVALS.applies_to(mode_of(app))
+        when = own.data_interval if by_interval else own.run_date
+    if isinstance(when, date):
+        day, what = when, f"the run of {schedule_id} for {when.isoformat()}"
+
+        def find(upstream: Upstream) -> Awaitable[Awaited]:
+            is_time = isinstance(day, datetime)
+            return upstream.named(day) if is_time else upstream.of_day(day, own)
+
+    else:
+        interval = _checked_interval(when)
+        start, end = (each.isoformat() for each in interval)
+        what = f"the runs of {schedule_id} from {start} to {end}"
+
+        def find(upstream: Upstream) -> Awaitable[Awaited]:
+            return upstream.covering(interval)
+
+    return _RunSensor(app, schedule_id, what, find, step, fail_fast)
+
+
+def previous_run(app: Scheduler, step: str, *, fail_fast: bool = False) -> Sensor[list[RunDate]]:
+    """Returns a sensor that waits until a step has completed in the previous run of
+    the current job's own schedule. At the start of that step, it is `depends_on_past` for one step.
+    Its result has the previous run, or is empty for the schedule's first interval.
+
+    Args:
+        app: The application whose client asks the cluster.
+        step: The id of the step.
+        fail_fast: Fails the job if the previous step has failed or was cancelled.
+    """
+    own = _own_time()
+    if own is None or (interval := own.data_interval) is None:
+        raise NonRetryable("No schedule has started this job, so it has no previous run.")
+
+    def find(upstream: Upstream) -> Awaitable[Awaited]:
+        return upstream.ending_at(interval.start)
+
+    return _PreviousRunSensor(app, own.schedule_id, "the previous run", find, step, fail_fast)
+
+
+def _own_time() -> LogicalTime | None:
+    with suppress(LookupError):  # There is no current job.
+        return current().logical_time
+    return None
+
+
+def _checked_interval(when: object) -> DataInterval:
+    match when:
+        case (datetime() as start, datetime() as end) if (
+            start.tzinfo and end.tzinfo and start < end
+        ):
+            return DataInterval(start, end)
+    raise NonRetryable(
+        f"A sensor cannot wait for {when!r}. Pass a date, a datetime, or a start and a later end "
+        "that both have a time zone."
+    )
 
 
 @cache
@@ -368,28 +450,29 @@ def _warn_of_own_schedule(schedule_id: str) -> None:
 
 
 class _RunSensor(Sensor[list["RunDate"]]):
-    """The sensor that `schedule_run` returns.
+    """The sensor that `schedule_run` returns. `find` selects the runs to wait for.
 
     It queries the cluster with the application's async client in `wait`, and with its blocking
     client in `wait_sync`.
     """
 
     def __init__(
-        self, app: Scheduler, schedule_id: str, when: date | None, fail_fast: bool
+        self,
+        app: Scheduler,
+        schedule_id: str,
+        what: str,
+        find: Callable[[Upstream], Awaitable[Awaited]],
+        step: str | None,
+        fail_fast: bool,
     ) -> None:
-        when = when or current().run_date
-        if when is None:
-            raise NonRetryable(
-                f"No schedule has started this job, so it has no date for which to wait for "
-                f"{schedule_id}. Pass the date as `when`."
-            )
-        super().__init__(f"the run of {schedule_id} for {when.isoformat()}", self._check_async)
-        self._app, self._id, self._when, self._fail_fast = app, schedule_id, when, fail_fast
+        super().__init__(what if step is None else f"step {step} in {what}", self._check_async)
+        self._app, self._id, self._find = app, schedule_id, find
+        self._step, self._fail_fast = step, fail_fast
 
     def _result(self, found: Any, timeout: float, every: float, began: float) -> list[RunDate]:
-        with suppress(LookupError):  # There is no current job.
-            if current().schedule_id == self._id:
-                _warn_of_own_schedule(self._id)
+        own = _own_time()
+        if own is not None and own.schedule_id == self._id and self._step is None:
+            _warn_of_own_schedule(self._id)
         return super()._result(found, timeout, every, began)
 
     async def _check_async(self) -> list[RunDate]:
@@ -399,26 +482,32 @@ class _RunSensor(Sensor[list["RunDate"]]):
         client, thread = self._app.sync_parts()
         return thread.call(self._runs(client))
 
+    def _is_done(self, run: RunDate, status: str) -> bool:
+        return status == "completed"
+
     async def _runs(self, client: Client) -> list[RunDate]:
-        when = self._when
-        end = when + timedelta(milliseconds=1) if isinstance(when, datetime) else when
-        dates = partial(client.schedules.dates, self._id, when, end, missing=True, limit=1_000)
-        page = await dates()
-        runs, not_started = [*page.items], page.not_started
-        while cursor := page.next_cursor:
-            page = await dates(cursor=cursor)
-            runs += page.items
-        runs = [run for run in runs if run.kind != "triggered"] or runs
-        if self._fail_fast and (failed := [run for run in runs if run.status in FAILURE_STATUSES]):
-            raise NonRetryable(
-                f"The sensor stopped waiting for {self.what}, because that run's status is "
-                f"{failed[0].status}."
-            )
-        if not runs:
-            raise NotReady("the schedule's run has not started")
-        if unfinished := [run for run in runs if run.status != "completed"]:
-            why = f": {unfinished[0].text}" if unfinished[0].reason else ""
-            raise NotReady(f"the status of the schedule's run is {unfinished[0].status}{why}")
-        if not_started:
-            raise NotReady(f"the schedule's run of {not_started[0].isoformat()} has not started")
-        return runs[::-1]
+        upstream = Upstream(client, self._id, self._step)
+        runs, gap = await self._find(upstream)
+        if self._step is not None and any(run.job_id for run in runs):
+            raise NonRetryable(f"The schedule {self._id} starts jobs, which have no steps.")
+        unfinished = [run for run in runs if not self._is_done(run, upstream.status_of(run))]
+        for run in unfinished if self._fail_fast else ():
+            if run.status in FAILURE_STATUSES and not run.is_queued:
+                raise NonRetryable(
+                    f"The sensor stopped waiting for {self.what}, because that run's status is "
+                    f"{run.status}."
+                )
+        if unfinished or gap:
+            raise NotReady(upstream.describe(unfinished[0]) if unfinished else gap)
+        await upstream.record_use(runs)
+        return runs
+
+
+class _PreviousRunSensor(_RunSensor):
+    """The sensor that `previous_run` returns. A step that a deploy has added or renamed waits for
+    the whole previous run."""
+
+    def _is_done(self, run: RunDate, status: str) -> bool:
+        if run.is_queued:
+            return False
+        return status == "completed" or run.status == "completed" or run.is_skipped

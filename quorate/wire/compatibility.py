@@ -203,6 +203,25 @@ MISSING_DATES = Behaviour(
     "The list has only the dates with a run.",
     "The list also has the missing dates, whose ids are `None`.",
 )
+LATE_DATES = Behaviour(
+    "The alerts `failures` and `deadline` on a pipeline",
+    "named",
+    "A later success ends the count, except for daily dates that have never run. Pauses and stale "
+    "dates do not count.",
+    "Every late date counts until it succeeds or is skipped.",
+)
+SENSOR_INTERVALS = Behaviour(
+    "`sensors.schedule_run` without `when`",
+    "named",
+    "The sensor waits for the runs with the same date.",
+    "The sensor waits for the runs that cover the run's data interval.",
+)
+PARTIAL_RUNS = Behaviour(
+    "Triggering a daily pipeline that has a complete run of today's date",
+    "named",
+    "The run starts with a warning, and the date is marked as partial.",
+    "The request is refused, except with `allow_partial=True`.",
+)
 
 # -- clients ---------------------------------------------------------------------------------------
 

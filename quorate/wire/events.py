@@ -12,6 +12,8 @@ from .parsing.job_fields import LogicalTimeRequest, Payload
 TTL_SECONDS = 86_400.0
 TTL_SECONDS_MAX = 90 * 86_400.0
 
+JOB_HEADER = "X-Quorate-Job"  # The id of the job of a scheduled run that sends an event.
+
 
 class EventRequest(Request):
     payload: Payload = UNSET

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Annotated, Any, ClassVar, Literal
 
-from msgspec import UNSET, Meta, field
+from msgspec import UNSET, Meta, UnsetType, field
 
 from .base import Answer, JsonValue, ReadAsDict, Request, Time, as_dict, choice
 from .cross_field_rules import FieldRules, matches_pattern, not_both
@@ -15,6 +15,7 @@ from .jobs import CreatedBy, JobStatus, JobView, RetryAnswer
 from .parsing.job_fields import (
     YEAR_SECONDS,
     Instant,
+    LogicalTimeRequest,
     Payload,
     Priority,
     QueueName,
@@ -94,6 +95,11 @@ class TriggerNowRequest(Request):
     max_retries: Retries | None = None
     timeout_seconds: Timeout | None = None
     overlap: OverlapPolicy = "allow_all"
+    dry_run: Annotated[bool, Meta(description="Only report the run's interval.")] = False
+    allow_partial: Annotated[
+        bool,
+        Meta(description="Start although a named application has a complete run of this date."),
+    ] = False
 
 
 class BackfillRequest(Request, kw_only=True):
@@ -140,6 +146,39 @@ class RerunDatesRequest(RerunRequest, kw_only=True):
     max_parallel: Annotated[
         int, Meta(ge=1, le=PARALLEL_MAX, description="The most runs that run again at a time.")
     ] = PARALLEL_DEFAULT
+
+
+class RerunStaleRequest(Request, kw_only=True):
+    """Repeats the stale dates of a range, which is as for a backfill. Default: all dates."""
+
+    from_: DateOrTimeOrEmpty = field(name="from", default="")
+    to: DateOrTimeOrEmpty = ""
+    downstream: Annotated[
+        bool, Meta(description="Also repeat the stale dates that were built on the range's dates.")
+    ] = True
+    max_parallel: Annotated[
+        Annotated[int, Meta(ge=1, le=PARALLEL_MAX)] | None,
+        Meta(description="The most runs of each schedule at a time. Default: as for a backfill."),
+    ] = None
+    dry_run: bool = False
+
+
+class SkipDatesRequest(Request, kw_only=True):
+    """Skips the dates of a range, which is as for a backfill."""
+
+    from_: DateOrTime = field(name="from")
+    to: DateOrTime
+    dry_run: bool = False
+
+
+class UseRequest(Request, kw_only=True):
+    """Says that the run with `logical_time` uses the intervals that overlap a time range. `step` is
+    set if the run has waited for only that step."""
+
+    from_: Instant = field(name="from")
+    to: Instant
+    logical_time: LogicalTimeRequest
+    step: Annotated[str, Meta(max_length=256)] = ""
 
 
 # -- definitions ---------------------------------------------------------------------------------
@@ -249,6 +288,7 @@ class ScheduleDefinition(Answer, kw_only=True):
     parameters: JsonValue = None
     keep_runs: int | None = None
     depends_on_past: bool | None = None
+    max_active_runs: int | None = None
 
 
 class Outcome(Answer):
@@ -260,6 +300,14 @@ class Outcome(Answer):
     outcome: JobStatus = ""
     nominal_at: Time | None = None
     finished_at: Time | None = None
+
+
+class LateDates(Answer):
+    """How many dates of a pipeline are late, with the oldest and the newest of them."""
+
+    count: int = 0
+    first: str = ""
+    last: str = ""
 
 
 class ScheduleView(ScheduleDefinition, kw_only=True):
@@ -300,6 +348,9 @@ class ScheduleView(ScheduleDefinition, kw_only=True):
             "workflow ids."
         ),
     ] = None
+    late_dates: Annotated[
+        LateDates | UnsetType, Meta(description="Only in a list with `late`.")
+    ] = UNSET
 
 
 class FieldChange(Answer):
@@ -394,13 +445,28 @@ class ScheduleDiff(Answer, kw_only=True):
     ] = None
 
 
+class DatedInterval(Answer):
+    """A data interval, and the date of its run."""
+
+    date: str = ""
+    start: Time | None = None
+    end: Time | None = None
+
+
 class Triggered(Answer):
     """The result of a manual run. `job_id` is null if the overlap policy buffered or skipped it."""
 
     job_id: str | None
     schedule_id: str = ""
-    outcome: Annotated[str, choice("started", "buffered", "skipped")] = "started"
+    outcome: Annotated[str, choice("started", "buffered", "skipped", "dry_run")] = "started"
     workflow_id: Annotated[str | None, Meta(description="Set if the run is a workflow.")] = None
+    interval: DatedInterval | None = None
+    last_complete: Annotated[
+        DatedInterval | None, Meta(description="A pipeline's last complete interval.")
+    ] = None
+    warning: Annotated[
+        str | None, Meta(description="Set if the run has the date of a complete run.")
+    ] = None
 
 
 class Backfill(Answer, kw_only=True):
@@ -463,6 +529,16 @@ class BackfillProgress(Answer, kw_only=True):
     ] = []
 
 
+class RunInput(Answer, kw_only=True):
+    """The data of an upstream schedule that a run has waited for. `run_ids` has the newest 31."""
+
+    schedule_id: str
+    step: str | None = None
+    start: Time | None = None
+    end: Time | None = None
+    run_ids: list[str] = []
+
+
 class RunDate(Answer, kw_only=True):
     """An interval of a schedule, with its latest run if it has one. `date` is the date of
     `nominal_at` in the time zone that it was planned in, and `runs` counts its runs so far."""
@@ -490,7 +566,7 @@ class RunDate(Answer, kw_only=True):
     reason: Annotated[
         str | None, Meta(description="Why it has no run, such as `paused` or `overlap`.")
     ] = None
-    text: Annotated[str | None, Meta(description="Why it has not succeeded, in words.")] = None
+    text: Annotated[str | None, Meta(description="Why it has not succeeded or is stale.")] = None
     superseded: Annotated[
         list[str],
         Meta(description="The ids of its last ten earlier runs, which cannot be retried."),
@@ -499,6 +575,37 @@ class RunDate(Answer, kw_only=True):
         bool,
         Meta(description="It stands for over 1,000 missing intervals. Ask for a shorter period."),
     ] = False
+    first_succeeded_at: Time | None = None
+    is_late: Annotated[bool, Meta(description="It is due, and lacks the right data.")] = False
+    is_stale: Annotated[
+        bool, Meta(description="One of its inputs has changed, or it `is_partial`.")
+    ] = False
+    is_partial: Annotated[
+        bool, Meta(description="A triggered run with a partial interval has overwritten it.")
+    ] = False
+    is_skipped: Annotated[bool, Meta(description="An operator has accepted it as it is.")] = False
+    is_queued: Annotated[bool, Meta(description="A new run of it waits to start.")] = False
+    inputs: list[RunInput] = []
+
+
+class SkippedDates(Answer):
+    """The dates that were skipped, or would be."""
+
+    dry_run: bool = False
+    dates: list[str] = []
+
+
+class StaleDates(Answer):
+    schedule_id: str
+    dates: list[str] = []
+
+
+class StaleRerun(Answer):
+    """The stale dates that run again, or would, by schedule."""
+
+    dry_run: bool = False
+    schedules: list[StaleDates] = []
+    warnings: list[str] = []
 
 
 class RunDates(Answer, kw_only=True):

@@ -469,6 +469,9 @@ class RerunAnswer(Answer):
     dry_run: bool = False
     runs: list[ClearedRun] = []
     warnings: list[str] = []
+    graph: Annotated[
+        str | None, Meta(description="The graph that runs: `original`, `current` or `given`.")
+    ] = None
 
 
 ScheduleOfRun = Annotated[str | None, Meta(description="The schedule that started the workflow.")]

@@ -37,6 +37,12 @@ BODIES: dict[str, Any] = {
         "to": "2026-01-02T00:00:00Z",
     },
     "POST /v1/schedules/{schedule_id}/rerun": {"from": "2026-01-01", "to": "2026-01-02"},
+    "POST /v1/schedules/{schedule_id}/skip": {"from": "2026-01-01", "to": "2026-01-02"},
+    "POST /v1/schedules/{schedule_id}/uses": {
+        "from": "2026-01-01T00:00:00Z",
+        "to": "2026-01-02T00:00:00Z",
+        "logical_time": {"nominal_at": "2026-01-02T00:00:00Z"},
+    },
     "POST /v1/apps/{name}/versions": {"manifest": {}},
     "POST /v1/apps/{name}/plan": {"manifest": {}},
     "PUT /v1/apps/{name}/pin": {},

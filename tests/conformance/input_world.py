@@ -85,6 +85,8 @@ EXAMPLES: dict[str, list[Any]] = {
     "BlackoutRequest": [{"from": "08:00", "to": "09:00"}],
     "BackfillRequest": [{"from": "2026-01-01T00:00:00Z", "to": "2026-01-02T00:00:00Z"}],
     "RerunDatesRequest": [{"from": "2000-01-01", "to": "2200-01-01"}],
+    "SkipDatesRequest": [{"from": "2000-01-01", "to": "2200-01-01"}],
+    "UseRequest": [{"from": "2000-01-01T00:00:00Z", "to": AT, "logical_time": {"nominal_at": AT}}],
     "MarkRequest": [{"step": "b"}, {"step": "b", "output": 1}],
     "WorkflowRequest": [
         {"name": "w", "steps": [{"id": "a", **TASK}, STEP]},

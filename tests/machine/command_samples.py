@@ -102,11 +102,13 @@ from cluster.machine.published_event_table import MakeRoomForEvent, PublishEvent
 from cluster.machine.schedules.commands import (
     CancelBackfill,
     FireDatedSchedule,
+    NoteInput,
     NoteOmissions,
     Omissions,
     PutOpenSchedule,
     PutPipelineSchedule,
     ScheduledWorkflow,
+    SkipIntervals,
     StartDatedBackfill,
     TriggerDatedSchedule,
     UpdateRuns,
@@ -477,6 +479,8 @@ SAMPLES: list[Command] = [
     applications.CountAttempts("shop@1", 1, 2),
     applications.ChooseGraphs((1,), True),
     UpdateRuns((1,)),
+    NoteInput("s", 1, "u", 2, 3, "load"),
+    SkipIntervals("s", [1]),
 ]
 # The recorded encodings: the tag, then the fields in order. Earlier releases wrote fewer fields.
 BYTES = json.loads((GOLDEN / "commands.json").read_text())

@@ -8,7 +8,7 @@ from machine_values import NUMBER_MAX, QUEUES, Move, later, pick, spec_of
 from msgspec.structs import astuple
 
 from cluster.machine import commands as c
-from cluster.machine.base.feature_levels import LEVEL_12
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14
 from cluster.machine.base.schedule_timing_types import Gap, MissedRange, TimingPlan, Trigger
 from cluster.machine.feature_level_support import LEVEL_13
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
@@ -16,11 +16,13 @@ from cluster.machine.jobs.links.commands import Callback, DatedGroup, Needs, Sub
 from cluster.machine.schedules.commands import (
     CancelBackfill,
     FireDatedSchedule,
+    NoteInput,
     NoteOmissions,
     Omissions,
     PutOpenSchedule,
     PutPipelineSchedule,
     ScheduledWorkflow,
+    SkipIntervals,
     StartDatedBackfill,
     TriggerDatedSchedule,
 )
@@ -170,6 +172,18 @@ def _stop_backfill(state: State, m: Move) -> c.Command:
     return kind(_schedule_id(state, m.a), 1 + m.b % 3)
 
 
+def _dates(state: State, m: Move) -> c.Command:
+    """Records that one date has used another, or skips dates."""
+    ledgers = state.tables.ledgers.by_id.values()
+    dates = [(ledger.schedule_id, each) for ledger in ledgers for each in ledger.intervals]
+    if state.level < LEVEL_14 or not dates:
+        return _stop_backfill(state, m)
+    (user_id, user), (used_id, used) = (dates[-1 - at % len(dates)] for at in (m.a, m.b))
+    if m.c % 2:
+        return SkipIntervals(user_id, [user.nominal_ms])
+    return NoteInput(user_id, user.nominal_ms, used_id, max(used.begin_ms, 0), used.nominal_ms)
+
+
 def _replan(state: State, m: Move) -> c.Command:
     schedule_id = _schedule_id(state, m.a)
     row = state.tables.schedules.get(schedule_id)
@@ -222,5 +236,5 @@ def _releases(state: State, m: Move) -> c.Command:
 SCHEDULE_KINDS: tuple[Callable[[State, Move], c.Command], ...] = (
     _put, _put_plan, _put_plan, _pause, _resume, _fire, _fire_plan, _fire_plan, _trigger,
     _backfill, _backfill, _stop_backfill, _replan, _put_calendar, _delete_calendar, _delete,
-    _complete_run, _complete_run, _complete_run, _releases,
+    _complete_run, _complete_run, _complete_run, _releases, _dates,
 )  # fmt: skip

@@ -27,6 +27,7 @@ from cluster.machine.audit.deleted_definitions import AuditDefinitions, Definiti
 from cluster.machine.audit.trail import AuditShares, Entry
 from cluster.machine.base.snapshot_record_splitting import RECORD_BYTES_TARGET
 from cluster.machine.cell_split_table import Split, Splits
+from cluster.machine.cells import Placement, Placements
 from cluster.machine.commands import encode_batch
 from cluster.machine.durable.unconsumed_event_backlogs import DroppedTopics
 from cluster.machine.jobs.keys.key_table import UniqueRecord
@@ -93,6 +94,7 @@ def busy() -> bytes:
     state.tables[AuditShares].keep(Entry(0, 0, "ann (red.k)", "act", ""))  # an evicted entry
     state.tables[AuditDefinitions].keep(Definition(1, b"{}"))
     state.tables[Splits].put(Split(1, "c2", ("red",), ("n:1",), stage="done", cut_ms=1))
+    state.tables[Placements].put(Placement("green", "home"))
     state.tables[WorkerVersions].put(WorkerVersion(1, "gone@1", "1.0"))
     state.tables[ChosenGraphs].put(ChosenGraph(max(state.tables.workflows.by_id)))
     handled = PublishEvent("handled:1", b"1", 10**12, job_ids=[1])

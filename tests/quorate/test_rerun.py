@@ -193,6 +193,7 @@ async def test_the_command_line_reruns_and_marks(
         assert "Say which steps" in await run("workflows", "rerun", flow)
         assert await run("schedules", "rerun", "etl", day, day, "--from", "a", "--dry-run") == (
             f"workflow {flow} ({day}): a, b (cancels the running b)\n"
-            "Dry run: a rerun would clear 2 steps in 1 workflow. Nothing was changed.\n"
+            "Dry run: a rerun would clear 2 steps in 1 workflow, using the original graph. "
+            "Nothing was changed.\n"
         )
         assert "Cleared 1 step in" in await run("workflows", "rerun", flow, "--from", "b")

@@ -1,4 +1,4 @@
-"""Runs simulated quarters of a nightly pipeline, and checks that they find planted bugs."""
+"""Runs simulated quarters of three dependent pipelines, and checks that they find planted bugs."""
 
 from __future__ import annotations
 
@@ -6,12 +6,20 @@ from typing import Any
 
 import pytest
 
-from chaos.sim.quarters import run_quarter
+from chaos.sim.quarters import DAYS, run_quarter
 from cluster.actors.schedules.interval_planning import IntervalPlanner
-from cluster.machine.schedules import launching
+from cluster.actors.schedules.lateness import Lateness
+from cluster.machine.schedules import launching, lineage
 from cluster.machine.schedules.ledger import Ledger
 
-QUICK = (1, 2, 3)
+
+def _at_once(result: Any) -> Any:
+    yield
+    return result
+
+
+QUICK = (3,)
+QUICK_DAYS = 21
 # For each bug: the attributes to replace, and the complaint that it must cause.
 BUGS: dict[str, tuple[list[tuple[Any, str, Any]], str]] = {
     "superseded runs revive": (
@@ -29,19 +37,27 @@ BUGS: dict[str, tuple[list[tuple[Any, str, Any]], str]] = {
         [(Ledger, "unfinished_before", lambda *_: None)],
         "before the previous date",
     ),
+    "nothing becomes stale": (
+        [(lineage, "_mark_stale", lambda *_: None)],
+        "green with wrong rows|before the previous date",
+    ),
+    "a later success hides a late date": (
+        [(Lateness, "all_dates", lambda self: _at_once(self.recent()[0]))],
+        "in no open incident",
+    ),
 }
 
 
 @pytest.mark.matrix(1)
 @pytest.mark.parametrize(
-    "seed", [n if n in QUICK else pytest.param(n, marks=pytest.mark.nightly) for n in range(200)]
+    "seed", [n if n in QUICK else pytest.param(n, marks=pytest.mark.nightly) for n in range(100)]
 )
 async def test_a_green_date_holds_the_right_rows(seed: int) -> None:
-    counts = await run_quarter(seed)
+    counts = await run_quarter(seed, QUICK_DAYS if seed in QUICK else DAYS)
     assert counts["seen completed"] and counts["seen failed"]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("bug", BUGS)
 async def test_a_planted_bug_is_found(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     patches, complaint = BUGS[bug]

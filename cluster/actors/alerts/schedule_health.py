@@ -3,65 +3,49 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
-from heapq import merge
 
 from cluster.actors.alerts.conditions_and_transitions import MetricReading
 from cluster.actors.payloads.encryption_envelopes import MARK
 from cluster.actors.schedules.interval_planning import IntervalPlanner, day_of
-from cluster.actors.schedules.reason_texts import cause_of, name_of
+from cluster.actors.schedules.lateness import Lateness
+from cluster.actors.schedules.reason_texts import blocked_text, cause_of, name_of, stale_text
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.jobs import lifecycle
-from cluster.machine.schedules.ledger import MISSING, NOT_DROPPED, Interval, Ledger, by_time
-from cluster.machine.schedules.ledger_updates import ledger_of
+from cluster.machine.schedules.ledger import MISSING, Interval, by_time
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow
+from quorate.wire.compatibility import LATE_DATES
 from quorate.wire.parsing.cron.zones import load_zone
 
 ERROR_CHARACTERS_MAX = 300
 OUTCOMES = {
     MISSING: "has not started",
     lifecycle.RUNNING: "is still running",
+    lifecycle.COMPLETED: "is stale",
     lifecycle.FAILED: "failed",
     lifecycle.CANCELLED: "was cancelled",
     lifecycle.SKIPPED: "was skipped",
 }
 
 
-def failed_intervals(state: State, row: ScheduleRow) -> MetricReading | None:
-    """Count the intervals that have failed or were dropped since the newest one that succeeded."""
-    ledger = ledger_of(state, row)
-    unplanned = (each for each in reversed(ledger.unplanned) if each.nominal_ms <= state.now_ms)
-    count, newest = _streak(
-        ledger, merge(reversed(ledger.intervals), unplanned, key=by_time, reverse=True)
-    )
-    if ledger.keep and ledger.unplanned:  # A triggered run does not repair a pipeline's date.
-        planned = _streak(ledger, reversed(ledger.intervals))
-        count, newest = planned if planned[0] > count else (count, newest)
-    if newest is None:
-        return MetricReading(0, "the last run succeeded") if row.recent else None
-    others = f"the last {count} runs failed or were dropped; " if count > 1 else ""
-    return MetricReading(count, others + _describe(state, newest))
-
-
-def _streak(ledger: Ledger, newest_first: Iterable[Interval]) -> tuple[int, Interval | None]:
-    """Return the number of failures since the newest success, and the newest of them."""
-    count, newest, success_ms = 0, None, ledger.success_ms
-    for each in newest_first:
-        if each.state == lifecycle.COMPLETED or each.nominal_ms <= success_ms:
-            success_ms = max(success_ms, each.nominal_ms)
-            break
-        if ledger.is_failure(each):
-            count, newest = count + 1, newest or each
-    forgotten = ledger.last_failure
-    if forgotten and forgotten.nominal_ms > success_ms and ledger.is_failure(forgotten):
-        return count + ledger.failures, newest or forgotten
-    return count, newest
+def failed_intervals(state: State, row: ScheduleRow, now_ms: int) -> MetricReading | None:
+    """Count the late intervals of a schedule, and describe the newest."""
+    lateness = Lateness(state, row, now_ms)
+    if lateness.ledger.keep and LATE_DATES.applies_to(lateness.mode):
+        late = run_to_end(lateness.all_dates())
+        count = lateness.count(late)
+    else:
+        late, count = lateness.recent()
+    if not late:
+        return MetricReading(0, "no run is late") if row.recent or lateness.ledger.keep else None
+    others = f"{count} runs are late; " if count > 1 else ""
+    return MetricReading(count, others + _describe(state, row, late[-1]))
 
 
 def missed_deadline(state: State, row: ScheduleRow, seconds: float, now_ms: int) -> MetricReading:
     """Check the intervals that were due in the day before the latest deadline, or the newest
-    earlier one if there are none. The value is `seconds` if one has not succeeded, and else 0."""
+    earlier one if there are none. A named application's older intervals count too. The value is
+    `seconds` if one of them has never succeeded, and else 0."""
     zone, day = load_zone(row.plan.timezone), day_of(now_ms, row.plan.timezone)
     times = (zone.instant_s((day - back) * 86_400 + int(seconds)) * 1000 for back in range(4))
     until_ms, from_ms, *_ = (each for each in times if each <= now_ms)
@@ -75,17 +59,26 @@ def missed_deadline(state: State, row: ScheduleRow, seconds: float, now_ms: int)
     since_ms = min(row.created_ms, from_ms)  # Older dates were backfilled, and never due.
     known = sorted((each for each in known if each.nominal_ms >= since_ms), key=by_time)
     clock = f"{int(seconds) // 3600:02}:{int(seconds) // 60 % 60:02}"
-    for each in [each for each in known if each.nominal_ms >= from_ms] or known[-1:]:
-        if each.state != lifecycle.COMPLETED:
-            return MetricReading(seconds, f"not done by {clock}, because {_describe(state, each)}")
+    due = [each for each in known if each.nominal_ms >= from_ms] or known[-1:]
+    lateness = Lateness(state, row, now_ms)
+    if ledger.keep and LATE_DATES.applies_to(lateness.mode):
+        due += reversed(ledger.between(row.created_ms, from_ms))
+    for each in due:
+        is_done = each.state == lifecycle.COMPLETED or each.first_success_ms
+        if not (is_done or each.facts.is_skipped or lateness.is_retired(each)):
+            text = f"not done by {clock}, because {_describe(state, row, each)}"
+            return MetricReading(seconds, text)
     return MetricReading(0, f"the runs that were due by {clock} have succeeded")
 
 
-def _describe(state: State, interval: Interval) -> str:
-    cause = " ".join(cause_of(state, interval).split())
+def _describe(state: State, row: ScheduleRow, interval: Interval) -> str:
+    if interval.state == lifecycle.COMPLETED:
+        cause = stale_text(row.id, interval)
+    else:
+        cause = blocked_text(state, row.id, interval) or " ".join(cause_of(state, interval).split())
     if MARK.decode() in cause:  # An incident is stored unencrypted.
         cause = f"step {interval.reason} failed" if interval.reason else ""
-    is_dropped = interval.state == MISSING and interval.reason not in NOT_DROPPED
+    is_dropped = interval.state == MISSING and not interval.is_in_line
     text = f"the run of {name_of(interval)} "
     text += "was dropped" if is_dropped else OUTCOMES[interval.state]
     text += f": {cause[:ERROR_CHARACTERS_MAX]}" if cause else ""

@@ -108,7 +108,7 @@ class AlertMeasurements:
         row = self._state.tables.schedules.get(schedule_id)
         if row is None:
             return MetricReading(0, "the schedule no longer exists")
-        return failed_intervals(self._state, row)
+        return failed_intervals(self._state, row, self._now_ms)
 
     def _deadline(self, alert: Alert, subject: str) -> MetricReading:
         row = self._state.tables.schedules.get(subject)

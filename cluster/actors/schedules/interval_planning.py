@@ -27,6 +27,7 @@ from quorate.wire.schedule_logical_time import local_time
 
 RECORDED_MAX = 500  # More missing occurrences in a row are recorded as one range.
 STEPS_MAX = 200_000
+HOUR_MS = 3_600_000
 OMITTED = frozenset(("gap", "holiday", "blackout", "window", "excluded"))  # These end no interval.
 
 
@@ -94,6 +95,28 @@ class IntervalPlanner:
         is_daily = yield from self._is_daily(day)
         return max(from_ms, self._midnight(day + 1)) if is_daily else from_ms
 
+    def _end_of_overtaken_date(self, earlier: Interval | None) -> Steps[int]:
+        """Return an end for the interval after this one, if a change of the time zone has left its
+        date without an occurrence. Otherwise return 0. The interval keeps its date, and ends with
+        that day."""
+        if earlier is None or earlier.timezone == self._plan.timezone or not self.ledger.keep:
+            return 0
+        day = day_of(earlier.nominal_ms, earlier.timezone) + 1
+        until_ms = self._midnight(day + 1)
+        found = yield from self._occurrences(self._midnight(day), until_ms, 1)
+        if len(found) != 1 or found[0] > earlier.nominal_ms:
+            return 0
+        ends = (until_ms - HOUR_MS, until_ms - 1_000)
+        return next((end_ms for end_ms in ends if end_ms > earlier.nominal_ms), 0)
+
+    def has_passed_date(self, nominal_ms: int) -> Steps[bool]:
+        """Return whether a change of the time zone gives a daily pipeline's occurrence an earlier
+        date than the last interval has. Its run would overwrite that earlier date."""
+        last, day = self._last(), day_of(nominal_ms, self._plan.timezone)
+        if last is None or not self.ledger.keep or day >= day_of(last.nominal_ms, last.timezone):
+            return False
+        return nominal_ms > last.nominal_ms and (yield from self._is_daily(day))
+
     def between(
         self,
         earlier: Interval | None,
@@ -114,6 +137,9 @@ class IntervalPlanner:
                 until_ms = min(until_ms, later.start_ms, *[self._midnight(day)] * is_daily)
                 edge = [later.start_ms] if later.start_ms in times else []
         ends = yield from self._occurrences(max(free_ms, times.start), until_ms, count_max)
+        overtaken_ms = yield from self._end_of_overtaken_date(earlier)
+        if overtaken_ms and times.start <= overtaken_ms < until_ms:
+            ends.insert(0, overtaken_ms)
         if not (ends or edge):
             return []
         start_ms = yield from self._previous(ends[0] if ends else until_ms)
@@ -134,7 +160,15 @@ class IntervalPlanner:
         """Return the intervals that a range stands for, like `between`."""
         earlier = Interval(whole.start_ms, 0, whole.timezone)
         later = Interval(whole.nominal_ms + 1, whole.nominal_ms, whole.timezone)
-        return self.between(earlier, later, times, count_max, whole.reason)
+        parts = yield from self.between(earlier, later, times, count_max, whole.reason)
+        return [replace(each, extra=whole.extra) for each in parts]
+
+    def daily_interval_at(self, now_ms: int) -> Steps[Interval | None]:
+        """Return the recorded interval that has today's date, if the schedule is daily."""
+        last, today = self._last(), day_of(now_ms, self._plan.timezone)
+        if last is None or last.is_range or day_of(last.nominal_ms, last.timezone) != today:
+            return None
+        return last if (yield from self._is_daily(today)) else None
 
     def holes(self, times: range) -> list[tuple[Interval | None, Interval | None]]:
         """Return the neighbours of each hole that may reach into `times`."""
@@ -183,7 +217,11 @@ class IntervalPlanner:
     ) -> Steps[tuple[list[Interval], int]]:
         """Return the missing intervals to record, and the interval start of the first launch.
         `first_ms` is the nominal time of that launch, or 0 if nothing is launched."""
-        found = yield from self.passed_over()
+        found, last = (yield from self.passed_over()), self._last()
+        if last is not None and not found:
+            end_ms = yield from self._end_of_overtaken_date(last)
+            if 0 < end_ms < max([first_ms, *(each.last_ms for each in missed)]):
+                found = [Interval(end_ms, last.nominal_ms, self._plan.timezone, reason=CHANGED)]
         for each in missed:
             if each.reason not in OMITTED:
                 last = found[-1] if found else self._last()
@@ -205,7 +243,10 @@ class IntervalPlanner:
             return start_ms
         free_ms = yield from self._free_from(last)
         day = day_of(nominal_ms, self._plan.timezone)
-        if nominal_ms < free_ms and 0 < last.start_ms < self._midnight(day) and not last.is_range:
+        before = self.ledger.find(last.start_ms)
+        follows_other_date = before is not None and day_of(before.nominal_ms, before.timezone) < day
+        is_first_of_date = 0 < last.start_ms < self._midnight(day) or follows_other_date
+        if nominal_ms < free_ms and is_first_of_date and not last.is_range:
             return last.start_ms  # A daily schedule runs its date again, at a later time.
         is_adjacent = start_ms < free_ms or last.nominal_ms >= self.row.created_ms
         return last.nominal_ms if is_adjacent else start_ms

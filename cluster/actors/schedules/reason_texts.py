@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.jobs import lifecycle
+from cluster.machine.schedules.depends_on_past import blocking_interval
 from cluster.machine.schedules.ledger import MISSING, SHORTEST_DAY_MS, Interval
 from cluster.machine.state import State
 from cluster.machine.workflows.views import end_reason
@@ -47,6 +49,28 @@ def name_of(interval: Interval) -> str:
     is_long = interval.nominal_ms - interval.begin_ms >= SHORTEST_DAY_MS
     time = local_time(interval.nominal_ms, interval.timezone)
     return f"{time:%Y-%m-%d}" if is_long else f"{time:%Y-%m-%d %H:%M:%S}".removesuffix(":00")
+
+
+def blocked_text(state: State, schedule_id: str, interval: Interval) -> str:
+    """Return for which date `depends_on_past` lets an interval wait, or ""."""
+    flow = state.tables.workflows.by_id.get(interval.run_id)
+    waits = flow.is_queued if flow is not None else interval.is_in_line
+    if not (waits and state.tables.ledgers.depends_on_past(schedule_id)):
+        return ""
+    blocker = blocking_interval(state, state.tables.schedules[schedule_id], interval)
+    return f"it waits until {name_of(blocker)} has succeeded (depends_on_past)" if blocker else ""
+
+
+def stale_text(schedule_id: str, interval: Interval) -> str:
+    """Return why an interval's data is outdated, or ""."""
+    if interval.facts.is_partial:
+        return "a triggered run with a partial interval has overwritten it"
+    if (cause := interval.facts.stale_by) is None:
+        return ""
+    name = name_of(Interval(cause.nominal_ms, cause.start_ms, cause.timezone))
+    if cause.schedule_id != schedule_id:
+        name += f" of {cause.schedule_id.removeprefix(f'{prefix_owner(schedule_id)}.')}"
+    return f"it was built on {name}, which has been repeated or is stale"
 
 
 def cause_of(state: State, interval: Interval) -> str:

@@ -33,6 +33,7 @@ from cluster.machine.command_results import Result
 from cluster.machine.commands import FireSchedule
 from cluster.machine.effects import Effects
 from cluster.machine.schedules.commands import FireDatedSchedule
+from cluster.machine.schedules.ledger import CHANGED
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow
 from cluster.policy.timing import interval_start
@@ -216,12 +217,23 @@ def decide_launches(
         return decision._replace(starts=(row.last_nominal_ms,))  # The previous occurrence has run.
     starts: list[int] = []
     if state.level >= LEVEL_13:
-        planner, first_ms = IntervalPlanner(state, row), launches[0] if launches else 0
+        planner = IntervalPlanner(state, row)
+        if launches and (yield from planner.has_passed_date(launches[0])):
+            decision = _without_occurrence(decision, launches.pop(0))
+        first_ms = launches[0] if launches else 0
         missing, start_ms = yield from planner.before_launch(decision.missed, first_ms)
         decision, starts = decision._replace(gaps=gaps_of(missing)), [start_ms] if launches else []
     for guess_ms, nominal_ms in pairwise([0, *launches][len(starts) :]):
         starts.append((yield from interval_start(row.plan, row.id, nominal_ms, days, guess_ms)))
     return decision._replace(starts=tuple(starts))
+
+
+def _without_occurrence(decision: CatchupDecision, nominal_ms: int) -> CatchupDecision:
+    return decision._replace(
+        launches=[each for each in decision.launches if each != nominal_ms],
+        late=[each for each in decision.late if each != nominal_ms],
+        missed=[*decision.missed, MissedRange(CHANGED, nominal_ms, nominal_ms, 1)],
+    )
 
 
 def _is_at_quota(state: State, queue: str) -> bool:

@@ -38,6 +38,10 @@ def keep_runs_of(definition: PutSchedule | ScheduleView) -> int:
     return definition.keep_runs if isinstance(definition, WithRunIndex) else 0
 
 
+def max_active_runs_of(definition: PutSchedule | ScheduleView) -> int:
+    return definition.max_active_runs if isinstance(definition, WithRunIndex) else 0
+
+
 def depends_on_past(definition: PutSchedule | ScheduleView) -> bool:
     return isinstance(definition, WithRunIndex) and definition.depends_on_past
 

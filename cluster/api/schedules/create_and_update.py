@@ -51,6 +51,7 @@ from cluster.api.schedules.callback_and_lock_conversion import (
     depends_on_past,
     keep_runs_of,
     links_of,
+    max_active_runs_of,
     with_callbacks_and_requirements,
     workflow_of,
 )
@@ -71,6 +72,7 @@ from cluster.api.schedules.request_to_plan import (
     timing_problem,
 )
 from cluster.machine import views
+from cluster.machine.base.feature_levels import LEVEL_14
 from cluster.machine.base.schedule_timing_types import COUNT_MAX, MissedRange, TimingPlan
 from cluster.machine.command_results import Rejected, Result, ScheduleSaved, ScheduleVersioned
 from cluster.machine.commands import PauseSchedule, PutSchedule, ResumeSchedule
@@ -284,14 +286,39 @@ async def draft_command(
                 "/overlap",
                 "with `depends_on_past`, each run waits for the previous one: leave `overlap` out",
             )
-    keep_runs = request.keep_runs or (KEEP_RUNS_DEFAULT if workflow or is_ordered else 0)
+    max_active_runs = _max_active_runs(services, request)
+    is_pipeline = workflow or is_ordered or max_active_runs
+    keep_runs = request.keep_runs or (KEEP_RUNS_DEFAULT if is_pipeline else 0)
     if not keep_runs:
         return put
     require_level(services.raft.feature_level, LEVEL_12, "`keep_runs` needs")
     fields = asdict(with_omissions(put, Omissions()))
     return PutPipelineSchedule(
-        **fields, workflow=workflow, keep_runs=keep_runs, depends_on_past=is_ordered
+        **fields,
+        workflow=workflow,
+        keep_runs=keep_runs,
+        depends_on_past=is_ordered,
+        max_active_runs=max_active_runs,
     )
+
+
+def _max_active_runs(services: Services, request: wire.ScheduleRequest) -> int:
+    """Validates the field `max_active_runs`, and returns it or 0. Raises ProblemError."""
+    if request.max_active_runs is None:
+        return 0
+    require_level(services.raft.feature_level, LEVEL_14, "`max_active_runs` needs")
+    if request.depends_on_past and request.max_active_runs > 1:
+        raise validation_error(
+            "/max_active_runs",
+            "with `depends_on_past`, dates run one at a time: leave `max_active_runs` out",
+        )
+    if request.overlap not in ("skip", "buffer_one", "buffer_all"):
+        raise validation_error(
+            "/overlap",
+            "with `max_active_runs`, a further run waits or is skipped: set `overlap` to "
+            "buffer_all, buffer_one or skip",
+        )
+    return request.max_active_runs
 
 
 async def _work_of(
@@ -450,6 +477,7 @@ def _as_stored(view: ScheduleView, command: PutSchedule, version: int) -> Schedu
         workflow=workflow_of(command),
         keep_runs=keep_runs_of(command),
         depends_on_past=depends_on_past(command),
+        max_active_runs=max_active_runs_of(command),
     )
 
 
@@ -525,6 +553,7 @@ def is_unchanged(view: ScheduleView, command: PutSchedule) -> bool:
         and same_work(view, command)
         and view.keep_runs == keep_runs_of(command)
         and view.depends_on_past == depends_on_past(command)
+        and view.max_active_runs == max_active_runs_of(command)
         and view.plan == command.plan
         and view.overlap == command.overlap
         and view.max_executions == command.max_executions

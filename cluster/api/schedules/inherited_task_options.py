@@ -42,6 +42,7 @@ from cluster.api.schedules.callback_and_lock_conversion import (
     depends_on_past,
     keep_runs_of,
     links_of,
+    max_active_runs_of,
     with_callbacks_and_requirements,
     workflow_of,
 )
@@ -207,6 +208,7 @@ def with_ledger(
         "workflow": workflow,
         "keep_runs": keep_runs,
         "depends_on_past": depends_on_past(like),
+        "max_active_runs": max_active_runs_of(like),
     }
     return PutPipelineSchedule(**{**asdict(put), **options})
 

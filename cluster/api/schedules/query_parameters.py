@@ -28,6 +28,10 @@ class SchedulesQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
     unclaimed: Annotated[
         bool, Meta(description="With `declared_in`: only those that no connected worker declares.")
     ] = False
+    late: Annotated[
+        bool,
+        Meta(description="Only the pipelines that have late dates, in the order of their ids."),
+    ] = False
 
 
 class NextQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):

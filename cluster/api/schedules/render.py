@@ -21,6 +21,7 @@ from cluster.api.jobs.job_options import request_fields
 from cluster.api.schedules.callback_and_lock_conversion import (
     depends_on_past,
     keep_runs_of,
+    max_active_runs_of,
     workflow_of,
 )
 from cluster.api.schedules.request_to_plan import WEEKDAYS, has_hashed_fields
@@ -82,6 +83,7 @@ def schedule_definition(view: ScheduleView | PutSchedule) -> wire.ScheduleDefini
         parameters=payload if template else None,
         keep_runs=keep_runs_of(view) or None,
         depends_on_past=depends_on_past(view) or None,
+        max_active_runs=max_active_runs_of(view) or None,
     )
 
 

@@ -22,12 +22,14 @@ from cluster.actors.history.cluster_reads import (
     read_history,
 )
 from cluster.actors.schedules.interval_planning import OMITTED, IntervalPlanner, counting_backwards
-from cluster.actors.schedules.reason_texts import cause_of, name_of
+from cluster.actors.schedules.lateness import Lateness
+from cluster.actors.schedules.reason_texts import blocked_text, cause_of, stale_text
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.payload_redaction import may_see_errors
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import READ_QUEUE
+from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.endpoint_framework import ApiRequest, ReadQuery, Routes, respond
 from cluster.api.http.stated_meaning import STRICT, is_strict, warning_headers
 from cluster.api.job_rendering import time_field
@@ -43,10 +45,10 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.schedules.ledger import (
     MISSING,
     SUPERSEDED,
+    TRIGGERED,
     UNRECORDED,
     WAITING,
     Interval,
-    Ledger,
     by_time,
 )
 from cluster.machine.schedules.recent_history import NOT_RUN_KINDS
@@ -73,11 +75,24 @@ _DATE = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")
 
 
 class DatesQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
-    """Both dates are included. `steps` adds the status of each step of a workflow."""
+    """Both dates are included. `steps` adds the status of each step of a workflow. `status` also
+    selects the dates that are `late`, `stale`, `partial` or `skipped`."""
 
     from_: wire.DateOrTimeOrEmpty = field(name="from", default="")
     to: wire.DateOrTimeOrEmpty = ""
-    status: Literal["", "running", "completed", "failed", "cancelled", "missing", "superseded"] = ""
+    status: Literal[
+        "",
+        "running",
+        "completed",
+        "failed",
+        "cancelled",
+        "missing",
+        "superseded",
+        "late",
+        "stale",
+        "partial",
+        "skipped",
+    ] = ""
     steps: bool = False
     limit: Annotated[int, Meta(ge=1, le=1_000)] = 100
     cursor: Annotated[str, Meta(max_length=256)] = ""
@@ -170,7 +185,7 @@ class LedgerReader:
         state = services.raft.state
         if (row := state.tables.schedules.get(schedule_id)) is None:
             raise unknown_schedule(schedule_id)
-        self._services, self._slicer, self._row = services, TimeSlicer(services.clock), row
+        self._services, self._slicer, self.row = services, TimeSlicer(services.clock), row
         self._count_max, self._whole_plan = count_max, whole_plan
         self._planner = IntervalPlanner(
             state, row, counting_backwards(row.plan) if backwards else None
@@ -254,7 +269,7 @@ class LedgerReader:
 
     def _reason_in_events(self, interval: Interval) -> str:
         """Returns why an occurrence from before the ledger was not run, if that is still known."""
-        for event in self._row.events or ():
+        for event in self.row.events or ():
             is_dropped = event.kind in NOT_RUN_KINDS and event.reason not in OMITTED
             if is_dropped and event.nominal_ms <= interval.nominal_ms <= event.last_ms:
                 return str(event.reason)
@@ -263,7 +278,7 @@ class LedgerReader:
     async def _jobs(self, from_ms: int, until_ms: int) -> tuple[dict[int, Interval], int]:
         """Returns a page of the schedule's live and finished jobs by nominal time, and the time
         down to which it is complete."""
-        services, row, found = self._services, self._row, dict[int, Interval]()
+        services, row, found = self._services, self.row, dict[int, Interval]()
         if row.id in services.raft.state.tables.schedule_workflows.by_id:
             return found, from_ms
         # Read the state before and after the history, so that no run that ends is missed.
@@ -340,18 +355,24 @@ async def list_dates(call: ApiRequest[None, DatesQuery]) -> web.Response:
     lists_missing = bool(query.status) or is_strict(call)
     reader = LedgerReader(services, schedule_id)
     queued = {each.nominal_ms for each in unstarted_runs(services.raft.state, schedule_id)}
+    lateness = Lateness(services.raft.state, reader.row, services.planner.now_ms)
     async with aclosing(reader.newest_first(period, before_ms)) as intervals:
         async for each in intervals:
-            is_match, scanned = query.status in ("", _status(each)), scanned + 1
+            is_date_of_pipeline = view.keep_runs > 0 and each.kind != TRIGGERED
+            is_recorded = reader.ledger.covering(each.nominal_ms) is not None
+            is_late = is_date_of_pipeline and is_recorded and lateness.is_late(each)
+            is_match, scanned = query.status in ("", *_labels(each, is_late)), scanned + 1
             if each.state == MISSING and not lists_missing:
                 is_match, warning = False, MISSING_WARNING
             if scanned > SCANNED_MAX or (is_match and len(items) == query.limit):
                 answer = replace(answer, next_cursor=str(each.nominal_ms + 1))
                 break
             if is_match:
-                waits = each.state == MISSING and each.nominal_ms in queued
+                is_queued = each.nominal_ms in queued and each.kind != TRIGGERED
+                waits = is_queued and each.state == MISSING
                 shown = replace(each, reason=WAITING) if waits else each
-                items.append(_answer(services, reader.ledger, shown, with_steps=query.steps))
+                item = _answer(services, schedule_id, shown, with_steps=query.steps)
+                items.append(replace(item, is_late=is_late, is_queued=is_queued))
     return respond(replace(answer, items=items), 200, warning_headers(warning))
 
 
@@ -361,13 +382,25 @@ def _status(interval: Interval) -> str:
     return lifecycle.STATUS[interval.state]
 
 
-def _text(services: Services, ledger: Ledger, interval: Interval) -> str:
-    """Explains why an interval has not succeeded."""
+def _labels(interval: Interval, is_late: bool) -> list[str]:
+    """Returns the values of the parameter `status` that select this interval."""
+    marks = {
+        "late": is_late,
+        "stale": interval.is_stale,
+        "partial": interval.facts.is_partial,
+        "skipped": interval.facts.is_skipped,
+    }
+    return [_status(interval), *(name for name, is_set in marks.items() if is_set)]
+
+
+def _text(services: Services, schedule_id: str, interval: Interval) -> str:
+    """Explains why an interval has not succeeded, or is stale."""
+    if interval.state == lifecycle.COMPLETED:
+        return stale_text(schedule_id, interval)
     state = services.raft.state
     flow = state.tables.workflows.by_id.get(interval.run_id)
-    waits = flow.is_queued if flow else interval.state == MISSING and interval.reason == WAITING
-    if waits and ledger.depends_on_past and (previous := ledger.unfinished_before(interval)):
-        return f"it waits until {name_of(previous)} has succeeded (depends_on_past)"
+    if blocked := blocked_text(state, schedule_id, interval):
+        return blocked
     if interval.state == MISSING:
         return cause_of(state, interval)
     # A key may read the schedule without being allowed to read the queues of its earlier runs.
@@ -383,7 +416,7 @@ def _text(services: Services, ledger: Ledger, interval: Interval) -> str:
 
 
 def _answer(
-    services: Services, ledger: Ledger, record: Interval, *, with_steps: bool
+    services: Services, schedule_id: str, record: Interval, *, with_steps: bool
 ) -> wire.RunDate:
     run_id = str(record.run_id) if record.run_id else None
     return wire.RunDate(
@@ -399,11 +432,33 @@ def _answer(
         runs=record.count,
         started_at=time_field(record.started_ms),
         finished_at=time_field(record.ended_ms),
-        steps=step_statuses(services.raft.state, record.run_id) if with_steps else None,
+        steps=_steps(services, record.run_id) if with_steps else None,
         reason=record.reason if record.state == MISSING else None,
-        text=_text(services, ledger, record) or None
-        if record.state != lifecycle.COMPLETED
-        else None,
+        text=_text(services, schedule_id, record) or None,
         superseded=[*map(str, record.superseded)],
         is_range=record.is_range,
+        first_succeeded_at=time_field(record.first_success_ms),
+        is_stale=record.is_stale,
+        is_partial=record.facts.is_partial,
+        is_skipped=record.facts.is_skipped,
+        inputs=[
+            wire.RunInput(
+                schedule_id=without_tenant(each.schedule_id),
+                step=each.step or None,
+                start=time_field(each.from_ms),
+                end=time_field(each.until_ms),
+                run_ids=[*map(str, each.run_ids)],
+            )
+            for each in record.facts.inputs
+        ],
     )
+
+
+def _steps(services: Services, run_id: int) -> dict[str, str] | None:
+    """Returns the status of each step. A step whose work is being undone is `undone`."""
+    state = services.raft.state
+    statuses, flow = step_statuses(state, run_id), state.tables.workflows.by_id.get(run_id)
+    if statuses is None or flow is None or not flow.undoes:
+        return statuses
+    undone = (plan.id for plan in flow.plans if plan.undo and statuses[plan.id] == "completed")
+    return statuses | dict.fromkeys(undone, "undone")

@@ -12,6 +12,8 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from cluster.actors.proposals.audit_context import audit_old_definition
+from cluster.actors.schedules.lateness import Lateness
+from cluster.actors.schedules.reason_texts import name_of
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.key_namespaces import earlier_request_key, key_as_given
@@ -69,6 +71,7 @@ from cluster.api.schedules.render import (
     render_schedule,
 )
 from cluster.api.schedules.request_to_plan import needs_final_id, plan_of, schedule_request
+from cluster.api.schedules.run_of_request import may_use_schedule
 from cluster.api.undo.begin_undoable_operation import UNDO, open_undo
 from cluster.machine import views
 from cluster.machine.command_results import Rejected
@@ -187,6 +190,8 @@ def _id_of(key: str) -> str:
 )
 async def list_schedules(call: ApiRequest[None, SchedulesQuery]) -> Page[wire.ScheduleView]:
     limit, visible_queues = call.query.limit, PRINCIPAL.get().visible_queues
+    if call.query.late:
+        return await _late_pipelines(call)
     if call.query.order == "next_run":
         if call.query.cursor:
             raise validation_error(
@@ -205,6 +210,30 @@ async def list_schedules(call: ApiRequest[None, SchedulesQuery]) -> Page[wire.Sc
     if len(items) < len(chosen):
         return Page(items, chosen[len(items) - 1].id)
     return Page(items, found[limit - 1].id if len(found) > limit else None)
+
+
+async def _late_pipelines(call: ApiRequest[None, SchedulesQuery]) -> Page[wire.ScheduleView]:
+    services, query, state = call.services, call.query, call.services.raft.state
+    if query.order != "id" or query.declared_in:
+        raise validation_error("/late", "`late` cannot be combined with `order` or `declared_in`")
+    slicer, found = TimeSlicer(services.clock), list[tuple[ScheduleView, wire.LateDates]]()
+    for schedule_id in sorted(each for each in state.tables.run_index.by_id if each > query.cursor):
+        await slicer.step()
+        if len(found) > query.limit:
+            break
+        if not may_use_schedule(state, schedule_id):
+            continue
+        lateness = Lateness(state, state.tables.schedules[schedule_id], services.planner.now_ms)
+        late = await slicer.run(lateness.all_dates())
+        if late and (view := views.schedule(state, schedule_id)) is not None:
+            dates = wire.LateDates(lateness.count(late), name_of(late[0]), name_of(late[-1]))
+            found.append((view, dates))
+    answers = _answers(call, [view for view, _ in found[: query.limit]])
+    items = await items_fitting_page(
+        services,
+        (replace(each, late_dates=dates) for each, (_, dates) in zip(answers, found, strict=False)),
+    )
+    return Page(items, found[len(items) - 1][0].id if len(items) < len(found) else None)
 
 
 def _declared(

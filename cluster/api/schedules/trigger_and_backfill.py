@@ -40,6 +40,7 @@ from cluster.api.schedules.create_and_update import (
     find,
     unknown_schedule,
 )
+from cluster.api.schedules.partial_runs import plan_partial_run, render_interval, require_consent
 from cluster.api.schedules.render import count_waiting_runs, timestamp_text
 from cluster.api.schedules.runs_by_date import (
     LedgerReader,
@@ -50,6 +51,7 @@ from cluster.api.schedules.runs_by_date import (
     period_of,
 )
 from cluster.machine import views
+from cluster.machine.base.feature_levels import LEVEL_14
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import BackfillStarted, ScheduleFired
 from cluster.machine.commands import JobChanges, StartBackfill, StopBackfill, TriggerSchedule
@@ -83,44 +85,60 @@ OVERRIDES = ("payload", "queue", "priority", "max_retries", "timeout_seconds")
     "/v1/schedules/{schedule_id}/trigger",
     "Trigger a run now, outside the schedule's plan",
     need=SUBMIT_QUEUE,
-    needs_idempotency=True,
+    needs_idempotency=lambda body: not body.dry_run,
     answer=wire.Triggered,
     status=201,
+    other_responses=(ExtraResponse(200, wire.Triggered, "A dry run: nothing was started"),),
     headers=(IF_MATCH,),
-    problems=("version_mismatch", "queue_full"),
+    problems=("version_mismatch", "queue_full", "conflict"),
 )
 async def trigger_schedule(call: ApiRequest[wire.TriggerNowRequest, Query]) -> web.Response:
-    """Works on paused and ended schedules, too, and does not count as an execution."""
+    """Works on paused and ended schedules, too, and does not count as an execution. The run has
+    today's date, and the partial interval from the latest occurrence until now."""
     schedule_id = call.path("schedule_id")
     version = checked_version(call.services, call.request, schedule_id)
     schedule = find(call.services, schedule_id)
     changes = _changes(call.body, call.services, schedule.payload)
     jobs_by_queue = {changes.queue or schedule.spec.queue: 1}
-    admit(call.services, jobs_by_queue)
     waiting_before = count_waiting_runs(schedule)
     if schedule.workflow is not None and changes != JobChanges():
         name = next(each for each in OVERRIDES if getattr(call.body, each) not in (None, UNSET))
         raise validation_error(
             f"/{name}", f"this schedule starts a workflow, which has no `{name}`"
         )
+    now_ms = call.services.clock.now_ms()
+    start_ms = await _interval_start(call.services, schedule, now_ms)
+    run = await plan_partial_run(call.services, schedule, start_ms, now_ms)
+    answer = wire.Triggered(
+        None,
+        without_tenant(schedule_id),
+        interval=render_interval(run.interval),
+        last_complete=None if run.last_complete is None else render_interval(run.last_complete),
+        warning=run.warning or None,
+    )
+    if call.body.dry_run:
+        return respond(replace(answer, outcome="dry_run"), 200)
+    if not call.body.allow_partial:
+        require_consent(call.services, schedule, run)
+    admit(call.services, jobs_by_queue)
     command = TriggerSchedule(schedule_id, changes, call.body.overlap, version)
-    if start_ms := await _interval_start(call.services, schedule, call.services.clock.now_ms()):
+    if start_ms:
         command = TriggerDatedSchedule(**asdict(command), start_ms=start_ms)
+        if run.overwritten is not None and call.services.raft.feature_level >= LEVEL_14:
+            command = replace(command, overwrites_ms=run.overwritten.nominal_ms)
     async with reserve_job_quota(call.services, _jobs_per_run(schedule), jobs_by_queue):
         result = await propose(call.services, command)
     assert isinstance(result, ScheduleFired)
+    headers = warning_headers("" if call.body.allow_partial else run.warning)
     if result.job_id:
         job_id = str(result.job_id)
         workflow_id = None if schedule.workflow is None else job_id
-        headers = {"Location": f"/v1/{'workflows' if workflow_id else 'jobs'}/{job_id}"}
-        started = wire.Triggered(job_id, without_tenant(schedule_id), "started", workflow_id)
-        return respond(started, 201, headers)
+        headers["Location"] = f"/v1/{'workflows' if workflow_id else 'jobs'}/{job_id}"
+        return respond(replace(answer, job_id=job_id, workflow_id=workflow_id), 201, headers)
     view = views.schedule(call.services.raft.state, schedule_id)
-    is_waiting = view is not None and count_waiting_runs(view) > waiting_before
-    return respond(
-        wire.Triggered(None, without_tenant(schedule_id), "buffered" if is_waiting else "skipped"),
-        201,
-    )
+    if view is not None and count_waiting_runs(view) > waiting_before:
+        return respond(replace(answer, outcome="buffered"), 201, headers)
+    return respond(replace(answer, outcome="skipped", warning=None), 201)
 
 
 def _jobs_per_run(schedule: ScheduleView) -> int:
@@ -282,6 +300,8 @@ def _max_parallel(services: Services, view: ScheduleView, request: wire.Backfill
         return 1
     if request.max_parallel or request.overlap is not None or level < LEVEL_12:
         return request.max_parallel or 0
+    if view.max_active_runs:
+        return view.max_active_runs
     return wire.PARALLEL_DEFAULT if _is_by_date(view, request) else 0
 
 

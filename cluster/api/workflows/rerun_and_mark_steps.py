@@ -449,7 +449,8 @@ async def _rerun(
             await _propose(services, command)
     if (more := len(warnings) - WARNINGS_MAX) > 0:
         warnings[WARNINGS_MAX:] = [f"{more} more warnings are not shown."]
-    return wire.RerunAnswer(request.dry_run, runs, warnings)
+    used = "given" if isinstance(request.graph, list) else request.graph or "original"
+    return wire.RerunAnswer(request.dry_run, runs, warnings, used)
 
 
 def _nominal_time_and_date(workflow: Workflow) -> tuple[Any, str | None]:

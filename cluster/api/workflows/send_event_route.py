@@ -13,7 +13,7 @@ from cluster.api.access.quota_enforcement import SUBMISSIONS
 from cluster.api.access.role_permissions import SUBMIT_JOBS
 from cluster.api.access.sending_job import OUTSIDE, SENDING_JOB
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
-from cluster.api.endpoint_framework import ApiRequest, Query, Routes, respond
+from cluster.api.endpoint_framework import ApiRequest, Header, Query, Routes, respond
 from cluster.api.errors import ProblemError, problem_from_rejection
 from cluster.api.hooks.event_rules import match_rules, rules_for, start_for_new_rules, start_jobs
 from cluster.api.http.idempotency import REPLAYED
@@ -30,6 +30,7 @@ from cluster.api.jobs.write_route_helpers import (
     IdempotencyKey,
     request_key,
 )
+from cluster.api.schedules.run_of_request import event_origin
 from cluster.machine import published_event_table, views
 from cluster.machine.base.tenant_row_quotas import table_full_message
 from cluster.machine.command_results import EventAlreadyDelivered, EventDelivered, Rejected, Result
@@ -46,6 +47,10 @@ from quorate.wire.parsing.stored_secret_references import escape_secret_refs
 
 routes = Routes("workflows")
 
+JOB = Header(
+    wire.JOB_HEADER,
+    "With `logical_time`: the id of the sending job. A rerun of its step withdraws the event.",
+)
 SHORTER_TTL_ADVICE = (
     "Send events with a shorter ttl, or with ttl 0 if nothing waits for them later."
 )
@@ -58,7 +63,7 @@ SHORTER_TTL_ADVICE = (
     need=SUBMIT_JOBS,
     answer=wire.SentEvent,
     path_parameters={"name": PrintableLabel},
-    headers=(IDEMPOTENCY_KEY, KEY_TTL),
+    headers=(IDEMPOTENCY_KEY, KEY_TTL, JOB),
     problems=("conflict", "feature_level", "queue_full", "idempotency_mismatch"),
 )
 async def send_event(call: ApiRequest[wire.EventRequest, Query]) -> web.Response:
@@ -81,11 +86,14 @@ async def send_event(call: ApiRequest[wire.EventRequest, Query]) -> web.Response
         _count_jobs(call, len(matching_rules) * len(payload))
         if ttl_ms:
             await _require_room(services, name, len(payload))
+    origin = event_origin(state, call.body.logical_time, call.request.headers.get(JOB.name, ""))
     started = await start_jobs(services, matching_rules, name, payload, key, call.body.logical_time)
     job_ids = [*map(int, started)]
     command = SendEvent(name, payload, ttl_ms)
     if services.raft.feature_level >= LEVEL_12:
-        command = PublishEvent(name, payload, ttl_ms, key.key, key.fingerprint, key.ttl_ms, job_ids)
+        command = PublishEvent(
+            name, payload, ttl_ms, key.key, key.fingerprint, key.ttl_ms, job_ids, origin
+        )
     result = await _propose(services, command)
     if isinstance(result, EventAlreadyDelivered):
         return _answer(name, result, await _readable(services, result.job_ids))

@@ -15,11 +15,14 @@ from msgspec.structs import astuple
 from cluster.machine.base.cold_values import encode_with_values
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
 from cluster.machine.jobs.links.commands import Callback, Needs
+from cluster.machine.published_event_table import Event, PublishEvent
 from cluster.machine.schedules.commands import (
     FireDatedSchedule,
     PutPipelineSchedule,
     ResumeSchedule,
+    TriggerDatedSchedule,
 )
+from cluster.machine.schedules.ledger import Interval, Ledger
 from cluster.machine.shared_value_types import JobSpec, RetrySpec
 from cluster.machine.workers.job_requirements import Wants
 from cluster.machine.workflows.commands import Edge, StepPlan, Wait
@@ -45,6 +48,13 @@ ALWAYS_ENCODED: dict[type[Struct], str] = {
     "queue_timeout_ms total_timeout_ms plan overlap max_executions "
     "next_nominal_ms paused note expected_version reason on_success "
     "on_failure needs omissions expected_omissions workflow keep_runs",
+    TriggerDatedSchedule: "schedule_id changes overlap expected_version start_ms",
+    Interval: "nominal_ms start_ms timezone state run_id kind started_ms count is_workflow "
+    "backfill_id ended_ms reason superseded was_reopened had_failed is_range",
+    Ledger: "schedule_id intervals keep depends_on_past unplanned fresh_ms counted forgotten_ms "
+    "success_ms failures last_failure",
+    Event: "name payload sent_ms expires_ms",
+    PublishEvent: "name payload ttl_ms request_key fingerprint request_ttl_ms job_ids",
 }
 # For each type, the defaults of its later fields, last field first.
 _LATER_DEFAULTS = {

@@ -94,6 +94,7 @@ class PutPipelineSchedule(PutOpenSchedule, array_like=True, frozen=True, gc=Fals
     workflow: ScheduledWorkflow | None = None
     keep_runs: Count = 0
     depends_on_past: bool = False
+    max_active_runs: Count = 0
 
 
 class NoteOmissions(Struct, array_like=True, frozen=True, gc=False, tag=252):
@@ -168,9 +169,11 @@ class TriggerSchedule(Struct, array_like=True, frozen=True, gc=False, tag=13):
 
 
 class TriggerDatedSchedule(TriggerSchedule, array_like=True, frozen=True, gc=False, tag=262):
-    """A `TriggerSchedule` with the start of the run's data interval."""
+    """A `TriggerSchedule` with the start of the run's data interval. `overwrites_ms` is the nominal
+    time of the daily interval that has the same date, or 0."""
 
     start_ms: Ms = 0
+    overwrites_ms: Ms = 0
 
 
 class DeleteSchedule(Struct, array_like=True, frozen=True, gc=False, tag=14):
@@ -232,6 +235,26 @@ class StopBackfill(Struct, array_like=True, frozen=True, gc=False, tag=20):
 
 class CancelBackfill(StopBackfill, array_like=True, frozen=True, gc=False, tag=264):
     """Stop a backfill, and cancel its active runs."""
+
+
+class NoteInput(Struct, array_like=True, frozen=True, gc=False, tag=405):
+    """Record that the run of a date has waited for some time of another schedule, or of one of its
+    steps. See `lineage`."""
+
+    schedule_id: str
+    nominal_ms: Ms
+    upstream_id: str
+    from_ms: Ms
+    until_ms: Ms
+    step: str = ""
+
+
+class SkipIntervals(Struct, array_like=True, frozen=True, gc=False, tag=406):
+    """Accept these intervals as they are, if they need a repair. `gaps` are recorded first."""
+
+    schedule_id: str
+    nominals: list[Ms]
+    gaps: tuple[Gap, ...] = ()
 
 
 class ReplanSchedule(Struct, array_like=True, frozen=True, gc=False, tag=23):

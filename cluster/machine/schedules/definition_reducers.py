@@ -119,6 +119,7 @@ def _configure_ledger(
     was_ordered = ledger.depends_on_past
     ledger.keep = command.keep_runs if command else 0
     ledger.depends_on_past = command is not None and command.depends_on_past
+    ledger.max_active_runs = command.max_active_runs if command else 0
     state.tables.ledgers.trim(state, ledger)
     if was_ordered:
         run_to_end(start_queued_reruns(state, row.id, effects))
@@ -321,6 +322,10 @@ def trigger_schedule(state: State, command: TriggerSchedule, effects: Effects) -
         return Rejected.FULL
     if isinstance(command, TriggerDatedSchedule):
         row.starts = {**(row.starts or {}), state.now_ms: min(command.start_ms, state.now_ms)}
+        ledger = state.tables.ledgers.by_id.get(row.id)
+        if ledger is not None and command.overwrites_ms:
+            for same_date in ledger.between(command.overwrites_ms, command.overwrites_ms + 1):
+                same_date.note(triggered_ms=state.now_ms)
     run_id = offer_manual(state, row, command.changes, command.overlap, effects)
     forget_used_starts(row)
     return ScheduleFired(run_id)

@@ -26,23 +26,51 @@ class Turn(NamedTuple):
     kind: str = ""
     backfill: Backfill | None = None
 
+    @property
+    def holds_others(self) -> bool:
+        return self.backfill is None or self.backfill.launched > 0
+
 
 def next_turn(state: State, row: ScheduleRow) -> Turn | None:
     """Return the run that may start now, or None."""
-    turns = []
-    for run_id in sorted(state.tables.runs.get(row.id, ())):
-        flow = state.tables.workflows.by_id.get(run_id)
-        if flow is None or flow.logical is None or not flow.is_queued:
-            return None
-        turns.append(Turn(flow.logical.nominal_ms, flow))
-    ledger = state.tables.ledgers.by_id[row.id]
-    for turn in sorted((*turns, *_occurrences(row)), key=lambda each: each.nominal_ms):
-        interval = ledger.find(turn.nominal_ms) or Interval(turn.nominal_ms, 0, row.plan.timezone)
-        if ledger.unfinished_before(interval) is None:
+    if has_run_in_progress(state, row):
+        return None
+    for turn, unfinished in _line(state, row):
+        if unfinished is None:
             return turn
-        if turn.backfill is None or turn.backfill.launched:
+        if turn.holds_others:
             break
     return None
+
+
+def blocking_interval(state: State, row: ScheduleRow, waiting: Interval) -> Interval | None:
+    """Return the interval that must succeed before a waiting one can start, or None."""
+    for turn, unfinished in _line(state, row):
+        is_own = turn.nominal_ms == waiting.nominal_ms
+        is_ahead = turn.holds_others and turn.nominal_ms < waiting.nominal_ms
+        if unfinished is not None and (is_own or is_ahead):
+            return unfinished
+    return state.tables.ledgers.by_id[row.id].unfinished_before(waiting)
+
+
+def has_run_in_progress(state: State, row: ScheduleRow) -> bool:
+    """Return whether the schedule has an active run other than a queued rerun."""
+    flows = map(state.tables.workflows.by_id.get, state.tables.runs.get(row.id, ()))
+    return any(flow is None or not flow.is_queued for flow in flows)
+
+
+def _line(state: State, row: ScheduleRow) -> Iterator[tuple[Turn, Interval | None]]:
+    """Yield the waiting runs in order, each with its previous interval if that is unfinished."""
+    flows = map(state.tables.workflows.by_id.get, sorted(state.tables.runs.get(row.id, ())))
+    reruns = [
+        Turn(flow.logical.nominal_ms, flow)
+        for flow in flows
+        if flow is not None and flow.logical is not None and flow.is_queued
+    ]
+    ledger = state.tables.ledgers.by_id[row.id]
+    for turn in sorted((*reruns, *_occurrences(row)), key=lambda each: each.nominal_ms):
+        interval = ledger.find(turn.nominal_ms) or Interval(turn.nominal_ms, 0, row.plan.timezone)
+        yield turn, ledger.unfinished_before(interval)
 
 
 def _occurrences(row: ScheduleRow) -> Iterator[Turn]:

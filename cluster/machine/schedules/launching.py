@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from cluster.machine.base.feature_levels import LEVEL_14
 from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.commands import JobChanges
@@ -15,7 +16,8 @@ from cluster.machine.jobs.create_cancel_expire import (
     extra_of,
 )
 from cluster.machine.schedules.ledger import TRIGGERED, Interval, Ledger
-from cluster.machine.schedules.ledger_updates import record_run, stored_ledger
+from cluster.machine.schedules.ledger_updates import record_lineage, record_run, stored_ledger
+from cluster.machine.schedules.lineage import outdate_users
 from cluster.machine.schedules.recent_history import record_event
 from cluster.machine.schedules.run_outcome_tracking import retire_dead_letters
 from cluster.machine.schedules.runs_by_occurrence import RunRecord
@@ -112,8 +114,13 @@ def _start_and_zone(
 
 
 def _enter_run(state: State, ledger: Ledger, interval: Interval, workflow: Workflow | None) -> None:
-    for replaced in record_run(ledger, interval):
-        retire_dead_letters(state, replaced.run_id)
+    replaced = record_run(ledger, interval)
+    for old in replaced:
+        retire_dead_letters(state, old.run_id)
+    if (replaced or ledger.keep) and state.level >= LEVEL_14:
+        record_lineage(state, ledger, interval, replaced)
+    elif interval.backfill_id:  # The ledger may have forgotten an earlier run.
+        outdate_users(state, (ledger, interval))
     if workflow is not None and interval.kind != TRIGGERED:
         workflow.awaited_runs = tuple(_stopping_runs(state, workflow.schedule_id, ledger, interval))
     state.tables.ledgers.trim(state, ledger)

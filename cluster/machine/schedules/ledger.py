@@ -13,13 +13,15 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from operator import attrgetter
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from cluster.machine.base.snapshot_record_splitting import DictRecords, chunks_by_weight
 from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
-from cluster.machine.jobs.lifecycle import COMPLETED, FAILED
+from cluster.machine.jobs.lifecycle import COMPLETED, FAILED, RUNNING
+from quorate.wire.schedule_logical_time import LogicalTime
 
 if TYPE_CHECKING:
     from cluster.machine.state import State
@@ -31,6 +33,8 @@ INTERVALS_MAX, INTERVALS_SHARE, SHARE_MIN = 1_000_000, 20_000, 10
 # The other schedules divide DEFAULT_TOTAL intervals equally, within these bounds for each.
 DEFAULT_TOTAL, DEFAULT_MIN, DEFAULT_MAX = 200_000, 2, 100
 SUPERSEDED_MAX = 10  # ids of earlier runs per interval
+INPUTS_MAX = 100  # upstream schedules and steps per interval
+INPUT_RUNS_MAX = 31  # ids of upstream runs per input
 ENCODED_BYTES = 90  # of an interval in a snapshot
 SHORTEST_DAY_MS, LONGEST_DAY_MS = 23 * 3_600_000, 25 * 3_600_000
 
@@ -42,6 +46,37 @@ CHANGED, UNRECORDED = "changed", "unrecorded"
 NOT_DROPPED = frozenset((WAITING, IN_BACKFILL, SUPERSEDED, UNRECORDED, "paused", "ran_ahead"))
 
 by_time = attrgetter("nominal_ms")
+
+
+class Input(Struct, array_like=True, frozen=True, gc=False):
+    """The intervals of another schedule that a run has used: those that overlap the time from
+    `from_ms` to `until_ms`. `step` is set if the run has waited for only that step."""
+
+    schedule_id: str
+    from_ms: int
+    until_ms: int
+    step: str = ""
+    run_ids: tuple[int, ...] = ()
+
+    def includes(self, schedule_id: str, interval: Interval) -> bool:
+        overlaps = interval.begin_ms < self.until_ms and self.from_ms < interval.nominal_ms
+        return overlaps and schedule_id == self.schedule_id
+
+
+class IntervalFacts(Struct, array_like=True, frozen=True, gc=False):
+    """What only some intervals have, from feature level 14 on. See also `lineage`."""
+
+    succeeded_ms: int = 0  # the first success, once the interval has been repeated
+    reopened_ms: int = 0  # when its run was last retried or rerun
+    is_repair: bool = False  # It needed a repair when its run began or was reopened.
+    is_skipped: bool = False  # An operator has accepted it as it is.
+    inputs: tuple[Input, ...] = ()
+    stale_by: LogicalTime | None = None  # an input that has changed since
+    triggered_ms: int = 0  # when a run with the same date was last triggered
+    is_partial: bool = False  # A triggered run may have overwritten its data.
+
+
+NO_FACTS = IntervalFacts()
 
 
 class Interval(Struct, array_like=True, gc=False):
@@ -68,6 +103,42 @@ class Interval(Struct, array_like=True, gc=False):
     was_reopened: bool = False
     had_failed: bool = False  # The run repairs a failure, which counts until a run succeeds.
     is_range: bool = False  # It stands for more missing occurrences than were worth listing.
+    extra: IntervalFacts | None = None
+
+    @property
+    def facts(self) -> IntervalFacts:
+        return self.extra or NO_FACTS
+
+    def note(self, **facts: Any) -> None:
+        self.extra = replace(self.facts, **facts)
+
+    @property
+    def first_success_ms(self) -> int:
+        """When the interval first succeeded, or 0."""
+        return self.facts.succeeded_ms or (self.ended_ms if self.state == COMPLETED else 0)
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether its data is outdated or overwritten, and nobody has accepted that."""
+        facts = self.facts
+        return (facts.stale_by is not None or facts.is_partial) and not facts.is_skipped
+
+    @property
+    def is_in_line(self) -> bool:
+        """Whether it has no run yet, but will get one."""
+        return self.state == MISSING and self.reason in (WAITING, IN_BACKFILL)
+
+    @property
+    def needs_repair(self) -> bool:
+        """Whether it lacks the right data, and will not get it unless somebody acts."""
+        if self.state == RUNNING or self.is_in_line or self.facts.is_skipped:
+            return False
+        return self.state != COMPLETED or self.is_stale
+
+    @property
+    def is_skippable(self) -> bool:
+        """A stopped backfill leaves its intervals in line, so those can be skipped too."""
+        return self.needs_repair or (self.is_in_line and not self.facts.is_skipped)
 
     @property
     def begin_ms(self) -> int:
@@ -91,6 +162,7 @@ class Ledger(Struct, array_like=True, gc=False):
     success_ms: int = 0
     failures: int = 0
     last_failure: Interval | None = None
+    max_active_runs: int = 0  # The overlap policy applies from this many runs on; 0: one.
 
     def position(self, nominal_ms: int) -> int:
         """Return the number of intervals that end before this time."""
@@ -99,6 +171,11 @@ class Ledger(Struct, array_like=True, gc=False):
     def between(self, from_ms: int, until_ms: int) -> list[Interval]:
         """Return the intervals with nominal times in [from_ms, until_ms)."""
         return self.intervals[self.position(from_ms) : self.position(until_ms)]
+
+    def overlapping(self, from_ms: int, until_ms: int) -> list[Interval]:
+        """Return the intervals that share some time with [from_ms, until_ms)."""
+        found = self.intervals[self.position(from_ms + 1) : self.position(until_ms) + 1]
+        return [each for each in found if each.begin_ms < until_ms]
 
     def covering(self, nominal_ms: int) -> Interval | None:
         """Return the interval that contains the last moment before this time."""
@@ -153,7 +230,8 @@ class Ledger(Struct, array_like=True, gc=False):
         return run_id in found.superseded or (found.nominal_ms == nominal_ms and found.run_id > 0)
 
     def unfinished_before(self, interval: Interval) -> Interval | None:
-        """Return the previous interval if it has not succeeded. A hole counts as missing."""
+        """Return the previous interval unless it has succeeded or was skipped. A hole counts as
+        missing."""
         at = self.position(interval.nominal_ms)
         if not at:
             failure = self.last_failure
@@ -163,11 +241,11 @@ class Ledger(Struct, array_like=True, gc=False):
             return Interval(
                 interval.start_ms, previous.nominal_ms, interval.timezone, reason=UNRECORDED
             )
-        return None if previous.state == COMPLETED else previous
+        return None if previous.state == COMPLETED or previous.facts.is_skipped else previous
 
     def is_failure(self, interval: Interval) -> bool:
-        """Return whether an interval has failed or was dropped. A frequent schedule of jobs skips
-        occurrences routinely, so those count only if it sets `keep_runs`."""
+        """Return whether an interval counts in `failures` and `had_failed`. The rule is part of
+        feature level 13. Alerts judge the intervals that the ledger still has by their lateness."""
         if interval.state != MISSING:
             return interval.state == FAILED or (interval.had_failed and interval.state != COMPLETED)
         is_long = interval.nominal_ms - interval.begin_ms >= SHORTEST_DAY_MS
@@ -199,6 +277,9 @@ class Ledgers:
     def __init__(self) -> None:
         self.by_id: dict[str, Ledger] = {}
         self._usage = TenantUsage()
+        # By upstream schedule and its user: the earliest start and the latest end of an input,
+        # relative to the nominal time of its user. It only narrows a search, so it never shrinks.
+        self._reach: dict[str, dict[str, tuple[int, int]]] = {}
 
     def __len__(self) -> int:
         return len(self.by_id)
@@ -206,10 +287,35 @@ class Ledgers:
     def put(self, ledger: Ledger) -> None:
         self.by_id[ledger.schedule_id] = ledger
         self._usage.add(prefix_owner(ledger.schedule_id), ledger.counted)
+        for each in ledger.intervals:
+            if each.extra is not None:
+                self.index_inputs(ledger, each)
 
     def drop(self, schedule_id: str) -> None:
         if (ledger := self.by_id.pop(schedule_id, None)) is not None:
             self._usage.add(prefix_owner(schedule_id), -ledger.counted)
+            for upstream_id in [key for key, users in self._reach.items() if schedule_id in users]:
+                del self._reach[upstream_id][schedule_id]
+                if not self._reach[upstream_id]:
+                    del self._reach[upstream_id]
+
+    def index_inputs(self, ledger: Ledger, interval: Interval) -> None:
+        """Let `possible_users` find this interval. Call this after its inputs have grown."""
+        for each in interval.facts.inputs:
+            users = self._reach.setdefault(each.schedule_id, {})
+            start, end = each.from_ms - interval.nominal_ms, each.until_ms - interval.nominal_ms
+            earliest, latest = users.get(ledger.schedule_id, (start, end))
+            users[ledger.schedule_id] = min(earliest, start), max(latest, end)
+
+    def has_users(self, schedule_id: str) -> bool:
+        return schedule_id in self._reach
+
+    def possible_users(self, schedule_id: str, used: Interval) -> Iterator[tuple[Ledger, Interval]]:
+        """Yield the intervals of all schedules that may have this interval among their inputs."""
+        for user_id, (earliest, latest) in sorted(self._reach.get(schedule_id, {}).items()):
+            ledger = self.by_id[user_id]
+            for each in ledger.between(used.begin_ms - latest, used.nominal_ms - earliest):
+                yield ledger, each
 
     def depends_on_past(self, schedule_id: str) -> bool:
         return schedule_id in self.by_id and self.by_id[schedule_id].depends_on_past
@@ -261,6 +367,11 @@ class Ledgers:
             for each in (*ledger.intervals, *ledger.unplanned):
                 each.started_ms = shift.correct_past(each.started_ms)
                 each.ended_ms = shift.correct_past(each.ended_ms)
+                if each.extra is not None:
+                    each.note(
+                        succeeded_ms=shift.correct_past(each.extra.succeeded_ms),
+                        reopened_ms=shift.correct_past(each.extra.reopened_ms),
+                    )
             at = ledger.position(shift.to_ms + 1)
             early = [each for each in ledger.intervals[at:] if each.run_id]
             del ledger.intervals[at:]

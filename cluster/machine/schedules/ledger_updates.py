@@ -13,19 +13,22 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import LEVEL_13
+from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14
 from cluster.machine.command_results import Rejected
 from cluster.machine.jobs.lifecycle import COMPLETED, RUNNING
 from cluster.machine.schedules.ledger import (
-    IN_BACKFILL,
-    MISSING,
     SUPERSEDED,
     SUPERSEDED_MAX,
     TRIGGERED,
-    WAITING,
     Interval,
     Ledger,
     by_time,
+)
+from cluster.machine.schedules.lineage import (
+    begin_afresh,
+    on_partial_run,
+    outdate_users,
+    withdraw_events,
 )
 from cluster.machine.workflows.table import WORKFLOWS
 
@@ -131,6 +134,25 @@ def record_run(ledger: Ledger, new: Interval) -> list[Interval]:
     return replaced
 
 
+def record_lineage(state: State, ledger: Ledger, new: Interval, replaced: list[Interval]) -> None:
+    """Complete `record_run` from feature level 14 on."""
+    if new.kind == TRIGGERED:
+        on_partial_run(state, ledger, new.nominal_ms)
+        return
+    for old in replaced:
+        withdraw_events(state, ledger.schedule_id, old.nominal_ms)
+        if old.nominal_ms != new.nominal_ms or old.start_ms != new.start_ms:
+            outdate_users(state, (ledger, old))
+    if not all(old.is_in_line for old in replaced):
+        successes = [old.first_success_ms for old in replaced]
+        new.note(
+            succeeded_ms=max(successes) if all(successes) else 0,
+            is_repair=any(old.needs_repair for old in replaced),
+            triggered_ms=max(old.facts.triggered_ms for old in replaced),
+        )
+    begin_afresh(state, (ledger, new))
+
+
 def record_missing(state: State, row: ScheduleRow, missing: Iterable[Interval]) -> None:
     """Record these intervals, except where the ledger has an interval already."""
     if (ledger := stored_ledger(state, row)) is not None:
@@ -153,7 +175,7 @@ def record_gaps(state: State, row: ScheduleRow, gaps: Iterable[Gap]) -> None:
 def record_skip(ledger: Ledger, first_ms: int, last_ms: int, reason: str) -> None:
     """Record why the waiting intervals between two nominal times will not run."""
     for each in ledger.between(first_ms, last_ms + 1):
-        if each.state == MISSING and each.reason in (WAITING, IN_BACKFILL):
+        if each.is_in_line:
             each.reason = reason
 
 
@@ -169,6 +191,8 @@ def record_end(
         interval.was_reopened = nominal_ms <= max(ledger.success_ms, row.created_ms)
         ledger.forget(interval)
     interval.state, interval.ended_ms = outcome, now_ms
+    if interval.kind == TRIGGERED:
+        on_partial_run(state, ledger, nominal_ms)
     if outcome != COMPLETED:
         return
     is_repair = interval.was_reopened or interval.backfill_id
@@ -191,9 +215,24 @@ def record_reopening(state: State, schedule_id: str, run_id: int, nominal_ms: in
     ledger = state.tables.ledgers.by_id.get(schedule_id)
     interval = ledger.find_run(run_id, nominal_ms) if ledger is not None else None
     if ledger and interval and interval.state != RUNNING:
+        if state.level >= LEVEL_14:
+            _note_reopening(state, ledger, interval)
         interval.had_failed = ledger.is_failure(interval)
         interval.state, interval.ended_ms = RUNNING, 0
         interval.reason, interval.was_reopened = "", True
+
+
+def _note_reopening(state: State, ledger: Ledger, interval: Interval) -> None:
+    interval.note(
+        succeeded_ms=interval.first_success_ms,
+        reopened_ms=state.now_ms,
+        is_repair=interval.needs_repair,
+        is_skipped=False,
+    )
+    if interval.kind == TRIGGERED:
+        on_partial_run(state, ledger, interval.nominal_ms)
+    else:
+        outdate_users(state, (ledger, interval), "")
 
 
 # -- which runs may reopen -------------------------------------------------------------------------

@@ -15,6 +15,7 @@ from cluster.machine.jobs.links.dependencies_and_callbacks import start_callback
 from cluster.machine.jobs.links.notify_dependents_of_job_end import notify_purged
 from cluster.machine.schedules.ledger import MISSING, UNRECORDED, Ledger
 from cluster.machine.schedules.ledger_updates import record_end, record_reopening, stored_ledger
+from cluster.machine.schedules.lineage import date_of_workflow, outdate_users
 from cluster.machine.schedules.recent_history import record_outcome
 from cluster.machine.schedules.runs_by_occurrence import ScheduleRuns
 from cluster.machine.state import State
@@ -27,15 +28,28 @@ NULL = msgspec.Raw(b"null")
 
 
 def overlapping_runs(state: State, row: ScheduleRow) -> Collection[int]:
-    """Return the active runs that the overlap policy counts. Those are all runs except the runs of
-    backfills with their own limit, and finished workflows that were rerun."""
+    """Return the active runs that the overlap policy counts, or none while they are fewer than
+    `max_active_runs`. It counts neither repairs nor the runs of backfills with their own limit."""
     runs: Collection[int] = state.tables.runs.get(row.id, ())
-    if runs and (workflows := state.tables.workflows.by_id):
-        runs = [each for each in runs if each not in workflows or not workflows[each].was_reopened]
-    if not runs or row.waiting is None:
+    if not runs:
         return runs
+    ledger = state.tables.ledgers.by_id.get(row.id)
+    if state.tables.workflows.by_id or (ledger is not None and ledger.keep):
+        runs = [each for each in runs if not _is_repair(state, ledger, each)]
     exempt_runs = [each.active for each in _backfill_runs(row) if each.max_parallel and each.active]
-    return set(runs).difference(*exempt_runs) if exempt_runs else runs
+    if exempt_runs:
+        runs = set(runs).difference(*exempt_runs)
+    return () if ledger is not None and len(runs) < ledger.max_active_runs else runs
+
+
+def _is_repair(state: State, ledger: Ledger | None, run_id: int) -> bool:
+    """Return whether an active run of a pipeline had already ended once."""
+    if (workflow := state.tables.workflows.by_id.get(run_id)) is not None:
+        return workflow.was_reopened
+    if ledger is None or not ledger.keep or run_id not in state.tables.jobs:
+        return False
+    interval = ledger.find_run(run_id, run_nominal_ms(state, run_id))
+    return interval is not None and interval.facts.reopened_ms > 0
 
 
 def _backfill_runs(row: ScheduleRow) -> list[BackfillRuns]:
@@ -129,6 +143,8 @@ def on_workflow_ended(state: State, workflow: Workflow, effects: Effects) -> Non
         graph = state.tables.workflows.graphs.get(workflow.id)
         if interval and graph and (failed := unhandled_failures(state, workflow)):
             interval.reason = workflow.plans[failed[0]].id
+    if workflow.undoes and (date := date_of_workflow(state, workflow)) is not None:
+        outdate_users(state, date)
     links = state.tables.schedule_links.find(workflow.schedule_id)
     callback = links.on_success if workflow.state == lifecycle.COMPLETED else links.on_failure
     if callback is not None:

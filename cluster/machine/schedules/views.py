@@ -76,6 +76,7 @@ class ScheduleView(Struct, gc=False):
     workflow: ScheduledWorkflow | None = None
     keep_runs: int = 0
     depends_on_past: bool = False
+    max_active_runs: int = 0
 
     @property
     def status(self) -> str:
@@ -149,6 +150,7 @@ def _schedule(state: State, row: ScheduleRow) -> ScheduleView:
         manual = len(row.waiting.manual)
         open_backfills = sum(not each.finished_ms for each in row.waiting.backfills.values())
     links = state.tables.schedule_links.find(row.id)
+    ledger = state.tables.ledgers.by_id.get(row.id)
     return ScheduleView(
         row.id, row.spec, row.payload, row.cron, row.every_ms, row.next_fire_ms, row.created_ms,
         row.paused, row.note, row.last_fire_ms, row.last_job_id, row.run_count, row.skipped_count,
@@ -159,7 +161,7 @@ def _schedule(state: State, row: ScheduleRow) -> ScheduleView:
         [OccurrenceOutcome(*each) for each in outcomes(row)], list(row.events or ()),
         links.on_success, links.on_failure, links.needs,
         state.tables.schedule_workflows.find(row.id), state.tables.run_index.keep_of(row.id),
-        state.tables.ledgers.depends_on_past(row.id),
+        state.tables.ledgers.depends_on_past(row.id), ledger.max_active_runs if ledger else 0,
     )  # fmt: skip
 
 

@@ -36,6 +36,7 @@ from cluster.machine.jobs.links.notify_dependents_of_job_end import (
     on_revival,
 )
 from cluster.machine.jobs.storage.submit_commands import JobGroup
+from cluster.machine.schedules.lineage import on_step_reset, on_workflow_restarted
 from cluster.machine.schedules.run_outcome_tracking import on_workflow_ended, on_workflow_reopened
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import MAP_ITEM_REF, StepPlan
@@ -153,6 +154,8 @@ def _advance(
     graph = state.tables.workflows.graphs[flow.id]
     if changed_step is None or flow.unjudged or flow.cancelled is not None or state.level < LEVEL_7:
         flow.unjudged = False
+        if flow.schedule_id and flow.reruns and _starts_over(flow):
+            on_workflow_restarted(state, flow)
         for step_index in range(len(flow.steps)):
             byte_budget -= yield from _advance_step(state, flow, step_index, byte_budget, effects)
     else:
@@ -178,6 +181,11 @@ def _advance(
                     state, flow, step_index, byte_budget, effects
                 )
     _end_if_finished(state, flow, effects)
+
+
+def _starts_over(flow: Workflow) -> bool:
+    is_held = flow.is_queued or flow.cancelled is not None
+    return not is_held and all(step.state == WAITING for step in flow.steps)
 
 
 def _advance_dependents(
@@ -657,6 +665,8 @@ def reset_skipped_waits(state: State, flow: Workflow) -> None:
 
 def reset_step(state: State, flow: Workflow, step_index: int) -> None:
     """Reset a step to waiting, and remove its failed jobs from the dead letters."""
+    if flow.schedule_id:
+        on_step_reset(state, flow, step_index)
     for job_id in state.tables.workflows.unwatch_jobs(flow, step_index):
         delete_dead_letter(state, job_id)
     if step_index in state.tables.workflows.graphs[flow.id].lists:
@@ -672,7 +682,8 @@ def reopen(state: State, flow: Workflow) -> None:
     if flow.state != RUNNING or flow.is_late(state.now_ms):
         start_timeout(state, flow)
     if flow.state != RUNNING:
-        flow.rerun_limit, flow.was_reopened = 0, False
+        flow.rerun_limit = 0
+        flow.was_reopened = bool(flow.schedule_id) and state.level >= LEVEL_14
     state.tables.workflows.reopen(flow)
     flow.state, flow.ended_ms = RUNNING, 0
     if flow.schedule_id:

@@ -26,6 +26,7 @@ from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
 )
 from cluster.machine.published_event_table import PREFIX as EVENT
 from cluster.machine.published_event_table import Event, MakeRoomForEvent, PublishEvent, SendEvent
+from cluster.machine.schedules.lineage import record_received_event
 from cluster.machine.state import State
 from cluster.machine.workflows import handled_events
 from cluster.machine.workflows.advancing import advance
@@ -117,7 +118,8 @@ def _make_room(state: State, name: str, payload_bytes: int) -> Yielding[Rejected
 
 def _deliver(state: State, command: SendEvent, effects: Effects) -> Yielding[Result]:
     events, name = state.tables.events, command.name
-    row = Event(name, command.payload, state.now_ms, state.now_ms + command.ttl_ms)
+    origin = command.origin if isinstance(command, PublishEvent) else None
+    row = Event(name, command.payload, state.now_ms, state.now_ms + command.ttl_ms, origin)
     waiting, is_consumed = _receivers(state, name)
     if is_consumed:
         events.drop(name)
@@ -136,6 +138,7 @@ def _deliver(state: State, command: SendEvent, effects: Effects) -> Yielding[Res
         flow = state.tables.workflows.by_id.get(workflow_id)
         if flow is None or flow.steps[step_index].state != RUNNING:
             continue  # An earlier delivery in this loop has ended the step.
+        record_received_event(state, flow, row)
         complete_step(state, flow, step_index, command.payload)
         yield from advance(state, flow, effects, step_index)
     retained_event = row

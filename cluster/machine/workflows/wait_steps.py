@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from cluster.machine.feature_level_support import LEVEL_9
 from cluster.machine.jobs import lifecycle
+from cluster.machine.schedules.lineage import record_received_event
 from cluster.machine.state import State
 from cluster.machine.workflows.step_ending import NULL, TIMEOUT_REASON, complete_step, end_step
 from cluster.machine.workflows.table import PAUSE_INDEX, WAIT_TIMER_PREFIX, Workflow, wait_timer_key
@@ -18,6 +19,7 @@ def begin_waiting(state: State, flow: Workflow, step_index: int) -> None:
     if event is not None and event.expires_ms > state.now_ms:
         if wait.takes:
             state.tables.events.drop(event.name)
+        record_received_event(state, flow, event)
         complete_step(state, flow, step_index, bytes(event.payload))
         return
     due_ms = wait.until_ms or (state.now_ms + wait.limit_ms if wait.limit_ms else 0)

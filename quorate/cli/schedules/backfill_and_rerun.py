@@ -25,6 +25,7 @@ COUNTS = ("succeeded", "failed", "cancelled", "skipped", "running", "waiting")
 BACKFILL_COLUMNS = ("backfill_id", "status", "total", "launched", *COUNTS, "note")
 DATE_COLUMNS = ("date", "nominal_at", "status", "run", "runs", "started_at", "finished_at", "why")
 STATUSES = ("running", "completed", "failed", "cancelled", "missing", "superseded")
+MARKS = ("skipped", "partial", "stale", "late")
 FIRST_DATE_HELP = "the first date in the schedule's time zone, or an RFC 3339 time"
 LAST = "the last date (included), or an RFC 3339 time (excluded)"
 
@@ -84,12 +85,24 @@ def add(verbs: Subparsers) -> None:
         verbs, "rerun", run_rerun, "rerun the workflows of past dates from a step"
     )
     rerun.add_argument("id")
-    rerun.add_argument("start", metavar="FROM", type=date_or_time, help=FIRST_DATE_HELP)
-    rerun.add_argument("end", metavar="TO", type=date_or_time, help=LAST)
+    rerun.add_argument("start", metavar="FROM", nargs="?", type=date_or_time, help=FIRST_DATE_HELP)
+    rerun.add_argument("end", metavar="TO", nargs="?", type=date_or_time, help=LAST)
     add_rerun_options(rerun)
+    rerun.add_argument(
+        "--stale",
+        action="store_true",
+        help="repeat the stale dates of this schedule and of those downstream; needs no dates",
+    )
     rerun.add_argument(
         "--max-parallel", type=int, help="the maximum number of runs at a time (default: 10)"
     )
+    skip = add_client_command(
+        verbs, "skip", run_skip, "accept failed, missing or stale dates, so that they are not late"
+    )
+    skip.add_argument("id")
+    skip.add_argument("start", metavar="FROM", type=date_or_time, help=FIRST_DATE_HELP)
+    skip.add_argument("end", metavar="TO", type=date_or_time, help=LAST)
+    skip.add_argument("--dry-run", action="store_true", help="only list the dates")
     listing = add_client_command(
         verbs, "backfills", run_backfills, "show the progress of a schedule's backfills"
     )
@@ -109,7 +122,13 @@ def add(verbs: Subparsers) -> None:
     dates.add_argument("id")
     dates.add_argument("start", metavar="FROM", nargs="?", type=date_or_time, help=FIRST_DATE_HELP)
     dates.add_argument("end", metavar="TO", nargs="?", type=date_or_time, help=LAST)
-    option(dates, "--status", scope="dates", choices=STATUSES, help="only runs with this status")
+    option(
+        dates,
+        "--status",
+        scope="dates",
+        choices=(*STATUSES, *MARKS),
+        help="only runs with this status",
+    )
     option(
         dates, "--limit", scope="dates", type=int,
         help="the maximum number of rows (default: 50, or all rows if a FROM date is given)",
@@ -210,6 +229,10 @@ def _print_range(response: dict[str, Any], args: Namespace) -> None:
 
 async def run_rerun(client: Client, args: Namespace) -> Printer:
     """Runs `quorate schedules rerun`."""
+    if args.stale:
+        return await _rerun_stale(client, args)
+    if args.end is None:
+        raise UsageError("Give the first and the last date, or --stale.")
     options = rerun_options(args)
     if args.max_parallel is not None:
         options["max_parallel"] = args.max_parallel
@@ -217,6 +240,50 @@ async def run_rerun(client: Client, args: Namespace) -> Printer:
     return rerun_printer(
         await client.schedules.rerun(args.id, args.start, args.end, *steps, **options)
     )
+
+
+async def _rerun_stale(client: Client, args: Namespace) -> Printer:
+    if args.steps or args.failed or args.original_graph:
+        raise UsageError(
+            "--stale repeats all steps with the current graph. Leave out --from, --failed and "
+            "--original-graph."
+        )
+    answer = await client.schedules.rerun_stale(
+        args.id,
+        args.start,
+        args.end,
+        downstream=not args.no_downstream,
+        max_parallel=args.max_parallel,
+        dry_run=args.dry_run,
+    )
+    lines = [f"{each.schedule_id}: {_listed(each.dates)}" for each in answer.schedules]
+    lines += [f"Warning: {warning}" for warning in answer.warnings]
+    count = sum(len(each.dates) for each in answer.schedules)
+    dates = f"{count} stale date{'s' * (count != 1)} with the current graph"
+    if not count:
+        lines.append("No stale date needs a new run. Nothing was changed.")
+    elif answer.dry_run:
+        lines.append(f"Dry run: a rerun would repeat {dates}. Nothing was changed.")
+    else:
+        lines.append(f"Repeating {dates}.")
+    return text_printer("\n".join(lines), answer)
+
+
+async def run_skip(client: Client, args: Namespace) -> Printer:
+    """Runs `quorate schedules skip`."""
+    answer = await client.schedules.skip(args.id, args.start, args.end, dry_run=args.dry_run)
+    if not answer.dates:
+        text = "No date in this range has failed, is missing or is stale. Nothing was changed."
+    elif answer.dry_run:
+        text = f"Dry run: this would skip {_listed(answer.dates)}. Nothing was changed."
+    else:
+        text = f"Skipped {_listed(answer.dates)}."
+    return text_printer(text, answer)
+
+
+def _listed(dates: list[str]) -> str:
+    more = len(dates) - SHOWN_MAX
+    return ", ".join(dates[:SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
 
 
 async def run_backfills(client: Client, args: Namespace) -> Printer:
@@ -251,10 +318,21 @@ async def run_dates(client: Client, args: Namespace) -> Printer:
             break
     if not wants_json(args):
         items = [
-            {**each, "run": each["workflow_id"] or each["job_id"], "why": _why(each)}
+            {
+                **each,
+                "status": _status(each),
+                "run": each["workflow_id"] or each["job_id"],
+                "why": _why(each),
+            }
             for each in items
         ]
     return table_printer(items[:limit], DATE_COLUMNS)
+
+
+def _status(item: dict[str, Any]) -> str:
+    """Returns a date's status, with its most specific mark."""
+    marks = [mark for mark in MARKS if item.get(f"is_{mark}")]
+    return ", ".join([item["status"], *marks[:1]])
 
 
 def _why(item: dict[str, Any]) -> str | None:

@@ -18,7 +18,7 @@ from ..command_helpers import (
     table_printer,
     text_printer,
 )
-from ..options import Subparsers, add_subcommand, option, parse_time_flag, with_client
+from ..options import Subparsers, UsageError, add_subcommand, option, parse_time_flag, with_client
 from ..output import print_done, print_item, print_json, print_table, wants_json
 from ..undo import undo_hint
 from . import backfill_and_rerun, create_apply_change, flags
@@ -33,6 +33,7 @@ SHOWN_FIRST = (
     *("schedule_id", "name", "status", "ended_reason", "note", "explanation", "next_run"),
     *("last_run", "running", "run_count", "skipped_count"),
 )
+LATE_COLUMNS = ("schedule_id", "count", "first", "last")
 RUN_COLUMNS = ("job_id", "nominal_at", "status", "attempt", "started_at", "finished_at")
 EVENT_COLUMNS = ("at", "kind", "count", "text")
 PAGE = 200
@@ -42,9 +43,10 @@ LEGEND = "recent runs, newest last: . completed  F failed  c cancelled  s skippe
 
 def add(verbs: Subparsers) -> None:
     """Adds the subcommands to the parser."""
-    add_client_command(
+    listing = add_client_command(
         verbs, "list", run_list, "list schedules, with a mark for each of the last runs"
     )
+    listing.add_argument("--late", action="store_true", help="only pipelines with late dates")
     show = add_client_command(verbs, "show", run_show, "show the details of a schedule")
     pause = add_client_command(verbs, "pause", run_pause, "pause a schedule until it is resumed")
     resume = add_client_command(
@@ -66,6 +68,12 @@ def add(verbs: Subparsers) -> None:
     option(pause, "--note", scope="schedule", help="the reason, which is shown with the schedule")
     for flag, options in flags.OVERRIDES:
         option(trigger, flag, scope="trigger", **options)
+    for flag, text in (
+        ("--dry-run", "only show the run's date and interval"),
+        ("--last-complete", "backfill the last complete interval instead of the partial one"),
+        ("--allow-partial", "start although today's date has a complete run"),
+    ):
+        trigger.add_argument(flag, action="store_true", help=text)
     option(
         runs,
         "--nominal",
@@ -100,6 +108,9 @@ def add(verbs: Subparsers) -> None:
 
 async def run_list(client: Client, args: Namespace) -> Printer:
     """Runs `quorate schedules list`."""
+    if args.late:
+        late = await fetch_all(client, "/v1/schedules", limit=PAGE, late="true")
+        return table_printer([{**each, **each["late_dates"]} for each in late], LATE_COLUMNS)
     items = await fetch_all(client, "/v1/schedules", limit=PAGE)
     if wants_json(args):
         return table_printer(items, COLUMNS)
@@ -202,6 +213,11 @@ async def run_resume(client: Client, args: Namespace) -> Printer:
 def run_trigger(args: Namespace) -> int:
     """Runs `quorate schedules trigger`."""
     body = flags.fields(args)
+    if args.last_complete:
+        if body or args.allow_partial:
+            raise UsageError("--last-complete starts a backfill, which takes no other options.")
+        return with_client(args, partial(_run_last_complete, args))
+    body |= {name: True for name in ("dry_run", "allow_partial") if getattr(args, name)}
     path = _path(args, "trigger")
     view = with_client(
         args, lambda client: client.transport.json("POST", path, body, replayable=False)
@@ -210,9 +226,37 @@ def run_trigger(args: Namespace) -> int:
         "started": f"submitted {'workflow' if view.get('workflow_id') else 'job'} {view['job_id']}",
         "buffered": f"schedule {args.id}: the run waits until another one has ended",
         "skipped": f"schedule {args.id}: the run is skipped, because another run has not ended",
+        "dry_run": "Dry run: nothing was started.",
     }
-    print_done(args, messages.get(view.get("outcome"), messages["started"]), view)
+    lines = [messages.get(view.get("outcome"), messages["started"])]
+    last = view.get("last_complete")
+    if last or args.dry_run:
+        lines.append(f"the run has {_format_interval(view['interval'])}")
+    if last:
+        lines.append(f"with --last-complete, it has {_format_interval(last)}")
+    if args.dry_run and view["warning"]:  # Otherwise the client has logged the warning.
+        lines.append(f"Warning: {view['warning']}")
+    print_done(args, "\n".join(lines), view)
     return 0
+
+
+async def _run_last_complete(args: Namespace, client: Client) -> int:
+    from datetime import datetime, timedelta
+
+    planned = await client.transport.json("POST", _path(args, "trigger"), {"dry_run": True})
+    if (last := planned["last_complete"]) is None:
+        raise UsageError(f"{args.id} is not a pipeline with a complete interval. Use `backfill`.")
+    end = datetime.fromisoformat(last["end"])
+    backfill = await client.schedules.backfill(
+        args.id, end, end + timedelta(milliseconds=1), dry_run=args.dry_run, current_timing=False
+    )
+    what = "Dry run: a backfill would run" if args.dry_run else "started a backfill of"
+    print_done(args, f"{what} {_format_interval(last)}", backfill)
+    return 0
+
+
+def _format_interval(interval: Mapping[str, Any]) -> str:
+    return f"the date {interval['date']} and the interval {interval['start']} to {interval['end']}"
 
 
 async def run_runs(client: Client, args: Namespace) -> Printer:

@@ -135,12 +135,17 @@ _WORKFLOW: tuple[tuple[str, dict[str, Any]], ...] = (
         "--depends-on-past",
         {"action": "store_true", "help": "start each run only after the previous one succeeded"},
     ),
+    (
+        "--max-active-runs",
+        {"type": int, "help": "apply --overlap only when this many runs are active (default: 1)"},
+    ),
 )
 # Options of `schedule_fields` that have the same name as their flag.
 _SAME_NAME_OPTIONS = (
     *("every", "anchor", "at", "except_", "timezone", "on_holiday", "outside_window", "start_at"),
     *("end_at", "max_executions", "jitter", "overlap", "catchup", "catchup_window"),
     *("catchup_max_runs", "queue", "max_retries", "timeout", "note", "template", "keep_runs"),
+    "max_active_runs",
 )
 OVERRIDES = (*_JOB[:-1], next(row for row in _TIMING if row[0] == "--overlap"))  # For `trigger`.
 

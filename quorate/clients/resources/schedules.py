@@ -7,7 +7,7 @@ history and the paused state are kept.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from datetime import date
+from datetime import date, datetime
 from typing import Any, Literal, Unpack
 
 import msgspec
@@ -24,6 +24,7 @@ from ...wire.schedules import (
     Forecast,
     PauseRequest,
     RerunDatesRequest,
+    RerunStaleRequest,
     RunDates,
     ScheduleChange,
     ScheduleDiff,
@@ -31,9 +32,13 @@ from ...wire.schedules import (
     ScheduleResumed,
     ScheduleTimeline,
     ScheduleView,
+    SkipDatesRequest,
+    SkippedDates,
+    StaleRerun,
     Triggered,
 )
 from ...wire.workflows import RerunAnswer
+from ..current_job import inherited_time
 from ..durations import Duration, to_date_or_time, to_rfc3339
 from ..failure_rule import with_rule
 from ..job_request_builder import Priority, option_fields
@@ -195,9 +200,14 @@ class Schedules(Resource[ScheduleView]):
         max_retries: int | None = None,
         timeout: Duration | None = None,
         overlap: Overlap | None = None,
+        allow_partial: bool = False,
     ) -> str | None:
         """Runs the schedule once now, optionally with other options. Returns the id of the job or
-        the workflow, or None if the `overlap` policy (default allow_all) buffers or skips it."""
+        the workflow, or None if the `overlap` policy (default allow_all) buffers or skips it.
+
+        The run has today's date and a partial interval. If a named application's pipeline has a
+        complete run of that date, this raises Conflict, unless `allow_partial` is set.
+        """
         options = {
             "queue": queue, "priority": priority, "max_retries": max_retries, "timeout": timeout,
         }  # fmt: skip
@@ -206,6 +216,8 @@ class Schedules(Resource[ScheduleView]):
             body["payload"] = payload
         if overlap is not None:
             body["overlap"] = overlap
+        if allow_partial:
+            body["allow_partial"] = True
         path = self._item_path(schedule_id, "trigger")
         return (await self._request(Triggered, "POST", path, body, replayable=False)).job_id
 
@@ -283,6 +295,54 @@ class Schedules(Resource[ScheduleView]):
         )  # fmt: skip
         path = self._item_path(schedule_id, "rerun")
         return await self._request(RerunAnswer, "POST", path, body, replayable=dry_run)
+
+    async def rerun_stale(
+        self,
+        schedule_id: str,
+        start: date | str | None = None,
+        end: date | str | None = None,
+        *,
+        downstream: bool = True,
+        max_parallel: int | None = None,
+        dry_run: bool = False,
+    ) -> StaleRerun:
+        """Backfills the stale dates of a range, or else all stale dates of the schedule.
+
+        Args:
+            downstream: Also repeats the stale dates that were built on the range's dates, in this
+                schedule and in others.
+            max_parallel: The maximum number of runs of each schedule at a time.
+        """
+        body = RerunStaleRequest(
+            from_="" if start is None else to_date_or_time(start),
+            to="" if end is None else to_date_or_time(end),
+            downstream=downstream,
+            max_parallel=max_parallel,
+            dry_run=dry_run,
+        )
+        path = self._item_path(schedule_id, "rerun-stale")
+        return await self._request(StaleRerun, "POST", path, body, replayable=dry_run)
+
+    async def skip(
+        self, schedule_id: str, start: date | str, end: date | str, *, dry_run: bool = False
+    ) -> SkippedDates:
+        """Accepts the dates of a range that have failed, are missing or are stale. They are then no
+        longer late, and `depends_on_past` does not wait for them."""
+        first, last = to_date_or_time(start), to_date_or_time(end)
+        body = SkipDatesRequest(from_=first, to=last, dry_run=dry_run)
+        return await self._request(SkippedDates, "POST", self._item_path(schedule_id, "skip"), body)
+
+    async def record_use(
+        self, schedule_id: str, start: datetime, end: datetime, *, step: str | None = None
+    ) -> None:
+        """Records that the current job's run uses this schedule's data from `start` to `end`. If
+        that data is repeated, the run's date becomes stale. `sensors.schedule_run` calls this.
+        Outside a scheduled run, it does nothing."""
+        if (logical_time := inherited_time()) is not None:
+            body = {"from": to_rfc3339(start), "to": to_rfc3339(end), "step": step or ""}
+            path = self._item_path(schedule_id, "uses")
+            encoded = msgspec.json.encode({**body, "logical_time": logical_time})
+            await self._transport.request("POST", path, encoded)
 
     async def backfills(
         self, schedule_id: str, *, consistency: Consistency | None = None

@@ -8,8 +8,8 @@ from uuid import uuid4
 from msgspec import UNSET
 
 from ...errors import ValidationError
-from ...wire.events import EventRequest, SentEvent
-from ..current_job import inherited_time
+from ...wire.events import JOB_HEADER, EventRequest, SentEvent
+from ..current_job import CURRENT, inherited_time
 from ..durations import Duration, to_seconds
 from .base import Resource
 
@@ -45,4 +45,6 @@ class Events(Resource[SentEvent]):
 
     async def _send(self, name: str, body: EventRequest) -> SentEvent:
         headers = {"Idempotency-Key": uuid4().hex}
+        if body.logical_time is not None:
+            headers[JOB_HEADER] = CURRENT.get()().job_id
         return await self._request(SentEvent, "POST", self._item_path(name), body, headers=headers)

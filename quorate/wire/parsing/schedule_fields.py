@@ -251,3 +251,7 @@ class ScheduleFields(LaterRequest, forbid_unknown_fields=True, kw_only=True):
         bool | None,
         Meta(description="Each run waits until the previous interval has succeeded."),
     ] = None
+    max_active_runs: Annotated[
+        Annotated[int, Meta(ge=1, le=1_000)] | None,
+        Meta(description="`overlap` applies only when this many runs are active. Default: 1."),
+    ] = None

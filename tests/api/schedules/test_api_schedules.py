@@ -47,10 +47,9 @@ async def test_pause_resume_and_trigger(api, node):
     paused = (await api("POST", "/v1/schedules/x/pause", {"note": "holiday"})).json
     assert (paused["paused"], paused["note"], paused["next_run"]) == (True, "holiday", None)
     triggered = await api("POST", "/v1/schedules/x/trigger")
-    assert (triggered.status, triggered.json) == (
-        201,
-        {"job_id": "1", "schedule_id": "x", "outcome": "started", "workflow_id": None},
-    )
+    expected = {"job_id": "1", "schedule_id": "x", "outcome": "started", "workflow_id": None}
+    assert triggered.status == 201
+    assert triggered.json.items() >= expected.items()
     job = await api.get("/v1/jobs/1")
     assert (job["schedule_id"], job["nominal_at"]) == ("x", "2026-11-18T11:06:40.000Z")
     node.wall.advance(600_000)

@@ -5,17 +5,17 @@ from unittest.mock import Mock
 
 import pytest
 from backfill_helpers import DAY, DAYS, JOB, ONE_STEP, backfill
+from ledger_helpers import at_seven, dates_of, failures, items, later, night, summary
 from schedule_helpers import MARCH, X, complete, copy_of, day, fail, fire, store, take
 
 from cluster.actors.alerts.evaluator import AlertEvaluator
-from cluster.actors.alerts.schedule_health import failed_intervals, missed_deadline, without_cause
+from cluster.actors.alerts.schedule_health import without_cause
 from cluster.machine.commands import RaiseLevel
 from cluster.machine.invariants import check_invariants
 from cluster.machine.schedules import ledger
 from cluster.machine.schedules.views import last_successes
 from quorate.wire.cluster import STRICT_HEADER, WARNINGS_HEADER
 
-HOUR_MS = 3_600_000
 both_kinds = pytest.mark.parametrize("definition", [ONE_STEP, JOB], ids=["workflow", "job"])
 
 
@@ -25,42 +25,6 @@ async def worker(api):
     yield await api.worker()
     check_invariants(api.node.raft.state)
     check_invariants(copy_of(api.node.raft.state))
-
-
-async def night(api, worker, end=complete, hours=0):
-    await fire(api, hours)
-    (job,) = await take(worker)
-    await end(api, worker, job)
-    return job
-
-
-async def items(api, query=""):
-    """Returns the listed intervals, oldest first, and checks that they have no gap."""
-    found = (await api.get(f"{X}/dates?limit=1000{query}"))["items"][::-1]
-    assert [i["interval_end"] for i in found[:-1]] == [i["interval_start"] for i in found[1:]]
-    return found
-
-
-async def summary(api):
-    return [item["reason"] or item["status"] for item in await items(api)]
-
-
-def dates_of(first, last=None):
-    return {"from": day(first), "to": day(last or first)}
-
-
-def later(api, hours):
-    api.node.wall.advance(hours * HOUR_MS)
-
-
-def failures(api):
-    state = api.node.raft.state
-    return failed_intervals(state, state.tables.schedules["x"])
-
-
-def at_seven(api):
-    state = api.node.raft.state
-    return missed_deadline(state, state.tables.schedules["x"], 7 * 3600, api.node.wall.now_ms())
 
 
 @both_kinds
@@ -453,3 +417,28 @@ async def test_a_backfill_of_its_date_supersedes_a_triggered_run(api, worker, de
         await fail(api, worker, job)
         await backfill(api, worker, dates or dates_of(job))
         assert (await api("POST", f"/v1/jobs/{job.job_id}/retry", {})).status == status
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "expected"),
+    [
+        (("0 22 * * *", "America/New_York"), ("0 1 * * *", "UTC"), ["changed", "completed"]),
+        (("0 0 * * *", "Europe/Berlin"), ("0 22 * * *", "America/New_York"), []),
+    ],
+)
+async def test_a_new_time_zone_neither_skips_nor_repeats_a_date(
+    api, worker, before, after, expected
+):
+    await store(api, ONE_STEP, schedule=before[0], timezone=before[1])
+    await night(api, worker)
+    first = (await night(api, worker)).logical.run_date - timedelta(1)
+    api.node.wall.advance(60_000)
+    await api("PATCH", X, {"schedule": after[0], "timezone": after[1]})
+    if not expected:  # The next occurrence would have the date before the last run's.
+        await fire(api)
+        assert not api.node.raft.state.tables.jobs
+    for _ in range(2):
+        await night(api, worker)
+    assert await summary(api) == ["completed", "completed", *expected, "completed"]
+    dates = [item["date"] for item in await items(api)]
+    assert dates == [str(first + timedelta(days)) for days in range(len(dates))]

@@ -5,9 +5,10 @@ import { between, count, duration, minuteIn } from "./format.js";
 import { html } from "./html.js";
 import { usePoll } from "./live.js";
 import { Action, Chips, Given, Trouble, go, link, schedulePath } from "./parts.js";
-import { Backfill, Backfills, Rerun } from "./rerun.js";
+import { Backfill, Backfills, Rerun, RerunStale, Skip } from "./rerun.js";
 
-const STATUSES = ["running", "completed", "failed", "cancelled", "missing"];
+const STATUSES = ["running", "completed", "failed", "cancelled", "missing", "late", "stale"];
+const MARKS = { skipped: "accepted", partial: "partial", stale: "stale" }; // with their classes
 const SIZES = ["31", "100", "366"];
 const OUTLIER = 4; // times the median duration
 const CELLS_MAX = 20_000;
@@ -16,6 +17,18 @@ const MOVES = { ArrowLeft: [0, -1], ArrowRight: [0, 1], ArrowUp: [-1, 0], ArrowD
 const month = new Intl.DateTimeFormat(undefined, { month: "short", year: "numeric", timeZone: "UTC" });
 
 const hasRun = (run) => Boolean(run.workflow_id || run.job_id);
+
+/** Returns the most specific mark of a date, or "". */
+const markOf = (run) => Object.keys(MARKS).find((mark) => run[`is_${mark}`]) || "";
+
+/** Returns the classes of a cell of this date. Only work that has succeeded can be stale or partial. */
+function cellClass(run, status = run.status) {
+  const isMarked = run.is_skipped ? status === run.status : status === "completed";
+  return `cell ${status} ${(isMarked && MARKS[markOf(run)]) || ""}`;
+}
+
+/** Returns the status of a date in words. */
+const statusOf = (run) => [run.status, markOf(run), run.is_late && "late"].filter(Boolean).join(", ");
 
 /** Returns the step ids of all runs. A step that only older runs have follows the step that preceded it there. */
 function stepsOf(newestFirst) {
@@ -79,11 +92,12 @@ function Table({ columns, steps, chosenRun, chosenStep, rerunFrom, backfill }) {
     <thead>
       <tr class="groups"><th />${groupsOf(columns).map(({ name, size }) => html`<th colspan=${size} title=${name}><span>${name}</span></th>`)}</tr>
       <tr data-row class="durations"><th><span>Duration</span> <span>${longest < durations.at(-1) && "≥ "}${duration(longest)}</span></th>${columns.map(({ run, name, label, seconds }, index) => {
-        const about = !hasRun(run) ? `${name}: ${run.status}, ${run.text}` : `Run ${name}: ${run.status}, ${duration(seconds)}${run.kind in KINDS ? `, ${run.kind}` : ""}${
-          run.superseded.length ? `, supersedes ${run.superseded.join(", ")}` : ""}`;
+        const about = !hasRun(run) ? `${name}: ${statusOf(run)}, ${run.text}` : `Run ${name}: ${statusOf(run)}, ${duration(seconds)}${run.kind in KINDS ? `, ${run.kind}` : ""}${
+          run.superseded.length ? `, supersedes ${run.superseded.join(", ")}` : ""}${
+          run.inputs.length ? `, built on ${[...new Set(run.inputs.map((each) => each.schedule_id))].join(", ")}` : ""}`;
         return html`<th key=${run.nominal_at} class=${classes[index]}><button title=${about} aria-label=${about}
             tabindex=${index === columns.length - 1 ? 0 : -1} onClick=${() => open(run)}>
-          <i class=${`cell ${run.status}`} style=${{ height: `${14 + (longest ? 36 * Math.min(seconds / longest, 1) : 0)}px` }}>${run.status === "failed" ? "" : KINDS[run.kind]}</i>${label}</button></th>`;
+          <i class=${cellClass(run)} style=${{ height: `${14 + (longest ? 36 * Math.min(seconds / longest, 1) : 0)}px` }}>${run.status === "failed" ? "" : KINDS[run.kind]}</i><span class=${run.is_late ? "late" : ""}>${label}</span></button></th>`;
       })}</tr></thead>
     <tbody>${steps.map((step) => html`<tr data-row key=${step} class=${step === chosenStep ? "chosen" : ""}>
       <th scope="row"><${Action} class="link" tabindex="-1" title=${`Rerun from ${step}`} onClick=${() => rerunFrom(step)}>${step}<//></th>
@@ -91,32 +105,38 @@ function Table({ columns, steps, chosenRun, chosenStep, rerunFrom, backfill }) {
         const status = !hasRun(run) ? run.status : run.steps && Object.hasOwn(run.steps, step) ? run.steps[step] : "";
         const about = `${step}, ${name}: ${status}${hasRun(run) ? "" : `, ${run.text}`}`;
         return html`<td key=${run.nominal_at} class=${classes[index]}>${status
-          ? html`<button class=${`cell ${status}`} tabindex="-1" title=${about} aria-label=${about} onClick=${() => open(run, step)} />`
+          ? html`<button class=${cellClass(run, status)} tabindex="-1" title=${about} aria-label=${about} onClick=${() => open(run, step)} />`
           : !run.steps && html`<span class="soft" title="The steps of this run are no longer kept.">·</span>`}</td>`;
       })}</tr>`)}</tbody></table>`;
 }
 
-/** Lists why dates have not succeeded. Neighbours with the same reason share a line. */
-function Reasons({ runs, timezone, backfill }) {
+/** Lists why dates have not succeeded or are stale. Neighbours with the same reason share a line. */
+function Reasons({ runs, timezone, backfill, skip }) {
   const groups = [];
   const columns = columnsOf(runs, timezone);
   columns.forEach((column, at) => {
     if (!column.run.text) return;
     const later = columns[at - 1]?.run;
-    if (column.run.text === later?.text && column.run.interval_end === later.interval_start) groups.at(-1).unshift(column);
+    const isAlike = column.run.text === later?.text && statusOf(column.run) === statusOf(later);
+    if (isAlike && column.run.interval_end === later.interval_start) groups.at(-1).unshift(column);
     else groups.push([column]);
   });
   return groups.length > 0 && html`<ul class="date-reasons" aria-label="Dates that have not succeeded">${groups.map((group) => {
     const [{ run, name }, last] = [group[0], group.at(-1).name];
     const first = run.is_range ? minuteIn(run.interval_start, timezone) : name;
-    return html`<li key=${run.nominal_at}><i class=${`cell ${run.status}`} /><b>${first === last ? first : `${first} to ${last}`}</b>
-      <span>${hasRun(run) ? run.text : `${run.status}: ${run.text}`}</span>
-      ${!hasRun(run) && run.reason !== "waiting" && html`<${Action} class="link" onClick=${() => backfill(group.map((each) => each.run))}>Run…<//>`}</li>`;
+    return html`<li key=${run.nominal_at}><i class=${cellClass(run)} /><b>${first === last ? first : `${first} to ${last}`}</b>
+      <span>${hasRun(run) ? run.text : `${run.status}: ${run.text}`}${run.is_skipped && " (skipped)"}</span>
+      ${run.is_late && html`<span class="status failed">late</span>`}
+      ${!hasRun(run) && run.reason !== "waiting" && html`<${Action} class="link" onClick=${() => backfill(group.map((each) => each.run))}>Run…<//>`}
+      ${run.is_late && run.status !== "running" && !run.is_queued
+        && html`<${Action} class="link" onClick=${() => skip(group.map((each) => each.run))}>Skip…<//>`}</li>`;
   })}</ul>`;
 }
 
 const Legend = () => html`<p class="legend soft">
   ${["completed", "running", "failed", "cancelled", "skipped", "waiting", "missing"].map((status) => html`<span><i class=${`cell ${status}`} />${status}</span>`)}
+  <span><i class="cell completed stale" />stale</span><span><i class="cell completed partial" />partial</span>
+  <span><i class="cell accepted" />date skipped</span><span><b class="late">07</b>late</span>
   <span>↺ backfilled</span><span>▸ started by hand</span></p>`;
 
 /** The screen of one schedule's runs. `children` is a function of the schedule that returns further buttons. */
@@ -132,9 +152,11 @@ export function Grid({ id, fields, live, children }) {
   const matching = steps.filter((step) => step.toLowerCase().includes(search.toLowerCase()));
   const shown = matching.slice(0, Math.floor(CELLS_MAX / Math.max(runs.length, 1)));
   const chosen = fields.workflow || fields.job;
-  const backfill = ([first, ...rest]) => live.isReadOnly || open({ view: Backfill, range: {
+  const openFor = (view) => ([first, ...rest]) => live.isReadOnly || open({ view, range: {
     from: first.is_range ? minuteIn(first.interval_start, poll.data.timezone).slice(0, 10) : first.date, to: (rest.at(-1) || first).date } });
-  const reasons = useMemo(() => html`<${Reasons} runs=${runs} timezone=${poll.data?.timezone} backfill=${backfill} />`, [poll.data, live.isReadOnly]);
+  const backfill = openFor(Backfill);
+  const reasons = useMemo(() => html`<${Reasons} runs=${runs} timezone=${poll.data?.timezone} backfill=${backfill} skip=${openFor(Skip)} />`,
+    [poll.data, live.isReadOnly]);
   // The live counts render this screen twice a second, but the table has thousands of cells.
   const table = useMemo(() => runs.length > 0 && html`<${Table} columns=${columnsOf(runs.toReversed(), poll.data.timezone)} steps=${shown}
     chosenRun=${chosen} chosenStep=${chosen && fields.step} rerunFrom=${(step) => open({ view: Rerun, step })} backfill=${backfill} />`,
@@ -153,6 +175,7 @@ export function Grid({ id, fields, live, children }) {
     <header><h2><a href=${link("schedules")}>Schedules</a> / ${id}</h2>
       ${schedule && html`<div class="buttons">
         <${Action} class="main" onClick=${() => open({ view: Backfill })}>Backfill…<//>
+        ${runs.some((run) => run.is_stale) && html`<${Action} onClick=${() => open({ view: RerunStale })}>Rerun stale dates…<//>`}
         ${steps.length > 0 && html`<${Action} onClick=${() => open({ view: Rerun })}>Rerun dates…<//>`}${children(schedule)}</div>`}</header>
     ${schedule ? html`<p class="under">${schedule.explanation} ${schedule.paused && html`<span class="status held">paused</span>`}</p>
       <${Backfills} schedule=${schedule} />` : !poll.error && html`<${Trouble} error=${error} />`}

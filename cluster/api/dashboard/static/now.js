@@ -3,7 +3,7 @@ import { useState } from "./hooks.js";
 import { deployMarks, problemsOf, useApps } from "./apps.js";
 import { Charts } from "./chart.js";
 import { write } from "./filter.js";
-import { ago, brief, count, dayTime, duration, jobs, rate } from "./format.js";
+import { ago, brief, count, counted, dayTime, duration, jobs, rate } from "./format.js";
 import { html } from "./html.js";
 import { broken, useLimits } from "./limits.js";
 import { usePoll } from "./live.js";
@@ -22,7 +22,7 @@ function Figure({ name, value, unit, note, href, isBad }) {
 }
 
 /** Lists the problems that need attention, the most urgent first. */
-function needs({ counts, cluster, held, oldest, alerts, limits, apps }) {
+function needs({ counts, cluster, held, oldest, alerts, limits, apps, late }) {
   const firing = (alerts || []).flatMap((alert) => alert.incidents.filter((each) => each.fired_at));
   const found = firing.map((each) => ({ text: `${each.alert}${each.subject ? ` (${each.subject})` : ""}: ${each.text}, ${ago(each.fired_at)}`, href: link("alerts") }));
   for (const text of cluster?.warnings || []) found.push({ text, href: link("cluster") });
@@ -31,6 +31,11 @@ function needs({ counts, cluster, held, oldest, alerts, limits, apps }) {
   if (counts && !counts.slots && counts.jobs.pending) found.push({ text: "no worker is registered", href: link("cluster") });
   for (const app of apps)
     for (const text of problemsOf(app)) found.push({ text: `application ${app.name}: ${text}`, href: link("apps") });
+  for (const { id, late_dates: dates } of late || [])
+    found.push({
+      text: `pipeline ${id}: ${counted(dates.count, "late date")}, ${dates.first}${dates.first === dates.last ? "" : ` to ${dates.last}`}`,
+      href: link("schedules", { grid: id, status: "late" }),
+    });
   for (const each of broken(limits))
     found.push({ text: `the circuit breaker of ${each.name} opened ${ago(each.since)}: probing with one job at a time`, href: link("queues") });
   for (const each of held || [])
@@ -121,6 +126,7 @@ export function Now({ live, cluster }) {
   const { counts, rates } = live;
   const held = usePoll("/v1/jobs/held?limit=20", 5000).data?.items;
   const alerts = usePoll("/v1/alerts", 10_000).data?.items;
+  const late = usePoll("/v1/schedules?late=true&limit=100&preview=500", 15_000).data?.items;
   const limits = useLimits(10_000).data?.items;
   const apps = useApps(10_000);
   const queues = usePoll("/v1/queues?limit=500", 5000).data?.items || [];
@@ -130,7 +136,7 @@ export function Now({ live, cluster }) {
     .sort((a, b) => b.seconds - a.seconds)[0];
   const isLimited = live.state === "limited";
   const own = usePoll(isLimited ? "/v1/jobs/count" : "", 3000).data;
-  const found = needs({ counts, cluster: isLimited ? null : cluster, held, oldest, alerts, limits, apps });
+  const found = needs({ counts, cluster: isLimited ? null : cluster, held, oldest, alerts, limits, apps, late });
   const waits = oldest ? `oldest ${duration(oldest.seconds)}` : "no job is due";
   if (isLimited) return html`
     ${own && html`<div class="figures three">

@@ -1,4 +1,4 @@
-// The dialogs that run past work again: backfill, rerun from a step, and marking a step. Also the progress of backfills.
+// The dialogs that run past work again: backfill, rerun, trigger, skip and mark. Also the progress of backfills.
 import { useState } from "./hooks.js";
 import { change, now } from "./api.js";
 import { count, counted, dateIn, minuteIn } from "./format.js";
@@ -9,6 +9,7 @@ import { Action, Dialog, Line, Progress, Time, schedulePath, workflowPath } from
 
 const LABELS = { from: "First date", to: "Last date", max_parallel: "Parallel runs", steps: "From step", graph: "Graph", output: "Output", note: "Note" };
 const GRAPHS = [["", "Default"], ["current", "Current: as deployed now"], ["original", "Original: as the run had it"]];
+const GRAPH_TEXTS = { current: "the current graph", original: "the original graph" };
 const LISTED = 40;
 const ENDED_SHOWN = 1;
 
@@ -29,7 +30,7 @@ export function Backfill({ schedule, range, close }) {
   const today = dateIn(now(), schedule.timezone);
   const [fields, set] = useState({
     from: daysBefore(today, 7), to: daysBefore(today, 1), ...range,
-    max_parallel: schedule.depends_on_past ? "1" : "10", order: "oldest_first", skip_succeeded: true, note: "",
+    max_parallel: schedule.depends_on_past ? "1" : String(schedule.max_active_runs || 10), order: "oldest_first", skip_succeeded: true, note: "",
   });
   const path = `${schedulePath(schedule.id)}/backfill`;
   const body = rangeOf(fields) && { ...rangeOf(fields), order: fields.order, skip_succeeded: fields.skip_succeeded };
@@ -81,17 +82,67 @@ export function Backfills({ schedule }) {
   ${cancelling && html`<${CancelBackfill} schedule=${schedule} backfill=${cancelling} close=${() => cancel(null)} />`}`;
 }
 
+// -- late and stale dates, and partial runs -----------------------------------------------------
+
+export function RerunStale({ schedule, close }) {
+  const path = `${schedulePath(schedule.id)}/rerun-stale`;
+  const preview = usePreview(path, { dry_run: true });
+  const total = preview.data?.schedules.reduce((sum, each) => sum + each.dates.length, 0);
+  const post = usePostOnce();
+  return html`<${Dialog} title=${`Rerun the stale dates of ${schedule.id}`} verb=${total ? `Rerun ${counted(total, "date")}` : "Rerun dates"}
+      isReady=${Boolean(total)} act=${(report) => post(path, {}, report)} close=${close}>
+    <p>The stale dates of this schedule and of those downstream run again from their first step, with the current graph.</p>
+    <${Preview} title="Dry run" preview=${preview}>${(data) => html`
+      ${data.schedules.map((each) => html`<p><b>${each.schedule_id}</b>: ${listed(each.dates)}</p>`)}
+      ${!total && html`<p>No stale date needs a new run.</p>`}
+      ${data.warnings.map((text) => html`<p class="warning">${text}</p>`)}`}<//><//>`;
+}
+
+export function Skip({ schedule, range, close }) {
+  const path = `${schedulePath(schedule.id)}/skip`;
+  const preview = usePreview(path, { ...range, dry_run: true });
+  const total = preview.data?.dates.length;
+  return html`<${Dialog} title=${`Skip dates of ${schedule.id}`} verb=${total ? `Skip ${counted(total, "date")}` : "Skip dates"}
+      isReady=${Boolean(total)} act=${() => change("POST", path, range)} close=${close}>
+    <p>A skipped date keeps the data that it has. It is no longer late, and later dates do not wait for it.</p>
+    <${Preview} title="Dry run" preview=${preview}>${(data) => html`<p>${total ? listed(data.dates) : "No date can be skipped."}</p>`}<//><//>`;
+}
+
+/** Runs a pipeline now, for its last complete interval or for the partial one. `started` gets the id of a partial run. */
+export function RunNow({ schedule, started, close }) {
+  const [fields, set] = useState({ interval: "complete" });
+  const path = schedulePath(schedule.id);
+  const preview = usePreview(`${path}/trigger`, { dry_run: true });
+  const last = preview.data?.last_complete;
+  const isPartial = !last || fields.interval === "partial";
+  const post = usePostOnce();
+  const act = async (report) => {
+    if (!isPartial) return post(`${path}/backfill`, { from: last.end, to: new Date(Date.parse(last.end) + 1).toISOString() }, report);
+    const answer = await change("POST", `${path}/trigger`, { allow_partial: true });
+    return answer.job_id && started(answer.job_id);
+  };
+  const about = ({ date, start, end }) => `The run has the date ${date}, and the interval from ${
+    minuteIn(start || end, schedule.timezone)} to ${minuteIn(end, schedule.timezone)}.`;
+  return html`<${Dialog} title=${`Run ${schedule.id} now`} verb="Start run" isBad=${isPartial && Boolean(preview.data?.warning)}
+      isReady=${Boolean(preview.data)} act=${act} close=${close}>
+    ${last && html`<${Select} title="Interval" name="interval" fields=${fields} set=${set}
+      options=${[["complete", "The last complete interval"], ["partial", "The partial interval until now"]]} />`}
+    <${Preview} title="Dry run" preview=${preview}>${(data) => html`<p>${about(isPartial ? data.interval : last)}</p>
+      ${isPartial && data.warning && html`<p class="warning">${data.warning}</p>`}`}<//><//>`;
+}
+
 // -- rerun and mark ----------------------------------------------------------------------------
 
 /** Lists what a rerun clears. Runs that lose the same steps are listed together. */
-function Cleared({ data: { runs, warnings }, timezone }) {
+function Cleared({ data: { runs, warnings, graph }, timezone }) {
   const groups = new Map();
   for (const run of runs) groups.set(run.steps.join(), [...(groups.get(run.steps.join()) || []), run]);
   const sum = (field) => runs.reduce((total, run) => total + run[field].length, 0);
   const isDaily = timezone && new Set(runs.map((run) => dateIn(run.nominal_at, timezone))).size === runs.length;
   const nameOf = (run) => (isDaily ? dateIn : minuteIn)(run.nominal_at, timezone);
   return html`<p>${runs.length ? `This clears ${counted(sum("steps"), "step")} in ${counted(runs.length, "run")}.` : "No step would run again."}
-      ${sum("cancels") > 0 && ` It cancels ${counted(sum("cancels"), "running step")} first.`}</p>
+      ${sum("cancels") > 0 && ` It cancels ${counted(sum("cancels"), "running step")} first.`}
+      ${runs.length > 0 && graph in GRAPH_TEXTS && ` It uses ${GRAPH_TEXTS[graph]}.`}</p>
     ${warnings.map((text) => html`<p class="warning">${text}</p>`)}
     <ul class="again">${[...groups.values()].map((group) => html`<li>
       ${timezone && html`<p class="soft">${listed(group.map(nameOf))}</p>`}

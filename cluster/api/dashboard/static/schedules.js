@@ -8,6 +8,7 @@ import { Grid } from "./grid.js";
 import { html } from "./html.js";
 import { usePoll } from "./live.js";
 import { Action, Drawer, Empty, Given, Json, Pause, Time, Trouble, go, link, onRowKey, schedulePath } from "./parts.js";
+import { RunNow } from "./rerun.js";
 import { Workflow } from "./workflows.js";
 
 /** The address fields that open a run, which is a workflow or a job. */
@@ -44,6 +45,7 @@ function Past({ schedule }) {
 /** The buttons that a schedule has both in its panel and above its grid. */
 function Controls({ schedule, edit, isMain }) {
   const [isPausing, setPausing] = useState(false);
+  const [isTriggering, setTriggering] = useState(false);
   const [error, setError] = useState(null);
   const path = schedulePath(schedule.id);
   const post = (verb) => async () => {
@@ -56,10 +58,12 @@ function Controls({ schedule, edit, isMain }) {
     }
     document.dispatchEvent(new Event("look"));
   };
-  return html`<${Action} class=${isMain ? "main" : ""} onClick=${post("trigger")}>Run now<//>
+  return html`<${Action} class=${isMain ? "main" : ""} onClick=${schedule.keep_runs ? () => setTriggering(true) : post("trigger")}>
+      ${schedule.keep_runs ? "Run now…" : "Run now"}<//>
     ${schedule.paused ? html`<${Action} onClick=${post("resume")}>Resume<//>` : html`<${Action} onClick=${() => setPausing(true)}>Pause…<//>`}
     <${Action} onClick=${() => edit(schedule.id)}>Edit…<//>
     <${Trouble} error=${error} />
+    ${isTriggering && html`<${RunNow} schedule=${schedule} started=${(id) => go(runFields(schedule, id))} close=${() => setTriggering(false)} />`}
     ${isPausing && html`<${Pause} name=${schedule.id} path=${path} close=${() => setPausing(false)}>
       No runs start until the schedule is resumed. Runs that have started continue.<//>`}`;
 }

@@ -1,0 +1,255 @@
+"""The routes that record what a date was built from, repeat stale dates, and skip late ones."""
+
+from __future__ import annotations
+
+from collections import deque
+
+from cluster.actors.schedules.interval_planning import IntervalPlanner, gaps_of
+from cluster.actors.schedules.reason_texts import name_of
+from cluster.actors.time_slicing import TimeSlicer
+from cluster.api.access.queue_scope import require_follow_ups
+from cluster.api.access.role_permissions import SUBMIT_QUEUE
+from cluster.api.access.tenant_name_prefixes import without_tenant
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes
+from cluster.api.errors import ProblemError, require_level
+from cluster.api.jobs.admission import reserve_job_quota
+from cluster.api.jobs.name_validation import check_label, validation_error
+from cluster.api.jobs.write_route_helpers import propose
+from cluster.api.schedules.create_and_update import unknown_schedule
+from cluster.api.schedules.request_to_plan import timestamp_ms
+from cluster.api.schedules.run_of_request import may_use_schedule, origin_of
+from cluster.api.schedules.runs_by_date import (
+    LedgerReader,
+    RunPeriod,
+    bound_ms,
+    date_of_run,
+    period_of,
+)
+from cluster.machine import views
+from cluster.machine.base.feature_levels import LEVEL_14
+from cluster.machine.base.yielding_generators import Yielding
+from cluster.machine.command_results import Rejected
+from cluster.machine.jobs.lifecycle import RUNNING
+from cluster.machine.schedules.commands import (
+    BACKFILL_NOMINALS_MAX,
+    NoteInput,
+    SkipIntervals,
+    StartDatedBackfill,
+)
+from cluster.machine.schedules.ledger import INPUTS_MAX, TRIGGERED, Interval, Ledger, by_time
+from cluster.machine.schedules.ledger_updates import ledger_of
+from cluster.machine.schedules.lineage import Date, users_of, was_passed_over
+from cluster.machine.schedules.start_and_stop_backfills import OPEN_MAX
+from cluster.machine.schedules.views import unstarted_runs
+from cluster.machine.state import State
+from quorate.wire import schedules as wire
+
+routes = Routes("schedules")
+
+
+def _schedule(state: State, schedule_id: str) -> views.ScheduleView:
+    if (view := views.schedule(state, schedule_id)) is None:
+        raise unknown_schedule(schedule_id)
+    return view
+
+
+def _queued(state: State, schedule_id: str) -> set[int]:
+    return {each.nominal_ms for each in unstarted_runs(state, schedule_id)}
+
+
+@routes.add(
+    "POST",
+    "/v1/schedules/{schedule_id}/uses",
+    "Record that another schedule's run uses the data of a time range",
+    need=SUBMIT_QUEUE,
+    problems=("conflict", "feature_level"),
+)
+async def record_use(call: ApiRequest[wire.UseRequest, Query]) -> None:
+    """A sensor sends this when its wait ends. If an interval in the range is repeated later, the
+    run's date becomes stale. Nothing is recorded for a run that stands for no date."""
+    services, request = call.services, call.body
+    upstream = _schedule(services.raft.state, call.path("schedule_id"))
+    require_level(services.raft.feature_level, LEVEL_14, "recording a run's inputs needs")
+    from_ms, until_ms = timestamp_ms(request.from_, "/from"), timestamp_ms(request.to, "/to")
+    if until_ms <= from_ms:
+        raise validation_error("/to", "`to` must come after `from`")
+    step = check_label(request.step, "/step") if request.step else ""
+    if (user := origin_of(services.raft.state, request.logical_time)) is None:
+        return
+    command = NoteInput(user.schedule_id, user.nominal_ms, upstream.id, from_ms, until_ms, step)
+    if await services.proposer.propose(command) is Rejected.TOO_MANY:
+        raise ProblemError(
+            "conflict",
+            f"a run can record {INPUTS_MAX} upstream schedules and steps: wait for whole runs "
+            "instead of their steps",
+        )
+
+
+@routes.add(
+    "POST",
+    "/v1/schedules/{schedule_id}/skip",
+    "Accept the dates of a range that have failed, are missing or are stale",
+    need=SUBMIT_QUEUE,
+    problems=("feature_level",),
+)
+async def skip_dates(call: ApiRequest[wire.SkipDatesRequest, Query]) -> wire.SkippedDates:
+    """A skipped date is no longer late, and `depends_on_past` does not wait for it. Dates that are
+    running or wait to run are left out. A new run of the date ends the skip."""
+    services, request, state = call.services, call.body, call.services.raft.state
+    view = _schedule(state, call.path("schedule_id"))
+    require_level(services.raft.feature_level, LEVEL_14, "skipping dates needs")
+    bound_ms(view.plan.timezone, request.from_, "/from")  # Both bounds are required.
+    bound_ms(view.plan.timezone, request.to, "/to")
+    period = period_of(view.plan.timezone, request.from_, request.to)
+    planner, now_ms = (
+        IntervalPlanner(state, state.tables.schedules[view.id]),
+        services.planner.now_ms,
+    )
+    unrecorded = await TimeSlicer(services.clock).run(planner.not_yet_recorded(now_ms))
+    reader = LedgerReader(services, view.id, BACKFILL_NOMINALS_MAX)
+    listed = await reader.oldest_first(period, now_ms + 1)
+    if len(listed) > BACKFILL_NOMINALS_MAX:
+        raise validation_error("/to", "the range has too many intervals: split it")
+    queued = _queued(state, view.id)
+    chosen = {
+        whole.nominal_ms: whole
+        for whole in (_as_recorded(reader.ledger, period, each) for each in listed)
+        if whole.is_skippable and whole.kind != TRIGGERED and whole.nominal_ms not in queued
+    }
+    if chosen and not request.dry_run:
+        holes = [
+            each
+            for each in chosen.values()
+            if not (each.run_id or reader.ledger.covering(each.nominal_ms))
+        ]
+        gaps = gaps_of(sorted((*unrecorded, *holes), key=by_time))
+        await propose(services, SkipIntervals(view.id, [*chosen], gaps))
+    return wire.SkippedDates(request.dry_run, [*map(name_of, chosen.values())])
+
+
+def _as_recorded(ledger: Ledger, period: RunPeriod, listed: Interval) -> Interval:
+    """Returns the range that a listed interval is a part of, or else that interval. Raises
+    ProblemError if the period has only a part of the range."""
+    whole = ledger.covering(listed.nominal_ms)
+    if whole is None or not whole.is_range or listed.kind == TRIGGERED:
+        return listed
+    first = Interval(whole.start_ms + 1, 0, whole.timezone)
+    if not all(period.contains(each.nominal_ms, date_of_run(each)) for each in (first, whole)):
+        raise validation_error(
+            "/from",
+            f"the missing intervals from {date_of_run(first)} to {date_of_run(whole)} are recorded "
+            "as one range: skip all of these dates",
+        )
+    return whole
+
+
+@routes.add(
+    "POST",
+    "/v1/schedules/{schedule_id}/rerun-stale",
+    "Repeat the stale dates of a schedule and of the schedules downstream",
+    need=SUBMIT_QUEUE,
+    needs_idempotency=lambda body: not body.dry_run,
+    problems=("conflict", "feature_level"),
+)
+async def rerun_stale(call: ApiRequest[wire.RerunStaleRequest, Query]) -> wire.StaleRerun:
+    """Each schedule gets one backfill, so its dates run from their first step with the current
+    graph. Sensors, events and `depends_on_past` hold a date back until its inputs are repaired."""
+    services, request, state = call.services, call.body, call.services.raft.state
+    view = _schedule(state, call.path("schedule_id"))
+    require_level(services.raft.feature_level, LEVEL_14, "repeating stale dates needs")
+    period = period_of(view.plan.timezone, request.from_, request.to)
+    search = _stale_dates(
+        state,
+        ledger_of(state, state.tables.schedules[view.id]),
+        period,
+        downstream=request.downstream,
+    )
+    found = await TimeSlicer(services.clock).run(search)
+    commands, schedules, warnings = list[StartDatedBackfill](), [], []
+    for schedule_id, stale in found.items():
+        name, queued = without_tenant(schedule_id), _queued(state, schedule_id)
+        if running := [name_of(each) for each in stale if each.state == RUNNING]:
+            warnings.append(
+                f"{name} is still running for {running[0]}. If that date stays stale, repeat this "
+                "command."
+            )
+        idle = [each for each in stale if each.state != RUNNING and each.nominal_ms not in queued]
+        if idle:
+            commands.append(
+                _backfill(state, _schedule(state, schedule_id), idle, request.max_parallel)
+            )
+            schedules.append(wire.StaleDates(name, [*map(name_of, idle)]))
+    if commands and not request.dry_run:
+        async with reserve_job_quota(services, sum(_jobs_at_once(state, c) for c in commands)):
+            # One log entry, so that no sensor finds an upstream date before its backfill does.
+            result = await services.proposer.propose_all([*commands])
+        if isinstance(result, Rejected):
+            raise ProblemError("conflict", "A schedule has changed meanwhile. Try again.")
+    return wire.StaleRerun(request.dry_run, schedules, warnings)
+
+
+def _stale_dates(
+    state: State, ledger: Ledger, period: RunPeriod, *, downstream: bool
+) -> Yielding[dict[str, list[Interval]]]:
+    """Returns the dates to repeat, by schedule: the stale ones in a period or downstream of it, and
+    those that their repetition would make stale, such as a stale date that was skipped."""
+    dates = list[Date]()
+    for each in [*ledger.intervals]:
+        if period.contains(each.nominal_ms, date_of_run(each)):
+            dates.append((ledger, each))
+        yield
+    if downstream:
+        dates = yield from _with_users(state, dates)
+    dates = [(owner, interval) for owner, interval in dates if interval.is_stale]
+    if downstream:
+        dates = yield from _with_users(state, dates)
+    found: dict[str, list[Interval]] = {}
+    for owner, interval in dates:
+        if interval.run_id and not was_passed_over(interval):
+            found.setdefault(owner.schedule_id, []).append(interval)
+    return {
+        schedule_id: sorted(intervals, key=by_time)
+        for schedule_id, intervals in found.items()
+        if may_use_schedule(state, schedule_id)
+    }
+
+
+def _with_users(state: State, dates: list[Date]) -> Yielding[list[Date]]:
+    """Returns these dates, and all that were built on them directly or indirectly."""
+    pending, found = deque(dates), dict[tuple[str, int], Date]()
+    while pending:
+        owner, interval = date = pending.popleft()
+        if (key := (owner.schedule_id, interval.nominal_ms)) not in found:
+            found[key] = date
+            pending += users_of(state, date)
+        yield
+    return [*found.values()]
+
+
+def _backfill(
+    state: State, view: views.ScheduleView, intervals: list[Interval], max_parallel: int | None
+) -> StartDatedBackfill:
+    """Builds the backfill that repeats these intervals. Raises ProblemError."""
+    if view.backfills >= OPEN_MAX:
+        raise ProblemError(
+            "conflict",
+            f"The schedule {without_tenant(view.id)} has {OPEN_MAX} backfills in progress. Nothing "
+            "was changed. Stop one, or try again when one has finished.",
+        )
+    limit = max_parallel or view.max_active_runs or wire.PARALLEL_DEFAULT
+    command = StartDatedBackfill(
+        view.id,
+        [each.nominal_ms for each in intervals],
+        "allow_all",
+        note="stale dates",
+        starts=[each.start_ms for each in intervals],
+        max_parallel=1 if view.depends_on_past else limit,
+    )
+    require_follow_ups(state, command)
+    return command
+
+
+def _jobs_at_once(state: State, command: StartDatedBackfill) -> int:
+    workflow = state.tables.schedule_workflows.find(command.schedule_id)
+    runs = min(len(command.nominals), command.max_parallel)
+    return runs * (1 if workflow is None else len(workflow.steps))

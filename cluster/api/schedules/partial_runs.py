@@ -1,0 +1,72 @@
+"""Describes the partial interval of a triggered run, and protects the date that it overwrites."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from cluster.actors.schedules.interval_planning import IntervalPlanner
+from cluster.actors.schedules.lateness import mode_of
+from cluster.actors.services_for_api import Services
+from cluster.actors.time_slicing import TimeSlicer
+from cluster.api.access.tenant_name_prefixes import without_tenant
+from cluster.api.errors import ProblemError
+from cluster.api.job_rendering import time_field
+from cluster.api.schedules.runs_by_date import date_of_run
+from cluster.machine.jobs.lifecycle import COMPLETED, RUNNING
+from cluster.machine.schedules.ledger import Interval
+from cluster.machine.views import ScheduleView
+from quorate.wire import schedules as wire
+from quorate.wire.compatibility import PARTIAL_RUNS
+
+
+class PartialRun(NamedTuple):
+    """A run that is triggered now. `overwritten` is a pipeline's interval with the same date."""
+
+    interval: Interval
+    last_complete: Interval | None = None
+    overwritten: Interval | None = None
+
+    @property
+    def warning(self) -> str:
+        if self.overwritten is None or self.overwritten.state not in (COMPLETED, RUNNING):
+            return ""
+        return (
+            f"A run that is triggered now has the date {date_of_run(self.overwritten)}, but only a "
+            "partial interval. If it replaces the data of its date, it overwrites that of the "
+            "complete run."
+        )
+
+
+async def plan_partial_run(
+    services: Services, view: ScheduleView, start_ms: int, now_ms: int
+) -> PartialRun:
+    """Describes a run with the interval from `start_ms` to `now_ms`."""
+    state, interval = services.raft.state, Interval(now_ms, start_ms, view.plan.timezone)
+    row = state.tables.schedules.get(view.id)
+    if row is None or not view.keep_runs or not 0 < start_ms < now_ms:
+        return PartialRun(interval)
+    planner = IntervalPlanner(state, row)
+    last = planner.ledger.intervals[-1] if planner.ledger.intervals else None
+    overwritten = await TimeSlicer(services.clock).run(planner.daily_interval_at(now_ms))
+    if overwritten is not None:
+        return PartialRun(interval, overwritten, overwritten)
+    if last is None or last.is_range or last.nominal_ms < start_ms:
+        previous_ms = await services.planner.interval_start(view.plan, view.id, start_ms)
+        last = Interval(start_ms, previous_ms, view.plan.timezone)
+    return PartialRun(interval, last)
+
+
+def require_consent(services: Services, view: ScheduleView, run: PartialRun) -> None:
+    """Raises ProblemError if the run would overwrite a date of a named application."""
+    if run.warning and PARTIAL_RUNS.applies_to(mode_of(services.raft.state, view.id)):
+        raise ProblemError(
+            "conflict",
+            f"{run.warning} Nothing was started. Run the last complete interval with `quorate "
+            f"schedules trigger {without_tenant(view.id)} --last-complete`, or set allow_partial "
+            "(--allow-partial).",
+        )
+
+
+def render_interval(interval: Interval) -> wire.DatedInterval:
+    start, end = time_field(interval.start_ms), time_field(interval.nominal_ms)
+    return wire.DatedInterval(date_of_run(interval), start, end)

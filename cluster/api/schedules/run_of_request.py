@@ -1,0 +1,63 @@
+"""Finds the date of a schedule for which a job sends a request."""
+
+from __future__ import annotations
+
+from cluster.api.access.principals import PRINCIPAL
+from cluster.api.access.tenant_name_prefixes import with_tenant
+from cluster.api.jobs.request_to_job_groups import logical_time_of
+from cluster.machine.base.feature_levels import LEVEL_14
+from cluster.machine.published_event_table import EventOrigin
+from cluster.machine.schedules.ledger import Interval
+from cluster.machine.schedules.lineage import overwritten_by
+from cluster.machine.state import State
+from cluster.machine.workflows.table import WORKFLOWS
+from quorate.wire.parsing.job_fields import LogicalTimeRequest
+
+ID_DIGITS_MAX = 18
+
+
+def may_use_schedule(state: State, schedule_id: str) -> bool:
+    """Returns whether the schedule exists, and the caller may use it and all of its queues."""
+    row, principal = state.tables.schedules.get(schedule_id), PRINCIPAL.get()
+    if row is None or not schedule_id.startswith(principal.prefix):
+        return False
+    workflow = state.tables.schedule_workflows.find(schedule_id)
+    steps = () if workflow is None else workflow.steps
+    return all(map(principal.sees, {row.spec.queue, *(step.spec.queue for step in steps)}))
+
+
+def origin_of(state: State, request: LogicalTimeRequest | None) -> EventOrigin | None:
+    """Returns the date that has this logical time, or None. Raises ProblemError."""
+    found = _interval_of(state, request, or_overwritten=False)
+    return None if found is None else EventOrigin(found[0], found[1].nominal_ms)
+
+
+def event_origin(
+    state: State, request: LogicalTimeRequest | None, job_id: str
+) -> EventOrigin | None:
+    """Returns the date whose data an event announces, with the step of the sending job. A triggered
+    run announces the date that it overwrites. Raises ProblemError."""
+    if (found := _interval_of(state, request, or_overwritten=True)) is None:
+        return None
+    schedule_id, interval = found
+    is_id = job_id.isascii() and job_id.isdigit() and len(job_id) <= ID_DIGITS_MAX
+    for watcher in state.tables.watched.of(int(job_id)) if is_id else ():
+        if watcher.kind == WORKFLOWS and watcher.id == interval.run_id and watcher.place >= 0:
+            step = state.tables.workflows.by_id[watcher.id].plans[watcher.place]
+            return EventOrigin(schedule_id, interval.nominal_ms, step.id)
+    return EventOrigin(schedule_id, interval.nominal_ms)
+
+
+def _interval_of(
+    state: State, request: LogicalTimeRequest | None, *, or_overwritten: bool
+) -> tuple[str, Interval] | None:
+    if state.level < LEVEL_14 or (logical := logical_time_of(request)) is None:
+        return None
+    schedule_id = with_tenant(logical.schedule_id)
+    ledger = state.tables.ledgers.by_id.get(schedule_id)
+    if ledger is None or not may_use_schedule(state, schedule_id):
+        return None
+    interval = ledger.find(logical.nominal_ms)
+    if interval is None and or_overwritten:
+        interval = next(iter(overwritten_by(ledger, logical.nominal_ms)), None)
+    return None if interval is None else (schedule_id, interval)

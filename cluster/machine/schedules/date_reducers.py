@@ -1,0 +1,35 @@
+"""Applies the commands that record facts about single dates: their inputs, and skips."""
+
+from __future__ import annotations
+
+from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.command_results import DONE, Rejected, Result
+from cluster.machine.effects import Effects
+from cluster.machine.schedules.commands import NoteInput, SkipIntervals
+from cluster.machine.schedules.ledger import Input
+from cluster.machine.schedules.ledger_updates import record_gaps, stored_ledger
+from cluster.machine.schedules.lineage import record_sensed_input
+from cluster.machine.state import State
+
+
+@reduces(NoteInput)
+def note_input(state: State, command: NoteInput, effects: Effects) -> Result:
+    ledger = state.tables.ledgers.by_id.get(command.schedule_id)
+    interval = ledger.find(command.nominal_ms) if ledger is not None else None
+    if ledger is None or interval is None or not interval.run_id:
+        return DONE  # A triggered or forgotten run stands for no date.
+    used = Input(command.upstream_id, command.from_ms, command.until_ms, command.step)
+    return DONE if record_sensed_input(state, (ledger, interval), used) else Rejected.TOO_MANY
+
+
+@reduces(SkipIntervals)
+def skip_intervals(state: State, command: SkipIntervals, effects: Effects) -> Result:
+    row = state.tables.schedules.get(command.schedule_id)
+    if row is None or (ledger := stored_ledger(state, row)) is None:
+        return Rejected.UNKNOWN_SCHEDULE
+    record_gaps(state, row, command.gaps)
+    for interval in map(ledger.find, command.nominals):
+        if interval is not None and interval.is_skippable:
+            interval.note(is_skipped=True)
+    state.schedules_freed[row.id] = None  # With `depends_on_past`, the next date may start.
+    return DONE

@@ -1,0 +1,227 @@
+"""Tracks what the dates of pipelines were built from, from feature level 14 on.
+
+A run *uses* the upstream intervals that its sensors and events have waited for, and with
+`depends_on_past` also the previous interval. When an interval is repeated, the dates that used it
+become *stale*, and so do the dates that used those. Its kept events are withdrawn, so that they
+release nobody early.
+
+Invariant: a date stops being stale only when its run starts again from its first step. A rerun from
+a later step could keep results that came from the old data.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from cluster.machine.base.feature_levels import LEVEL_14
+from cluster.machine.jobs.lifecycle import COMPLETED, RUNNING, SKIPPED
+from cluster.machine.published_event_table import PREFIX, Event
+from cluster.machine.schedules.ledger import (
+    INPUT_RUNS_MAX,
+    INPUTS_MAX,
+    TRIGGERED,
+    Input,
+    Interval,
+    Ledger,
+)
+from quorate.wire.schedule_logical_time import LogicalTime
+
+if TYPE_CHECKING:
+    from cluster.machine.state import State
+    from cluster.machine.workflows.table import Workflow
+
+Date = tuple[Ledger, Interval]
+
+
+def date_of_workflow(state: State, flow: Workflow) -> Date | None:
+    """Return the interval whose latest run this workflow is. Below level 14, return None."""
+    ledger = state.tables.ledgers.by_id.get(flow.schedule_id)
+    if ledger is None or flow.logical is None or state.level < LEVEL_14:
+        return None
+    interval = ledger.find_run(flow.id, flow.logical.nominal_ms)
+    return None if interval is None or interval.kind == TRIGGERED else (ledger, interval)
+
+
+def _time_of(ledger: Ledger, interval: Interval) -> LogicalTime:
+    return LogicalTime(
+        interval.nominal_ms, interval.start_ms, interval.timezone, ledger.schedule_id
+    )
+
+
+# -- recording inputs ------------------------------------------------------------------------------
+
+
+def record_input(state: State, date: Date, new: Input) -> bool:
+    """Record that a date has used these upstream intervals. Return False if it has too many."""
+    ledger, interval = date
+    upstream = state.tables.ledgers.by_id.get(new.schedule_id)
+    used = upstream.overlapping(new.from_ms, new.until_ms) if upstream is not None else []
+    inputs = {(each.schedule_id, each.step): each for each in interval.facts.inputs}
+    old = inputs.get((new.schedule_id, new.step), new)
+    run_ids = {*old.run_ids, *(each.run_id for each in used if each.run_id)}
+    inputs[new.schedule_id, new.step] = replace(
+        new,
+        from_ms=min(old.from_ms, new.from_ms),
+        until_ms=max(old.until_ms, new.until_ms),
+        run_ids=tuple(sorted(run_ids)[-INPUT_RUNS_MAX:]),
+    )
+    if len(inputs) > INPUTS_MAX:
+        return False
+    interval.note(inputs=tuple(inputs.values()))
+    state.tables.ledgers.index_inputs(ledger, interval)
+    outdated = next((each for each in used if each.is_stale), None)
+    if upstream is not None and outdated is not None:
+        _mark_stale(state, [date], _time_of(upstream, outdated))
+    return True
+
+
+def record_sensed_input(state: State, date: Date, new: Input) -> bool:
+    """Like `record_input`, for a sensor. A repetition may have begun since the sensor's check."""
+    if (upstream := state.tables.ledgers.by_id.get(new.schedule_id)) is not None:
+        for each in upstream.overlapping(new.from_ms, new.until_ms):
+            if each.state == RUNNING and not _has_passed(state, each, new.step):
+                _mark_stale(state, [date], _time_of(upstream, each))
+    return record_input(state, date, new)
+
+
+def _has_passed(state: State, interval: Interval, step_id: str) -> bool:
+    flow = state.tables.workflows.by_id.get(interval.run_id)
+    return flow is not None and any(
+        plan.id == step_id and step.state in (COMPLETED, SKIPPED)
+        for plan, step in zip(flow.plans, flow.steps, strict=True)
+    )
+
+
+def record_received_event(state: State, flow: Workflow, event: Event) -> None:
+    """Record that a scheduled workflow has received an event, if another run has sent it."""
+    if event.origin is None or (date := date_of_workflow(state, flow)) is None:
+        return
+    upstream = state.tables.ledgers.by_id.get(event.origin.schedule_id)
+    sender = upstream.find(event.origin.nominal_ms) if upstream is not None else None
+    if upstream is None or sender is None or sender is date[1]:
+        return
+    record_input(state, date, Input(upstream.schedule_id, sender.begin_ms, sender.nominal_ms))
+    if sender.state == RUNNING and sender.facts.reopened_ms > event.sent_ms:
+        _mark_stale(state, [date], _time_of(upstream, sender))
+
+
+# -- staleness -------------------------------------------------------------------------------------
+
+
+def users_of(state: State, date: Date, step_id: str | None = None) -> Iterator[Date]:
+    """Yield the dates that have used this one directly. With `step_id`, leave out those that have
+    only waited for other steps."""
+    ledger, interval = date
+    if ledger.depends_on_past:
+        at = ledger.position(interval.nominal_ms + 1)
+        for later in ledger.intervals[at : at + 1]:
+            if later.start_ms == interval.nominal_ms:
+                yield ledger, later
+    for reader, candidate in state.tables.ledgers.possible_users(ledger.schedule_id, interval):
+        if candidate is not interval and any(
+            each.includes(ledger.schedule_id, interval)
+            and (step_id is None or each.step in ("", step_id))
+            for each in candidate.facts.inputs
+        ):
+            yield reader, candidate
+
+
+def _mark_stale(state: State, dates: list[Date], cause: LogicalTime) -> None:
+    """Mark these dates and everything that was built on them. A date without data only passes the
+    change on."""
+    pending, seen = [(date, cause) for date in dates], set[tuple[str, int]]()
+    while pending:
+        (ledger, interval), cause = pending.pop()
+        key = ledger.schedule_id, interval.nominal_ms
+        passes_on = was_passed_over(interval)
+        if interval.is_stale or key in seen or not (interval.run_id or passes_on):
+            continue
+        seen.add(key)
+        if not passes_on:
+            interval.note(stale_by=cause, is_skipped=False)
+            cause = _time_of(ledger, interval)
+        pending += ((user, cause) for user in users_of(state, (ledger, interval)))
+
+
+def outdate_users(state: State, date: Date, step_id: str | None = None) -> None:
+    """Mark the dates that have used this one as stale. `step_id` is as for `users_of`."""
+    ledger, interval = date
+    has_users = ledger.depends_on_past or state.tables.ledgers.has_users(ledger.schedule_id)
+    if has_users and state.level >= LEVEL_14:
+        _mark_stale(state, [*users_of(state, date, step_id)], _time_of(ledger, interval))
+
+
+def begin_afresh(state: State, date: Date) -> None:
+    """Account for a run that starts from its first step."""
+    ledger, interval = date
+    if interval.extra is not None:
+        interval.note(inputs=(), stale_by=None, is_partial=False)
+    withdraw_events(state, ledger.schedule_id, interval.nominal_ms)
+    outdate_users(state, date)
+    if ledger.depends_on_past:
+        at = ledger.position(interval.nominal_ms) - 1
+        while at >= 0 and was_passed_over(ledger.intervals[at]):
+            at -= 1
+        if at >= 0 and ledger.intervals[at].is_stale:
+            _mark_stale(state, [date], _time_of(ledger, ledger.intervals[at]))
+
+
+def was_passed_over(interval: Interval) -> bool:
+    """Return whether an interval was skipped without a success, and so has no data."""
+    return interval.facts.is_skipped and interval.state != COMPLETED
+
+
+def on_workflow_restarted(state: State, flow: Workflow) -> None:
+    """Account for a workflow that runs all of its steps again."""
+    if (date := date_of_workflow(state, flow)) is not None:
+        begin_afresh(state, date)
+
+
+def on_step_reset(state: State, flow: Workflow, step_index: int) -> None:
+    """Account for a step that runs again. Call this before the step is reset."""
+    if (date := date_of_workflow(state, flow)) is not None:
+        step_id = flow.plans[step_index].id
+        withdraw_events(state, flow.schedule_id, date[1].nominal_ms, step_id)
+        if flow.steps[step_index].state == COMPLETED:
+            outdate_users(state, date, step_id)
+
+
+# -- partial runs ----------------------------------------------------------------------------------
+
+
+def overwritten_by(ledger: Ledger, triggered_ms: int) -> list[Interval]:
+    """Return the intervals whose data a run that was triggered at this time may overwrite: the one
+    before it if that has the same date or has run since, and the one that contains it."""
+    at = ledger.position(triggered_ms)
+    return [
+        each
+        for each in ledger.intervals[max(at - 1, 0) : at + 1]
+        if each.run_id and each.begin_ms < triggered_ms
+        if triggered_ms <= max(each.nominal_ms, each.facts.triggered_ms, each.started_ms - 1)
+    ]
+
+
+def on_partial_run(state: State, ledger: Ledger, triggered_ms: int) -> None:
+    """Account for a triggered run of a pipeline that starts or ends."""
+    if state.level < LEVEL_14 or not ledger.keep:
+        return
+    for each in overwritten_by(ledger, triggered_ms):
+        each.note(is_partial=True, is_skipped=False)
+        outdate_users(state, (ledger, each))
+
+
+# -- events ----------------------------------------------------------------------------------------
+
+
+def withdraw_events(
+    state: State, schedule_id: str, nominal_ms: int, step_id: str | None = None
+) -> None:
+    """Drop the kept events that a date has sent, or only those of one step."""
+    events = state.tables.events
+    for event in events.sent_by(schedule_id, nominal_ms):
+        if event.origin is not None and step_id in (None, event.origin.step):
+            state.timers.forget_key(PREFIX + event.name, event.expires_ms)
+            events.drop(event.name)

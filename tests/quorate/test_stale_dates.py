@@ -1,0 +1,276 @@
+"""Pipelines wait for each other's intervals, and know when their inputs have changed."""
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from datetime import UTC, date, datetime, timedelta
+from typing import Any
+
+import pytest
+
+from cluster.machine import snapshot
+from cluster.machine.invariants import check_invariants
+from quorate import Client, Context, Scheduler, sensors
+from quorate.cli import main
+from quorate.testing import local_node, simulated
+
+pytestmark = pytest.mark.slow
+
+START = datetime(2026, 5, 3, 23, tzinfo=UTC)
+DAY_1, DAY_2, DAY_3 = (date(2026, 5, number) for number in (4, 5, 6))
+WAIT: dict[str, Any] = {"timeout": "20h", "every": "30m"}
+
+
+class Shop:
+    """An application whose steps are logged, and fail or hang on demand."""
+
+    def __init__(self, name: str | None = "shop") -> None:
+        self.app = Scheduler(name=name)
+        self.log: list[str] = []
+        self.broken: set[str] = set()
+        self.slow: set[str] = set()
+
+    async def work(self, step: str, ctx: Context) -> None:
+        name = f"{step} {ctx.nominal_at:%d %H}"
+        await asyncio.sleep(7200 if name in self.slow else 1)
+        if name in self.broken:
+            raise OSError("broken")
+        self.log.append(name)
+
+    def add(self, name: str, cron: str, wait: Any = None, **options: Any) -> None:
+        """Adds the pipeline `NAME_extract` -> `NAME_load`. The first step begins with a sensor."""
+        flow = self.app.workflow(name)
+
+        async def extract(ctx: Context) -> None:
+            if wait is not None:
+                await wait(ctx).wait(**WAIT)
+            await self.work(f"{name}_extract", ctx)
+
+        async def load(ctx: Context) -> None:
+            await self.work(name, ctx)
+
+        first = flow.task(max_retries=0, timeout="5h")(extract)
+        flow.task(after=first, max_retries=0, timeout="5h")(load)
+        self.app.cron(cron, **options)(flow)
+
+    def after(self, upstream: str, **options: Any) -> Any:
+        return lambda ctx: sensors.schedule_run(self.app, upstream, **options)
+
+    @property
+    def schedules(self) -> Any:
+        return self.app.client.schedules
+
+    async def dates(self, name: str, status: str) -> list[date]:
+        items = (await self.schedules.dates(name, status=status)).items
+        return [date.fromisoformat(each.date) for each in reversed(items)]
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[Any]:
+        async with simulated(self.app, seed=1, start=START, nodes=1, workers=1) as world:
+            yield world
+            state = world.cluster.members[0].raft.state
+            check_invariants(snapshot.load(snapshot.dump(state)))
+
+
+@pytest.mark.parametrize("way", ["yesterday", "interval", "default"])
+async def test_a_rollup_waits_for_the_slices_that_cover_its_interval(way: str) -> None:
+    shop = Shop("shop" if way == "default" else None)
+
+    def wait(ctx: Any) -> Any:
+        times = {"yesterday": ctx.run_date - timedelta(1), "interval": ctx.data_interval}
+        return sensors.schedule_run(shop.app, "slices", times.get(way))
+
+    shop.add("slices", "0 */6 * * *")
+    shop.add("rollup", "0 0 * * *", wait)
+    shop.broken = {"slices 05 00"}  # from 18:00 to 24:00
+    async with shop.running() as world:
+        await world.run("28h")
+        assert "rollup 05 00" not in shop.log
+        shop.broken = set()
+        await shop.app.client.dlq.replay()
+        await world.run("1h")
+        assert shop.log[-1] == "rollup 05 00"
+        (used,) = (await shop.schedules.dates("rollup", DAY_2, DAY_2)).items[0].inputs
+        assert (used.schedule_id, used.end) == ("slices", datetime(2026, 5, 5, tzinfo=UTC))
+        assert len(used.run_ids) == (5 if way == "yesterday" else 4)
+
+
+async def test_stale_dates_are_repaired_in_order_across_pipelines() -> None:
+    shop = Shop()
+    shop.add("orders", "0 0 * * *")
+    shop.add("balances", "0 0 * * *", shop.after("orders"), depends_on_past=True)
+    shop.add("report", "0 0 * * *", shop.after("balances"))
+    async with shop.running() as world:
+        await world.run("52h")
+        await shop.schedules.rerun("orders", DAY_2, DAY_2, "load")
+        await world.run("24h")
+        stale = [DAY_2, DAY_3, DAY_3 + timedelta(1)]  # The last one began with stale inputs.
+        assert await shop.dates("balances", "stale") == await shop.dates("report", "late") == stale
+        text = (await shop.schedules.dates("balances", DAY_2, DAY_2)).items[0].text
+        assert "2026-05-05 of orders" in text
+        await shop.schedules.rerun("balances", DAY_2, DAY_2, "load")  # It keeps the old extract.
+        await world.run("1h")
+        await shop.schedules.skip("balances", DAY_3, DAY_3)  # The repair would make it stale again.
+        shop.log.clear()
+        planned = await shop.schedules.rerun_stale("orders", dry_run=True)
+        assert [len(each.dates) for each in planned.schedules] == [3, 3]
+        assert (await shop.schedules.rerun_stale("orders")).schedules == planned.schedules
+        await world.run("2h")
+        loads = [name for name in shop.log if "_" not in name]
+        assert loads[:3] == ["balances 05 00", "balances 06 00", "balances 07 00"]
+        assert sorted(loads[3:]) == ["report 05 00", "report 06 00", "report 07 00"]
+        assert not await shop.dates("balances", "stale") + await shop.dates("report", "stale")
+
+
+async def test_a_rerun_of_all_steps_or_a_skip_settles_a_stale_date() -> None:
+    shop = Shop()
+    shop.add("orders", "0 0 * * *")
+    shop.add("report", "0 0 * * *", shop.after("orders"))
+    async with shop.running() as world:
+        await world.run("28h")
+        world.kill_leader()
+        await world.run("5m")
+        for settle in (shop.schedules.skip, shop.schedules.rerun):
+            await shop.schedules.backfill("orders", DAY_1, DAY_1)
+            await world.run("5m")
+            assert await shop.dates("report", "late") == [DAY_1]
+            await settle("report", DAY_1, DAY_1)
+            await world.run("5m")
+            assert await shop.dates("report", "late") == []
+
+
+async def test_a_sensor_for_one_step_depends_on_that_step_only() -> None:
+    shop = Shop()
+    shop.add("orders", "0 0 * * *")
+
+    @shop.app.cron("0 0 * * *")
+    @shop.app.task()
+    def report() -> None:
+        sensors.schedule_run(shop.app, "orders", step="extract").wait_sync(**WAIT)
+
+    shop.broken = {"orders 04 00"}
+    async with shop.running() as world:
+        await world.run("3h")
+        assert await shop.dates("report", "completed") == [DAY_1]
+        for step, stale in (("load", []), ("extract", [DAY_1])):
+            await shop.schedules.rerun("orders", DAY_1, DAY_1, step)
+            await world.run("1m")
+            assert await shop.dates("report", "stale") == stale
+
+
+async def test_one_step_can_depend_on_its_past() -> None:
+    shop = Shop()
+    flow = shop.app.workflow("totals")
+
+    @flow.task()
+    async def extract(ctx: Context) -> None:
+        await shop.work("extract", ctx)
+
+    @flow.task(after=extract, max_retries=0)
+    async def load(ctx: Context) -> None:
+        await sensors.previous_run(shop.app, "load").wait(**WAIT)
+        await shop.work("load", ctx)
+
+    shop.app.cron("0 0 * * *", max_active_runs=2)(flow)
+    shop.broken = {"load 04 00"}
+    async with shop.running() as world:
+        await world.run("28h")
+        assert shop.log == ["extract 04 00", "extract 05 00"]
+        shop.broken = set()
+        await shop.app.client.dlq.replay()
+        await world.run("1h")
+        assert shop.log[2:] == ["load 04 00", "load 05 00"]
+        await shop.schedules.rerun("totals", DAY_1, DAY_1, "load")
+        assert await shop.dates("totals", "stale") == [DAY_2]
+
+
+def add_producer_and_consumer(shop: Shop) -> None:
+    producer, consumer = shop.app.workflow("producer"), shop.app.workflow("consumer")
+
+    @producer.task(timeout="5h")
+    async def produce(ctx: Context) -> None:
+        await shop.work("produce", ctx)
+        await shop.app.client.events.send(f"sales:{ctx.run_date}")
+
+    @producer.task(after=produce)
+    async def tidy() -> None: ...
+
+    @consumer.task(after=consumer.wait("sales", event="sales:{{ quorate.run_date }}"))
+    async def consume(ctx: Context) -> None:
+        await shop.work("consume", ctx)
+
+    shop.app.cron("0 0 * * *")(producer)
+    shop.app.cron("0 0 * * *")(consumer)
+
+
+@pytest.mark.parametrize("verb", ["backfill", "rerun"])
+async def test_a_repeated_date_withdraws_its_events(verb: str) -> None:
+    shop = Shop(None)
+    add_producer_and_consumer(shop)
+    async with shop.running() as world:
+        await world.run("28h")
+        shop.slow, shop.log = {"produce 04 00"}, []
+        await getattr(shop.schedules, verb)("producer", DAY_1, DAY_2, max_parallel=1)
+        await shop.schedules.backfill("consumer", DAY_1, DAY_2)
+        await world.run("3h")
+        assert Counter(shop.log).total() == 4
+        assert shop.log.index("produce 05 00") < shop.log.index("consume 05 00")
+        assert await shop.dates("consumer", "stale") == []
+
+
+async def test_an_event_stays_if_its_step_is_not_repeated() -> None:
+    shop = Shop(None)
+    add_producer_and_consumer(shop)
+    async with shop.running() as world:
+        await world.run("3h")
+        await shop.schedules.rerun("producer", DAY_1, DAY_1, "tidy")
+        await world.run("1m")
+        assert await shop.dates("consumer", "stale") == [DAY_1]
+        await shop.schedules.rerun_stale("consumer")
+        await world.run("1m")
+        assert shop.log == ["produce 04 00", "consume 04 00", "consume 04 00"]
+        assert await shop.dates("consumer", "stale") == []
+
+
+async def test_a_dry_run_names_the_graph() -> None:
+    shop = Shop()
+    shop.add("orders", "0 0 * * *")
+    async with shop.running() as world:
+        await world.run("2h")
+        for graph in (None, "current", "original"):
+            answer = await shop.schedules.rerun("orders", DAY_1, DAY_1, graph=graph, dry_run=True)
+            assert answer.graph == (graph or "original")
+
+
+async def test_the_command_line_settles_dates(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def run(*words: str) -> str:
+        await asyncio.to_thread(main, ["schedules", *words, "--nodes", url])
+        return "".join(capsys.readouterr())
+
+    async def complete() -> None:
+        for each in (await client.schedules.dates("etl", status="running")).items:
+            await client.workflows.mark(str(each.workflow_id), "a", "completed")
+
+    monkeypatch.setenv("QUORATE_JSON", "0")
+    now = datetime.now(UTC)
+    timezone, today = f"Etc/GMT{now.hour - 12:+}", str(now.date())  # It is noon there.
+    async with local_node() as url, Client(url) as client:
+        workflow = {"name": "w", "steps": [{"id": "a", "name": "t"}]}
+        await client.schedules.put(
+            "etl", schedule="0 2 * * *", timezone=timezone, workflow=workflow
+        )
+        assert f"backfill of the date {today}" in await run("trigger", "etl", "--last-complete")
+        await complete()
+        assert "only a partial interval" in await run("trigger", "etl", "--dry-run")
+        assert "with --last-complete" in await run("trigger", "etl", "--allow-partial")
+        await complete()
+        assert "completed, partial" in await run("dates", "etl", "--status", "stale")
+        assert today in await run("list", "--late")
+        assert "or --stale" in await run("rerun", "etl", "--all")
+        assert "Leave out --from" in await run("rerun", "etl", "--stale", "--from", "a")
+        assert f"etl: {today}\nDry run" in await run("rerun", "etl", "--stale", "--dry-run")
+        assert await run("skip", "etl", today, today) == f"Skipped {today}.\n"
+        assert "No stale date" in await run("rerun", "etl", "--stale")
