@@ -274,3 +274,44 @@ async def test_the_command_line_settles_dates(
         assert f"etl: {today}\nDry run" in await run("rerun", "etl", "--stale", "--dry-run")
         assert await run("skip", "etl", today, today) == f"Skipped {today}.\n"
         assert "No stale date" in await run("rerun", "etl", "--stale")
+
+
+async def test_the_original_graph_does_not_feed_a_function_with_other_inputs() -> None:
+    def release(converts: bool) -> Scheduler:
+        app = Scheduler(name="shop")
+        flow = app.workflow("sales")
+
+        @flow.task()
+        async def extract() -> int:
+            return 1
+
+        async def convert(extract: int) -> int:
+            return 100 * extract
+
+        async def load_converted(convert: int) -> None:
+            loaded.append(convert)
+
+        async def load(extract: int) -> None:
+            loaded.append(100 * extract)
+
+        load_converted.__name__ = "load"
+        before: Any = flow.task(after=extract)(convert) if converts else extract
+        function: Any = load_converted if converts else load
+        flow.task(after=before)(function)
+        app.cron("0 0 * * *")(flow)
+        return app
+
+    loaded: list[int] = []
+    async with simulated(release(True), seed=1, start=START, nodes=1, workers=1) as world:
+        schedules = world.cluster.app.client.schedules
+        await world.run("2h")
+        world.cluster.app = release(False)
+        world.cluster.app.use_nodes(world.cluster.urls)
+        world.kill_worker()
+        await world.run("5m")
+        await schedules.rerun("sales", DAY_1, DAY_1, "load", graph="original")
+        await world.run("5m")
+        assert loaded == [100]
+        await schedules.rerun("sales", DAY_1, DAY_1, "load")
+        await world.run("5m")
+        assert loaded == [100, 100]

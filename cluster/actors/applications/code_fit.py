@@ -16,7 +16,12 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
-from cluster.actors.applications.graph_differences import Differences, Graph, compare
+from cluster.actors.applications.graph_differences import (
+    Differences,
+    Graph,
+    compare,
+    expects_other_inputs,
+)
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, DataKeys
 from cluster.machine.applications.tables import ChosenGraphs, Version
 from cluster.machine.base.tenant_row_quotas import prefix_owner
@@ -199,10 +204,11 @@ class CodeFit:
             lane = plan.spec.queue, plan.spec.name
             problems = (self._foreign_problem(version, owner, *lane) for owner in owners)
             return next(filter(None, problems), "")
-        if plan.teardown_of is None:
+        is_chosen = flow.id in self._state().tables[ChosenGraphs].by_id
+        if plan.teardown_of is None and not is_chosen:
             return self.run_problem(version, flow)
         graph = version.outline.graphs.get(flow.name)  # A teardown is owed, whatever else changes.
-        if graph is None or flow.id in self._state().tables[ChosenGraphs].by_id:
+        if graph is None or (is_chosen and not expects_other_inputs(graph, flow.plans, plan)):
             return ""
         return self.differences(version, flow, graph).changed.get(index, "")
 

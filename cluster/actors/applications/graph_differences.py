@@ -110,6 +110,12 @@ def _changed_steps(
             yield index, describe_change(plan.id, run, code, "in the run", "in the code")
 
 
+def expects_other_inputs(graph: Graph, plans: Sequence[StepPlan], plan: StepPlan) -> bool:
+    """Return whether the code's function of a step would misread what the run passes to it."""
+    code, run = graph.get(plan.id), outline_of(plans, plan)
+    return code is not None and code.task == run.task and code.inputs != run.inputs
+
+
 def describe_change(step_id: str, old: StepCode, new: StepCode, then: str, now: str) -> str:
     """Describe how a step has changed. `then` and `now` name the two sides, as in "in the run"."""
     aspects = (
