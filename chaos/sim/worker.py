@@ -134,6 +134,7 @@ class SimWorker:
             "name": spec.name, "slots": spec.slots, "queues": spec.queues, "tasks": spec.tasks,
             "labels": spec.labels, "worker_id": f"w{self.worker_id}" if self.worker_id else None,
             "running": list(dict.fromkeys([*self.running, *self.results.held])),
+            "speaks": ["returns"],
         }  # fmt: skip
         connection.send(("register", offer))
 

@@ -37,6 +37,7 @@ from cluster.api.http.query_decoding import check_path_parameters, decode_query
 from cluster.api.http.request_body_decoding import BodyDecoder, encode_json
 from cluster.api.http.secret_references_in_body import needs_resolving, resolved_body
 from cluster.machine.audit.trail import NoteAct
+from cluster.machine.broker_records import records_of
 from cluster.machine.command_results import Rejected
 from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX, PRINTABLE
 
@@ -64,6 +65,8 @@ HISTORY_TEXT = (
 SERVICES = web.AppKey("services", Services)
 # The cluster's secret during a request, with which `job_id_of` reads public ids.
 PUBLIC_ID_SECRET = ContextVar("public_id_secret", default="")
+# The jobs of the Celery tasks that a request names, by task id.
+TASK_JOBS = ContextVar[Mapping[str, int] | None]("task_jobs", default=None)
 # The size limit of a body, not counting its payload, except on `large` routes. A body of this size
 # is decoded without a noticeable pause.
 BODY_BYTES_MAX = 2 << 20
@@ -341,6 +344,24 @@ def route_locations() -> tuple[RouteLocation, ...]:
     return tuple(RouteLocation(methods.split(","), path, module) for methods, path, module in rows)
 
 
+def _job_ids_in(call: ApiRequest[Any, Any]) -> list[str | int]:
+    job_id = call.request.match_info.get("job_id")
+    return [job_id] if job_id else getattr(call.body, "ids", None) or []
+
+
+def _may_name_tasks(call: ApiRequest[Any, Any]) -> bool:
+    """Returns whether the request may name Celery tasks. Only Celery stores records, so on other
+    clusters an unknown id costs no search."""
+    has_records = bool(records_of(call.services.raft.state).by_name)
+    return has_records and not all(str(each).isdecimal() for each in _job_ids_in(call))
+
+
+async def _jobs_of_tasks(call: ApiRequest[Any, Any]) -> dict[str, int]:
+    from cluster.api.broker.task_ids import jobs_of_tasks
+
+    return await jobs_of_tasks(call.services, _job_ids_in(call))
+
+
 class EndpointHandler:
     """The aiohttp handler of one endpoint. Middlewares read its `endpoint` attribute.
 
@@ -383,6 +404,7 @@ class EndpointHandler:
     async def serve(self, request: web.Request) -> web.StreamResponse:
         endpoint = self.endpoint
         PUBLIC_ID_SECRET.set(self._services.raft.state.public_id_secret)
+        TASK_JOBS.set(None)
         if endpoint.path_parameters:
             check_path_parameters(request.match_info, endpoint.path_parameters)
         if endpoint.fills_memory:
@@ -418,6 +440,8 @@ class EndpointHandler:
 
     async def _answer(self, call: ApiRequest[Any, Any]) -> web.StreamResponse:
         endpoint = self.endpoint
+        if _may_name_tasks(call):
+            TASK_JOBS.set(await _jobs_of_tasks(call))
         if endpoint.is_leader_only:
             call.proof = LeadershipProof(self._services.raft, self._services.proposer)
             handler: Callable[[Any], Awaitable[Any]] = (

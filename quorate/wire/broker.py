@@ -12,6 +12,7 @@ from .parsing.job_fields import YEAR_SECONDS
 NAME_CHARACTERS_MAX = 1_000
 ITEMS_MAX = 500
 PREFIXES_MAX = 10
+TASK_ID = "task_id"  # The metadata by which the jobs of a Celery task are found.
 ANNOUNCEMENTS = "records"  # The topic of announced records. Their names are the routing keys.
 
 Name = Annotated[str, Meta(min_length=1, max_length=NAME_CHARACTERS_MAX)]

@@ -60,6 +60,7 @@ class PurgedQueue(Answer):
 
 class PurgeQueueRequest(Request):
     undo: PreviousUndoId = None
+    only_ready: Annotated[bool, Meta(description="Spares the jobs that are not due yet.")] = False
 
 
 class QueuePauseRequest(Request):

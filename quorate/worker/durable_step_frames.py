@@ -211,6 +211,7 @@ class JobLease:
         )  # Half the TTL. A longer silence puts the lease in doubt.
         self._last_frame_at = 0.0
         self._lapsed_at = -math.inf  # the end of the last silence that was too long
+        self.recoveries = 0  # how often the cluster has confirmed the lease after a doubt
 
     def note_frame(self, at: float) -> None:
         """Records that a frame arrived from the node at the time `at`. After a long silence the
@@ -222,6 +223,7 @@ class JobLease:
     def confirmed(self, asked_at: float, ttl_seconds: float) -> None:
         """Renews the lease from `asked_at`, the time of a request to which the cluster has
         responded with the jobs that this worker has lost."""
+        self.recoveries += not self.is_unbroken(asked_at)
         self._max_silence_seconds = (
             ttl_seconds / 2
         )  # Heartbeats in both directions are more frequent.
@@ -237,8 +239,10 @@ class JobLease:
 
     def is_unbroken(self, now: float) -> bool:
         """Returns whether there was no doubt since the registration. Any thread may call it."""
-        is_recent = now - self._last_frame_at <= self._max_silence_seconds
-        return is_recent and self._lapsed_at == -math.inf
+        return self.is_in_contact(now) and self._lapsed_at == -math.inf
+
+    def is_in_contact(self, now: float) -> bool:
+        return self.is_connected and now - self._last_frame_at <= self._max_silence_seconds
 
     def since(self) -> float:
         """Returns the time at which to assume that the worker owned a job that arrives now. It lies

@@ -17,6 +17,7 @@ from ..wire.frames import (
     ORIGINS,
     PIECES,
     PUBLIC_IDS,
+    RETURNS,
     SECRETS,
     STEPS,
     STORED,
@@ -29,7 +30,7 @@ from ..wire.parsing.trace_ids import TRACES
 
 CAPABILITIES = [
     COLUMNS, NULLS, MEMBERS, CHECKPOINTS, WHOLE_LOGS, TRACES, ORIGINS, WAKING, PIECES, MEASURES,
-    STEPS, CAP_USAGE, SECRETS, STORED, PUBLIC_IDS,
+    STEPS, CAP_USAGE, SECRETS, STORED, PUBLIC_IDS, RETURNS,
 ]  # fmt: skip
 
 AttemptKey = Attempt

@@ -125,6 +125,8 @@ class JobFeed:
         self._cancellations: set[asyncio.Task[None]] = set()
         self._cancelling = asyncio.Semaphore(8)
         self._watchdog = Watchdog()
+        if has_watchdog:  # Under gevent, only the main thread can start a process.
+            self._watchdog.start_process()
         thread.run(self._set_up(has_watchdog))
 
     async def _set_up(self, has_watchdog: bool) -> None:
@@ -154,9 +156,10 @@ class JobFeed:
         self._call(self._confirm)
         return True
 
-    def acknowledge(self, key: AttemptKey, checkpoint: bytes) -> None:
-        """Makes room for another job. If this attempt is lost, the next one gets `checkpoint`."""
-        self._call(self._acknowledge, key, checkpoint)
+    def acknowledge(self, key: AttemptKey, checkpoint: bytes, *, makes_room: bool = True) -> None:
+        """Saves `checkpoint`, which the next attempt gets if this one is lost. With `makes_room`,
+        the job no longer counts against the prefetch limit."""
+        self._call(self._acknowledge, key, checkpoint, makes_room)
 
     def complete(self, key: AttemptKey, output: bytes | None) -> None:
         self._call(self._end, key, self._reports.add_success, output, None)
@@ -232,9 +235,10 @@ class JobFeed:
             self._receiver.prefetched.remove(key)
             self._reports.credit(1)
 
-    def _acknowledge(self, key: AttemptKey, checkpoint: bytes) -> None:
+    def _acknowledge(self, key: AttemptKey, checkpoint: bytes, makes_room: bool = True) -> None:
         if key in self._receiver.held:
-            self._free(key)
+            if makes_room:
+                self._free(key)
             self._reports.checkpoints.put(key, checkpoint)
 
     def _end(self, key: AttemptKey, report: Callable[..., None], *details: Any) -> None:

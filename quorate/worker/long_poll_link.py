@@ -232,6 +232,11 @@ class PollLink:
             registration = read(response.body, RegisteredAnswer)
             identity.worker_id = self._parts.runner.worker_id = registration.worker_id
             self._ttl_seconds = max(0.3, registration.ttl_seconds)
+            lease = self._parts.reports.steps.hold
+            if previous_id is None:
+                lease.confirmed(asyncio.get_running_loop().time(), self._ttl_seconds)
+            else:
+                lease.lost()  # The next heartbeat tells which attempts the worker has kept.
             self._parts.watchdog.registered(
                 registration.worker_id,
                 self._transport.nodes,

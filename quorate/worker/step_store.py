@@ -54,6 +54,7 @@ TRY_SECONDS = 20.0
 UPGRADE_SECONDS = 30.0  # the retry delay while the cluster's feature level is too low
 UPGRADE_ATTEMPTS_MAX = 120  # Later attempts that cannot save steps use a retry.
 PAUSE_SECONDS = 0.5
+LAPSED_TRIES_MAX = 20  # A connection that survives a silence is never confirmed.
 LOG_AGAIN_SECONDS = 30.0  # between warnings; every waiting function retries by itself
 SERVER_ERROR = 500
 # Concurrent requests. More would mean smaller batches, and a third more cost per step.
@@ -318,7 +319,7 @@ class StepLink:
             for each in pending_moves
         ]
         try:
-            answers = await self._post(moves)
+            answers = await self._post_until_certain(moves)
             answered = [*zip(pending_moves, answers, strict=True)]
             for pending, answer in reversed(answered):
                 if answer.code == AGAIN:
@@ -339,6 +340,21 @@ class StepLink:
         if not is_shown or not isinstance(move.value, msgspec.Raw):
             return move
         return replace(move, value=msgspec.Raw(self.outbox.mask.json(bytes(move.value))))
+
+    async def _post_until_certain(self, moves: list[Move]) -> list[MoveAnswer]:
+        """Posts the moves. A worker that was declared lost may get its attempts back when it
+        registers again, so a refusal as stale is final only while its registration is certain."""
+        lease, tries = self.outbox.hold, 0
+        while True:
+            recoveries, answers = lease.recoveries, await self._post(moves)
+            if all(answer.code != "stale_attempt" for answer in answers):
+                return answers
+            now = asyncio.get_running_loop().time()
+            tries = tries + 1 if lease.is_in_contact(now) else 0
+            is_certain = lease.is_unbroken(now) or tries > LAPSED_TRIES_MAX
+            if is_certain and recoveries == lease.recoveries:
+                return answers
+            await asyncio.sleep(PAUSE_SECONDS)
 
     async def _post(self, moves: list[Move]) -> list[MoveAnswer]:
         """Posts the moves, retrying on transient errors. If the request is invalid, each move is

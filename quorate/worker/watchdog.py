@@ -59,10 +59,12 @@ class Watchdog:
 
     def start(self) -> None:
         """Starts the watchdog process. Call it in a running loop."""
-        self._start()
+        if self._process is None:
+            self.start_process()
         self._tick()
 
-    def _start(self) -> None:
+    def start_process(self) -> None:
+        """The part of `start` that needs no loop, and under gevent needs the main thread."""
         if not sys.executable:  # an embedded interpreter
             return
         arguments = [sys.executable, "-I", "-S", str(PROGRAM), str(os.getpid()), self.mark]
@@ -77,7 +79,7 @@ class Watchdog:
                 stdout=subprocess.DEVNULL,
                 pass_fds=(calls_descriptor,) if calls_descriptor >= 0 else (),
             )
-        except OSError as error:
+        except (OSError, TypeError) as error:  # gevent raises TypeError in another thread.
             logger.warning(
                 "the watchdog process could not start, so a task that blocks the event "
                 "loop may make the cluster treat this worker as lost: %s",
@@ -174,7 +176,7 @@ class Watchdog:
             "the watchdog process has exited; starting another one to watch this worker's event "
             "loop"
         )
-        self._start()
+        self.start_process()
 
     def _detach_process(self) -> None:
         process, self._process = self._process, None

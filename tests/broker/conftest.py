@@ -9,17 +9,19 @@ import subprocess
 import sys
 import time
 import uuid
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
 import pytest
 
-from chaos.live.processes import ROOT, LocalCluster
+from chaos.live.processes import ROOT, LocalCluster, free_ports
 from quorate import SyncClient
 from quorate.clients.sync import LoopThread
-from tests.e2e.conftest import FLAGS
+from tests.e2e.conftest import FLAGS, SHORT_TTL
+
+from .relay import Relay
 
 T = TypeVar("T")
 PATIENCE = 90
@@ -43,8 +45,10 @@ class Nodes:
 
 
 @contextmanager
-def running_nodes(folder: Path, count: int = 1, *flags: str) -> Iterator[Nodes]:
-    cluster = LocalCluster(folder, count, [*FLAGS, *flags])
+def running_nodes(
+    folder: Path, count: int = 1, *flags: str, ports: Sequence[int] = ()
+) -> Iterator[Nodes]:
+    cluster = LocalCluster(folder, count, [*FLAGS, *flags], http_ports=ports)
     thread = LoopThread(cluster.kill)
     try:
         thread.run(cluster.__aenter__())
@@ -54,15 +58,30 @@ def running_nodes(folder: Path, count: int = 1, *flags: str) -> Iterator[Nodes]:
         thread.stop()
 
 
+@contextmanager
+def relayed_node(folder: Path) -> Iterator[tuple[Nodes, Relay]]:
+    """Runs one node that gives the address of a relay as its own."""
+    port, relay_port = free_ports(2)
+    flags = [*SHORT_TTL, "--advertise-http", f"127.0.0.1:{relay_port}"]
+    flags += ["--worker-reconnect-grace-seconds", "2"]
+    with (
+        closing(Relay(relay_port, port)) as relay,
+        running_nodes(folder, 1, *flags, ports=[port]) as nodes,
+    ):
+        yield nodes, relay
+
+
 class Project:
     """The application of `project.py` in a namespace of its own, with its processes."""
 
-    def __init__(self, client: SyncClient, url: str, folder: Path) -> None:
+    def __init__(self, client: Any, url: str, folder: Path) -> None:
         pytest.importorskip("celery")
         from .project import make_app
 
         self.name = uuid.uuid4().hex[:8]
         self.url = url.replace("?", f"/{self.name}?") if "?" in url else f"{url}/{self.name}"
+        if url.startswith("redis"):  # Each project has its own server.
+            self.url = url
         self.client, self.folder, self.app = client, folder, make_app(self.url)
         self.queue = f"{self.name}:celery"
         self._processes: list[subprocess.Popen[bytes]] = []
@@ -113,14 +132,16 @@ class Project:
         for process in self._processes:
             self.kill(process)
         self.app.close()
-        for log in sorted(self.folder.glob("celery-*.log")):
+        for log in sorted(self.folder.glob("celery-*.log")) if self.client else ():
             print(log.name, log.read_text()[-3000:])  # Pytest shows it for a failed test.
 
 
 @pytest.fixture(scope="package")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
     pytest.importorskip("celery")
-    with running_nodes(tmp_path_factory.mktemp("nodes")) as started:
+    with running_nodes(
+        tmp_path_factory.mktemp("nodes"), 1, "--celery-lost-seconds", "1"
+    ) as started:
         yield started
 
 

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import ctypes
 import json
 import os
 import time
 from pathlib import Path
 from typing import Any
 
-from celery import Celery, shared_task
-from celery.exceptions import Ignore, Reject
+from celery import Celery, shared_task, signals
+from celery.exceptions import Ignore, Reject, WorkerLostError
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
@@ -32,6 +33,15 @@ if "BROKER" in os.environ:
         Queue("video", Exchange("media", "topic"), "video.#"),
         Broadcast("everybody"),
     ]
+
+    @signals.task_revoked.connect
+    def note_revoked(request: Any, **_: Any) -> None:
+        note(f"revoked:{request.id}")
+
+    @signals.task_failure.connect
+    def note_lost(exception: Exception, args: Any, **_: Any) -> None:
+        if isinstance(exception, WorkerLostError):
+            Path(os.environ["FOLDER"], f"lost-{args[0]}").touch()
 
 
 def note(text: object) -> None:
@@ -69,6 +79,36 @@ def _hold(name: str) -> str:
 
 hold = shared_task(name="hold")(_hold)
 hold_late = shared_task(name="hold_late", acks_late=True)(_hold)
+
+
+@shared_task(name="hold_gil", acks_late=True)
+def hold_gil(seconds: int) -> None:
+    note("gil")
+    ctypes.PyDLL(None).sleep(seconds)
+
+
+def _step(
+    self: Any,
+    given: Any = 0,
+    *,
+    add: int,
+    seconds: float,
+    fails: bool = False,
+    retries: int = 0,
+    not_before: float = 0,
+) -> Any:
+    """The task of the generated programs."""
+    note(f"{'early' if time.time() < not_before - 0.05 else 'ran'}:{self.request.id}")
+    time.sleep(seconds)
+    if self.request.retries < retries:
+        raise self.retry(countdown=0.1)
+    if fails:
+        raise ValueError(add)
+    return [given, add]
+
+
+step = shared_task(name="step", bind=True, max_retries=2)(_step)
+step_late = shared_task(name="step_late", bind=True, max_retries=2, acks_late=True)(_step)
 
 
 @shared_task(name="detour", bind=True, acks_late=True)

@@ -105,7 +105,7 @@ def test_a_countdown_waits_in_the_cluster(served: Project) -> None:
     assert served.jobs(result)[0].reason == "scheduled"
     (listed,) = served.app.control.inspect(timeout=PATIENCE, limit=1).scheduled().values()
     assert [each["request"]["id"] for each in listed] == [result.id]
-    assert served.app.control.purge() == 1
+    served.client.jobs.cancel(result.id)
 
 
 def test_revoked_and_expired_tasks_are_cancelled_jobs(served: Project) -> None:

@@ -36,6 +36,7 @@ def test_only_tasks_with_acks_late_or_unstarted_ones_run_after_a_kill(project: P
     with pytest.raises(WorkerLostError):
         early.get(PATIENCE)
     assert project.runs() == ["early", "late", "late"]
+    until((project.folder / "lost-early").exists)  # The signal `task_failure` was sent.
     project.client.jobs.retry(project.ended_job(early).id)
     assert project.ended_job(early).status == "completed"
 

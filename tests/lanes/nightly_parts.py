@@ -71,6 +71,7 @@ def all_parts() -> list[Part]:
     rig = "tests/chaos/test_production.py"
     inputs = "tests/conformance/test_conformance_inputs.py"
     recovery = "tests/sim/test_recovery_seeds.py"
+    same_as_redis = "tests/broker/test_same_as_redis.py"
     quarters = "tests/sim/test_quarters.py"
     scaling = "tests/sim/test_scaling.py"
     full_node = "tests/bench/test_full_node.py"
@@ -89,7 +90,8 @@ def all_parts() -> list[Part]:
         Part("machine", ["tests/machine"]),
         Part("api", ["tests/api"]),
         Part("sdk", ["tests/quorate"]),
-        Part("celery", ["tests/broker"]),
+        Part("celery", ["tests/broker", *_ignoring([same_as_redis])]),
+        *in_shards(2, Part("celery-programs", [same_as_redis])),
         Part("e2e", ["tests/e2e"]),
         *in_shards(2, Part("full-node", [full_node])),
         Part("bench", ["tests/bench", *_ignoring([full_node])]),

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from cluster.machine.invariants import check_invariants
-from quorate import Scheduler
+from quorate import Context, Scheduler
 from tests.quorate.observed_nodes import ObservedCluster, ObservedWorker, simulation
 
 
@@ -128,3 +128,31 @@ async def test_a_returning_worker_drops_an_attempt_whose_job_has_moved_on(
         await asyncio.sleep(1)
     assert await handle.result() == ("new" if meanwhile == "edited" else "old")
     assert (len(starts), cluster.job(handle.id)["attempt"]) == (2, 2)
+
+
+@pytest.mark.parametrize("protocol", ["stream", "poll"])
+@pytest.mark.parametrize("step_seconds", [5, 13, 40])
+@simulation()
+async def test_a_durable_function_outlasts_the_silence_of_its_worker(
+    cluster: ObservedCluster, protocol: str, step_seconds: int
+) -> None:
+    starts: list[str] = []
+
+    async def step(name: str) -> None:
+        starts.append(name)
+        await asyncio.sleep(step_seconds)
+
+    @cluster.app.task()
+    async def order(ctx: Context) -> None:
+        await ctx.run("pay", step, "pay")
+        await ctx.run("ship", step, "ship")
+
+    worker = await cluster.start_worker(protocol=protocol)
+    handle = await order.submit()
+    await cluster.until(lambda: starts)
+    with cut_off(cluster, worker):
+        await cluster.until(lambda: not cluster.workers)
+        await asyncio.sleep(5)
+    await handle.result()
+    assert cluster.job(handle.id)["failures"] == 0
+    assert starts == ["pay", "ship"]

@@ -143,10 +143,10 @@ def keep_missing_assignments(patch: pytest.MonkeyPatch) -> None:
     original = WorkerRegistry.register
 
     async def register(
-        self: WorkerRegistry, spec: Any, known_id: int, running: Any, sink: Any
+        self: WorkerRegistry, spec: Any, known_id: int, running: Any, sink: Any, **options: Any
     ) -> Any:
         claimed = dict.fromkeys([*running, *self.held_attempts(known_id).items()])
-        return await original(self, spec, known_id, list(claimed), sink)
+        return await original(self, spec, known_id, list(claimed), sink, **options)
 
     patch.setattr(WorkerRegistry, "register", register)
 

@@ -134,7 +134,9 @@ class PollingWorkers:
         when it was declared lost under `former_id`."""
         if former_id in self._raft.state.tables.workers:
             former_id = 0
-        worker_id, _ = await self._registry.register(spec, former_id, [*running], PollSink())
+        worker_id, _ = await self._registry.register(
+            spec, former_id, [*running], PollSink(), reclaims=True
+        )
         return worker_id
 
     async def poll(

@@ -151,10 +151,17 @@ class WorkerRegistry:
     # -- registration ----------------------------------------------------------------------------
 
     async def register(
-        self, spec: WorkerSpec, known_id: int, running: Attempts, sink: WorkerSink
+        self,
+        spec: WorkerSpec,
+        known_id: int,
+        running: Attempts,
+        sink: WorkerSink,
+        *,
+        reclaims: bool = False,
     ) -> tuple[int, Attempts]:
         """Register or reconnect a worker. Return its id, and the attempts in `running` that it no
-        longer owns. A worker that was declared lost keeps the attempts whose jobs still wait."""
+        longer owns. With `reclaims`, a worker that was declared lost keeps the attempts whose jobs
+        still wait."""
         proof = LeadershipProof(self._raft, self._proposer)
         held_before, claimed = self.held_attempts(known_id), set[tuple[int, int]]()
         stale, still_held = list[tuple[int, int]](), set[int]()
@@ -172,7 +179,7 @@ class WorkerRegistry:
             await proof.confirm()
         except (ReadError, OutcomeUnknown):  # Retrying is safe, because registration is idempotent.
             raise NotLeader(None) from None
-        if stale and known_id:
+        if reclaims and stale and known_id:
             stale = await self._reclaim(worker_id, known_id, stale)
         self._require_leader()  # A session must not outlive this leadership.
         old = self.sessions.get(worker_id)

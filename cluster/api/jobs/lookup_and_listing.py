@@ -25,7 +25,7 @@ from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import restrict_to_visible
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.tenant_name_prefixes import with_tenant
-from cluster.api.endpoint_framework import HISTORY_HEADER, PUBLIC_ID_SECRET
+from cluster.api.endpoint_framework import HISTORY_HEADER, PUBLIC_ID_SECRET, TASK_JOBS
 from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.job_rendering import render_job
@@ -113,11 +113,14 @@ def unknown_job(
 
 
 def job_id_of(text: str | int) -> int | None:
-    """Parses a job's number or public id from user input. Returns None if it is neither."""
+    """Parses a job's number, its public id or the id of its Celery task from user input. Returns
+    None if it is none of them."""
     if isinstance(text, int):
         return text if 0 < text < ID_MAX else None
     if text.isascii() and text.isdigit() and len(text) <= ID_DIGITS_MAX:
         return int(text)
+    if (task_jobs := TASK_JOBS.get()) and text in task_jobs:
+        return task_jobs[text]
     from quorate.wire.public_ids import cipher_of
 
     secret = PUBLIC_ID_SECRET.get()

@@ -353,7 +353,11 @@ class WorkerConnection:
             await asyncio.sleep(0)
         self._note_capabilities(offer.speaks)
         self.worker_id, attempts_to_drop = await self._registry.register(
-            spec, previous_id, running, self
+            spec,
+            previous_id,
+            running,
+            self,
+            reclaims=self._runs_celery or wire.RETURNS in offer.speaks,
         )
         self._registry.note_api_key(self.worker_id, PRINCIPAL.get().id)
         self._committer = ResultCommitter(

@@ -11,6 +11,7 @@
     broadcasts    sends and receives control messages and events
     backend       stores and awaits results; `chords` counts the members of chords
     beat          lets several `celery beat` processes send each run once
+    revocations   makes a revoke outlast the workers that heard it
     worker_hooks  connects the transport to a Celery worker
     unknown_tasks logs the waiting tasks that no worker has registered
     cluster       the URL, the HTTP client and the errors
@@ -18,6 +19,7 @@
 Invariants:
 
 * A job is running until its task has ended, even if Celery acknowledges the message earlier.
+* The queue decides whether a message is durable, not the message's delivery mode.
 * Every write can be repeated after a lost response without a second effect.
 * Celery's code runs only in Celery's threads, never on the background event loop.
 """

@@ -7,7 +7,9 @@ make room, the backend reads the result from the job's history instead.
 
 from __future__ import annotations
 
+import logging
 import time
+import uuid
 from collections.abc import Callable, Iterable, Iterator
 from datetime import UTC, datetime
 from itertools import islice
@@ -33,18 +35,23 @@ from .cluster import (
     Cluster,
     ConnectionFailed,
     Refused,
+    as_json,
     is_denied,
     label,
     split_key,
     with_key,
 )
-from .messages import JSON, TASK_ID, embed, extract
+from .messages import JSON, SMALL_BYTES, embed, extract
+
+logger = logging.getLogger("quorate.broker")
 
 Meta = dict[str, Any]
 
 BARE_URL = "quorate://"
 WAIT_SECONDS = 1.0  # between two calls of `on_interval`, as with Redis
 LOOKUPS_MAX = 20  # unsuccessful searches of the history between two waits
+PART_CHARACTERS = 200_000
+CHILD_RECORDS = "quorate_child_records"  # The key of a state whose children have their own records.
 FORGOTTEN = Raw(b'""')  # Unlike a missing record, this does not lead to the history.
 
 
@@ -144,20 +151,43 @@ class Backend(KeyValueStoreBackend):
         """A success is final, so that a duplicate run cannot replace it."""
         meta = self._get_result_meta(result, state, traceback, request)
         meta["task_id"] = bytes_to_str(task_id)
+        if len(encoded := self.encode(meta)) > SMALL_BYTES and meta.get("children"):
+            encoded = self.encode(self._with_children_apart(meta))
         self.set(
             self.get_key_for_task(task_id),
-            self.encode(meta),
+            encoded,
             final=state == states.SUCCESS,
             announce=state not in states.READY_STATES,
         )
         return result
+
+    def _with_children_apart(self, meta: Meta) -> Meta:
+        """Stores the list of a task's children in parts, because it has no bound. Each part is
+        text, because one child can be a group of any size."""
+        text, run = json.encode(meta["children"]).decode(), uuid.uuid4().hex
+        parts = [text[at : at + PART_CHARACTERS] for at in range(0, len(text), PART_CHARACTERS)]
+        keys = [f"celery-children-{run}-{number}" for number in range(len(parts))]
+        for key, part in zip(keys, parts, strict=True):
+            self.cluster.write(wire.NewRecord(self.name_of(key), as_json(part), self._ttl))
+        return {**meta, "children": [], CHILD_RECORDS: keys}
+
+    def _load_children(self, meta: Meta) -> None:
+        parts = [self.cluster.read_json(self.name_of(key)) for key in meta.pop(CHILD_RECORDS)]
+        if None in parts:
+            logger.warning("The list of the children of task %s was evicted", meta["task_id"])
+            meta["children"] = None
+        else:
+            meta["children"] = json.decode("".join(parts))
 
     def _forget(self, task_id: str) -> None:
         name = self.record_name(task_id)
         self.cluster.write(wire.NewRecord(name, FORGOTTEN, self._ttl), delete=[name])
 
     def _meta_of(self, payload: Raw) -> Meta | None:
-        return self.decode_result(data) if (data := extract(payload)) else None
+        meta: Meta | None = self.decode_result(data) if (data := extract(payload)) else None
+        if meta is not None and CHILD_RECORDS in meta:
+            self._load_children(meta)
+        return meta
 
     def _get_task_meta_for(self, task_id: str) -> Meta:
         found = self.cluster.read(wire.RecordQuery({self.record_name(task_id): 0}))
@@ -190,7 +220,7 @@ class Backend(KeyValueStoreBackend):
         return None
 
     def _finished_jobs(self, task_id: str, status: str) -> Iterator[_Job]:
-        params = {"metadata": f"{TASK_ID}:{label(str(task_id))}", "status": status, "limit": 3}
+        params = {"metadata": f"{wire.TASK_ID}:{label(str(task_id))}", "status": status, "limit": 3}
         for job in _decode_jobs(self.cluster.request("GET", "/v1/jobs", params=params)).items:
             age = datetime.now(UTC) - job.finished_at
             if not self.expires or age.total_seconds() < self.expires:

@@ -33,7 +33,8 @@ logger = logging.getLogger("quorate.broker")
 
 LOCK_SECONDS = 10
 UNIQUE_SECONDS = 600
-RECORD_SECONDS = 400 * 86_400
+RECORD_SECONDS_MAX = 400 * 86_400
+LATE_SECONDS = 86_400  # A record is kept for so long after its entry is due again.
 RETRY_SECONDS = 1.0
 AT_ONCE_SECONDS = 0.02  # Celery subtracts 0.01 from a delay, and takes 0 for no delay given.
 
@@ -88,11 +89,12 @@ class SharedSchedule:
             last = self._last_run(name)
             run = {"owner": self._owner, "at": _now(), "schedule": repr(schedule)}
             # A one-off schedule stays due after its run, until its scheduler disables it.
+            stays_due = schedule.is_due(schedule.now())[0]
             is_repeated_one_off = (
                 last is not None
                 and last["owner"] != self._owner
                 and last["schedule"] == run["schedule"]
-                and schedule.is_due(schedule.now())[0]
+                and stays_due
             )
             if is_repeated_one_off or self._seconds_until_due(entry, last) is not None:
                 logger.info("%s was already sent by another beat process", entry.name)
@@ -102,7 +104,7 @@ class SharedSchedule:
             with sent_once(f"{name} after {last and last['at']}", UNIQUE_SECONDS):
                 result = self._apply_async(entry, producer=producer, advance=advance, **options)
             self._unrecorded[name] = run
-            self._cluster.write(NewRecord(name, as_json(run), RECORD_SECONDS, pinned=True))
+            self._cluster.write(_record_of(name, entry, run, stays_due=stays_due))
             del self._unrecorded[name]
             return result
 
@@ -110,12 +112,26 @@ class SharedSchedule:
     def _locked(self, name: str) -> Iterator[None]:
         path, seconds = f"/v1/locks/{quote(name.replace('/', ':'))}", 3 * LOCK_SECONDS
         lease = {"owner": self._owner, "ttl_seconds": LOCK_SECONDS, "wait_seconds": seconds}
-        self._cluster.request("POST", path, lease, wait_seconds=seconds, is_patient=True)
+        self._cluster.request("POST", path, lease, wait_seconds=seconds)
         try:
             yield
         finally:
             with suppress(OperationalError):  # The lock expires anyway.
                 self._cluster.request("DELETE", path, params={"owner": self._owner})
+
+
+def _record_of(name: str, entry: Any, run: dict[str, str], *, stays_due: bool) -> NewRecord:
+    """Returns the record of a run. It is pinned only until the entry is due again, so entries that
+    have finished or were deleted take no room. django-celery-beat's entries have a `model`."""
+    if stays_due or getattr(getattr(entry, "model", None), "one_off", False):
+        return NewRecord(name, as_json(run), LATE_SECONDS)
+    seconds = RECORD_SECONDS_MAX
+    with suppress(NotImplementedError):
+        remaining = entry.schedule.remaining_estimate(entry.schedule.now())
+        if remaining is None:  # RedBeat's schedule has no further run.
+            return NewRecord(name, as_json(run), LATE_SECONDS)
+        seconds = min(max(remaining.total_seconds(), 0) + LATE_SECONDS, seconds)
+    return NewRecord(name, as_json(run), seconds, pinned=True)
 
 
 def _now() -> str:
@@ -125,7 +141,7 @@ def _now() -> str:
 def _on_beat_init(sender: Any, **_: Any) -> None:
     with sender.app.connection_for_write() as connection:
         if connection.transport.driver_type == DRIVER:
-            Cluster.is_in_worker = True
+            Cluster.outlast_outages()
             SharedSchedule(sender.scheduler, connection.transport.cluster)
 
 

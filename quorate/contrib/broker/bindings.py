@@ -63,8 +63,9 @@ class Bindings:
             self._cluster.write(delete=[self._name(exchange, binding)])
         self._cache.pop(exchange, None)
 
-    def queues_for(self, exchange: str, routing_key: str) -> set[str]:
-        for age_max in (CACHE_SECONDS, 0):
+    def queues_for(self, exchange: str, routing_key: str, *, is_expected: bool) -> set[str]:
+        """With `is_expected`, a cached answer without queues is checked again."""
+        for age_max in (CACHE_SECONDS, 0) if is_expected else (CACHE_SECONDS,):
             if found := {b.queue for b in self._of(exchange, age_max) if b.matches(routing_key)}:
                 break
         return found

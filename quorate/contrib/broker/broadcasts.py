@@ -34,7 +34,9 @@ UNREAD_SECONDS = 0.25  # between two requests for `rpc://` results that nobody r
 FLUSH_SECONDS = 3.0
 MESSAGES_MAX = 10_000  # that wait in an inbox, or to be sent
 REQUEST_BYTES_TARGET = 512 << 10
-IDLE_INBOXES_MAX = 50
+LISTENING_IDLE_MAX = 50  # Further inboxes without a consumer leave their messages on the leader.
+IDLE_INBOXES_MAX = 10_000
+QUEUED = "quorate_queued"  # The property that names the queues which got the message as a job.
 
 decode_broadcasts = decoders.decoder(wire.FoundBroadcasts).decode
 
@@ -62,6 +64,7 @@ class Inbox:
         self._bindings = {_topic(cluster, ""): [Binding(queue, None, queue)]}
         self._cursor = decode_broadcasts(cluster.request("POST", READ_PATH, {})).cursor
         self._listening = self._start()
+        self.is_listening = True
 
     def __len__(self) -> int:
         return len(self._payloads) + len(self._returned)
@@ -95,6 +98,8 @@ class Inbox:
             except ValueError as error:
                 logger.warning("A broadcast for %s was ignored: %s", self._queue, error)
                 continue
+            if self._queue in message["properties"].pop(QUEUED, ()):
+                continue
             if (tag := message["properties"]["delivery_tag"]) not in self._seen_tags:
                 self._seen_tags[tag] = None
                 if len(self._seen_tags) > 4 * wire.ITEMS_MAX:
@@ -107,7 +112,13 @@ class Inbox:
             wake()
 
     def close(self) -> None:
+        self.is_listening = False
         self._listening.cancel()
+
+    def resume(self) -> None:
+        """Continues where `close` has stopped reading."""
+        if not self.is_listening:
+            self.is_listening, self._listening = True, self._start()
 
     def _start(self) -> Future[None]:
         return self._cluster.runner.submit(self._listen())
@@ -163,13 +174,20 @@ class Broadcasts:
         self._sending: asyncio.Task[None] | None = None
 
     def open_inbox(self, queue: str) -> Inbox:
-        if (inbox := self.inboxes.pop(queue, None)) is None:
-            idle = [name for name, each in self.inboxes.copy().items() if each.wake is None]
-            for name in idle[:-IDLE_INBOXES_MAX]:
-                self.close_inbox(name)
-            inbox = Inbox(self._cluster, queue)
-        self.inboxes[queue] = inbox
+        inbox = self.inboxes.pop(queue, None)
+        if inbox is None or not inbox.is_listening:
+            self._limit_idle_inboxes()
+        inbox = self.inboxes[queue] = Inbox(self._cluster, queue) if inbox is None else inbox
+        inbox.resume()
         return inbox
+
+    def _limit_idle_inboxes(self) -> None:
+        """With `rpc://`, each thread has a queue, and nothing tells when the thread has ended."""
+        idle = [(name, each) for name, each in self.inboxes.copy().items() if each.wake is None]
+        for name, _ in idle[:-IDLE_INBOXES_MAX]:
+            self.close_inbox(name)
+        for inbox in [each for _, each in idle if each.is_listening][:-LISTENING_IDLE_MAX]:
+            inbox.close()
 
     def close_inbox(self, queue: str) -> None:
         if (inbox := self.inboxes.pop(queue, None)) is not None:

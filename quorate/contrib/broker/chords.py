@@ -4,6 +4,8 @@ Each member stores a record under its own id, so a member that runs twice counts
 finds the header complete claims the chord, sends the body and deletes the records. If its worker is
 lost in between, the redelivered member finds its own claim and repeats these steps. A unique key
 then keeps the body from being sent twice.
+
+A failed chord leaves a record of its members, so that the replay of a dead letter can complete it.
 """
 
 from __future__ import annotations
@@ -47,7 +49,7 @@ class Chord:
 
     def open(self) -> None:
         """Forgets that an earlier chord with the same id has finished."""
-        self._cluster.write(delete=[f"{self._prefix}done"])
+        self._cluster.write(delete=[f"{self._prefix}done", f"{self._prefix}failed"])
 
     def set_size(self, size: int) -> None:
         """`run` tells the runs of a chord apart if it is sent again with the same ids."""
@@ -69,14 +71,17 @@ class Chord:
             self._fail(request, ChordError(f"The result of {task_id} was not stored: {error}"))
             self._close()
             return
-        names = {f"{prefix}size": 0, f"{prefix}done": 0}
+        names = {f"{prefix}size": 0, f"{prefix}done": 0, f"{prefix}failed": 0}
         found = self._cluster.read(
             RecordQuery(names, count=[f"{prefix}member/", f"{prefix}added/"])
         )
         if not found.items:  # Celery sets the size just before it sends the last member.
             return
-        chord, (ended, added) = msgspec.json.decode(found.items[0].payload), found.counts
+        records = {each.name: msgspec.json.decode(each.payload) for each in found.items}
+        chord, (ended, added) = records.get(f"{prefix}size"), found.counts
         if chord is None:  # This member has run again after the end of the chord.
+            if state == states.SUCCESS and (failed := records.get(f"{prefix}failed")):
+                self._finish_failed(request, failed)
             self._cluster.write(delete=[prefix + name])
         elif ended >= chord["size"] + added:
             self._finish(request, chord["run"], ended)
@@ -90,16 +95,47 @@ class Chord:
         members = [*self._cluster.pinned(f"{self._prefix}member/")]
         if len(members) < count:  # Another run of this member has just finished the chord.
             return
+        entries: list[Any] = []
         try:
             entries = [self._backend.decode(extract(each.payload)) for each in members]
             results = self._results(entries, header)
             with sent_once(run, REDELIVERY_SECONDS):
                 maybe_signature(request.chord, app=self._backend.app).delay(results)
         except ChordError as error:
+            self._remember_failure(run, entries, header)
             self._fail(request, error)
         except Exception as error:
             self._fail(request, ChordError(f"Callback error: {error!r}"))
         self._close()
+
+    def _remember_failure(self, run: str, entries: list[Any], header: Any) -> None:
+        """The record is not pinned, because most failed chords are never replayed."""
+        ids = [entry[1] for entry in entries]
+        failed_ids = [entry[1] for entry in entries if entry[2] != states.SUCCESS]
+        failed = {"run": run, "ids": ids, "failed_ids": failed_ids, "header": header}
+        try:
+            self._cluster.write(NewRecord(f"{self._prefix}failed", as_json(failed), self._ttl))
+        except Refused as error:
+            logger.warning("A replay will not complete chord %r: %s", self._group_id, error)
+
+    def _finish_failed(self, request: Any, failed: dict[str, Any]) -> None:
+        """Sends the body of a failed chord once the replays of all its failed members have
+        succeeded. The results come from the members' own states."""
+        backend, entries = self._backend, list[Any]()
+        for task_id in failed["failed_ids"]:
+            if backend.get_task_meta(task_id, cache=False)["status"] in states.PROPAGATE_STATES:
+                return
+        for index, task_id in enumerate(failed["ids"]):
+            meta = backend.get_task_meta(task_id, cache=False)
+            if meta["status"] != states.SUCCESS:
+                text = "The body of chord %r is not sent, because the state of its member %s is %s"
+                logger.warning(text, self._group_id, task_id, meta["status"])
+                return
+            entries.append([index, task_id, states.SUCCESS, meta["result"]])
+        results = self._results(entries, failed["header"])
+        with sent_once(failed["run"], REDELIVERY_SECONDS):
+            maybe_signature(request.chord, app=backend.app).delay(results)
+        self._cluster.write(delete=[f"{self._prefix}failed"])
 
     def _results(self, entries: list[Any], header: Any) -> Any:
         app = self._backend.app

@@ -110,21 +110,28 @@ class Address(NamedTuple):
 
 
 class Cluster:
-    """The clients for one address. All connections and threads of a process share them."""
+    """The client for one address. All connections and threads of a process share it."""
 
-    is_in_worker = False  # Pool processes inherit it.
+    default_retry_seconds = RETRY_SECONDS  # Pool processes inherit it.
 
     def __init__(self, address: Address) -> None:
-        self.prefix, self._address = address.prefix, address
-        self.client = _client(address, RETRY_SECONDS)
+        self.prefix, self.address = address.prefix, address
+        self.client = _client(address, self.default_retry_seconds)
         self.runner = BlockingRunner(self.client)
-        self._patient_client = _client(address, WORKER_RETRY_SECONDS)
         self._parts: dict[type, Any] = {}
 
     @classmethod
     def at(cls, address: Address) -> Cluster:
         key = os.getpid(), address
         return _clusters.get(key) or _clusters.setdefault(key, cls(address))
+
+    @classmethod
+    def outlast_outages(cls) -> None:
+        """Gives all clients of this process, which is a worker or beat, the long retry time."""
+        cls.default_retry_seconds = WORKER_RETRY_SECONDS
+        for cluster in [*_clusters.values()]:
+            if cluster.address.retry_seconds is None:
+                cluster.client.transport.retry_seconds = WORKER_RETRY_SECONDS
 
     def part(self, kind: type[T]) -> T:
         """Returns this cluster's instance of a class whose constructor takes the cluster."""
@@ -141,13 +148,11 @@ class Cluster:
         path: str,
         body: Any = None,
         *,
-        is_patient: bool = False,
         wait_seconds: float = 0.0,
         **options: Any,
     ) -> bytes:
-        """Returns the body of the response. With `is_patient`, a worker outlasts a long outage.
-        Raises Refused or ConnectionFailed."""
-        client = self._patient_client if is_patient and self.is_in_worker else self.client
+        """Returns the body of the response. Raises Refused or ConnectionFailed."""
+        client = self.client
         data = None if body is None else msgspec.json.encode(body)
         seconds = client.transport.answer_seconds_for(data or b"") + wait_seconds
         work = client.transport.request(method, path, data, answer_seconds=seconds, **options)
@@ -158,8 +163,11 @@ class Cluster:
 
     def check_connection(self) -> None:
         """Raises ConnectionFailed. It gives up early, because Kombu repeats it several times."""
-        key = self._address.key
-        skipped = RETRY_SECONDS - CONNECT_SECONDS if self._address.retry_seconds is None else 0
+        key = self.address.key
+        is_default = self.address.retry_seconds is None
+        # A short retry time has a longer first attempt, for a slow node. A long one does not.
+        seconds = CONNECT_SECONDS if self.default_retry_seconds == RETRY_SECONDS else RETRY_SECONDS
+        skipped = self.default_retry_seconds - seconds if is_default else 0
         try:
             self.request("GET", "/v1/queues", params={"limit": 1}, waited_seconds=skipped)
         except OperationalError as error:
@@ -171,13 +179,22 @@ class Cluster:
     def get(self, path: str, **params: Any) -> Any:
         return msgspec.json.decode(self.request("GET", path, params=params))
 
+    def items(self, path: str, **filters: str) -> Iterator[Any]:
+        """Yields the items of all pages of a list."""
+        cursor = None
+        while True:
+            page = self.get(path, limit=wire.ITEMS_MAX, cursor=cursor, **filters)
+            yield from page["items"]
+            if not (cursor := page["next_cursor"]):
+                return
+
     def write(self, put: wire.NewRecord | None = None, **deletions: list[str]) -> None:
         changes = wire.RecordChanges(put, **deletions)
-        self.request("POST", "/v1/broker/records", changes, is_patient=True)
+        self.request("POST", "/v1/broker/records", changes)
 
     def read(self, query: wire.RecordQuery) -> wire.FoundRecords:
         path, seconds = "/v1/broker/records/read", query.wait_seconds
-        return _decode(self.request("POST", path, query, is_patient=True, wait_seconds=seconds))
+        return _decode(self.request("POST", path, query, wait_seconds=seconds))
 
     def read_json(self, name: str) -> Any:
         """Returns the value of one record, or None."""

@@ -1,8 +1,8 @@
 """Hands a channel's jobs to its consumers, and ends each job with the outcome of its task.
 
 Without `acks_late`, Celery acknowledges a message when the task starts. The job then keeps running
-with the checkpoint STARTED. If its worker is lost, the next worker finds that checkpoint and fails
-the task instead of running it again.
+with the checkpoint STARTED. The leader waits minutes for a lost worker that has such a job. Then
+the next worker finds that checkpoint, and fails the task instead of running it again.
 
 Celery has no signal in the worker's main process for the end of a task. `Delivery.watch` therefore
 wraps the callbacks of the task's `Request`.
@@ -19,8 +19,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
-from billiard.einfo import ExceptionWithTraceback
-from celery import VERSION, current_app, states
+from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
+from celery import VERSION, current_app, signals, states
 from celery.app.task import Context
 from celery.exceptions import Ignore, Retry, TaskRevokedError, TimeLimitExceeded, WorkerLostError
 from celery.worker import state as worker_state
@@ -34,6 +34,7 @@ from quorate.wire.frames.from_node import Assignment
 from .backend import Backend
 from .cluster import ConnectionFailed, label
 from .messages import PLAIN_MESSAGE, from_payload, wait_until_sent
+from .revocations import NOTICE, recently_revoked
 from .unknown_tasks import report_unknown_tasks
 from .worker_hooks import DELIVERIES
 
@@ -47,7 +48,6 @@ PREFETCH_MAX = 10_000
 TEXT_CHARACTERS_MAX, LOG_CHARACTERS_MAX = 2_000, 16_000
 WATCHED = ("acknowledge", "reject", "on_success", "on_failure", "on_timeout")
 THREAD_POOL = "celery.concurrency.thread"
-BLOCKING_POOLS = ("celery.concurrency.solo", THREAD_POOL)
 
 
 class Delivery:
@@ -141,7 +141,7 @@ class Delivery:
 
     def _acknowledge(self, method: Callable[[], None]) -> None:
         if not self._request.task.acks_late:
-            self._feed.acknowledge(self.key, STARTED)
+            self._feed.acknowledge(self.key, STARTED, makes_room=self._consumer.prefetches)
         method()
 
     def _reject(self, method: Callable[..., None], requeue: bool = False) -> None:
@@ -228,9 +228,35 @@ class Delivery:
             logger.error("Task %s[%s] failed: %s", request.task, request.id, error)
             is_stored = not request.ignore_result or task.store_errors_even_if_ignored
             task.backend.mark_as_failure(request.id, error, request=request, store_result=is_stored)
+            self._announce_failure(task, request, error)
         except Exception:
             logger.exception("The failure of job %d could not be stored", self.job.job_id)
         self.fail(error)
+
+    def _announce_failure(self, task: Any, request: Any, error: Exception) -> None:
+        """Sends the signal and the event that Celery sends when a pool process dies."""
+        try:
+            raise error
+        except WorkerLostError:
+            info = ExceptionInfo()
+        task.request_stack.push(request)
+        try:
+            signals.task_failure.send(
+                sender=task,
+                task_id=request.id,
+                exception=error,
+                args=request.args,
+                kwargs=request.kwargs,
+                traceback=info.traceback,
+                einfo=info,
+            )
+        finally:
+            task.request_stack.pop()
+        events = self._consumer.worker.event_dispatcher
+        if events is not None and task.send_events:
+            events.send(
+                "task-failed", uuid=request.id, exception=repr(error), traceback=info.traceback
+            )
 
 
 class MessageRejected(Exception):
@@ -242,6 +268,10 @@ def _record_of(task: Any, request: Any) -> str:
     backend = task.backend
     is_stored = isinstance(backend, Backend) and not request.ignore_result
     return backend.record_name(request.id) if is_stored else ""
+
+
+def _slots_of(worker: Any) -> int:
+    return max(int(worker.pool.num_processes or worker.pool.limit or 1), 1)
 
 
 def _context_of(message: Any) -> Any:
@@ -269,13 +299,16 @@ class JobConsumer:
         if pool == THREAD_POOL and VERSION < (5, 7) and worker.event_dispatcher is not None:
             # Celery's buffer loses the events that other threads add while it is being sent.
             worker.event_dispatcher.buffer_group = frozenset()
+        if worker is not None:
+            worker_state.revoked.update([*recently_revoked(cluster)])
+        self.prefetches = worker is None or not self._app.conf.get("worker_disable_prefetch")
         self.feed = JobFeed(
             cluster.runner,
             cluster.client.transport,
             self,
             label(f"{socket.gethostname()}-{os.getpid()}" if worker is None else worker.hostname),
-            1 if worker is None else max(worker.pool.num_processes or worker.pool.limit or 1, 1),
-            has_watchdog=pool in BLOCKING_POOLS,
+            1 if worker is None else _slots_of(worker),
+            has_watchdog=worker is not None,
         )
         self.set_prefetch(channel.qos.prefetch_count)
         self._reporting = worker and cluster.runner.submit(
@@ -283,6 +316,10 @@ class JobConsumer:
         )
 
     def set_prefetch(self, count: int) -> None:
+        if not self.prefetches:  # Celery raises the count for each task that waits for its ETA.
+            worker = self.worker
+            slots = getattr(worker.controller, "max_concurrency", None) or _slots_of(worker)
+            count = slots + max(count - worker.initial_prefetch_count, 0)
         self.feed.set_prefetch(min(count or PREFETCH_MAX, PREFETCH_MAX))
 
     def update_offer(self) -> None:
@@ -315,6 +352,9 @@ class JobConsumer:
             return False
         wait_until_sent(message["properties"]["delivery_tag"])
         message["properties"]["delivery_tag"] = delivery.tag
+        if self.worker is not None and message["headers"].pop(NOTICE, False):
+            worker_state.revoked.add(message["headers"]["id"])
+            message["headers"]["expires"] = None
         delivery.message = self._channel.message_to_python(message)
         if job.checkpoint and self.worker is not None:
             delivery.fail_as_lost(self._app)

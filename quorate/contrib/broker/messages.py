@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import os
 import threading
 from base64 import b64decode, b64encode
 from collections.abc import Iterator, Mapping
@@ -13,6 +14,7 @@ from itertools import count
 from typing import Any
 
 import msgspec
+from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu import compression, serialization
 from kombu.exceptions import KombuError
 from kombu.utils import json
@@ -20,18 +22,19 @@ from msgspec import Raw, Struct
 
 from quorate.errors import error_from_problem
 from quorate.wire import decoders
+from quorate.wire.broker import TASK_ID
 from quorate.wire.parsing.job_fields import YEAR_SECONDS
 from quorate.wire.parsing.nesting_depth import is_too_deep
 from quorate.wire.parsing.size_limits import NO_TIMEOUT_SECONDS
 from quorate.wire.parsing.stored_secret_references import escape_secret_refs
 
-from .cluster import Cluster, Refused, kombu_error, label
+from .cluster import Cluster, Refused, as_json, kombu_error, label
 
 Message = dict[str, Any]  # as Kombu's virtual transports have it
 
 JSON = "application/json"
 PLAIN_MESSAGE = "kombu.message"  # The name of a job whose message is not a task.
-TASK_ID = "task_id"  # The metadata by which a task's jobs are found.
+NAMESPACE = "quorate_namespace"  # The property that has the prefix of the message's queue.
 LOST_WORKERS_MAX = 20  # Celery does the retries, so only the loss of a worker uses one of a job's.
 SMALL_BYTES = 200 << 10
 NESTED_MAX = 400
@@ -59,8 +62,8 @@ def extract(value: Raw) -> bytes:
 
 
 class _Payload(Struct):
+    envelope: Raw  # It comes first, so that a shortened payload in a list still has `argsrepr`.
     body: Raw
-    envelope: Raw
 
 
 _decode_payload = decoders.decoder(_Payload).decode
@@ -68,9 +71,11 @@ _encode_plain = msgspec.json.Encoder(enc_hook=str.__str__).encode  # The hook ta
 
 
 def to_payload(message: Message) -> Raw:
-    envelope = dict(message)
+    headers = message["headers"]
+    first = {name: headers[name] for name in ("argsrepr", "kwargsrepr") if name in headers}
+    envelope = {"headers": None, **message} | {"headers": first | headers}
     body = embed(envelope.pop("body"), is_json=message["content-type"] == JSON)
-    return Raw(msgspec.json.encode(_Payload(body, _encode_envelope(envelope))))
+    return Raw(msgspec.json.encode(_Payload(_encode_envelope(envelope), body)))
 
 
 def _encode_envelope(envelope: Message) -> Raw:
@@ -101,15 +106,37 @@ def from_payload(payload: bytes | Raw, *, is_redelivered: bool = False) -> Messa
     return message
 
 
+def message_of(cluster: Cluster, job: Mapping[str, Any]) -> Message | None:
+    """Returns the message of a listed job, or None for a native job or another namespace's."""
+    try:
+        message = from_payload(as_json(job["payload"]))
+    except (KeyError, ValueError):
+        return None
+    namespace = message["properties"].get(NAMESPACE, cluster.prefix)
+    is_ours = namespace == cluster.prefix and job["queue"].startswith(cluster.prefix)
+    return message if is_ours else None
+
+
+def consumers_of(cluster: Cluster) -> list[Any]:
+    """Returns the registered workers that take messages."""
+    workers = cluster.items("/v1/workers")
+    return [w for w in workers if w["status"] == "active" and PLAIN_MESSAGE in w["tasks"]]
+
+
+def decode_body(message: Message) -> Any:
+    """Decodes a message that this process is sending, so any serializer is accepted."""
+    body, kind = message["body"], message["content-type"]
+    if method := message["headers"].get("compression"):
+        body = compression.decompress(body, method)
+    return serialization.loads(body, kind, message["content-encoding"], accept={kind})
+
+
 def task_fields(message: Message) -> Mapping[str, Any] | None:
     """Returns the name, id and ETA of an outgoing task, or None if the message is not a task."""
     fields = message["headers"]
     if "task" not in fields and "reply_to" in message["properties"]:
         with suppress(KombuError):  # Version 1 of Celery's protocol has them in the body.
-            body, kind = message["body"], message["content-type"]
-            if method := fields.get("compression"):
-                body = compression.decompress(body, method)
-            fields = serialization.loads(body, kind, message["content-encoding"], accept={kind})
+            fields = decode_body(message)
     is_task = isinstance(fields, dict) and isinstance(fields.get("task"), str) and "id" in fields
     return fields if is_task else None
 
@@ -133,6 +160,12 @@ class Publication(str):
     serves as the idempotency key, and remembers each queue's options that must not change."""
 
     options: dict[str, dict[str, Any]]
+
+    @classmethod
+    def new(cls) -> Publication:
+        tag = cls(os.urandom(16).hex())
+        tag.options = {}
+        return tag
 
 
 def submit(
@@ -161,9 +194,7 @@ def submit(
         _sending[tag] = lock
         try:
             if len(payload) > SMALL_BYTES or not _submit_small(cluster, job, headers):
-                cluster.request(
-                    "POST", "/v1/broker/messages", job, is_patient=True, headers=headers
-                )
+                cluster.request("POST", "/v1/broker/messages", job, headers=headers)
         finally:
             _sending.pop(tag, None)
 
@@ -178,7 +209,7 @@ def wait_until_sent(tag: str) -> None:
 def _submit_small(cluster: Cluster, job: dict[str, Any], headers: dict[str, str]) -> bool:
     """Submits a job through the nodes' fastest route. Returns False if it is too large for that."""
     try:
-        body = cluster.request("POST", "/v1/jobs/batch", [job], is_patient=True, headers=headers)
+        body = cluster.request("POST", "/v1/jobs/batch", [job], headers=headers)
         if errors := msgspec.json.decode(body)["errors"]:
             raise kombu_error(error_from_problem(0, errors[0]))
     except Refused as error:
@@ -189,10 +220,10 @@ def _submit_small(cluster: Cluster, job: dict[str, Any], headers: dict[str, str]
 
 
 def _delay_until(eta: Any) -> dict[str, float]:
-    """Returns the job's option for an ETA. The nodes would refuse a `run_at` that has passed. An
-    invalid ETA, or one without a time zone, is left to the worker."""
+    """Returns the job's option for an ETA, which is read as Celery's worker reads it. The nodes
+    would refuse a `run_at` that has passed. An invalid ETA is left to the worker."""
     try:
-        seconds = (datetime.fromisoformat(eta) - datetime.now(UTC)).total_seconds()
-    except (TypeError, ValueError, OverflowError):
+        seconds = (maybe_make_aware(maybe_iso8601(eta)) - datetime.now(UTC)).total_seconds()
+    except (AttributeError, TypeError, ValueError, OverflowError):
         return {}
     return {"delay_seconds": min(seconds, 10 * YEAR_SECONDS)} if seconds > 0 else {}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from contextlib import suppress
 from itertools import islice
 from typing import Any
@@ -13,8 +12,8 @@ from celery.worker.request import Request
 from kombu.exceptions import KombuError
 from kombu.serialization import prepare_accept_content
 
-from .cluster import Cluster, as_json
-from .messages import PLAIN_MESSAGE, from_payload
+from .cluster import as_json
+from .messages import consumers_of, from_payload
 from .transport import Channel
 
 JOBS_MAX = 1_000  # The newest pending jobs of each queue that are examined.
@@ -28,17 +27,13 @@ def scheduled(state: Any, **options: Any) -> list[dict[str, Any]]:
     if not isinstance(channel, Channel) or channel.jobs is None:
         return found
     cluster = channel.cluster
-    peers = [
-        each
-        for each in _items(cluster, "/v1/workers")
-        if each["status"] == "active" and PLAIN_MESSAGE in each["tasks"]
-    ]
+    peers = consumers_of(cluster)
     for queue in channel.jobs.queues:
         # Only one worker reports a queue, so that each task is listed once.
         ids = [each["worker_id"] for each in peers if queue in each["queues"]]
         if min(ids, default=None) != channel.jobs.feed.worker_id:
             continue
-        for job in islice(_items(cluster, "/v1/jobs", queue=queue, status="pending"), JOBS_MAX):
+        for job in islice(cluster.items("/v1/jobs", queue=queue, status="pending"), JOBS_MAX):
             # Native jobs and unknown tasks may share the queue.
             with suppress(ValueError, KeyError, KombuError, InvalidTaskError):
                 message = channel.message_to_python(from_payload(as_json(job["payload"])))
@@ -47,15 +42,6 @@ def scheduled(state: Any, **options: Any) -> list[dict[str, Any]]:
                     info = Request(message, app=state.app, hostname=state.hostname).info()
                     found.append({"eta": eta, "priority": TIMER_PRIORITY, "request": info})
     return found
-
-
-def _items(cluster: Cluster, path: str, **filters: str) -> Iterator[Any]:
-    cursor = None
-    while True:
-        page = cluster.get(path, limit=500, cursor=cursor, **filters)
-        yield from page["items"]
-        if not (cursor := page["next_cursor"]):
-            return
 
 
 control.inspect_command(alias="dump_schedule")(scheduled)

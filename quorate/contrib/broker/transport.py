@@ -1,8 +1,7 @@
 """Kombu's transport and channel.
 
-A task becomes a job in each queue that it is routed to, and so does any other persistent message
-for a durable queue. Everything else is a broadcast: transient messages, such as Celery's events and
-replies, and all messages of fanout exchanges.
+A message becomes a job in each durable queue that it is routed to. Everything else is a broadcast:
+Celery's events, the messages for private queues, such as replies, and those of fanout exchanges.
 """
 
 from __future__ import annotations
@@ -22,13 +21,14 @@ from celery.exceptions import ImproperlyConfigured
 from kombu.transport import base, virtual
 
 from quorate import __version__
+from quorate.wire.broker import TASK_ID
 
-from . import messages
+from . import messages, revocations
 from .bindings import FANOUT, Binding, Bindings
-from .broadcasts import Broadcasts, Inbox
+from .broadcasts import QUEUED, Broadcasts, Inbox
 from .cluster import Address, Cluster, ConnectionFailed, Refused, split_key, with_key
-from .messages import Message, Publication
-from .worker_hooks import DELIVERIES, DRIVER, worker_of
+from .messages import NAMESPACE, Message, Publication
+from .worker_hooks import DELIVERIES, DRIVER, EVENT_EXCHANGES, worker_of
 
 if TYPE_CHECKING:
     from .deliveries import JobConsumer
@@ -146,19 +146,35 @@ class Channel(virtual.Channel):
     def _size(self, queue: str) -> int:
         if self._declaration(queue).is_private:
             return len(self._broadcasts.inboxes.get(queue, ()))
+        return self._count(queue, "ready")
+
+    def _count(self, queue: str, state: str) -> int:
         try:
-            return int(self.cluster.get(self._queue_path(queue))["ready"])
+            return int(self.cluster.get(self._queue_path(queue))[state])
         except Refused as error:
             if error.code != "unknown_queue":
                 raise
             return 0
 
     def _purge(self, queue: str) -> int:
+        """Spares the countdowns if the queue has a worker, which would hold them on Redis."""
         if self._declaration(queue).is_private:
             return sum(1 for _ in iter(self._open_inbox(queue).take, None))
+        name = self.cluster.queue_name(queue)
+        if self._count(queue, "scheduled") and any(
+            name in each["queues"] for each in messages.consumers_of(self.cluster)
+        ):
+            try:
+                return self._cancel_pending(queue, {"only_ready": True})
+            except Refused as error:
+                if error.code != "validation":  # Nodes of release 0.3.0 lack the option.
+                    raise
+        return self._cancel_pending(queue, {})
+
+    def _cancel_pending(self, queue: str, body: dict[str, bool]) -> int:
         count, path = 0, f"{self._queue_path(queue)}/purge"
         while True:
-            purged = msgspec.json.decode(self.cluster.request("POST", path, {}, wait_seconds=60))
+            purged = msgspec.json.decode(self.cluster.request("POST", path, body, wait_seconds=60))
             count += int(purged["cancelled"])
             if not purged["more"]:
                 return count
@@ -169,7 +185,7 @@ class Channel(virtual.Channel):
         if if_empty and self._size(queue):
             return
         if not self._declaration(queue).is_private:
-            self._purge(queue)
+            self._cancel_pending(queue, {})
             for exchange, routing_key, _ in [("", queue, None), *self.state.queue_bindings(queue)]:
                 self.cluster.part(Bindings).remove(exchange, Binding(routing_key, None, queue))
         self.after_reply_message_received(queue)
@@ -187,28 +203,41 @@ class Channel(virtual.Channel):
     def basic_publish(self, message: Message, exchange: str, routing_key: str, **_: Any) -> None:
         exchange, routing_key, properties = exchange or "", routing_key or "", message["properties"]
         if not isinstance(properties.get("delivery_tag"), Publication):
-            tag = properties["delivery_tag"] = Publication(os.urandom(16).hex())
-            tag.options = {}
+            properties["delivery_tag"] = Publication.new()
+        properties.pop(NAMESPACE, None)
+        if self.cluster.prefix:
+            properties[NAMESPACE] = self.cluster.prefix
         properties.pop("body_encoding", None)  # A message from another broker may have one.
         properties["delivery_info"] = {"exchange": exchange, "routing_key": routing_key}
-        task, kind = messages.task_fields(message), self.typeof(exchange).type
-        is_transient = task is None and properties.get("delivery_mode") == TRANSIENT
-        if kind != "fanout" and not is_transient:
-            queues = self._route(exchange, routing_key, is_task=task is not None)
+        if exchange in EVENT_EXCHANGES:
+            # Events must not hold up a worker's main process, which sends several for each task.
+            may_wait = Transport.consuming_pid == os.getpid()
+            self._has_sent_events |= may_wait
+            self._broadcasts.send(exchange, routing_key, message, may_wait=may_wait)
+            return
+        if self.typeof(exchange).type != "fanout":
+            task = messages.task_fields(message)
+            is_transient = task is None and properties.get("delivery_mode") == TRANSIENT
+            queues = self._route(exchange, routing_key, task is not None, is_transient)
             priority = 1 + self._get_message_priority(message, self._transport.is_nine_highest)
             for queue in sorted(queues):
                 messages.submit(self.cluster, queue, message, task, priority)
-            if queues:
+            if queues and (task is not None or not exchange or not is_transient):
                 return
-        # Events must not hold up a worker's main process, which sends several for each task.
-        may_wait = is_transient and kind == "topic" and Transport.consuming_pid == os.getpid()
-        self._has_sent_events |= may_wait
-        self._broadcasts.send(exchange, routing_key, message, may_wait=may_wait)
+            if queues:  # Private queues may be bound to the exchange too.
+                message = {**message, "properties": {**properties, QUEUED: sorted(queues)}}
+        elif task_ids := revocations.revoked_by(exchange, message):
+            revocations.revoke(self.cluster, task_ids)
+        self._broadcasts.send(exchange, routing_key, message, may_wait=False)
 
-    def _route(self, exchange: str, routing_key: str, *, is_task: bool) -> set[str]:
+    def _route(
+        self, exchange: str, routing_key: str, is_task: bool, is_transient: bool
+    ) -> set[str]:
+        """Returns the durable queues for a message. Most transient messages have none."""
         if is_task and not exchange:
             return {routing_key}
-        queues = self.cluster.part(Bindings).queues_for(exchange, routing_key)
+        bindings = self.cluster.part(Bindings)
+        queues = bindings.queues_for(exchange, routing_key, is_expected=not is_transient)
         if is_task and not (queues := queues.union(self._lookup(exchange, routing_key))):
             raise Refused(
                 f"Quorate: no queue is bound to the exchange {exchange!r} with the routing key "
@@ -233,12 +262,26 @@ class Channel(virtual.Channel):
         if kinds != {"fanout"} and (not is_private or (worker is not None and not no_ack)):
             from .deliveries import JobConsumer  # A sender does not load the worker's code.
 
+            if worker is None and self._count(queue, "scheduled"):
+                self._hand_out_countdowns(queue)
             self.jobs = self.jobs or JobConsumer(self, worker)
             self.jobs.queues[self.cluster.queue_name(queue)] = callback, no_ack
             self.jobs.update_offer()
             Transport.consuming_pid = os.getpid()
         self._consumers.add(consumer_tag)
         self._tag_to_queue[consumer_tag] = queue
+
+    def _hand_out_countdowns(self, queue: str) -> None:
+        """Makes the queue's countdowns due. Only Celery's workers wait for an ETA, so any other
+        consumer, such as `celery migrate`, gets these messages at once. They keep their ETA."""
+        name = self.cluster.queue_name(queue)
+        for job in self.cluster.items("/v1/jobs", queue=name, status="pending"):
+            if job["reason"] == "scheduled" and TASK_ID in (job.get("metadata") or ()):
+                try:
+                    self.cluster.request("PATCH", f"/v1/jobs/{job['job_id']}", {"delay_seconds": 0})
+                except Refused as error:
+                    if error.code not in ("conflict", "not_cancellable"):  # It has started.
+                        raise
 
     def basic_cancel(self, consumer_tag: str) -> None:
         self._consumers.discard(consumer_tag)

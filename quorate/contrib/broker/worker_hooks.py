@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
@@ -16,6 +17,7 @@ DRIVER = "quorate"
 DEFAULT_STRATEGY = "celery.worker.strategy:default"
 
 DELIVERIES: dict[str, Delivery] = {}  # The messages whose jobs have not ended, by delivery tag.
+EVENT_EXCHANGES = {"celeryev"}  # The default, and those of the workers in this process.
 _controllers: WeakSet[Any] = WeakSet()
 
 
@@ -28,13 +30,21 @@ def worker_of(channel: Any) -> Any:
     return None
 
 
+def _is_true_of_this_transport(record: logging.LogRecord) -> bool:
+    """Drops Celery's warning that it ignores `worker_disable_prefetch`, which `JobConsumer`
+    implements."""
+    return f"transport: {DRIVER}. Ignoring disable_prefetch" not in str(record.msg)
+
+
 def _on_worker_init(sender: Any, **_: Any) -> None:
     from celery.worker.consumer import Gossip, Mingle
 
     from . import scheduled_tasks  # noqa: F401 (it registers a control command)
 
     _controllers.add(sender)
-    Cluster.is_in_worker = True
+    EVENT_EXCHANGES.add(sender.app.conf.event_exchange)
+    Cluster.outlast_outages()
+    logging.getLogger("celery.worker.consumer.tasks").addFilter(_is_true_of_this_transport)
     for step in (Gossip, Mingle):
         step.compatible_transports = {*step.compatible_transports, DRIVER}
 

@@ -32,6 +32,9 @@ STORED = "stored"  # The worker resolves references to the external store in pay
 ALL_REPORTS = "all_reports"  # A polling worker reports the end of every attempt that it starts.
 # The worker runs Celery's tasks. Outputs in `done` name records: see `cluster.api.broker`.
 BROKER = "broker"
+# After it was declared lost, the worker continues any attempt that it lists and is not told to
+# drop, even one for which a request has meanwhile got `stale_attempt`.
+RETURNS = "returns"
 # `traces`: see `quorate.wire.parsing.trace_ids`.
 OF_NODES = (
     COLUMNS,

@@ -335,11 +335,11 @@ async def test_no_heartbeat_precedes_a_slow_registration(api, node, monkeypatch)
     """A worker reconnects if the first frame is not `registered`."""
     register = node.registry.register
 
-    async def register_after_a_tick(spec, previous_id, running, connection):
+    async def register_after_a_tick(spec, previous_id, running, connection, **options):
         connection._send_queue._timer.cancel()
         connection._send_queue._tick()
         await asyncio.sleep(0)
-        return await register(spec, previous_id, running, connection)
+        return await register(spec, previous_id, running, connection, **options)
 
     monkeypatch.setattr(node.registry, "register", register_after_a_tick)
     async with linked(api) as link:

@@ -2,7 +2,7 @@
 import { useState } from "./hooks.js";
 import { query } from "./api.js";
 import { Purge, Replay } from "./bulk.js";
-import { count, inLine, jobs } from "./format.js";
+import { count, jobs, payloadLine } from "./format.js";
 import { html } from "./html.js";
 import { usePoll } from "./live.js";
 import { Given, Time, go, link, onRowKey } from "./parts.js";
@@ -22,7 +22,7 @@ function Opened({ group }) {
     </div>
     <table class="plain">${poll.data?.items.map((job) => html`<tr key=${job.id}>
       <td><button class="link" onClick=${() => go({ job: job.id })}>${job.id}</button></td>
-      <td class="text soft">${inLine(job.payload)}</td>
+      <td class="text soft">${payloadLine(job.payload)}</td>
       <td class="right soft"><${Time} at=${job.finished_at} /></td></tr>`)}</table>
     ${dialog === "replay" && html`<${Replay} ...${common} exampleId=${group.newest_job_id} />`}
     ${dialog === "purge" && html`<${Purge} ...${common} />`}

@@ -5,10 +5,11 @@ const TOKEN = /(?:([a-z_]+):)?(?:"((?:[^"\\]|\\.)*)"|(\S+))/gi;
 
 export class FilterError extends Error {}
 
-/** `{queue, name, tag, error, metadata, description, group}`, where metadata is a list, or `{id}` for a number alone. Throws FilterError. */
+/** `{queue, name, tag, error, metadata, description, group}`, where metadata is a list, or `{id}` for a number or a UUID alone. Throws FilterError. */
 export function parse(text) {
   const found = {};
   if (/^\s*#?\d+\s*$/.test(text)) return { id: text.replace(/\D/g, "") };
+  if (/^\s*[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}\s*$/.test(text)) return { id: text.trim() };
   for (const [, field = "name", quoted, word] of text.matchAll(TOKEN)) {
     if (word?.endsWith(":")) throw new FilterError(`“${word}” needs a value, like queue:mail`);
     const key = field.toLowerCase();

@@ -70,4 +70,15 @@ export const zonedTime = (local) =>
   `${day.format(new Date(`${local.slice(0, 10)}T12:00`))} ${local.slice(0, 4)}, ${local.slice(11, 19).replace(/:00$/, "")} UTC${local.match(/[+-]\d\d:\d\d/)[0].replace("+00:00", "")}`;
 /** Formats a value on one line. In lists, the API sends a long payload as a shortened string. */
 export const inLine = (value) => (value == null ? "" : typeof value === "string" ? value : JSON.stringify(value));
+
+/** Returns the arguments of a Celery task as its sender described them, or "" for any other payload. A shortened payload may have lost them. */
+export function celeryArguments(payload) {
+  const text = inLine(payload);
+  if (!text.startsWith('{"envelope":') && !payload?.envelope) return "";
+  const described = (name) => JSON.parse(new RegExp(`"${name}":("(?:[^"\\\\]|\\\\.)*")`).exec(text)?.[1] ?? '""');
+  const headers = payload.envelope?.headers ?? { argsrepr: described("argsrepr"), kwargsrepr: described("kwargsrepr") };
+  return [headers.argsrepr, headers.kwargsrepr].filter((each) => each && each !== "{}").join(" ");
+}
+/** Describes a job's payload on one line. */
+export const payloadLine = (payload) => celeryArguments(payload) || inLine(payload);
 export const pretty = (value) => JSON.stringify(value, null, 2);

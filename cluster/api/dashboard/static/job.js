@@ -4,7 +4,7 @@ import { change, now } from "./api.js";
 import { Cancel, Replay } from "./bulk.js";
 import { Change, runNow } from "./change.js";
 import { write } from "./filter.js";
-import { between, duration, money, pointTime, readable } from "./format.js";
+import { between, celeryArguments, duration, money, pointTime, readable } from "./format.js";
 import { html } from "./html.js";
 import { usePoll } from "./live.js";
 import { Logs } from "./log.js";
@@ -70,11 +70,12 @@ const workflowOf = (job) => job.tags.map((tag) => /^workflow:(\d+)$/.exec(tag)?.
 
 function Facts({ job }) {
   const workflow = workflowOf(job);
+  const worker = usePoll(job.worker_id && job.payload?.envelope ? `/v1/workers/${job.worker_id}` : "", 60_000).data; // It is unknown once it has left.
   const facts = [
     ["Queue", html`<a href=${link("jobs", { filter: write({ queue: job.queue }) })}>${job.queue}</a>`],
     ["Priority", job.priority],
     ["Attempts", `${job.attempt} (${job.max_retries} retries allowed)`],
-    ["Worker", job.worker_id],
+    ["Worker", worker?.worker_id === job.worker_id && worker?.name ? `${worker.name} (${job.worker_id})` : job.worker_id],
     ["Cost", job.cost && `${money(job.cost.micros)}${job.cost.waste_micros ? `, ${money(job.cost.waste_micros)} of it wasted` : ""}`],
     ["Timeout", job.timeout_seconds && duration(job.timeout_seconds)],
     ["Keys", job.keys && pairs(job.keys)],
@@ -88,6 +89,12 @@ function Facts({ job }) {
     ["Tags", job.tags.length > 0 && job.tags.map((tag) => html`<a class="tag" href=${link("jobs", { filter: write({ tag }) })}>${tag}</a>`)],
   ];
   return html`<dl>${facts.filter(([, value]) => value).map(([name, value]) => html`<dt>${name}</dt><dd>${value}</dd>`)}</dl>`;
+}
+
+/** A Celery task's message is folded away, because `argsrepr` may be there to keep its arguments off the screen. */
+function Payload({ job }) {
+  const shown = html`<${Json} title="Payload" value=${job.payload} file=${`job-${job.id}-payload.json`} />`;
+  return celeryArguments(job.payload) ? html`<details><summary>Celery message</summary>${shown}</details>` : shown;
 }
 
 export function Job({ id, close }) {
@@ -107,6 +114,8 @@ export function Job({ id, close }) {
     <h2>${job.name}</h2>
     <p class="under"><${Status} job=${job} /> <span class="soft">job ${job.id}</span> <${Copy} text=${job.id} what="id" /></p>
     ${job.description && html`<p>${job.description}</p>`}
+    ${celeryArguments(job.payload) && html`<p><code>${celeryArguments(job.payload)}</code></p>
+      <p class="soft">Celery task ${job.metadata?.task_id} <${Copy} text=${job.metadata?.task_id} what="task id" /></p>`}
     <div class="buttons">
       ${job.status === "failed" && html`<button class="main" onClick=${() => open("replay")}>Replay…</button>`}
       ${isLater && html`<button class="main" onClick=${tried(() => runNow(job).then(poll.look))}>Run now</button>`}
@@ -123,7 +132,7 @@ export function Job({ id, close }) {
     ${!job.isHidden && html`<${Steps} key=${`${job.id}-steps`} job=${job} />`}
     ${events && html`<${Timeline} events=${events} />`}
     <${Logs} key=${job.status} id=${job.id} isRunning=${isRunning} />
-    ${job.isHidden ? html`<p class="empty">This key may not see payloads, results and logs.</p>` : html`<${Json} title="Payload" value=${job.payload} file=${`job-${job.id}-payload.json`} />`}
+    ${job.isHidden ? html`<p class="empty">This key may not see payloads, results and logs.</p>` : html`<${Payload} job=${job} />`}
     ${job.status === "completed" && !job.isHidden && html`<${Json} title="Result" value=${job.output} file=${`job-${job.id}-result.json`} />`}
     <${Facts} job=${job} />
     ${dialog === "replay" && html`<${Replay} ids=${[job.id]} total=${1} exampleId=${job.id} close=${() => open("")} />`}

@@ -4,7 +4,7 @@ import { now, query } from "./api.js";
 import { Cancel, Purge, Replay } from "./bulk.js";
 import { SubmitJob } from "./editors.js";
 import { FilterError, parse, write } from "./filter.js";
-import { between, brief, count, duration, inLine, jobs } from "./format.js";
+import { between, brief, count, duration, jobs, payloadLine } from "./format.js";
 import { html } from "./html.js";
 import { usePoll } from "./live.js";
 import { Action, Given, Status, Time, go, onRowKey } from "./parts.js";
@@ -76,7 +76,7 @@ function Row({ job, isChosen, choose }) {
     <td class="check"><input type="checkbox" checked=${isChosen} aria-label=${`Select job ${job.id}`} onChange=${() => choose(job.id)} /></td>
     <td><${Status} job=${job} /></td>
     <td class="text main"><a href=${`#jobs?job=${job.id}`} onClick=${(e) => { e.preventDefault(); go({ job: job.id }); }}>${job.name}</a>
-      <span class="soft"> ${job.error_message ? `${job.error_type}: ${job.error_message}` : job.description || inLine(job.payload)}</span></td>
+      <span class="soft"> ${job.error_message ? `${job.error_type}: ${job.error_message}` : job.description || payloadLine(job.payload)}</span></td>
     <td class="text wide">${job.queue}</td>
     <td class="right wide">${job.attempt || "–"}</td>
     <td class="right wide">${runTime(job) || "–"}</td>

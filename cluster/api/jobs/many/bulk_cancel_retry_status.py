@@ -249,7 +249,11 @@ def visible_by_ids(services: Services, ids: Sequence[str | int]) -> BulkSelectio
 
 
 async def live_by_filter(
-    services: Services, job_filter: JobFilter, *, with_cancelled: bool = False
+    services: Services,
+    job_filter: JobFilter,
+    *,
+    with_cancelled: bool = False,
+    only_ready: bool = False,
 ) -> BulkSelection:
     """Selects the unfinished jobs that match a filter, in parts so as not to block the loop.
 
@@ -266,6 +270,9 @@ async def live_by_filter(
             state = services.raft.state
             if state.tables.functions.by_job and not with_cancelled:
                 batch = [job_id for job_id in batch if not is_cleaning_up(state, job_id)]
+            if only_ready:
+                jobs = filter(None, map(state.tables.jobs.get, batch))
+                batch = [job.id for job in jobs if job.state == lifecycle.READY]
             ids += views.still_matching(services.raft.state, batch, job_filter)
             await asyncio.sleep(0)
         if len(part) <= IDS_MAX:

@@ -1,0 +1,33 @@
+"""Lets a request name a job by the id of its Celery task."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from cluster.actors.services_for_api import Services
+from cluster.api.errors import ProblemError
+from cluster.api.jobs.description_and_metadata import build_notes_search
+from cluster.api.jobs.lookup_and_listing import job_id_of, list_jobs_page
+from cluster.machine.views import JobFilter
+from quorate.wire.broker import TASK_ID
+
+TASK_IDS_MAX = 100  # per request, because each is a search
+
+
+async def jobs_of_tasks(services: Services, ids: Iterable[str | int]) -> dict[str, int]:
+    """Returns the newest visible job for each of these ids that is a task's and not a job's."""
+    task_ids = [str(each) for each in dict.fromkeys(ids) if job_id_of(each) is None]
+    if len(task_ids) > TASK_IDS_MAX:
+        raise ProblemError(
+            "validation",
+            f"more than {TASK_IDS_MAX} of the ids are not those of jobs: send at most "
+            f"{TASK_IDS_MAX} ids of Celery tasks in one request",
+            pointer="/ids",
+        )
+    found = {}
+    for task_id in task_ids:
+        job_filter = JobFilter(notes=build_notes_search({TASK_ID: task_id}, None))
+        jobs, _ = await list_jobs_page(services, job_filter, 0, 1)
+        if jobs:
+            found[task_id] = jobs[0].id
+    return found

@@ -1,0 +1,55 @@
+"""A TCP relay that can stall, as a network does: connections stay open, and no byte passes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+from quorate.clients.sync import LoopThread
+
+
+class Relay:
+    """Listens on the loopback port `port`, and passes everything on to the port `target`."""
+
+    def __init__(self, port: int, target: int) -> None:
+        self.port, self._target = port, target
+        self._is_open = asyncio.Event()
+        self._is_open.set()
+        self._thread = LoopThread(self._stop)
+        self._server = self._thread.run(asyncio.start_server(self._serve, "127.0.0.1", port))
+
+    @contextmanager
+    def stalled(self) -> Iterator[None]:
+        self._thread.loop.call_soon_threadsafe(self._is_open.clear)
+        try:
+            yield
+        finally:
+            self._thread.loop.call_soon_threadsafe(self._is_open.set)
+
+    def close(self) -> None:
+        self._thread.stop()
+
+    async def _stop(self) -> None:
+        self._server.close()
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        try:
+            with suppress(OSError, asyncio.CancelledError):
+                answers, requests = await asyncio.open_connection("127.0.0.1", self._target)
+                await asyncio.gather(self._copy(reader, requests), self._copy(answers, writer))
+        finally:
+            writer.close()
+
+    async def _copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        try:
+            with suppress(OSError):
+                while True:
+                    data = await reader.read(1 << 16)
+                    await self._is_open.wait()
+                    if not data:
+                        return
+                    writer.write(data)
+                    await writer.drain()
+        finally:
+            writer.close()

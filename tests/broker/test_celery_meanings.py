@@ -1,0 +1,228 @@
+"""Where Quorate's own scheduling would differ from what Celery programs expect."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+pytest.importorskip("celery")
+
+from celery import chord, schedules
+from celery.app.task import Context
+from celery.contrib.migrate import migrate_tasks
+from celery.exceptions import ChordError
+from kombu import Connection, Exchange, Queue
+
+from quorate.contrib.broker import beat, cluster
+
+from .conftest import PATIENCE, Nodes, Project, relayed_node, until
+from .project import make_app
+from .relay import Relay
+
+pytestmark = pytest.mark.real
+
+
+@pytest.fixture
+def relayed(tmp_path: Path) -> Iterator[tuple[Project, Relay, Nodes]]:
+    """A project whose workers reach their node through a relay, and are lost after 4 seconds."""
+    with (
+        relayed_node(tmp_path) as (nodes, relay),
+        Project(nodes.client, f"quorate://127.0.0.1:{relay.port}", tmp_path) as project,
+    ):
+        yield project, relay, nodes
+
+
+def test_queues_take_turns_and_a_due_countdown_keeps_its_place(project: Project) -> None:
+    project.call("record", "first")
+    countdown = project.call("record", "countdown", countdown=3)
+    rest = [project.call("record", "bulk") for _ in range(20)]
+    project.call("record", "mail", queue="mail")
+    until(lambda: project.jobs(countdown)[0].reason != "scheduled")
+    project.worker("solo", "-Q", "celery,mail", "--without-mingle", worker_prefetch_multiplier=1)
+    rest[-1].get(PATIENCE)
+    assert project.runs()[:4] == ["first", "mail", "countdown", "bulk"]
+
+
+@pytest.mark.slow
+@pytest.mark.counts_work
+def test_tasks_have_one_outcome_after_a_stall(relayed: tuple[Project, Relay, Nodes]) -> None:
+    project, relay, nodes = relayed
+    project.worker("prefork")
+    callbacks = {
+        "link": project.signature("record", "succeeded").set(immutable=True),
+        "link_error": project.signature("record", "failed").set(immutable=True),
+    }
+    early = project.call("hold", "early", **callbacks)
+    until(project.runs)
+    project.ended_job(project.call("echo"))  # The worker has reported the start before this.
+    late = project.call("hold_late", "late")
+    until(lambda: "late" in project.runs())
+    path = f"/v1/jobs/{project.jobs(late)[0].id}"
+    with relay.stalled():
+        until(lambda: nodes.run(nodes.cluster.get(path))["status"] == "pending")
+    until(lambda: project.jobs(late)[0].status == "running")
+    for name in ("early", "late"):
+        (project.folder / name).touch()
+    jobs = [project.ended_job(each) for each in (early, late)]
+    assert {(job.status, job.attempt) for job in jobs} == {("completed", 1)}
+    until(lambda: "succeeded" in project.runs())
+    assert project.runs() == ["early", "late", "succeeded"]
+
+
+@pytest.mark.slow
+@pytest.mark.counts_work
+def test_a_task_that_holds_the_gil_runs_once(relayed: tuple[Project, Relay, Nodes]) -> None:
+    pytest.importorskip("gevent")
+    project = relayed[0]
+    project.worker("gevent")
+    job = project.ended_job(project.call("hold_gil", 7))
+    assert (job.status, job.attempt, project.runs()) == ("completed", 1, ["gil"])
+    assert [each.worker_id for each in project.client.workers.list()] == ["w1"]
+
+
+def test_an_eta_without_a_zone_is_in_utc(project: Project) -> None:
+    project.app.conf.timezone = "Asia/Tokyo"
+    at = datetime.now(UTC) + timedelta(days=1)
+    (job,) = project.jobs(project.call("echo", eta=at.replace(tzinfo=None)))
+    assert job.reason == "scheduled"
+    assert abs(job.next_run - at) < timedelta(minutes=5)
+
+
+def test_purge_removes_countdowns_only_from_a_queue_without_a_worker(project: Project) -> None:
+    project.call("echo", countdown=3_600)
+    assert project.app.control.purge() == 1
+    project.worker()
+    project.call("echo").get(PATIENCE)
+    project.client.queues.pause(project.queue)
+    countdown, ready = project.call("echo", countdown=3_600), project.call("echo")
+    assert project.app.control.purge() == 1
+    assert [project.jobs(each)[0].status for each in (countdown, ready)] == ["pending", "cancelled"]
+
+
+@pytest.mark.slow
+def test_a_revoke_lasts_without_any_worker(project: Project) -> None:
+    other = make_app(f"{project.url}-other")
+    elsewhere = other.send_task("echo", task_id=f"same-{project.name}", countdown=3_600)
+    countdown = project.call("record", "no", task_id=elsewhere.id, countdown=3_600)
+    member = project.signature("record", "no").set(countdown=3_600)
+    member_id = member.freeze().id
+    body = chord([project.signature("echo", 1), member])(project.signature("total"))
+    project.app.control.revoke([countdown.id, member_id, f"later-{project.name}"])
+    statuses = {(job.queue == project.queue, job.status) for job in project.jobs(countdown)[1:]}
+    assert statuses == {(True, "cancelled"), (False, "pending")}
+    project.worker()
+    later = project.call("record", "no", task_id=f"later-{project.name}")
+    until(lambda: {countdown.state, later.state, body.state} == {"REVOKED", "FAILURE"})
+    until(lambda: len(project.runs()) == 3)
+    assert {*project.runs()} == {f"revoked:{each}" for each in (countdown.id, member_id, later.id)}
+
+
+@pytest.mark.slow
+def test_a_result_keeps_any_number_of_children(project: Project) -> None:
+    children = [project.app.AsyncResult(f"{n:036}") for n in range(90_000)]
+    project.app.backend.mark_as_done("parent", 7, Context(id="parent", _children=children))
+    meta = project.app.backend.get_task_meta("parent")
+    assert (meta["status"], meta["result"], len(meta["children"])) == ("SUCCESS", 7, 90_000)
+    assert meta["children"][-1][0][0] == children[-1].id
+
+
+@pytest.mark.counts_work
+def test_replays_by_task_id_complete_a_failed_chord(project: Project) -> None:
+    project.worker()
+    members = [project.signature("read", name) for name in "abc"]
+    results = [member.freeze() for member in members]
+    (project.folder / "b").write_text("B")
+    body = chord(members)(project.signature("echo"))
+    with pytest.raises((ChordError, FileNotFoundError)):
+        body.get(PATIENCE)
+    assert [project.ended_job(each).status for each in results] == ["failed", "completed", "failed"]
+    for name in "ac":
+        (project.folder / name).write_text(name.upper())
+    assert project.client.jobs.get(results[0].id).id == project.jobs(results[0])[0].id
+    assert project.client.jobs.why(results[0].id).status == "failed"
+    project.client.jobs.retry(results[0].id)
+    assert (project.ended_job(results[0]).status, project.jobs(body)) == ("completed", [])
+    project.client.jobs.retry_many([results[2].id])
+    until(lambda: project.jobs(body))
+    assert project.ended_job(body).output["result"] == ["A", "B", "C"]
+    assert len(project.jobs(body)) == 1
+
+
+@pytest.mark.counts_work
+def test_transient_messages_wait_in_a_durable_queue(project: Project) -> None:
+    exchange = Exchange("stats", "direct", delivery_mode="transient")
+    queue = Queue("views", exchange, "view")
+    tap = Queue("tap", exchange, "view", exclusive=True)
+    with Connection(project.url) as connection:
+        for number in range(3):
+            connection.Producer(exchange=exchange).publish(number, "view", declare=[queue, tap])
+        assert connection.SimpleQueue(tap).get(timeout=PATIENCE).payload == 0
+    with Connection(project.url) as connection:
+        views = connection.SimpleQueue(queue)
+        assert [views.get(timeout=PATIENCE).payload for _ in range(3)] == [0, 1, 2]
+        connection.Producer(exchange=exchange).publish(3, "view")
+        assert views.get(timeout=PATIENCE).payload == 3
+        with pytest.raises(views.Empty):
+            views.get(timeout=0.5)
+
+
+@pytest.mark.slow
+def test_many_threads_get_their_rpc_results(project: Project) -> None:
+    project.app.conf.update(result_backend="rpc://", broker_pool_limit=64)
+    all_sent = threading.Barrier(64, action=lambda: project.worker(backend="rpc://"))
+
+    def call(number: int) -> Any:
+        result = project.call("record", number)
+        all_sent.wait(PATIENCE)
+        until(lambda: len(project.runs()) == 64)
+        return result.get(PATIENCE)
+
+    with ThreadPoolExecutor(64) as threads:
+        assert [*threads.map(call, range(64))] == [*range(64)]
+
+
+def test_beat_pins_a_record_only_until_its_entry_is_due_again(project: Project) -> None:
+    hourly = SimpleNamespace(schedule=schedules.schedule(3_600, app=project.app))
+    record = beat._record_of("name", hourly, {}, stays_due=False)
+    assert (record.pinned, round(record.ttl_seconds / 3_600)) == (True, 25)
+    assert not beat._record_of("name", hourly, {}, stays_due=True).pinned
+    hourly.model = SimpleNamespace(one_off=True)
+    assert not beat._record_of("name", hourly, {}, stays_due=False).pinned
+
+
+@pytest.mark.slow
+def test_a_worker_without_prefetch_takes_only_what_it_can_start(project: Project) -> None:
+    project.worker(worker_disable_prefetch=True)
+    for name in "ab":
+        project.call("hold", name)
+    until(lambda: len(project.runs()) == 2)
+    short = project.call("echo", 1)
+    project.worker()
+    assert short.get(PATIENCE) == 1
+    assert "Ignoring" not in (project.folder / "celery-0.log").read_text()
+
+
+def test_migrate_moves_countdowns_with_their_eta(project: Project) -> None:
+    sent = [project.call("echo", countdown=countdown) for countdown in (None, 3_600, 7_200)]
+    with Connection(project.url) as source, Connection(f"{project.url}-new") as target:
+        migrate_tasks(source, target, app=project.app, ack_messages=True, limit=3, timeout=PATIENCE)
+    moved = [project.jobs(each)[0] for each in sent]
+    assert {job.queue for job in moved} == {f"{project.name}-new:celery"}
+    assert [job.reason == "scheduled" for job in moved] == [False, True, True]
+
+
+def test_a_worker_has_one_retry_time_for_clients_old_and_new(monkeypatch: Any) -> None:
+    monkeypatch.setattr(cluster, "_clusters", {})
+    monkeypatch.setattr(cluster.Cluster, "default_retry_seconds", cluster.RETRY_SECONDS)
+    urls = [f"quorate://127.0.0.1:1/{rest}" for rest in ("a", "b?retry_seconds=2", "c")]
+    made = [cluster.Cluster.at(cluster.Address.parse(url)) for url in urls[:2]]
+    cluster.Cluster.outlast_outages()
+    made.append(cluster.Cluster.at(cluster.Address.parse(urls[2])))
+    assert [each.client.transport.retry_seconds for each in made] == [300, 2, 300]
