@@ -729,7 +729,8 @@ class Function:
             )
             sent = await large_payloads.offload(given)
             await large_payloads.mark_used(given, sent, [self.context.job_id])
-            value = Raw(bytes(sent[0].payload))
+            assert isinstance(sent[0].payload, Raw)
+            value = sent[0].payload
         return await self.store.send_move(DurableRequest("again", value=value))
 
     def fail_for_good(self, error: BaseException) -> NoReturn:

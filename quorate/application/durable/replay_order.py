@@ -210,7 +210,7 @@ class Sequencer:
         Returns None if nothing before `place` is left to do."""
         expected, scope = self._expected, self._scope
         found = None if self._has_lone_timer else expected.next_timers(scope, place)
-        missing = next(expected.ahead(), None)
+        missing = next(filter(self._function.rule.is_in_code, expected.ahead()), None)
         if missing is None or missing.place >= place or (found and found[0] is missing):
             return found and self._fire_recorded(*found)
         if found and found[0].place < missing.place:

@@ -67,6 +67,10 @@ class ReplayRule:
     def is_removed(self, record: StepView) -> bool:
         return names.begins_with(self._journal.key_of(record.name), self.removed)
 
+    def is_in_code(self, entry: Expected) -> bool:
+        """A replay must not wait for removed work, or the function's timers would expire."""
+        return not (self.removed and entry.record and self.is_removed(entry.record))
+
     def is_checked(self, call: OpenCall) -> bool:
         """Whether a new call counts as other work."""
         is_harmless = call.kind in ("sleep", "value") and not self.covers_all_releases
@@ -158,7 +162,8 @@ class ReplayRule:
         function = self._function
         if not self.covers_all_releases or self._journal.undoing or function.undos.is_running:
             return ""
-        if function.is_busy or function.scope.has_concurrent_io or function.scope.timers:
+        may_be_queued = function.sequencer.may_be_queued_behind(function.open)
+        if may_be_queued or function.is_busy or function.scope.timers:
             return ""
         if not function.open or any(map(self.is_added, function.open)):
             return ""

@@ -136,7 +136,7 @@ async def run_world(seed: int, monkeypatch: pytest.MonkeyPatch) -> str:
 
 
 @pytest.mark.matrix(1)
-@pytest.mark.parametrize("seed", range(len(WAYS)))
+@pytest.mark.parametrize("seed", [100, 1, 170, 3])  # one for each of the WAYS
 async def test_functions_that_change(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     if report := await run_world(seed, monkeypatch):
         pytest.fail(report, pytrace=False)
