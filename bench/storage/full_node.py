@@ -70,7 +70,7 @@ def _batches(options_of: Callable[[int], dict[str, Any]]) -> Callable[[int], Req
 
 def _schedule(number: int) -> Request:
     body = QUEUE | {"schedule": "0 0 29 2 *", "payload": text(number, 20_000)}
-    return "PUT", f"/v1/schedules/s{number}", body
+    return "PUT", f"/v1/schedules/plan-{number}", body
 
 
 def _message(number: int) -> Request:
