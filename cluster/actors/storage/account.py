@@ -27,6 +27,7 @@ from .state_sizes import StateSizes, measure_state
 PAUSE_MS_MIN, PAUSE_MS_MAX = 2_000, 30_000
 IDLE_FACTOR = 200  # Within those bounds, measuring takes at most this part of the time.
 URGENT_SHARE = 0.01  # A change of the volume's free space by this much ends the pause.
+URGENT_MEMORY_SHARE = 0.05  # So does a growth of the memory by this part of its limit.
 TREND_STEP_MS = 60_000
 TREND_STEPS_MIN, TREND_STEPS_MAX = 6, 60
 GROWTH_SHARE_MIN = 0.02  # Less growth than this may be an error of the sample.
@@ -111,7 +112,7 @@ class StorageAccount(Actor):
         self._peak_state = self._process_at_peak = 0  # see `_update_reusable`
         self._memory_limit = self._budgets.memory_limit
         self._measured_at = -1, 0
-        self._due_ms = self._free_when_measured = 0
+        self._due_ms = self._free_when_measured = self._used_when_measured = 0
         self._memory_trend, self._disk_trend = Trend(), Trend()
         self._snapshot_forecast = SnapshotForecast()
         self.is_making_room = False  # A snapshot must free disk space before more jobs fit.
@@ -132,7 +133,9 @@ class StorageAccount(Actor):
         disk, now_ms = self._budgets.disk, self._clock.monotonic_ms()
         self.is_making_room = disk.free < disk.reserve and bool(self._raft_figure("making_room"))
         is_urgent = abs(disk.free - self._free_when_measured) > disk.volume * URGENT_SHARE
-        is_due = is_urgent or now_ms >= self._due_ms
+        memory = self._vitals.memory
+        has_grown = 0 < memory.limit * URGENT_MEMORY_SHARE < memory.used - self._used_when_measured
+        is_due = is_urgent or has_grown or now_ms >= self._due_ms
         if is_due and self._position() != self._measured_at and not self.fork_brake.is_on:
             await self.measure()
         if self._memory_limit != self._budgets.memory_limit:
@@ -149,6 +152,7 @@ class StorageAccount(Actor):
     async def measure(self) -> None:
         self._measured_at = self._position()
         self._free_when_measured = self._budgets.disk.free
+        self._used_when_measured = self._vitals.memory.used
         slicer = TimeSlicer(self._clock)
         self._sizes = await slicer.run(measure_state(self._raft.state))
         self._charges = await slicer.run(measure_charges(self._raft.state))

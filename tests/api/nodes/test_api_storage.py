@@ -129,6 +129,18 @@ async def test_functions_wait_for_the_account_and_not_for_a_full_history(api, no
     assert capacity.pause_seconds(new_id) > 0 == capacity.pause_seconds(job_id)
 
 
+async def test_the_account_is_measured_again_when_the_memory_grows(api, node, use):
+    account = node.services.storage
+    use(50)
+    await account.measure()
+    await api("POST", "/v1/jobs/batch", BIG)
+    await account.receive(None)
+    assert account.state_memory < MIB
+    use(56)
+    await account.receive(None)
+    assert account.state_memory > 2 * MIB
+
+
 async def test_a_full_node_follows_a_larger_limit(api, node, use, monkeypatch):
     use(98)
     assert (await api("POST", "/v1/jobs", {"name": "t"})).code == "memory_full"
