@@ -327,7 +327,7 @@ class Node:
                 DatedEventNamer(raft, proposer),
                 MissingStepMonitor(raft, proposer, clock, settings, registry.code_fit),
                 ApplicationKeeper(raft, lambda: self.services),
-                ItemResultEvictor(raft, proposer, clock, self.vitals.budgets),
+                ItemResultEvictor(raft, proposer, clock, self.vitals),
                 self.upgrades,
                 *build_alert_actors(
                     settings, raft, proposer, clock, registry, self.polls, ready, self.history

@@ -102,8 +102,8 @@ def _record(number: int) -> Request:
 
 
 def _function(number: int) -> Request:
-    job = {"name": "save_steps", "payload": {"steps": 40, "size": 200}}
-    return "POST", "/v1/jobs/batch", [job] * 100
+    job = {"name": "save_steps", "payload": {"steps": 800, "size": 200}}
+    return "POST", "/v1/jobs/batch", [job] * 50
 
 
 def _deletion(request: Callable[[int], Request]) -> Callable[[int], Request]:

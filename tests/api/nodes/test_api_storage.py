@@ -7,6 +7,7 @@ from collections import Counter
 
 import pytest
 
+from cluster.actors.storage import item_result_eviction
 from cluster.actors.storage.command_growth import GROWTH
 from cluster.actors.storage.job_charges import JOB_BYTES
 from cluster.machine.commands import COMMANDS, CancelJobs
@@ -139,6 +140,23 @@ async def test_the_account_is_measured_again_when_the_memory_grows(api, node, us
     use(56)
     await account.receive(None)
     assert account.state_memory > 2 * MIB
+
+
+async def test_a_full_node_evicts_its_oldest_finished_workflows(api, node, use, monkeypatch):
+    monkeypatch.setattr(item_result_eviction, "STEP_BYTES", MIB)
+    monkeypatch.setattr(item_result_eviction, "READ_MS", 0)
+    ids = [(await api(*WRITES["workflow"])).json["id"] for _ in range(9)]
+    for each in ids[:-1]:
+        await api("POST", f"/v1/workflows/{each}/cancel")
+        node.wall.advance(1)
+    services = node.services
+    evictor = item_result_eviction.ItemResultEvictor(
+        services.raft, services.proposer, services.clock, services.vitals
+    )
+    for used, kept in ((50, ids), (95, ids[4:]), (95, ids[5:]), (95, ids[5:])):
+        use(used)
+        await evictor.receive(None)
+        assert [*map(str, services.raft.state.tables.workflows.by_id)] == kept
 
 
 async def test_a_full_node_follows_a_larger_limit(api, node, use, monkeypatch):
