@@ -24,7 +24,7 @@ from ..application.durable.stream_chunks import DONE, ChunkBuffer
 from ..application.durable.sync_context import SyncContext
 from ..application.durable.task_scope import call_unowned
 from ..application.tasks import Task
-from ..errors import BeginAgain, NonRetryable, QuorateError
+from ..errors import BeginAgain, NonRetryable, QuorateError, Unavailable
 from ..executors import Executor
 from .actual_cost_reporting import CostReporter
 from .frame_decoding import AttemptKey
@@ -33,6 +33,8 @@ from .running_attempt import SUSPENDED, RunningAttempt
 from .step_store import StepLink
 
 logger = logging.getLogger("quorate.worker")
+
+STORE_DELAY_MS = 10_000
 
 
 async def _leave_to_undos(context: Context, refusal: str) -> bool:
@@ -217,6 +219,18 @@ class JobPort:
         try:
             answer = await context.function().begin_again(payload)
             code, detail = answer.code, answer.detail
+        except Unavailable as error:  # The store for large payloads is down, which is no failure.
+            self._reports.release_acknowledged(context.key)
+            self._reports.add_failure(
+                context.key,
+                "retry_later",
+                exception_message(error),
+                True,
+                context.log_text(),
+                STORE_DELAY_MS,
+                postpones=True,
+            )
+            return
         except QuorateError as error:
             code, detail = error.code, exception_message(error)
         is_refused = code not in ("", *JOB_LOST_CODES)

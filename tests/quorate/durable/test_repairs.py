@@ -12,6 +12,7 @@ import pytest
 from shop_releases import Shop, open_shop
 
 from quorate import BeginAgain, Context, NonRetryable, Scheduler, StepRefused, Worker
+from quorate.clients.large_payloads import LargePayloads
 from quorate.errors import OutcomeUnknown, Unavailable
 from quorate.testing import local_node, simulated
 from quorate.worker.step_store import WorkerStepStore
@@ -311,6 +312,25 @@ async def test_a_large_payload_for_a_restart(tmp_path: Path, has_store: bool) ->
         await app.close()
     assert (view.output, done) == ((300_000, []) if has_store else (None, ["refund"]))
     assert has_store or "BeginAgain was refused" in str(view.error_message)
+
+
+async def test_a_restart_outlasts_an_outage_of_the_store(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def offload(*_: Any) -> None:
+        monkeypatch.undo()
+        raise Unavailable("the store does not respond")
+
+    async def function(ctx: Context, turn: int = 0) -> None:
+        await shop.step("charge", "refund")
+        if not turn:
+            if ctx.attempt == 1:
+                monkeypatch.setattr(LargePayloads, "offload", offload)
+            raise BeginAgain({"turn": 1})
+
+    await shop.begin(function)
+    await asyncio.sleep(11)
+    assert (shop.done, await shop.job.status()) == (["charge"] * 2, "completed")
 
 
 async def test_a_request_without_its_reply_names_the_message(
