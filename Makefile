@@ -167,9 +167,10 @@ lock:  ## update requirements.lock after a change of pyproject.toml; UPGRADE=yes
 	@build/lock/bin/uv pip compile --quiet --universal --python-version 3.11 --no-annotate --custom-compile-command 'make lock' \
 		$(if $(UPGRADE),--upgrade) pyproject.toml $(addprefix --group ,ci dist profile) --output-file requirements.lock
 
-api: setup  ## add new public names to the snapshot of the API, tests/quorate/released_names.txt
+api: setup  ## add new names, commands, flags, settings and routes to the snapshots of the public API
 	@$(INSTALL) --group sdk
 	@$(BIN)/python tests/quorate/test_released_names.py
+	@$(BIN)/python tests/quorate/test_released_interfaces.py
 
 clean:  ## remove .venv and everything generated
 	rm -rf $(VENV) .demo .up .peers .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist
