@@ -245,10 +245,10 @@ def read_signature(function: Callable[..., Any], name: str, mode: Mode) -> Signa
         is_optional = union_members(hints[each]) != (hints[each],)
         hints[each] = StreamAddress | None if is_optional else StreamAddress
     extended = _extended_hints(function)
-    for each in payload_parameters:
-        if each.name in extended and each.name not in streams:
-            what = f"the parameter {each.name} of task {name}"
-            hints[each.name] = _parameter_type(hints[each.name], extended[each.name], mode, what)
+    for each in (p.name for p in payload_parameters):
+        if each in extended and each not in streams:
+            what = f"the parameter {each} of task {name}"
+            hints[each] = _parameter_type(hints[each], extended[each], mode, what)
     binding = early_binding = build_binding(payload_parameters, hints, f"task {name}")
     ended_jobs = [
         p for p in payload_parameters if is_ended_job(hints.get(p.name))

@@ -12,7 +12,6 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager, clos
 from contextvars import Context as Variables
 from contextvars import copy_context
 from functools import partial
-from itertools import filterfalse
 from types import coroutine
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -198,7 +197,8 @@ class Hooks:
         async def await_result(work: Coroutine[Any, Any, Any]) -> Any:
             return await work
 
-        before, after = ([*filter(_is_async, hooks)] for hooks in (self._before, self._after))
+        before = [hook for hook in self._before if _is_async(hook)]
+        after = [hook for hook in self._after if _is_async(hook)]
         with_async_hooks = self._surround(await_result, before, after)
 
         def call_and_wait(**arguments: Any) -> Any:
@@ -208,7 +208,8 @@ class Hooks:
             with closing(value):  # A hook may fail before the coroutine has started.
                 return WAIT_FOR_RESULT.get()(with_async_hooks(work=value))
 
-        before, after = ([*filterfalse(_is_async, hooks)] for hooks in (self._before, self._after))
+        before = [hook for hook in self._before if not _is_async(hook)]
+        after = [hook for hook in self._after if not _is_async(hook)]
         return with_watchers(task, self._surround(call_and_wait, before, after))
 
     def _surround(

@@ -149,7 +149,7 @@ async def fetch_first(
     return items[:limit]
 
 
-async def fetch_all(client: Client, path: str, **params: int) -> list[dict[str, Any]]:
+async def fetch_all(client: Client, path: str, **params: int | str) -> list[dict[str, Any]]:
     """Returns all items of the list at `path`."""
     from ..clients.pagination import iter_items
     from ..wire.base import Page

@@ -180,7 +180,7 @@ def track_processes() -> None:
     @wraps(original_system)
     def system(command: Any) -> int:
         if CURRENT.get(None) is None:
-            return original_system(command)
+            return int(original_system(command))
         code = Popen([SHELL, "-c", command], close_fds=False, restore_signals=False).wait()
         return code << 8 if code >= 0 else -code  # a wait status
 

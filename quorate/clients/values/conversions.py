@@ -7,7 +7,7 @@ So a value may arrive as another type only if `_CONVERSIONS` lists the pair.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from copy import copy
 from datetime import date, time, timedelta
 from decimal import Decimal
@@ -74,14 +74,16 @@ def _family(value: Any) -> str:
     return "text" if is_lazy_text(value) else "number" if is_numpy_scalar(value) else ""
 
 
-@lru_cache(maxsize=1_000)
-def _family_of_class(cls: type) -> str:
+def _find_family(cls: type) -> str:
     if is_pydantic_model(cls):
         return "model"
     for name, classes in _FAMILIES.items():
         if issubclass(cls, classes):
             return name
     return "address" if is_string_like(cls) else "record" if is_record(cls) else ""
+
+
+_family_of_class: Callable[[type], str] = lru_cache(maxsize=1_000)(_find_family)
 
 
 def _is_listed(sent: Any, got: Any) -> bool:

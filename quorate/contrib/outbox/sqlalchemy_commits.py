@@ -56,7 +56,8 @@ class Callbacks:
     def _on_end(self, session: Session, transaction: SessionTransaction) -> None:
         """Runs once the session has released its connection, and can be used again."""
         callbacks = self.waiting.pop(transaction, [])
-        if transaction is not self._committed:
+        is_committed = transaction is self._committed
+        if not is_committed:
             return
         self._committed = None
         if transaction.parent is not None:
