@@ -102,6 +102,7 @@ Highest value of `catchup_max_runs` | | wire.parsing.schedule_fields.CATCHUP_RUN
 Highest value of `keep_runs` | | wire.parsing.schedule_fields.KEEP_RUNS_MAX
 Intervals of all schedules with `keep_runs` | | machine.schedules.ledger.INTERVALS_MAX
 Intervals in the ledger of any other schedule | | machine.schedules.ledger.DEFAULT_MAX
+Upstream schedules and steps that one run records | | machine.schedules.ledger.INPUTS_MAX
 Highest `max_parallel` of a backfill | | wire.schedules.PARALLEL_MAX
 Runs in one backfill | | api.schedules.trigger_and_backfill.BACKFILL_RUNS_MAX
 Unfinished backfills of a schedule | | machine.schedules.start_and_stop_backfills.OPEN_MAX

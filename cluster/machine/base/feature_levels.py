@@ -81,6 +81,8 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     "a workflow records its rule for failures; "
     "a returned job keeps its place, and a returning worker its attempts; "
     "jobs have public ids; "
-    "a tenant is a record, which every cell has; "
+    "a tenant is a record, which every cell has; lost events and answers are imported; "
+    "an interval records its first success and its inputs, and can be skipped; "
+    "repairs of a durable function count per step, and an operator can accept changed code; "
     "a durable function without clean-up is cancelled at once, as below level 13",
 }

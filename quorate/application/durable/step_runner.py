@@ -107,6 +107,7 @@ class StepRunner:
             except asyncio.CancelledError:
                 self._on_cancelled(step, threads, tries, began, text)
                 raise
+            assert text is not None  # `_save_refusal` raises.
             return text
 
     async def _run_to_its_end(self, work: Awaitable[Any]) -> tuple[Any, BaseException | None]:

@@ -114,7 +114,7 @@ def _pairs(sent: Any, got: Any) -> Iterable[tuple[Any, Any, Any]]:
     if not families <= {"mapping", "record"}:
         return ()
     if families == {"record"}:
-        names = fields_of(type(sent))
+        names = _fields_of(sent)
         return [(name, getattr(sent, name, None), getattr(got, name, None)) for name in names]
     sent, got = _fields(sent), _fields(got)
     if len(sent) != len(got) or all(type(key) is str for key in (*sent, *got)):
@@ -132,10 +132,15 @@ def _pairs_of_set(sent: Iterable[Any], got: Iterable[Any]) -> Iterable[tuple[Any
             yield index, item, samples[0]
 
 
+def _fields_of(record: object) -> Mapping[str, Any]:
+    cls: type = type(record)
+    return fields_of(cls)
+
+
 def _fields(value: Any) -> Mapping[Any, Any]:
     if isinstance(value, Mapping):
         return dict(value.items())
-    fields = {key: getattr(value, name, UNSET) for name, key, _ in fields_of(type(value)).values()}
+    fields = {key: getattr(value, name, UNSET) for name, key, _ in _fields_of(value).values()}
     return {key: part for key, part in fields.items() if part is not UNSET}
 
 
@@ -149,7 +154,7 @@ def replace_mappings(value: Any, replaced: list[type]) -> Any:
         items = [replace_mappings(item, replaced) for item in value]
         return items if len(replaced) > count else value
     if family == "record":
-        parts = {name: getattr(value, name, UNSET) for name in fields_of(type(value))}
+        parts = {name: getattr(value, name, UNSET) for name in _fields_of(value)}
     else:
         parts = dict(value.items()) if isinstance(value, dict) else dict(value)
         if isinstance(value, dict) and [*parts.items()] != [*dict.items(value)]:

@@ -73,7 +73,7 @@ _encode_plain = msgspec.json.Encoder(enc_hook=str.__str__).encode  # The hook ta
 def to_payload(message: Message) -> Raw:
     headers = message["headers"]
     first = {name: headers[name] for name in ("argsrepr", "kwargsrepr") if name in headers}
-    envelope = {"headers": None, **message} | {"headers": first | headers}
+    envelope: dict[str, Any] = {"headers": None, **message} | {"headers": first | headers}
     body = embed(envelope.pop("body"), is_json=message["content-type"] == JSON)
     return Raw(msgspec.json.encode(_Payload(_encode_envelope(envelope), body)))
 
