@@ -22,13 +22,12 @@ from cluster.machine.durable.step_journal import Function
 from cluster.machine.durable.table import FREE_SPACE_FACTOR
 from cluster.machine.state import State
 from cluster.settings import Settings
-from cluster.vitals.vitals import HARD_LIMIT_SHARE, REFUSE_SHARE
 
 NEW_FUNCTIONS_MARK = 13 / 16  # of the limit
 ALL_STEPS_MARK = 15 / 16
 PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX = 5.0, 300.0
 ATTEMPTS_PER_SECOND = 100  # The total rate at which waiting functions may ask for space.
-CRITICAL_FILL = HARD_LIMIT_SHARE / REFUSE_SHARE  # of the node's account
+CRITICAL_FILL = 1.04  # of the node's account
 PERMITS_MAX = 8  # Functions per tenant that may continue above the second watermark.
 PERMIT_BYTES = 64 << 20  # Exceeds one result of the maximum size for each of those functions.
 PERMIT_IDLE_MS = 60_000  # A function that saves nothing for so long loses its permit.
@@ -54,10 +53,12 @@ class StepCapacity:
         state: Callable[[], State],
         settings: Settings,
         account_fill: Callable[[], float] = float,
+        has_memory: Callable[[], bool] = lambda: True,
     ) -> None:
         self._state = state
         self._limit_bytes = settings.step_results_max_mb << 20
         self._account_fill = account_fill
+        self._has_memory = has_memory
         self._permits: dict[str, dict[int, StepSavePermit]] = {}  # by tenant and job
 
     def fraction_used(self, size: int, large: int) -> float:
@@ -133,6 +134,7 @@ class StepCapacity:
         functions, large = state.tables.functions, state.tables.functions.large_usage
         if (
             not row.records
+            or not self._has_memory()
             or row.size + row.size // FREE_SPACE_FACTOR >= ALL_STEPS_MARK * self._limit_bytes
         ):
             return False

@@ -109,7 +109,10 @@ class Services:
 
     def __post_init__(self) -> None:
         self.step_capacity = StepCapacity(
-            lambda: self.raft.state, self.settings, self.storage.fill_for_steps
+            lambda: self.raft.state,
+            self.settings,
+            self.storage.fill_for_steps,
+            self.storage.has_memory_for_steps,
         )
         self.metrics.add_gauges(self.step_capacity.gauges)
         self.scaling = ScalingService(

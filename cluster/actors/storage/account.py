@@ -17,11 +17,10 @@ from cluster.raft_state import RaftState
 from cluster.state_memory.bounded_copying import ForkBrake
 from cluster.vitals import Vitals
 from cluster.vitals.budgets import MIB
-from cluster.vitals.vitals import REFUSE_SHARE, WARN_SHARE
+from cluster.vitals.vitals import HARD_LIMIT_SHARE, REFUSE_SHARE, WARN_SHARE
 from quorate.wire.cluster import SpaceView, StorageView
 
 from .job_charges import JOB_BYTES, JobCharges, measure_charges
-from .object_sizes import Size
 from .state_sizes import StateSizes, measure_state
 
 PAUSE_MS_MIN, PAUSE_MS_MAX = 2_000, 30_000
@@ -120,7 +119,7 @@ class StorageAccount(Actor):
         self.unapplied_jobs = 0  # They are admitted, and wait for their log entry.
         self.other_memory: dict[str, Callable[[], int]] = {}  # by kind, outside of the state
         self.disk_share = 0.0  # At 1, the volume has no room for a larger state.
-        self._step_memory = self._step_disk_share = 0.0
+        self._step_disk_share = 0.0
 
     async def on_start(self) -> None:
         loop = asyncio.get_running_loop()
@@ -219,7 +218,6 @@ class StorageAccount(Actor):
     def _update_disk_share(self) -> None:
         demands, work_bytes = self._disk_demands(), max(self._budgets.work_bytes, 1)
         self.disk_share = max(sum(demands.values()) / work_bytes, self._history_share())
-        self._step_memory = self._sizes.by_kind.get("steps", Size()).memory
         self._step_disk_share = demands.get("steps", 0) / work_bytes
 
     def _history_share(self) -> float:
@@ -230,11 +228,21 @@ class StorageAccount(Actor):
     def fill_for_steps(self) -> float:
         """Return how full the memory or the disk is. A resource counts only if step results take a
         notable part of it. Otherwise no function could end and make room for those that wait."""
-        memory = self._vitals.memory
         fill = self.disk_share if self._step_disk_share > STEPS_SHARE_MIN else 0.0
-        if self._step_memory > STEPS_SHARE_MIN * memory.limit:
-            return max(fill, memory.share / REFUSE_SHARE)
-        return fill
+        return (
+            max(fill, self._vitals.memory.share / REFUSE_SHARE)
+            if self._steps_take_memory()
+            else fill
+        )
+
+    def has_memory_for_steps(self) -> bool:
+        """Return False if even a few functions must not save further steps."""
+        return self._vitals.memory.real_share < HARD_LIMIT_SHARE or not self._steps_take_memory()
+
+    def _steps_take_memory(self) -> bool:
+        """This uses the table's own count, because steps can grow faster than they are measured."""
+        functions, limit = self._raft.state.tables.functions, self._vitals.memory.limit
+        return 0 < STEPS_SHARE_MIN * limit < functions.size_bytes - functions.large_usage.total
 
     def share_of(self, *kinds: str) -> float:
         """Return the part of the state that these kinds hold, or 1 before the first measurement."""

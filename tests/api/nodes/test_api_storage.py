@@ -159,6 +159,20 @@ async def test_a_full_node_evicts_its_oldest_finished_workflows(api, node, use, 
         assert [*map(str, services.raft.state.tables.workflows.by_id)] == kept
 
 
+async def test_small_steps_stop_before_the_memory_runs_out(api, node, use):
+    job_id = int(await api.submit())
+    await (await api.worker()).take()
+    node.services.vitals.memory.limit = MIB
+    use(0.5)
+    saves = [Save(job_id, 1, n, Record(b'"%d"' % n, COMPLETED, b"1")) for n in range(1, 300)]
+    await node.services.proposer.propose(AdvanceFunctions(0, saves))
+    jobs, waits = (int(await api.submit()), job_id), []
+    for used in (0.5, 0.91, 0.95, 0.98):
+        use(used)
+        waits.append([node.services.step_capacity.pause_seconds(each) > 0 for each in jobs])
+    assert waits == [[False, False], [True, False], [True, False], [True, True]]
+
+
 async def test_a_full_node_follows_a_larger_limit(api, node, use, monkeypatch):
     use(98)
     assert (await api("POST", "/v1/jobs", {"name": "t"})).code == "memory_full"
