@@ -251,6 +251,13 @@ class ResourceUsage:
         """Like `share`, but without the estimates `charged` and `reusable`."""
         return (self.used + self.reserved) / self.limit if self.limit else 0.0
 
+    @property
+    def is_critical(self) -> bool:
+        """Whether nothing more fits, whatever is charged. Reusable memory counts only up to half of
+        the reserve, because a fork and large values cannot use it."""
+        needed = self.used + self.reserved - min(self.reusable, self.reserved // 2)
+        return 0 < HARD_LIMIT_SHARE * self.limit <= needed
+
     def describe(self) -> str:
         """Describe the current use and the limit in one sentence."""
         used, limit = self.used // self._divisor, self.limit // self._divisor

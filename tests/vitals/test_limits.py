@@ -165,6 +165,17 @@ def test_crossing_both_thresholds_at_once_logs_both(caplog: pytest.LogCaptureFix
     assert "95 of 100 things are in use: new work is refused" in caplog.text
 
 
+@pytest.mark.parametrize(
+    ("used", "reusable", "is_critical"), [(82, 0, True), (82, 30, False), (90, 30, True)]
+)
+def test_reusable_memory_replaces_at_most_half_of_the_reserve(
+    used: int, reusable: int, is_critical: bool
+) -> None:
+    usage = ResourceUsage("things", 1, 100, "get more")
+    usage.used, usage.reserved, usage.reusable = used, 16, reusable
+    assert usage.is_critical == is_critical
+
+
 def test_without_a_limit_nothing_runs_out(caplog: pytest.LogCaptureFixture) -> None:
     level = ResourceUsage("things", 1, 0, "get more")
     assert levels(caplog, level, 1 << 40) == [""]

@@ -17,7 +17,7 @@ from cluster.raft_state import RaftState
 from cluster.state_memory.bounded_copying import ForkBrake
 from cluster.vitals import Vitals
 from cluster.vitals.budgets import MIB
-from cluster.vitals.vitals import HARD_LIMIT_SHARE, REFUSE_SHARE, WARN_SHARE
+from cluster.vitals.vitals import REFUSE_SHARE, WARN_SHARE
 from quorate.wire.cluster import SpaceView, StorageView
 
 from .job_charges import JOB_BYTES, JobCharges, measure_charges
@@ -237,7 +237,7 @@ class StorageAccount(Actor):
 
     def has_memory_for_steps(self) -> bool:
         """Return False if even a few functions must not save further steps."""
-        return self._vitals.memory.real_share < HARD_LIMIT_SHARE or not self._steps_take_memory()
+        return not (self._vitals.memory.is_critical and self._steps_take_memory())
 
     def _steps_take_memory(self) -> bool:
         """This uses the table's own count, because steps can grow faster than they are measured."""

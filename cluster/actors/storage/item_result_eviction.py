@@ -19,7 +19,6 @@ from cluster.machine.workflows.commands import EvictWorkflows
 from cluster.machine.workflows.table import WorkflowTable
 from cluster.raft_state import RaftState
 from cluster.vitals import Vitals
-from cluster.vitals.vitals import HARD_LIMIT_SHARE
 
 CHECK_SECONDS, SHORT_CHECK_SECONDS = 60, 5  # The second applies while the memory is short.
 STEP_BYTES = 2_000  # of memory, with its plan
@@ -81,7 +80,7 @@ class ItemResultEvictor(Actor):
         table, budget = self._raft.state.tables.workflows, min(share, RETAINED_BYTES_MAX)
         memory, now_ms = self._memory, self._clock.now_ms()
         ids = runs_to_evict(table, budget, now_ms)
-        if not ids and (memory.is_exhausted or memory.real_share >= HARD_LIMIT_SHARE):
+        if not ids and (memory.is_exhausted or memory.is_critical):
             ids = runs_to_evict_for_memory(table, memory.limit, now_ms)
         if ids:
             with suppress(NotLeader, OutcomeUnknown, Overloaded):

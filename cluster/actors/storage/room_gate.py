@@ -54,7 +54,7 @@ class RoomGate:
         memory, account = self._memory, self._account
         if memory.is_warned or account.is_making_room or account.disk_share >= WARN_SHARE:
             return True
-        return memory.reusable > 0 and memory.real_share >= HARD_LIMIT_SHARE
+        return memory.reusable > 0 and memory.is_critical
 
     def admit(self, commands: Iterable[Command]) -> int:
         """Return how many jobs the commands list. Raises Overloaded, which is usually NoRoom."""
@@ -100,15 +100,11 @@ class RoomGate:
         is_large = is_large_kind or bool(large_queue)
         jobs = sum(jobs_by_queue.values())
         needed = 0 if growth.is_essential else memory.demand + jobs * JOB_BYTES
-        is_critical = 0 < HARD_LIMIT_SHARE * memory.limit <= needed
+        is_critical = memory.is_critical or 0 < HARD_LIMIT_SHARE * memory.limit <= needed
         # Small queues would fill the volume with a history that drops nothing.
         has_last_space = self._vitals.budgets.history_yields and not is_large
         disk_share_max = DISK_HARD_SHARE if has_last_space else 1
-        if (
-            memory.real_share >= HARD_LIMIT_SHARE
-            or is_critical
-            or (is_large and memory.is_exhausted)
-        ):
+        if is_critical or (is_large and memory.is_exhausted):
             code, reason = "memory_full", memory.describe() + account.memory_holders()
             if jobs > FEW_JOBS and not memory.is_exhausted:
                 reason += (
