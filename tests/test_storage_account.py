@@ -125,7 +125,7 @@ def test_the_positions_of_values_are_found() -> None:
 
 @pytest.mark.real
 def test_a_reader_of_large_rows_ends_after_one_record() -> None:
-    records = rows_of_dict(SortedDict({-n: bytes([n]) * 300_000 for n in range(6)}))
+    records = rows_of_dict(SortedDict({-n: bytes([n]) * 30_000 for n in range(6)}))
     sent = encode_in_readers(1, records, lambda rows: msgpack.encode((os.getpid(), rows)))
     rows_by_pid = dict(map(msgpack.decode, sent))
     assert [[row[0] for row in rows] for rows in rows_by_pid.values()] == [[5, 4], [3, 2], [1, 0]]

@@ -6,12 +6,13 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import cast
+from typing import TypeVar, cast
 
 from cluster.actors.actor import Actor
 from cluster.actors.alerts.watched_values import format_duration
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.clock import Clock
+from cluster.machine.base.yielding_generators import Yielding
 from cluster.projections.metrics import Metrics
 from cluster.raft_state import RaftState
 from cluster.state_memory.bounded_copying import ForkBrake
@@ -23,6 +24,9 @@ from quorate.wire.cluster import SpaceView, StorageView
 from .job_charges import JOB_BYTES, JobCharges, measure_charges
 from .state_sizes import StateSizes, measure_state
 
+T = TypeVar("T")
+
+BRAKE_POLL_S = 0.1
 PAUSE_MS_MIN, PAUSE_MS_MAX = 2_000, 30_000
 IDLE_FACTOR = 200  # Within those bounds, measuring takes at most this part of the time.
 URGENT_SHARE = 0.01  # A change of the volume's free space by this much ends the pause.
@@ -135,7 +139,7 @@ class StorageAccount(Actor):
         memory = self._vitals.memory
         has_grown = 0 < memory.limit * URGENT_MEMORY_SHARE < memory.used - self._used_when_measured
         is_due = is_urgent or has_grown or now_ms >= self._due_ms
-        if is_due and self._position() != self._measured_at and not self.fork_brake.is_on:
+        if is_due and self._position() != self._measured_at:
             await self.measure()
         if self._memory_limit != self._budgets.memory_limit:
             self._memory_limit = self._budgets.memory_limit
@@ -153,8 +157,8 @@ class StorageAccount(Actor):
         self._free_when_measured = self._budgets.disk.free
         self._used_when_measured = self._vitals.memory.used
         slicer = TimeSlicer(self._clock)
-        self._sizes = await slicer.run(measure_state(self._raft.state))
-        self._charges = await slicer.run(measure_charges(self._raft.state))
+        self._sizes = await self._sample(slicer, measure_state(self._raft.state))
+        self._charges = await self._sample(slicer, measure_charges(self._raft.state))
         self._sizes.correct_scratch(self._raft.spiller.live_bytes)
         sizes = self._sizes.by_kind.values()
         self.state_memory = round(sum(size.memory for size in sizes))
@@ -177,6 +181,18 @@ class StorageAccount(Actor):
         is_short = self._vitals.memory.is_warned or self.disk_share >= WARN_SHARE
         pause_ms = 0 if is_short else min(slicer.worked_ms * IDLE_FACTOR, PAUSE_MS_MAX)
         self._due_ms = self._clock.monotonic_ms() + max(pause_ms, PAUSE_MS_MIN)
+
+    async def _sample(self, slicer: TimeSlicer, work: Yielding[T]) -> T:
+        """Run `work`, but not while the pages that it touches would be copied for a snapshot."""
+        while True:
+            if self.fork_brake.is_on:
+                await asyncio.sleep(BRAKE_POLL_S)
+                continue
+            try:
+                next(work)
+            except StopIteration as done:
+                return cast(T, done.value)
+            await slicer.step()
 
     def update_charge(self) -> None:
         """Follow the number of jobs, which changes much faster than the state is measured."""

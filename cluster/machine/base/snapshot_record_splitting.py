@@ -71,10 +71,11 @@ def rows_of_dict(
 def encoded_rows(rows: Iterable[object], rows_max: int = ROWS_PER_RECORD) -> Iterator[list[Raw]]:
     """Encode rows, and yield them in lists of bounded length and size. It does not read ahead."""
     record, size = list[Raw](), 0
+    size_max = RECORD_BYTES_TARGET * rows_max // ROWS_PER_RECORD
     for encoded in map(encode_with_values, rows):
         record.append(Raw(encoded))
         size += len(encoded)
-        if size >= RECORD_BYTES_TARGET or len(record) == rows_max:
+        if size >= size_max or len(record) == rows_max:
             yield record
             record, size = [], 0
     if record:
