@@ -78,20 +78,24 @@ plugins:
 nav:
   - Start:
       - Overview: index.md
-      - start/tutorial.md
+      - Six pages to production:
+          - start/tutorial.md
+          - use/tasks.md
+          - use/testing.md
+          - use/applications.md
+          - run/deploy.md
+          - use/deploys.md
       - start/concepts.md
       - start/when-not-to-use.md
       - Changelog: changelog.md
   - Use:
       - Everyday use:
-          - use/tasks.md
           - use/jobs.md
           - use/workers.md
           - use/schedules.md
           - use/queues.md
-          - use/applications.md
-          - use/deploys.md
-          - use/testing.md
+          - use/task-patterns.md
+          - use/client.md
       - Long processes:
           - use/functions.md
           - use/mailboxes.md
@@ -127,7 +131,6 @@ nav:
       - move/apscheduler.md
   - Operate:
       - Deploy:
-          - run/deploy.md
           - run/single-node.md
           - run/helm.md
           - run/embedding.md
@@ -139,6 +142,7 @@ nav:
           - run/runbooks.md
       - Maintain:
           - run/backup.md
+          - run/members.md
           - run/upgrade.md
           - run/compatibility.md
           - run/storage.md

@@ -51,7 +51,7 @@ BLOCK = re.compile(
     re.MULTILINE | re.DOTALL,
 )
 ADDRESS = re.compile(r"\b(?!sqlite|duckdb)\w+://|localhost|\d+\.\d+\.\d+\.\d+")
-APPLICATION = re.compile(r"(quorate\.)?Scheduler\(\)|\w+\.workflow\(")
+APPLICATION = re.compile(r"(quorate\.)?Scheduler\((name=.\w+.)?\)|\w+\.workflow\(")
 AWAIT = ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
 DEFINITIONS = (ast.Import, ast.ImportFrom, ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
 IMPORTABLE = {"quorate", "msgspec", *sys.stdlib_module_names}

@@ -1,7 +1,7 @@
 """Flips a bit in a file of a stopped node.
 
 The node must either continue unharmed, or refuse to start with a message that names the file. If it
-refuses, an empty node replaces it, as docs/run/deploy.md describes.
+refuses, an empty node replaces it, as docs/run/members.md describes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What an operator does about a node that refuses its data (docs/run/deploy.md)."""
+"""What an operator does about a node that refuses its data (docs/run/members.md)."""
 
 from __future__ import annotations
 

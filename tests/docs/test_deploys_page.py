@@ -1,0 +1,83 @@
+"""Follows docs/use/deploys.md: the plan prints what the page says, and the rollback works."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import shlex
+import sys
+from pathlib import Path
+from types import ModuleType
+
+import pytest
+
+from quorate import Client
+from quorate.cli import main
+from tests.quorate.application_site import Site, site
+
+__all__ = ["site"]  # a fixture
+
+ROOT = Path(__file__).parents[2]
+PAGE = (ROOT / "docs/use/deploys.md").read_text(encoding="utf-8")
+PLAN = re.compile(r"^\$ (quorate apps plan .*?)\n(.*?)^```", re.MULTILINE | re.DOTALL)
+VARIES = re.compile(r"\b[0-9a-f]{12}\b|\d{4}-\d\d-\d\d|\(\d+, \d+\)")  # versions, dates and job ids
+
+
+def test_the_readme_shows_the_same_plan() -> None:
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+    assert PLAN.findall(readme) == PLAN.findall(PAGE) != []
+
+
+async def test_a_release_is_planned_deployed_and_rolled_back(
+    site: Site, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def load(code: str) -> ModuleType:
+        module = ModuleType("shop")
+        exec(compile(code, "shop.py", "exec", dont_inherit=True), vars(module))
+        monkeypatch.setitem(sys.modules, "shop", module)
+        return module
+
+    async def run(command: str) -> tuple[int, str]:
+        code = await asyncio.to_thread(main, [*shlex.split(command)[1:], "--no-json"])
+        return code, capsys.readouterr().out
+
+    monkeypatch.setenv("QUORATE_NODES", site.url)
+    monkeypatch.setenv("QUORATE_KEY", admin_key := (await site.client.access.init()).key)
+    first, second = re.findall(r"(?ms)^```python\n(.*?)^```", PAGE)
+    ((plan, shown),) = PLAN.findall(PAGE)
+    (create_key,) = re.findall(r"(?m)^quorate access create .*", PAGE)
+
+    old = load(first)
+    old_worker = await site.start(old.app, release="v1")
+    for order in (1, 2):
+        await old.ship.submit(order, delay="1h")
+
+    monkeypatch.setenv("QUORATE_KEY", (await run(create_key))[1].strip())
+    load(second)
+    code, printed = await run(plan)
+    assert (code, VARIES.sub("", printed)) == (1, VARIES.sub("", shown))
+    fixed = second.replace("carrier: str", 'carrier: str = "post"')
+    load(fixed)
+    assert (await run(plan))[0] == 0
+
+    monkeypatch.setenv("QUORATE_KEY", admin_key)
+    new = load(fixed)
+    async with Client() as client:
+
+        async def timing() -> str | None:
+            await asyncio.sleep(3)
+            return (await client.schedules.get("cleanup")).schedule
+
+        new_worker = await site.start(new.app, release="v2")
+        await site.stop(old_worker)
+        assert await timing() == "0 4 * * *"
+        assert (await run("quorate apps pin shop v1"))[0] == 0
+        assert await timing() == "0 3 * * *"
+        assert (await run("quorate apps unpin shop"))[0] == 0
+        assert await timing() == "0 4 * * *"
+        old_worker = await site.start(old.app, release="v1")
+        await site.stop(new_worker)
+        assert await timing() == "0 3 * * *"
+    await site.stop(old_worker)
+    await old.app.close()
+    await new.app.close()
