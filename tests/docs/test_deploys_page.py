@@ -50,7 +50,7 @@ async def test_a_release_is_planned_deployed_and_rolled_back(
     old = load(first)
     old_worker = await site.start(old.app, release="v1")
     for order in (1, 2):
-        await old.ship.submit(order, delay="1h")
+        await old.ship.submit(order, "1 Main Street", delay="1h")
 
     monkeypatch.setenv("QUORATE_KEY", (await run(create_key))[1].strip())
     load(second)
