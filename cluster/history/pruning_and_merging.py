@@ -183,6 +183,8 @@ class HistoryMaintenance:
         with self._turn():
             if self._prune_or_recover():
                 return PRUNE_PAUSE_FACTOR
+            if self.pruner.retention.budgets.is_memory_short:
+                return 0  # Merging and indexing can take tens of MiB.
             with self.reader.lock:
                 return self._merge()
 

@@ -84,6 +84,7 @@ class Budgets:
         free_share: float = 0.0,
     ) -> None:
         self.memory_limit = memory_limit
+        self.is_memory_short = False  # Work that can wait should not take memory now.
         self.disk = DiskUse()
         self.history_yields = history_yields
         self.history_bytes_max = history_bytes_max

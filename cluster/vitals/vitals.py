@@ -138,6 +138,7 @@ class Vitals:
         if self._memory_limit.usage is None:  # A cgroup's use includes them already.
             used += self._fork_bytes
         self.memory.note(used - min(self._fork_bytes, self.memory.reserved))
+        self.budgets.is_memory_short = self.memory.real_share >= REFUSE_SHARE
         self._bytes_since_check = 0
         if self.files.is_warned:
             self.files.note(file_descriptors.count())

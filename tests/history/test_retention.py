@@ -345,6 +345,14 @@ async def test_the_floor_is_for_jobs_and_not_for_the_ballast(site: Site) -> None
     assert 7.5 * 64 < len(ids) < 9 * 64 and ids[-1] == site.last_id
 
 
+async def test_merging_and_counting_wait_while_the_memory_is_short(site: Site) -> None:
+    await site.fill(1)
+    for is_short in (True, False):
+        site.retention.budgets.is_memory_short = is_short
+        site.prune()
+        assert (site.sql("SELECT counted_to FROM progress") == 0) == is_short
+
+
 async def test_the_history_stays_within_its_size_limit(site: Site) -> None:
     await site.fill(4)
     site.prune(100, budgets=Budgets(history_bytes_max=2 * MIB))
