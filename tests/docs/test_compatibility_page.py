@@ -28,12 +28,13 @@ def test_the_code_asks_every_row() -> None:
     rows = {
         name for name, row in vars(compatibility).items() if type(row) is compatibility.Behaviour
     }
-    sources = "".join(sdk_sources().values())  # `ruff` reports a row that is only imported.
+    nodes = (path.read_text(encoding="utf-8") for path in ROOT.glob("cluster/**/*.py"))
+    sources = "".join([*sdk_sources().values(), *nodes])  # `ruff` reports an unused import.
     assert rows - set(re.findall(r"\b[A-Z_]{8,}\b", sources)) == set()
 
 
 def test_no_code_decides_by_the_mode_itself() -> None:
-    reads_mode = re.compile(r"\.(strict|named)\b(?!\w)")
+    reads_mode = re.compile(r"\.(strict|named)\b(?!\()")  # A method of that name is no mode.
     readers = {path for path, text in sdk_sources().items() if reads_mode.search(text)}
     assert readers == {
         "quorate/application/app.py",  # It builds the mode.
