@@ -457,6 +457,7 @@ class Scheduler:
             raise TaskDefinitionError(
                 f"two schedules have the id {schedule_id!r}; give one of them another id="
             )
+        payload = with_items(payload, self._mode)
         if isinstance(task, Flow):
             self.schedules.append(task.scheduled(schedule_id, payload, options))
             return

@@ -493,7 +493,9 @@ class Context(DurableMethods):
         if self._checkpoint_state is None:
             from .attempts.checkpoints import AttemptCheckpoint
 
-            self._checkpoint_state = AttemptCheckpoint(self._earlier_checkpoint, self.keep_work)
+            self._checkpoint_state = AttemptCheckpoint(
+                self._earlier_checkpoint, self.keep_work, self._mode
+            )
         return self._checkpoint_state
 
     @property

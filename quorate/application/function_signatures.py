@@ -38,6 +38,7 @@ from ..wire.parsing.encoded_attributes import (
 )
 from .context import Context
 from .item_results import StreamAddress, streamed_type
+from .parameter_fields import declared_parameters, with_field_defaults
 from .payload_binding import ArgumentDecoder, build_binding, is_ended_job, union_members
 
 logger = logging.getLogger("quorate")
@@ -233,7 +234,8 @@ def parameters_of(function: Callable[..., Any], name: str) -> list[inspect.Param
 
 def read_signature(function: Callable[..., Any], name: str, mode: Mode) -> Signature:
     hints = _hints_of(function, name)
-    parameters = parameters_of(function, name)
+    declared = declared_parameters(function, mode)
+    parameters = [declared[p.name] for p in parameters_of(function, name)]
     context = next((p.name for p in parameters if is_context(p.name, hints)), None)
     payload_parameters = [p for p in parameters if p.name != context]
     streams = {
@@ -244,11 +246,12 @@ def read_signature(function: Callable[..., Any], name: str, mode: Mode) -> Signa
     for each in streams:
         is_optional = union_members(hints[each]) != (hints[each],)
         hints[each] = StreamAddress | None if is_optional else StreamAddress
-    extended = _extended_hints(function)
-    for each in (p.name for p in payload_parameters):
-        if each in extended and each not in streams:
-            what = f"the parameter {each} of task {name}"
-            hints[each] = _parameter_type(hints[each], extended[each], mode, what)
+    ruled = [] if _validates_itself(function) else payload_parameters
+    for parameter in (p for p in ruled if p.name not in streams):
+        what = f"the parameter {parameter.name} of task {name}"
+        plain = hints.get(parameter.name, Any)
+        if (checked := _parameter_type(plain, parameter.annotation, mode, what)) is not plain:
+            hints[parameter.name] = checked
     binding = early_binding = build_binding(payload_parameters, hints, f"task {name}")
     ended_jobs = [
         p for p in payload_parameters if is_ended_job(hints.get(p.name))
@@ -277,7 +280,7 @@ def read_signature(function: Callable[..., Any], name: str, mode: Mode) -> Signa
     positional = sum(p.kind is p.POSITIONAL_OR_KEYWORD for p in payload_parameters)
     return Signature(
         context,
-        binding.read,
+        with_field_defaults(binding.read, ruled, mode),
         binding.check,
         early_binding.check,
         result.kind,
@@ -304,12 +307,10 @@ def _hints_of(function: Callable[..., Any], name: str) -> dict[str, Any]:
         raise TaskDefinitionError(f"task {name}: cannot resolve its annotations: {error}") from None
 
 
-def _extended_hints(function: Callable[..., Any]) -> dict[str, Any]:
-    """Returns the annotations with their metadata, unless pydantic's `validate_call` wraps the
-    function and so applies the metadata itself."""
-    if hasattr(function, "raw_function"):
-        return {}
-    return typing.get_type_hints(function, include_extras=True)
+def _validates_itself(function: Callable[..., Any]) -> bool:
+    """Returns whether pydantic's `validate_call` wraps the function. It then applies the
+    constraints, validators and defaults of fields."""
+    return hasattr(function, "raw_function")
 
 
 def _parameter_type(plain: Any, extended: Any, mode: Mode, what: str) -> Any:
@@ -343,7 +344,8 @@ def read_batch_signature(function: Callable[..., Any], name: str, mode: Mode) ->
             f"task {name}: the parameter {parameter} of a batch must be a list"
         )
     item = hints[parameter.name] = (*typing.get_args(items), Any)[0]
-    if (extended := _extended_hints(function).get(parameter.name)) is not None:
+    if not _validates_itself(function):
+        extended = declared_parameters(function, mode)[parameter.name].annotation
         what = f"the parameter {parameter.name} of task {name}"
         extended_item = (*typing.get_args(members_of(extended)[0]), item)[0]
         hints[parameter.name] = _parameter_type(item, extended_item, mode, what)

@@ -6,8 +6,6 @@ every process. Nothing here depends on a function's source text or on where its 
 
 from __future__ import annotations
 
-import inspect
-import typing
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
@@ -16,8 +14,8 @@ from msgspec.structs import replace
 
 from ..clients import payloads
 from ..clients.failure_rule import with_rule
-from ..utils.lazy_annotations import header_of
 from ..wire import applications as wire
+from .parameter_fields import declared_parameters
 from .task_defaults import declarable_options
 from .type_digests import describe_type
 from .workflow_functions import ANY_INPUT, BuiltInStep, Flow, SubWorkflowStep, TaskStep
@@ -60,16 +58,14 @@ def _sorted(value: Any) -> Any:
 
 
 def _task(task: Task[Any]) -> wire.DeclaredTaskRequest:
-    signature = task.signature()
-    declared = header_of(task.function).parameters
-    hints = typing.get_type_hints(task.function, include_extras=True)
+    names = task.signature().names
+    declared = declared_parameters(task.function, task.app._mode).values()
     parameters = [
         wire.ParameterRequest(
-            name,
-            describe_type(hints.get(name, Any)),
-            declared[name].default is not inspect.Parameter.empty,
+            each.name, describe_type(each.annotation), each.default is not each.empty
         )
-        for name in signature.names
+        for each in declared
+        if each.name in names
     ]
     return wire.DeclaredTaskRequest(parameters, _raw(declarable_options(task)))
 

@@ -7,7 +7,6 @@ changed templates in the cluster when they start; see `declaration_sync`.
 from __future__ import annotations
 
 import inspect
-import typing
 from collections.abc import Callable, Mapping
 from datetime import date, datetime
 from functools import cached_property
@@ -16,17 +15,18 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ..clients import payloads, secret_reference
+from ..clients.custom_codecs import is_pydantic_field
 from ..clients.durations import Duration
 from ..clients.failure_rule import with_rule
 from ..clients.job_request_builder import option_fields
 from ..clients.schedule_options import Moment, ScheduleOptions, Trigger, schedule_fields
 from ..errors import PayloadInvalid, TaskDefinitionError
-from ..utils.lazy_annotations import header_of
 from ..wire import decoders
 from ..wire.template_digest import canonical_content, content_digest
 from ..wire.template_parameters import PARAM, Parameter
 from ..wire.templates import TemplateContent
 from .computed_limit_keys import is_computed
+from .parameter_fields import declared_parameters
 from .workflow_functions import Flow, RunInput, SubWorkflowStep, TaskStep, WaitStep
 
 if TYPE_CHECKING:
@@ -154,16 +154,15 @@ def _in_stable_order(value: Any) -> Any:
 
 def _parameters(task: Task[Any], declared: Mapping[str, Mapping[str, Any]]) -> dict[str, Parameter]:
     """Derives the template's parameters from the function. Raises ValueError."""
-    hints = typing.get_type_hints(task.function, include_extras=True)
-    function_parameters = header_of(task.function).parameters
+    function_parameters = declared_parameters(task.function, task.app._mode)
     parameters = {}
     for name in task.signature().names:
-        fields = {**_fields_of(hints.get(name, Any)), **declared.get(name, {})}
-        if (
-            "default" not in fields
-            and function_parameters[name].default is not inspect.Parameter.empty
-        ):
-            fields["default"] = _encoded_default(name, function_parameters[name].default)
+        fields = {**_fields_of(function_parameters[name].annotation), **declared.get(name, {})}
+        default = function_parameters[name].default
+        if is_pydantic_field(default):  # A template cannot call a factory.
+            default = inspect.Parameter.empty if default.default_factory else default.default
+        if "default" not in fields and default is not inspect.Parameter.empty:
+            fields["default"] = _encoded_default(name, default)
         try:
             parameters[name] = decoders.convert(fields, Parameter)
         except msgspec.ValidationError as error:

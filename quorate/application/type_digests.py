@@ -20,6 +20,9 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
+from ..clients.custom_codecs import ungrouped
+from ..clients.values.type_structure import alias_targets, fields_of
+
 DIGESTS_MAX = 200  # A larger type gets a single digest, so every change of it counts as narrowing.
 FACTS_MAX = 20_000  # Classes that refer to one another can be reached on very many paths.
 ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
@@ -36,7 +39,7 @@ def _digest(text: str) -> str:
     return blake2b(text.encode(errors="backslashreplace"), digest_size=6).hexdigest()
 
 
-def _facts(kind: Any, path: str, enclosing: tuple[type, ...]) -> Iterator[str]:
+def _facts(kind: Any, path: str, enclosing: tuple[Any, ...]) -> Iterator[str]:
     """Yields a text for each kind of value that the type accepts at `path`."""
     origin, arguments = typing.get_origin(kind), typing.get_args(kind)
     if origin is Annotated:
@@ -50,6 +53,8 @@ def _facts(kind: Any, path: str, enclosing: tuple[type, ...]) -> Iterator[str]:
         yield (path := f"{path}:{getattr(origin, '__name__', '')}/{len(arguments)}")
         for index, argument in enumerate(arguments):
             yield from _facts(argument, f"{path}[{index}]", enclosing)
+    elif kind not in enclosing and (targets := alias_targets(kind)):
+        yield from _facts(targets[0], path, (*enclosing, kind))
     elif not isinstance(kind, type):
         yield f"{path}:{getattr(kind, '__name__', None) or _text(kind)}"
     elif issubclass(kind, enum.Enum):
@@ -63,10 +68,8 @@ def _facts(kind: Any, path: str, enclosing: tuple[type, ...]) -> Iterator[str]:
 
 
 def _constraints(metadata: Iterable[Any]) -> str:
-    """Describes the metadata of `Annotated`, without comments. pydantic's `Field` keeps its
-    constraints in `metadata`."""
-    parts = (part for each in metadata for part in getattr(each, "metadata", None) or [each])
-    return "".join(_text(part) for part in parts if not isinstance(part, str))
+    """Describes the metadata of `Annotated`, without comments."""
+    return "".join(_text(part) for part in ungrouped(metadata) if not isinstance(part, str))
 
 
 def _text(value: object) -> str:
@@ -92,7 +95,4 @@ def _fields(kind: type) -> Mapping[str, Any]:
     is_record = issubclass(kind, msgspec.Struct | tuple | dict) or hasattr(kind, "__attrs_attrs__")
     if not (is_record or dataclasses.is_dataclass(kind)):
         return {}
-    try:
-        return typing.get_type_hints(kind, include_extras=True)
-    except (NameError, TypeError):
-        return {}
+    return {field.name: field.kind for field in fields_of(kind).values()}

@@ -30,6 +30,7 @@ from msgspec.structs import replace
 from ..clients.durations import Duration, to_seconds
 from ..clients.failure_rule import rule_of
 from ..clients.job_request_builder import job_request
+from ..clients.payloads import with_items
 from ..clients.resources.schedules import OF_WORKFLOW, ScheduleSpec
 from ..clients.resources.workflows import Condition, Run
 from ..clients.response_types import EndedJob
@@ -537,6 +538,7 @@ class Flow:
             given = step.payload
             if given is UNSET and is_root:
                 given = payload.value if isinstance(payload, RunInput) else payload
+            given = with_items(given, self._app._mode)
             request = job_request(step.task_name, given, step.options).to_step()
             return {**request, **fields, "id": step.id}
         if not isinstance(step, TaskStep):

@@ -13,7 +13,7 @@ import re
 import sys
 import typing
 from collections import Counter, OrderedDict
-from collections.abc import AsyncGenerator, Callable, Generator, Mapping
+from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Iterator, Mapping
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -32,6 +32,7 @@ logger = logging.getLogger("quorate")
 T = typing.TypeVar("T")
 
 STARS = b'"**********"'
+_CONSTRAINT_MODULES = ("annotated_types", "pydantic._internal._fields")  # of their base classes
 _PATH = re.compile(r" - at `(\$[^`]*)`$")
 
 
@@ -137,10 +138,30 @@ def is_pydantic_dataclass(annotation: Any) -> bool:
 
 def is_pydantic_rule(metadata: Any) -> bool:
     """Returns whether this metadata of `Annotated` is a constraint or validator of pydantic."""
-    module = type(metadata).__module__
-    if module == "pydantic.fields":  # A `Field` may have only a description.
-        return bool(getattr(metadata, "metadata", True))
-    return module == "annotated_types" or hasattr(metadata, "__get_pydantic_core_schema__")
+    return any(map(_is_single_rule, ungrouped([metadata])))
+
+
+def _is_single_rule(metadata: object) -> bool:
+    is_constraint = any(cls.__module__ in _CONSTRAINT_MODULES for cls in type(metadata).__mro__)
+    return is_constraint or hasattr(metadata, "__get_pydantic_core_schema__")
+
+
+def is_pydantic_field(value: Any) -> bool:
+    """Returns whether this is what pydantic's `Field()` returns."""
+    fields = sys.modules.get("pydantic.fields")
+    return fields is not None and issubclass(type(value), fields.FieldInfo)
+
+
+def ungrouped(metadata: Iterable[Any]) -> Iterator[Any]:
+    """Yields the metadata of `Annotated`, with the constraints of each group in the group's place.
+    `Field` and `StringConstraints` are such groups."""
+    for each in metadata:
+        if is_pydantic_field(each):
+            yield from ungrouped(each.metadata)
+        elif hasattr(type(each), "__is_annotated_types_grouped_metadata__"):
+            yield from ungrouped(each)
+        else:
+            yield each
 
 
 def is_pydantic_model(annotation: Any) -> bool:

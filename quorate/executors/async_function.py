@@ -28,6 +28,7 @@ class AsyncFunction(Executor):
         self._bind = signature.bind
         self._context = signature.context
         self.non_retryable = task.non_retryable
+        self._safe_result_types = signature.result.safe_types
         self.waits = False
         is_simple = signature.context is None and _accepts_positional(self._function)
         self._decode_argument = signature.read_one if is_simple else None

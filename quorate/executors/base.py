@@ -17,6 +17,7 @@ import msgspec
 from .. import extension_registry
 from ..application.context import Context, GetContext
 from ..application.tasks import INTERRUPTIONS, Task
+from ..clients.values.comparison import SCALARS
 from ..errors import PayloadInvalid
 from ..utils.minimal_thread_pool import ThreadPool
 from ..wire.compatibility import UNCHANGED
@@ -223,6 +224,8 @@ class Executor(ABC):
     non_retryable: tuple[type[BaseException], ...] = ()
     repeats: Collection[str] = INTERRUPTIONS
     task: Task[Any] | None = None  # None for a built-in task.
+    # The worker does not check a result of these types against the task's annotation.
+    _safe_result_types: Collection[type] = SCALARS
     cleans_up = True  # Its durable functions are resumed for a cancellation or deadline.
     fallback_timeout_ms = 0  # For jobs that leave their time limit to the worker.
     # The class of the context that its functions receive.

@@ -62,6 +62,7 @@ class Batched(Executor):
         self.staying: set[int] = set()
         self._call_slots = asyncio.Semaphore(tools.slots)
         self.non_retryable = task.non_retryable
+        self._safe_result_types = signature.result.safe_types
         tools.on_leaving.append(self._flush_all)
 
     def start(self, payload: bytes, get_context: GetContext) -> Awaitable[Any]:

@@ -213,6 +213,8 @@ def _spawn(
     env = _login_env() | {name: os.environ[name] for name in PASSED_ON if name in os.environ}
     env |= {"QUORATE_JOB_ID": context.job_id, "QUORATE_ATTEMPT": str(context.attempt)}
     env["QUORATE_QUEUE"] = context.queue
+    if public_id := context.find_public_id():
+        env["QUORATE_PUBLIC_ID"] = public_id
     if context.traceparent:
         env["TRACEPARENT"] = context.traceparent
     if policy is not None:

@@ -11,6 +11,7 @@ import msgspec
 
 from ..application.context import GetContext
 from ..application.tasks import Task
+from ..clients.values.comparison import SCALARS
 from ..errors import TaskDefinitionError
 from .base import Executor, Tools
 from .process_child import find
@@ -21,6 +22,9 @@ PROGRAM = ("-m", "quorate.delegation.inside")  # Arguments for the Python interp
 class DelegatedFunction(Executor):
     """Runs one task's function on an engine. `job` creates the executor of the engine's built-in
     task."""
+
+    # The program has checked and encoded its result, and the engine returns the parsed JSON.
+    _safe_result_types = SCALARS | {list, dict}
 
     def __init__(self, task: Task[Any], tools: Tools, job: Callable[[Tools], Any]) -> None:
         module = task.function.__module__

@@ -74,6 +74,7 @@ class InProcessWorker:
         return wire.Run(
             module, name, int(job.id or 0), job.attempt, job.queue, failures, retries, "", 0.0,
             (job.payload or "").encode(), (job.last_checkpoint or "").encode(),
+            public_id=job.public_id,
         )  # fmt: skip
 
     def _handle(self, message: Any) -> None:

@@ -39,6 +39,7 @@ class ThreadFunction(Executor):
         self._context = signature.context
         self._tools = tools
         self.non_retryable = task.non_retryable
+        self._safe_result_types = signature.result.safe_types
 
     def start(self, payload: bytes, get_context: GetContext) -> Awaitable[Any]:
         """Decodes the payload here and hands the call to a thread, with the job's contextvars."""

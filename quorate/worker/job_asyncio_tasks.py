@@ -22,7 +22,6 @@ from ..application.context import CURRENT, GetContext
 from ..application.durable.asyncio_hooks import observed
 from ..application.telemetry_observers import WATCHERS
 from ..clients import payloads
-from ..clients.values.comparison import SCALARS
 from ..executors.async_function import AsyncFunction
 from ..executors.base import NeverStarted
 from ..wire.parsing.encoded_attributes import split_traceparent
@@ -168,9 +167,9 @@ class AttemptTasks(JobPort):
             if run.created_context is not None and run.created_context.unawaited is not None:
                 run.created_context.unawaited.check()
             if value is not None:
-                text = payloads.encode_result(value)
-                if type(value) not in SCALARS and definition.executor.task is not None:
-                    text = definition.executor.task._checked_result(value, text)
+                text, executor = payloads.encode_result(value), definition.executor
+                if type(value) not in executor._safe_result_types and executor.task is not None:
+                    text = executor.task._checked_result(value, text)
                 output = text
                 if len(output) > SMALL_OUTPUT_BYTES:
                     output = await self._store_or_check_size(run.key, output)

@@ -1,8 +1,10 @@
 """The annotation decides what a task receives, as it does for pydantic's `validate_call`."""
 
 import copy
+import inspect
 import sys
 from collections import Counter, OrderedDict
+from collections.abc import Iterator
 from dataclasses import dataclass, make_dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
@@ -10,26 +12,29 @@ from enum import Enum
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Annotated, Any, NamedTuple, NewType, NotRequired, TypedDict
-from uuid import UUID
+from uuid import UUID, uuid4
 
 import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from observed_nodes import ObservedNode
+from observed_nodes import ObservedNode, StartWorker
 
 from quorate import Batch, Context, Scheduler, Worker
+from quorate.application.manifest import manifest_of
 from quorate.clients import payloads, strict_mode
 from quorate.clients.values.messages import checked_message
 from quorate.clients.values.type_structure import contents_of
-from quorate.errors import JobFailed, NonRetryable, PayloadInvalid, ValidationError
-from quorate.testing import ContextStub, run_task
+from quorate.errors import JobFailed, NonRetryable, PayloadInvalid, RetryLater, ValidationError
+from quorate.executors import Tools, external_engine_function
+from quorate.testing import ContextStub, eager, run_task
 from quorate.wire.compatibility import Mode
 from tests.nightly import size
 
 pytest.importorskip("pydantic")
 pytest.importorskip("django")
 pytest.importorskip("werkzeug")
+import annotated_types
 import pydantic
 from django.utils.datastructures import MultiValueDict
 from pydantic import AfterValidator, AwareDatetime, BaseModel, Field, Json, PositiveInt
@@ -44,6 +49,17 @@ Words = Annotated[list[str], pydantic.BeforeValidator(lambda text: text.split())
 Quantity = NewType("Quantity", Cents)
 NOON, KEY = datetime(2026, 1, 2, 12, tzinfo=UTC), UUID(int=7)
 REFUSALS = (NonRetryable, JobFailed)
+NO_DEFAULT = inspect.Parameter.empty
+
+
+class Percentage(annotated_types.GroupedMetadata):
+    def __iter__(self) -> Iterator[Any]:
+        yield annotated_types.Interval(ge=0, le=100)
+
+
+@dataclass
+class Refund:
+    cents: int = Field(gt=0)
 
 
 @pydantic.dataclasses.dataclass
@@ -77,6 +93,16 @@ class Pair(NamedTuple):
 
 class Patch(BaseModel):
     note: str = ""
+
+
+class Mail(BaseModel):
+    to: str = Field("", alias="recipient")
+    attachment: bytes = b""
+
+
+class Blob(BaseModel, val_json_bytes="base64"):
+    data: bytes
+    key: UUID = Field(default_factory=uuid4)
 
 
 class Invoice(BaseModel, extra="forbid"):
@@ -113,16 +139,22 @@ def _forget_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def pass_argument(
-    kind: Any, value: Any, *, is_alone: bool = True, name: str | None = "shop"
+    kind: Any,
+    value: Any,
+    *,
+    is_alone: bool = True,
+    name: str | None = "shop",
+    default: Any = NO_DEFAULT,
 ) -> Any:
     """Returns what a worker makes of the job that `submit` builds."""
 
-    def one(item: kind) -> None: ...
-    def two(item: kind, price: Decimal) -> None: ...
+    def one(item: kind = default) -> None: ...
+    def two(item: kind = default, *, price: Decimal) -> None: ...
 
     task = Scheduler(name=name, strict=True).task()(one if is_alone else two)
-    request = task.job(value) if is_alone else task.job(item=value, price=Decimal(1))
-    return task.signature().bind(bytes(request.payload))["item"]
+    given = {} if value is msgspec.UNSET else {"item": value}
+    request = task.job(*given.values()) if is_alone else task.job(**given, price=Decimal(1))
+    return task.signature().bind(bytes(request.payload or b""))["item"]
 
 
 # -- constraints -----------------------------------------------------------------------------------
@@ -131,6 +163,11 @@ CONSTRAINED = [  # an annotation, a valid value, and an invalid one
     (Cents, 5, -500),
     (Cents | None, None, 99_999_999),
     (Quantity, 5, 0),
+    (pydantic.constr(max_length=2), "ab", "abcd"),
+    (list[Annotated[str, pydantic.StringConstraints(pattern="^a+$")]], ["a"], ["b"]),
+    (Annotated[Path | str, pydantic.StringConstraints(max_length=2, strict=True)], "a", "abc"),
+    (Annotated[int, Percentage()], 100, 101),
+    (Refund, Refund(1), Refund(0)),
     (Annotated[int, msgspec.Meta(gt=0)], 1, 0),
     (Annotated[int, msgspec.Meta(gt=0), Field(lt=5)], 1, 0),
     (Annotated[int, msgspec.Meta(gt=0), Field(lt=5)], 1, 5),
@@ -253,6 +290,73 @@ def test_metadata_without_a_constraint_changes_nothing(caplog: Log) -> None:
     assert not caplog.text
 
 
+# -- Field as a default ----------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_alone", [True, False])
+def test_a_field_as_the_default_has_its_constraints_checked(is_alone: bool, caplog: Log) -> None:
+    field = Field(default=5, gt=0)
+    with pytest.raises(PayloadInvalid, match="greater than 0"):
+        pass_argument(int, -500, is_alone=is_alone, default=field)
+    assert pass_argument(int, -500, is_alone=is_alone, default=field, name=None) == -500
+    assert "which are not checked" in caplog.text
+
+
+@pytest.mark.parametrize("name", ["shop", None])
+def test_a_task_gets_the_default_of_a_field(name: str | None) -> None:
+    app = Scheduler(name=name)
+
+    @app.task()
+    def refund(
+        order: int = Field(gt=0),
+        cents: int = Field(default=5, gt=0),
+        notes: list[str] = Field(default_factory=list),  # noqa: B008
+    ) -> tuple[int, list[str]]:
+        notes.append("done")
+        return cents, notes
+
+    with eager(app):
+        assert [refund.submit_sync(7).result() for _ in range(2)] == [(5, ["done"])] * 2
+        with pytest.raises(PayloadInvalid, match="missing required field `order`"):
+            refund.submit_sync(cents=1)
+
+
+async def test_validate_call_fills_in_its_own_defaults() -> None:
+    @Scheduler(name="shop").task()
+    @pydantic.validate_call
+    async def pay(amount: Doubled = Field(default=Decimal(2))) -> Decimal:  # noqa: B008
+        return amount
+
+    assert await run_task(pay) == 2
+
+
+def test_the_manifest_has_the_constraints_and_the_default_of_a_field() -> None:
+    def declared(kind: Any, default: Any = NO_DEFAULT) -> Any:
+        app = Scheduler(name="shop")
+
+        @app.task(name="refund")
+        def refund(cents: kind = default) -> None: ...
+
+        return manifest_of(app, None).tasks["refund"].parameters
+
+    assert declared(int, Field(gt=0)) == declared(PositiveInt) != declared(int)
+    assert declared(int, Field(5, gt=0, description="cents")) == declared(PositiveInt, 5)
+
+
+def test_a_template_has_the_default_of_a_field() -> None:
+    app = Scheduler(name="shop")
+
+    @app.template("refund")
+    @app.task()
+    def refund(
+        order: int = Field(gt=0), cents: int = Field(5), key: str = Field(default_factory=str)
+    ) -> None: ...
+
+    parameters = msgspec.json.decode(app.templates["refund"].content)["parameters"]
+    defaults = {name: each.get("default", "required") for name, each in parameters.items()}
+    assert defaults == {"order": "required", "cents": 5, "key": "required"}
+
+
 # -- valid values ----------------------------------------------------------------------------------
 
 VALID = [
@@ -350,10 +454,74 @@ def test_an_unlisted_conversion_is_refused_in_a_named_application(
     assert caplog.text.count("Scheduler(name=...) makes this an error") == 1
 
 
-@pytest.mark.parametrize("route", [*ARGUMENT_ROUTES, "step"])
+@pytest.mark.parametrize("route", ROUTES)
 def test_a_string_is_not_read_as_base64(route: str) -> None:
     with pytest.raises(REFUSALS, match="would be read as base64"):
         send(route, bytes, "test", name="shop")
+
+
+@pytest.mark.parametrize("text", ["test", "no base64"])
+def test_a_thread_may_not_return_a_string_for_bytes(text: str, caplog: Log) -> None:
+    def status_of(app: Scheduler) -> str:
+        @app.task()
+        def render() -> bytes:
+            return text  # type: ignore[return-value]
+
+        with eager(app):
+            return render.submit_sync().wait().status
+
+    assert status_of(Scheduler(name="shop")) == "failed"
+    assert status_of(Scheduler(strict=True)) == "completed"
+    assert "Scheduler(name=...) makes this an error" in caplog.text
+
+
+@pytest.mark.parametrize(("kind", "output"), [(bytes, "/w=="), (list[bytes], ["/w=="])])
+async def test_the_base64_that_a_container_returns_is_not_taken_for_text(
+    kind: Any,
+    output: Any,
+    observed: ObservedNode,
+    start_worker: StartWorker,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    app = Scheduler(observed.urls, name="shop")
+
+    @app.task(kind="container", runs_in={"image": "shop:4"})
+    def render() -> kind: ...
+
+    async def start(*_: Any) -> Any:
+        return output
+
+    monkeypatch.setattr(external_engine_function, "find", lambda *_: render)
+    monkeypatch.setattr(external_engine_function.DelegatedFunction, "start", start)
+    monkeypatch.setattr(Tools, "reaches", lambda *_: True)
+    await start_worker(app)
+    assert await (await render.submit()).result(30) in (b"\xff", [b"\xff"])
+    await app.close()
+
+
+@pytest.mark.matrix(5)
+@pytest.mark.parametrize("route", ROUTES)
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (Mail, {"to": b"ann"}),
+        (list[Mail], [{"recipient": bytearray(b"ann")}]),
+        (Mail, {"attachment": b"\xff"}),
+        (pydantic.RootModel[list[str]], [b"ann"]),
+    ],
+)
+def test_a_model_does_not_get_bytes_as_base64(
+    route: str, kind: Any, value: Any, caplog: Log
+) -> None:
+    with pytest.raises(REFUSALS, match="has bytes"):
+        send(route, kind, value, name="shop")
+    send(route, kind, value, strict=True)
+    assert "Scheduler(name=...) makes this an error" in caplog.text
+
+
+def test_a_model_may_read_base64_or_drop_the_bytes() -> None:
+    assert pass_argument(Blob, {"data": b"\xff"}).data == b"\xff"
+    assert pass_argument(Mail, {"attachment": "test", "other": b"a"}).attachment == b"test"
 
 
 @pytest.mark.parametrize(
@@ -396,6 +564,54 @@ async def test_a_job_of_another_program_gets_the_items_of_a_form(observed: Obser
     await app.close()
 
 
+async def test_events_and_schedules_get_the_items_of_a_form(observed: ObservedNode) -> None:
+    app, form = Scheduler(observed.urls, name="shop"), FORMS[0]
+    client = app.client
+
+    @app.every("1h", payload=form)
+    @app.task()
+    async def declared(data: dict[str, str]) -> None: ...
+
+    waiting = {"id": "wait", "wait_for": {"event": "paid"}}
+    run = await client.workflows.submit(
+        "order", [waiting, {"id": "s", "name": "t", "payload": form}]
+    )
+    await client.events.send("paid", form)
+    await client.schedules.put("hourly", "other", every="1h", payload=form)
+    job_ids = [
+        await client.schedules.trigger("hourly"),
+        await client.schedules.trigger("hourly", payload=form),
+        (await client.jobs.clone((await app.submit("other")).id, payload=form)).id,
+    ]
+    event, step = (await client.workflows.get(run.id)).steps
+    arrived = [
+        msgspec.json.decode(manifest_of(app, None).schedules["declared"])["payload"],
+        event.output,
+        *(observed.job(job_id)["payload"] for job_id in (*job_ids, step.job_id)),
+    ]
+    assert arrived == [{"status": "paid"}] * len(arrived)
+    await app.close()
+
+
+def test_calls_by_name_and_checkpoints_get_the_items_of_a_form() -> None:
+    app, arrived = Scheduler(name="shop"), []
+
+    @app.task(name="child")
+    async def child(data: dict[str, Any], ctx: Context) -> None:
+        if ctx.attempt == 1:
+            ctx.checkpoint(FORMS[0])
+            raise RetryLater(1)
+        arrived.extend([data, ctx.last_checkpoint])
+
+    @app.task()
+    async def parent(ctx: Context) -> None:
+        await ctx.call("call", "child", FORMS[0])
+
+    with eager(app):
+        parent.submit_sync().result()
+    assert arrived == [{"status": "paid"}] * 2
+
+
 @pytest.mark.matrix(2)
 @pytest.mark.parametrize("route", ROUTES)
 def test_a_form_keeps_its_lists_in_an_application_without_a_name(route: str, caplog: Log) -> None:
@@ -422,6 +638,8 @@ LEAVES: list[tuple[Any, Any]] = [  # The values have the annotated type, but may
     (Doubled, DECIMALS),
     (Annotated[bytes, Field(min_length=1)], st.binary(max_size=3)),
     (Annotated[str, Field(pattern="^[A-Z]")], TEXTS),
+    (pydantic.constr(max_length=3, to_lower=True), TEXTS),
+    (Annotated[int, Percentage()], st.integers(99, 102)),
     (AwareDatetime, st.datetimes(timezones=st.sampled_from([None, UTC]))),
 ]
 
@@ -466,3 +684,59 @@ def test_a_job_gets_what_validate_call_or_a_direct_call_gives(data: st.DataObjec
         return  # Without a name, pydantic chooses the member of such a union.
     # Without a name, no validator runs, so the task gets the value of a direct call.
     assert exact(pass_argument(kind, value, is_alone=is_alone, name=None)) == exact(direct(value))
+
+
+FIELDS = [
+    Field(),
+    Field(gt=1),
+    Field(default=-5, le=3),
+    Field(default=-5, gt=1, validate_default=True),
+    Field(default=3, validate_default=True),
+    Field(default_factory=lambda: 2, multiple_of=2),
+]
+
+
+@pytest.mark.slow
+@settings(max_examples=size(150, 1_000), derandomize=True, deadline=None)
+@given(
+    kind=st.sampled_from([int, int | None, Cents, Annotated[int, AfterValidator(lambda n: 2 * n)]]),
+    field=st.sampled_from(FIELDS),
+    is_annotated=st.booleans(),
+    value=st.integers(-1, 4) | st.just(msgspec.UNSET),
+)
+def test_a_field_means_what_it_means_to_validate_call(
+    kind: Any, field: Any, is_annotated: bool, value: Any
+) -> None:
+    kind, default = (Annotated[kind, field], NO_DEFAULT) if is_annotated else (kind, field)
+
+    def direct(item: kind = default) -> Any:
+        return item
+
+    try:
+        expected = pydantic.validate_call(direct)(*(() if value is msgspec.UNSET else (value,)))
+    except pydantic.ValidationError:
+        with pytest.raises(PayloadInvalid):
+            pass_argument(kind, value, is_alone=False, default=default)
+        return
+    for is_alone in True, False:
+        assert pass_argument(kind, value, is_alone=is_alone, default=default) == expected
+
+
+@pytest.mark.slow
+@settings(max_examples=size(100, 1_000), derandomize=True, deadline=None)
+@given(
+    kind=st.sampled_from([str, bytes, Any, str | bytes, Lower]),
+    value=TEXTS | st.binary(max_size=3),
+    in_list=st.booleans(),
+)
+def test_a_mapping_for_a_model_is_refused_or_gives_what_pydantic_gives(
+    kind: Any, value: Any, in_list: bool
+) -> None:
+    model = pydantic.create_model("Form", x=(list[kind] if in_list else kind, ...))
+    fields = {"x": [value] if in_list else value}
+    try:
+        arrived = pass_argument(model, fields)
+    except PayloadInvalid:
+        assert isinstance(value, bytes)
+    else:
+        assert exact(arrived) == exact(model.model_validate(fields))

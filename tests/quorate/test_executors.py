@@ -73,6 +73,14 @@ async def test_command_gives_exit_code_and_both_streams(tools: Tools) -> None:
 
 
 @pytest.mark.real
+async def test_a_command_gets_the_public_id_if_the_cluster_has_one(tools: Tools) -> None:
+    context, payload = ContextStub(), {"command": "echo ${QUORATE_PUBLIC_ID-none}"}
+    assert (await started(tools, "command", payload, context))["stdout"] == f"{context.public_id}\n"
+    context.public_ids = {}
+    assert (await started(tools, "command", payload, context))["stdout"] == "none\n"
+
+
+@pytest.mark.real
 async def test_command_list_takes_stdin_cwd_and_a_clean_environment(
     tools: Tools, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -46,6 +46,10 @@ def says(ctx: Context) -> str:
     return f"{current().job_id} attempt {ctx.attempt} at {ctx.worker_id}"
 
 @app.task(kind="process")
+def identify(ctx: Context) -> str:
+    return ctx.public_id
+
+@app.task(kind="process")
 def fails(final: bool) -> None:
     raise (NonRetryable if final else ValueError)("no")
 
@@ -116,6 +120,7 @@ async def test_functions_run_in_warm_processes_and_fail_as_elsewhere(
     ]
     inner = [await observed.add("photos.resize", "a.jpg"), await observed.add("cart.clear")]
     nodes_id = await observed.add("submits_to")
+    identified = [module.app.handle(await observed.add("identify")) for _ in range(2)]
     worker = await start_worker(module.app, slots=1)
     first, second, said, failed, final = [await observed.finished(job_id) for job_id in ids]
     assert first["output"]["sum"] == 3
@@ -125,6 +130,8 @@ async def test_functions_run_in_warm_processes_and_fail_as_elsewhere(
     assert (failed["error_type"], failed["error_message"]) == ("ValueError", "no")
     assert 'raise (NonRetryable if final else ValueError)("no")' in failed["log"]
     assert (final["error_type"], final["attempt"]) == ("NonRetryable", 1)
+    for job in identified:
+        assert await job.result(30) == await job.public_id()
     for job_id in inner:  # a step of a workflow, and a method
         assert (await observed.finished(job_id))["output"] == first["output"]["pid"]
     assert (await observed.finished(nodes_id))[

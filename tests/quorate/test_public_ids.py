@@ -22,7 +22,7 @@ from cluster.machine.ids_after_restore import failover_command
 from cluster.machine.upgrade_restore_clock_commands import SetPublicIdSecret
 from cluster.raft_state import RaftState
 from quorate import Context, JobFailed, NotFound, QuorateError, Scheduler, Worker
-from quorate.testing import ContextStub, local_node
+from quorate.testing import ContextStub, eager, local_node
 from quorate.wire.public_ids import cell_number_of, cipher_of
 
 
@@ -59,6 +59,24 @@ async def test_a_job_and_its_handle_have_the_same_public_id(
     public_ids = [await job.public_id() for job in jobs]
     assert [await job.result(30) for job in jobs] == public_ids
     assert len({*public_ids}) == len(jobs)
+
+
+def test_a_job_and_its_handle_have_the_same_public_id_under_eager() -> None:
+    app = Scheduler(name="shop")
+    identify = with_task(app)
+
+    @app.task(kind="process")
+    def plain(ctx: Context) -> str:
+        return ctx.public_id
+
+    @app.task()
+    async def parent(ctx: Context) -> str:
+        return await ctx.call("child", identify)
+
+    with eager(app):
+        jobs = [identify.submit_sync(), plain.submit_sync()]
+        assert [job.result() for job in jobs] == [job.public_id() for job in jobs]
+        assert app.handle_sync(public_id=parent.submit_sync().result()).job().name == identify.name
 
 
 async def test_a_public_id_is_accepted_wherever_an_id_is(app: Scheduler) -> None:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import field, make_dataclass
 from enum import Enum
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, NewType
 
 import msgspec
 import pytest
-from pydantic import AfterValidator, Field, create_model
+from pydantic import AfterValidator, Field, constr, create_model
 
 from quorate.application.type_digests import describe_type
 
@@ -53,6 +53,9 @@ def test_a_wider_type_only_adds_digests(narrow: Any, wide: Any) -> None:
         (int, Annotated[int, Field(gt=0)]),
         (Annotated[int, Field(gt=0)], Annotated[int, Field(gt=5)]),
         (Annotated[int, msgspec.Meta(gt=0)], Annotated[int, msgspec.Meta(gt=5)]),
+        (constr(max_length=5), constr(max_length=2)),
+        (NewType("Cents", int), NewType("Cents", Annotated[int, Field(gt=0)])),
+        (record((*NUMBER, Field(gt=0))), record((*NUMBER, Field(gt=5)))),
         (model(number=(int, Field(gt=0))), model(number=(int, Field(gt=5)))),
     ],
 )

@@ -22,6 +22,7 @@ from . import step_names as names
 from .calls_from_sync_functions import in_thread
 from .function_attempt import Function
 from .step_names import Name
+from .step_result_encoding import current_task
 from .step_retries import Options
 from .step_store_interface import DurableRequest
 
@@ -62,7 +63,8 @@ def prepare_call(
             raise TypeError(
                 f"a call of {task!r} by its name takes one payload: pass a dict of its arguments"
             )
-        request = job_request(task, args[0] if args else UNSET, kwargs)
+        payload = payloads.with_items(args[0], current_task()[1]) if args else UNSET
+        request = job_request(task, payload, kwargs)
         return PreparedCall(request, None, Any, LargeOutputStore(), None)
     if not hasattr(task, "undo_request"):
         raise NonRetryable(

@@ -60,11 +60,16 @@ class Resource(Generic[V]):
         answer_seconds: float = ATTEMPT_TIMEOUT_SECONDS,
     ) -> T:
         """Sends `body` as JSON through `Transport.request`, and decodes the response as `view`."""
+        body = self._with_items(body)
         response = await self._transport.request(
             method, path, None if body is None else payloads.encode_payload(body),
             params=params, headers=headers, replayable=replayable, answer_seconds=answer_seconds,
         )  # fmt: skip
         return read(response.body, view, method)
+
+    def _with_items(self, value: Any) -> Any:
+        """Prepares the forms in a user's value, or in a request that holds one, for encoding."""
+        return payloads.with_items(value, self._transport._mode)
 
     def _meaning(self, behaviour: Behaviour, is_new: bool | None) -> dict[str, str]:
         """Returns the header that selects the old or the new behaviour. None follows the mode."""

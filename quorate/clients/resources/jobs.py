@@ -408,6 +408,7 @@ class DeadLetters(Resource[JobView]):
         `failed_steps`, see `Jobs.retry`."""
         id_list = None if ids is None else list(ids)
         selection = {"all": True} if id_list is None else {"ids": id_list}
+        payload = self._with_items(payload)
         body = {**selection, **(_changes(payload, changes) or {}), **_failed_steps(failed_steps)}
         response = await self._transport.json(
             "POST",

@@ -50,6 +50,6 @@ class Questions(Listable[QuestionView], Readable[QuestionView]):
             ValidationError: The value does not have the expected type.
             Conflict: The question was already answered.
         """
-        body = AnswerRequest(msgspec.Raw(payloads.encode_payload(value)))
+        body = AnswerRequest(msgspec.Raw(payloads.encode_payload(self._with_items(value))))
         path = self._item_path(question_id, "answer")
         return await self._request(QuestionView, "POST", path, body, replayable=False)

@@ -225,7 +225,7 @@ class Templates(CrudResource[TemplateView]):
         """Fills in the template and submits it. Returns a `Handle` for a job, a `Run` for a
         workflow, or a `ScheduleView` for a schedule."""
         body = FillRequest(
-            dict(parameters or {}), version, key, run_at,
+            self._with_items(dict(parameters or {})), version, key, run_at,
             None if delay is None else to_seconds(delay),
         )  # fmt: skip
         path = self._item_path(name, "submit")

@@ -132,7 +132,7 @@ class Workflows(Resource[WorkflowView]):
                 receives the outcome. With "declared", the step needs `handles_failure` or a later
                 join. The default is "declared" only for a strict application.
         """
-        graph: Any = await self._large_payloads.steps(list(steps))
+        graph: Any = await self._large_payloads.steps(self._with_items(list(steps)))
         body = WorkflowRequest(name, graph, key, keys=None if keys is None else dict(keys))
         body.failure_rule = failure_rule or rule_of(self._transport._mode, graph)
         if priority is not None or comes_first():
@@ -281,7 +281,7 @@ class Workflows(Resource[WorkflowView]):
         """
         new: Any = graph
         if graph is not None and not isinstance(graph, str):
-            new = await self._large_payloads.steps(graph)
+            new = await self._large_payloads.steps(self._with_items(graph))
         body = RerunRequest([*steps], downstream, only_failed, ignore_missing, dry_run, new)
         path = self._item_path(workflow_id, "rerun")
         return await self._request(RerunAnswer, "POST", path, body, replayable=dry_run)
@@ -299,6 +299,7 @@ class Workflows(Resource[WorkflowView]):
         Pass `output` if a later step reads the completed step's result. Pass `allow_partial` if
         later steps may continue with only the completed items of a step with `each`. By
         default, a later step may receive their summary, unless the application is strict."""
+        output = self._with_items(output)
         raw_output = UNSET if output is UNSET else Raw(payloads.encode_payload(output))
         return await self._request(
             WorkflowView, "POST", self._item_path(workflow_id, "mark"),

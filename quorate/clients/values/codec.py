@@ -105,6 +105,11 @@ class Codec:
         """Whether the annotation may read a plain string as base64."""
         return any(kind in contents_of(self.kind) for kind in (bytes, bytearray, memoryview))
 
+    @property
+    def safe_types(self) -> frozenset[type]:
+        """The types whose values need no check as a whole result."""
+        return SCALARS - {str} if self.has_bytes else SCALARS
+
     @cached_property
     def _keeps_plain(self) -> bool:
         return not (self.has_overlap or self.has_bytes)
@@ -150,6 +155,8 @@ class Codec:
         except Exception as error:  # Users' validators and `__eq__` methods may raise anything.
             problem = f"cannot be read back ({error})"
             unreadable = Difference(problem, "Make it fit its annotation", is_readable=False)
+            if type(value) is str and self.has_bytes:  # The string is not even base64.
+                return unreadable._replace(is_unlisted=True)
             return unreadable if compares else None
 
     def preserve(self, value: Any, text: bytes, mode: Mode) -> tuple[bytes, Difference | None]:

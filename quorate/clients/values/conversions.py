@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from copy import copy
 from datetime import date, time, timedelta
 from decimal import Decimal
@@ -17,10 +18,18 @@ from pathlib import PurePath
 from typing import Any
 from uuid import UUID
 
-from msgspec import UNSET, Raw, Struct
+from msgspec import UNSET, Raw, Struct, to_builtins
 from msgspec.structs import force_setattr
 
-from ..custom_codecs import is_lazy_text, is_numpy_scalar, is_pydantic_model, is_string_like
+from ..custom_codecs import (
+    ModelError,
+    is_lazy_text,
+    is_numpy_scalar,
+    is_pydantic_model,
+    is_string_like,
+    pydantic_reader,
+    to_plain,
+)
 from ..secret_reference import Secret
 from .comparison import SCALARS, Difference, is_plain, step_to
 from .type_structure import fields_of, is_record
@@ -58,6 +67,8 @@ def find_unlisted(sent: Any, got: Any, *, checks_plain: bool) -> Difference | No
     only JSON's own types are skipped."""
     if type(sent) in (Raw, Secret) or (not checks_plain and is_plain(sent)):
         return None
+    if _family(got) == "model" and _family(sent) != "model":
+        return _misread_bytes(sent, got)
     if not _is_listed(sent, got):
         return _unlisted(sent, got)
     for key, part, got_part in _pairs(sent, got):
@@ -102,6 +113,24 @@ def _unlisted(sent: Any, got: Any) -> Difference:
     elif _family(got) == "bytes":
         fix = f"It would be read as base64. Send bytes, or annotate it as {name}"
     return Difference(f"is sent as {name} but arrives as {other}", fix, is_unlisted=True)
+
+
+def _misread_bytes(sent: Any, model: Any) -> Difference | None:
+    """Reports bytes in the value from which a model was read, unless the model is the one that the
+    bytes themselves give. By default, pydantic takes base64 for the content."""
+    with_bytes = to_builtins(sent, builtin_types=(Raw, *_FAMILIES["bytes"]), enc_hook=to_plain)
+    if with_bytes == to_builtins(sent, builtin_types=(Raw,), enc_hook=to_plain):
+        return None
+    with suppress(ModelError):
+        direct = pydantic_reader(type(model), from_json=False)(with_bytes)
+        if direct.model_dump(exclude_unset=True) == model.model_dump(exclude_unset=True):
+            return None
+    name = type(model).__name__
+    return Difference(
+        f"has bytes, which {name} would get as base64 text",
+        f"Build the {name} before you send it, or send value.decode()",
+        is_unlisted=True,
+    )
 
 
 def _pairs(sent: Any, got: Any) -> Iterable[tuple[Any, Any, Any]]:

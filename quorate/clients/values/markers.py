@@ -30,6 +30,7 @@ from ..custom_codecs import (
     is_pydantic_rule,
     is_pydantic_type,
     pydantic_reader,
+    ungrouped,
 )
 from . import type_structure as types
 
@@ -391,7 +392,7 @@ def _validator_of(*rules: Any) -> Callable[[Any], Any]:
     """Returns a function that applies pydantic's rules to a decoded value. It leaves out those that
     only steer the decoding, such as `Strict` and `Discriminator`."""
     applicable = []
-    for rule in (part for each in rules for part in getattr(each, "metadata", [each])):
+    for rule in ungrouped(rules):
         with suppress(TypeError, RuntimeError):
             pydantic_reader(types.annotated(Any, [rule]), from_json=False)
             applicable.append(rule)

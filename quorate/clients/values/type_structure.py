@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ..custom_codecs import cached, is_pydantic_model
+from ..custom_codecs import cached, is_pydantic_field, is_pydantic_model
 
 # Maps the annotations of JSON arrays to the class that the receiver gets.
 ARRAYS: dict[Any, type] = {
@@ -89,7 +89,9 @@ def fields_of(kind: Any) -> dict[str, Field]:
     except (NameError, TypeError):
         hints = {}
     if dataclasses.is_dataclass(cls):
-        names = [field.name for field in dataclasses.fields(cls)]
+        defaults = {field.name: field.default for field in dataclasses.fields(cls)}
+        names = [*defaults]
+        hints = {name: with_constraints_of(defaults[name], hints.get(name, Any)) for name in names}
     elif hasattr(cls, "__attrs_attrs__"):
         names = [field.name for field in cls.__attrs_attrs__]
     else:
@@ -112,6 +114,16 @@ def _without_qualifier(kind: Any) -> Any:
 
 def annotated(kind: Any, metadata: abc.Sequence[Any]) -> Any:
     return typing.Annotated[(kind, *metadata)] if metadata else kind
+
+
+def with_constraints_of(default: Any, kind: Any) -> Any:
+    """If the default is pydantic's `Field`, adds its constraints to the annotation. As in pydantic,
+    they come before the annotation's own metadata."""
+    if not is_pydantic_field(default):
+        return kind
+    is_annotated = typing.get_origin(kind) is typing.Annotated
+    inner, *metadata = typing.get_args(kind) if is_annotated else (kind,)
+    return annotated(inner, [*default.metadata, *metadata])
 
 
 def _substitute(kind: Any, bound: dict[Any, Any]) -> Any:

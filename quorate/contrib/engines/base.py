@@ -377,6 +377,8 @@ async def _environment(
         **encode_as_env_vars("QUORATE_PAYLOAD", payload),
         **encode_as_env_vars("QUORATE_CHECKPOINT", checkpoint),
     }
+    if public_id := context.find_public_id():
+        environment["QUORATE_PUBLIC_ID"] = public_id
     if context.logical_time is not None:
         environment |= context.logical_time.environment()
     if context.traceparent:

@@ -22,7 +22,7 @@ def shrink(photo: Photo, ctx: Context) -> list[object]:
     ctx.progress(0.5, "half")
     logging.getLogger("shop").info("shrinks %s", photo.path)
     ctx.checkpoint({"at": (ctx.last_checkpoint or {"at": 0})["at"] + 1})
-    return [photo.path, photo.width, ctx.job_id, ctx.name]
+    return [photo.path, photo.width, ctx.job_id, ctx.name, ctx.public_id]
 
 
 @app.task(kind="container", runs_in=PLACE)

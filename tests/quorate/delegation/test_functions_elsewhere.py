@@ -64,7 +64,7 @@ async def played(docker: DockerServer, name: str, payload: bytes, stub: ContextS
 async def test_a_function_runs_in_its_image(docker: DockerServer) -> None:
     stub = ContextStub("17", name="shrink")
     output = await played(docker, "shrink", b'{"path":"a.jpg","width":7}', stub)
-    assert output == ["a.jpg", 7, "17", "shrink"]
+    assert output == ["a.jpg", 7, "17", "shrink", stub.public_id]
     assert (stub.reports, stub.lines) == ([(0.5, "half")], ["INFO shrinks a.jpg"])
     assert docker.created == 1
 
