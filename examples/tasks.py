@@ -39,9 +39,8 @@ async def send_mail(mail: Mail, ctx: Context) -> Receipt:
     ctx.progress(0.5, "connecting")
     await asyncio.sleep(0.05)
     ctx.log(f"sent to {mail.to}")
-    # The fence lets the receiving system refuse a repetition of the same job.
-    job_id, attempt = ctx.fence
-    return Receipt(f"mail-{job_id}", attempt)
+    # All attempts have one public id, so the receiving system can refuse a repetition by it.
+    return Receipt(f"mail-{ctx.public_id}", ctx.attempt)
 
 
 @app.task(timeout="10m")
