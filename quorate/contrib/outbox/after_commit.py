@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any
 from ...clients.handle import Handle
 from ...clients.job_request_builder import JobRequest
 from ...clients.sync import SyncHandle
-from ...errors import BatchRefused
+from ...errors import BatchRefused, QuorateError
+from .commit_errors import CommitErrors
 from .placeholder_handles import uncommitted_handle, without_loop_thread
 
 if TYPE_CHECKING:
@@ -65,12 +66,57 @@ def _submit_now(send: Callable[..., object], requests: Sequence[JobRequest]) -> 
 def _defer_in_django(alias: str | None, do: Callable[[], None]) -> bool:
     if "django.db" not in sys.modules:
         raise TypeError(f"{TAKES}. This program does not use Django, so pass its session")
+    connections = sys.modules["django.db"].connections
+    for each in connections.all(initialized_only=True) if alias is None else [connections[alias]]:
+        _refuse_manual_commits(each)
     if alias is None:
         aliases = open_transactions()
     else:
-        aliases = [alias] if sys.modules["django.db"].connections[alias].in_atomic_block else []
-    after_commit(aliases, do)
+        aliases = [alias] if connections[alias].in_atomic_block else []
+    after_commit(aliases, do, _on_commit_despite_errors)
     return bool(aliases)
+
+
+def _refuse_manual_commits(connection: Any) -> None:
+    if connection.in_atomic_block:
+        is_manual = not connection.commit_on_exit
+    else:
+        is_manual = connection.connection is not None and not connection.autocommit
+    if is_manual:
+        raise QuorateError(
+            f"after_commit() cannot follow the database {connection.alias!r} while its autocommit "
+            "is off, because Django reports no manual commit. Use transaction.atomic() with "
+            "autocommit on, submit after the commit, or use the outbox"
+        )
+
+
+def _on_commit(callback: Callable[[], None], alias: str) -> None:
+    import_module("django.db.transaction").on_commit(callback, using=alias)
+
+
+class _ErrorCheck:
+    """A commit hook that follows each submission. Django drops the hooks after one that raises, so
+    only the last check of a transaction raises."""
+
+    def __init__(self, previous: _ErrorCheck | None) -> None:
+        self.errors: CommitErrors = CommitErrors() if previous is None else previous.errors
+        self.is_last = True
+        if previous is not None:
+            previous.is_last = False
+
+    def __call__(self) -> None:
+        if self.is_last:
+            self.errors.raise_first()
+
+
+def _on_commit_despite_errors(callback: Callable[[], None], alias: str) -> None:
+    connection = sys.modules["django.db"].connections[alias]
+    hooks = (hook for _, hook, *_ in reversed(connection.run_on_commit))
+    check = _ErrorCheck(next((hook for hook in hooks if isinstance(hook, _ErrorCheck)), None))
+    _on_commit(partial(check.errors.call, callback), alias)
+    _on_commit(check, alias)
+    savepoints, *_ = connection.run_on_commit[-1]
+    savepoints.clear()  # The last check must outlast the rollback of its savepoint.
 
 
 def open_transactions() -> list[str]:
@@ -94,7 +140,11 @@ def open_transactions() -> list[str]:
     return app_aliases or test_aliases[:1]
 
 
-def after_commit(aliases: list[str], do: Callable[[], None]) -> None:
+def after_commit(
+    aliases: list[str],
+    do: Callable[[], None],
+    on_commit: Callable[[Callable[[], None], str], None] = _on_commit,
+) -> None:
     """Calls `do` once all these Django databases have committed, and never if one rolls back."""
     uncommitted = set(aliases)
 
@@ -104,5 +154,4 @@ def after_commit(aliases: list[str], do: Callable[[], None]) -> None:
             do()
 
     for alias in aliases:
-        transaction = import_module("django.db.transaction")
-        transaction.on_commit(lambda alias=alias: committed(alias), using=alias)
+        on_commit(partial(committed, alias), alias)

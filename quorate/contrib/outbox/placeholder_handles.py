@@ -37,9 +37,12 @@ class Written(Handle[R]):
             "has committed, and has no id until then. To find it later, submit it with a `key`"
         )
 
-    job = status = why = events = cancel = wait = result = reading = cast(
-        "Callable[..., Any]", _refuse
-    )
+    job = public_id = status = why = events = state = cast("Callable[..., Any]", _refuse)
+    wait = result = reading = cast("Callable[..., Any]", _refuse)
+    cancel = send = request = cast("Callable[..., Any]", _refuse)
+
+    def stream(self, *, step: object = None, only_new: bool = False) -> NoReturn:
+        self._refuse()
 
 
 class Uncommitted(Written[R]):

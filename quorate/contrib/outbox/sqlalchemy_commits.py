@@ -5,9 +5,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from sqlalchemy import event
+from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 from sqlalchemy.util import await_only
+
+from ...errors import QuorateError
+from .commit_errors import CommitErrors
 
 INFO_KEY = "quorate_after_commit"
 Callback = Callable[[], None]
@@ -29,12 +32,30 @@ def wait_in_commit(function: Callable[..., Awaitable[Any]], *args: Any) -> Any:
 def call_after_commit(session: Session, callback: Callback) -> bool:
     """Calls `callback` after the commit, unless its transaction or savepoint rolls back. Returns
     False, and does nothing, if no transaction is open."""
+    _refuse_outer_transaction(session)
     if not session.in_transaction():
         return False
     if INFO_KEY not in session.info:
         session.info[INFO_KEY] = Callbacks(session)
     session.info[INFO_KEY].waiting.setdefault(_innermost(session), []).append(callback)
     return True
+
+
+def _refuse_outer_transaction(session: Session) -> None:
+    """Raises QuorateError if the session's commit leaves a transaction open. That transaction
+    cannot be followed, because a connection reports its commit before it is made."""
+    root = session.get_transaction()
+    joined = [] if root is None else [*root._connections.values()]
+    committed = [transaction for _, transaction, commits, _ in joined if commits]
+    binds = [session.bind, *getattr(session, "binds", {}).values()]
+    for bind in binds + [connection for connection, *_ in joined]:
+        outer = bind.get_transaction() if isinstance(bind, Connection) else None
+        if outer is not None and outer not in committed:
+            raise QuorateError(
+                "after_commit() cannot follow a session inside an outer transaction of its "
+                "connection, so the job is not submitted. Let the session begin the transaction, "
+                "submit after the outer commit, or use the outbox"
+            )
 
 
 def _innermost(session: Session) -> SessionTransaction | None:
@@ -63,12 +84,9 @@ class Callbacks:
         if transaction.parent is not None:
             self.waiting.setdefault(_innermost(session), []).extend(callbacks)
             return
-        errors = []
+        if callbacks:
+            _refuse_outer_transaction(session)  # It may have begun after the submission.
+        errors = CommitErrors()
         for callback in callbacks:
-            try:
-                callback()
-            except Exception as error:  # One refused job must not lose the others.
-                errors.append(error)
-        if errors:
-            errors[0].add_note(f"{len(errors)} of {len(callbacks)} submissions have failed.")
-            raise errors[0]
+            errors.call(callback)
+        errors.raise_first()

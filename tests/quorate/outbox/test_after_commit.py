@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -11,6 +12,7 @@ import pytest
 
 from chaos.live.processes import ROOT
 from quorate import PayloadInvalid, QuorateError, Scheduler
+from quorate.contrib.outbox.placeholder_handles import NotSubmitted
 from quorate.errors import Conflict
 from quorate.testing import SubmittedJobs, submitted
 
@@ -77,6 +79,41 @@ def test_a_refused_job_is_raised_and_loses_no_other(jobs: SubmittedJobs, session
     assert session.scalar(SELECT) == 1
 
 
+@pytest.mark.parametrize("mode", ["rollback_only", "create_savepoint"])
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_a_session_inside_an_outer_transaction_is_refused(
+    jobs: SubmittedJobs, mode: str, has_begun: bool
+) -> None:
+    engine = sqlalchemy.create_engine("sqlite://")
+    with engine.connect() as connection:
+        with connection.begin(), orm.Session(connection, join_transaction_mode=mode) as session:
+            if has_begun:
+                session.execute(SELECT)
+            with pytest.raises(QuorateError, match="outer transaction"):
+                confirm.after_commit(session).submit_sync(1)
+        with orm.Session(connection, join_transaction_mode=mode) as session:
+            session.begin()
+            confirm.after_commit(session).submit_sync(2)
+            with connection.begin(), pytest.raises(QuorateError, match="outer transaction"):
+                session.commit()
+            session.execute(SELECT)  # Now the session owns the transaction.
+            confirm.after_commit(session).submit_sync(3)
+            session.commit()
+    engine.dispose()
+    assert payloads(jobs) == [3]
+
+
+def test_every_method_of_an_uncommitted_handle_is_refused(
+    jobs: SubmittedJobs, session: Any
+) -> None:
+    session.execute(SELECT)
+    handle = confirm.after_commit(session).submit_sync(1)
+    methods = [name for name, each in vars(type(handle)).items() if inspect.isfunction(each)]
+    for name in (name for name in methods if not name.startswith("_")):
+        with pytest.raises(NotSubmitted):
+            getattr(handle, name)(*["name"] * (name == "state"))
+
+
 @pytest.mark.real
 async def test_an_async_session_submits_inside_its_commit(jobs: SubmittedJobs) -> None:
     extension = pytest.importorskip("sqlalchemy.ext.asyncio")
@@ -104,8 +141,9 @@ from django.conf import settings
 database = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
 settings.configure(DATABASES={"default": database})
 from django.db import transaction
-from quorate import Scheduler
-from quorate.testing import eager
+from pytest import raises
+from quorate import QuorateError, Scheduler
+from quorate.testing import eager, submitted
 
 app, ran = Scheduler("http://127.0.0.1:1", name="shop"), []
 
@@ -123,6 +161,22 @@ with eager(app):
         assert ran == []
     assert confirm.after_commit().submit_sync(4).status() == "completed"
 assert ran == [1, 3, 4], ran
+
+with submitted(app) as jobs:
+    confirm.submit_sync(1, key="taken")
+    with raises(QuorateError, match="had committed"), transaction.atomic():
+        confirm.after_commit().submit_sync(2, key="taken", on_conflict="reject")
+        confirm.after_commit().submit_sync(3)
+        with transaction.atomic():
+            confirm.after_commit().submit_sync(4)
+            transaction.set_rollback(True)
+    transaction.set_autocommit(False)
+    for alias in (None, "default"):
+        with raises(QuorateError, match="autocommit"):
+            confirm.after_commit(alias).submit_sync(5)
+        with raises(QuorateError, match="autocommit"), transaction.atomic():
+            confirm.after_commit(alias).submit_sync(6)
+    assert [job.payload for job in jobs] == [1, 3], jobs
 """
 
 
