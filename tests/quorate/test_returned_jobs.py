@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AsyncExitStack, contextmanager
 from typing import Any
 
 import pytest
@@ -108,6 +108,55 @@ async def test_a_returning_worker_keeps_its_attempts(
     jobs = [cluster.job(handle.id) for handle in handles]
     assert {(job["attempt"], job["failures"]) for job in jobs} == {(1, 0)}
     assert [job["started_at"] for job in jobs] == started_at
+
+
+@pytest.mark.parametrize("seconds", [8, 40], ids=["finished", "running"])
+@pytest.mark.parametrize(("names", "size"), [("a", 1), ("ab", 1), ("abc", 2)])
+@simulation()
+async def test_a_returning_worker_keeps_an_attempt_whose_lock_has_stayed_free(
+    cluster: ObservedCluster, seconds: int, names: str, size: int
+) -> None:
+    work, starts = define_work(cluster)
+    await cluster.app.client.locks.resize("db", size)
+    worker = await cluster.start_worker()
+    handles = [await work.submit(name, seconds, locks=["db"]) for name in names]
+    await cluster.until(lambda: len(starts) == size)
+    with cut_off(cluster, worker):
+        await cluster.until(lambda: not cluster.workers)
+        await asyncio.sleep(5)
+    await cluster.until(lambda: cluster.workers)
+    await asyncio.sleep(1)
+    check_invariants(cluster.leader.raft.state)
+    assert seconds == 8 or len(starts) == size
+    assert [await handle.result() for handle in handles] == starts == [*names]
+
+
+@pytest.mark.parametrize("meanwhile", ["held", "held and released", "edited"])
+@pytest.mark.parametrize("names", ["a", "ab"])
+@simulation()
+async def test_a_returning_worker_drops_an_attempt_whose_lock_or_job_has_moved_on(
+    cluster: ObservedCluster, meanwhile: str, names: str
+) -> None:
+    work, starts = define_work(cluster)
+    worker = await cluster.start_worker()
+    handles = [await work.submit(name, 60, locks=["db"]) for name in names]
+    await cluster.until(lambda: starts)
+    async with AsyncExitStack() as other_owner:
+        with cut_off(cluster, worker):
+            await cluster.until(lambda: not cluster.workers)
+            await asyncio.sleep(1)
+            if meanwhile == "edited":
+                payload = {"name": "new", "seconds": 1}
+                await cluster.app.client.jobs.change(handles[0].id, payload=payload)
+            else:
+                await other_owner.enter_async_context(cluster.app.lock("db"))
+            if meanwhile == "held and released":
+                await other_owner.aclose()
+        await cluster.until(lambda: cluster.workers)
+        await asyncio.sleep(1)
+        check_invariants(cluster.leader.raft.state)
+    assert await handles[0].result() == ("new" if meanwhile == "edited" else "a")
+    assert cluster.job(handles[0].id)["attempt"] == 2
 
 
 @pytest.mark.parametrize("meanwhile", ["started elsewhere", "edited"])

@@ -9,6 +9,7 @@ from __future__ import annotations
 import zlib
 from typing import TYPE_CHECKING, NamedTuple
 
+from cluster.machine.base.feature_levels import LEVEL_14
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.command_results import DONE, PerJobCodes, Rejected, Result
@@ -93,10 +94,18 @@ def set_due_time(state: State, job: Job, run_at_ms: int) -> None:
     job.timer = state.timers.add(job.run_at_ms, DUE, [job.id])
 
 
+def forget_last_worker(state: State, job: Job) -> None:
+    """Keep a returning worker from continuing its attempt of an edited job that waits for locks.
+    Other edited jobs show the edit in their due time."""
+    if state.level >= LEVEL_14 and state.tables.lock_queues.get(job.id) is not None:
+        job.worker_id = 0
+
+
 def _change(state: State, job: Job, command: ChangeJob, effects: Effects) -> None:
     tables, changes = state.tables, command.changes
     if job.state == lifecycle.READY:
         job = withdraw_ready_job(state, job, effects)
+    forget_last_worker(state, job)
     run_at_ms = command.run_at_ms
     if changes.payload is not None:
         was_suspended = replace_payload(state, job, changes.payload, effects)
@@ -223,6 +232,7 @@ def _remake(state: State, definition: Remade, spec: JobSpec, effects: Effects) -
     )
     if was_suspended or definition.is_held:
         set_due_time(state, mutable_job, 0)
+    forget_last_worker(state, mutable_job)
     change_spec(state, mutable_job, spec)
     if spec.priority != old_spec.priority:
         raise_priority(state, awaited_jobs(state, mutable_job.id), spec.priority, effects)

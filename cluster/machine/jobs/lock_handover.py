@@ -146,9 +146,7 @@ def _update_queue_heads(state: State, names: Iterable[str], effects: Effects) ->
             if job.state == lifecycle.READY and not may_start:
                 _park(state, job, effects)
             elif job.run_at_ms == lifecycle.BLOCKED_DUE_MS and may_start:
-                state.timers.release(job)
-                job.run_at_ms = state.now_ms
-                state.make_ready(job, WAKE[job.state], effects)
+                wake(state, job, effects)
             else:
                 continue
             if state.level >= LEVEL_8 and len(permits := lock_queues.by_job[job_id].wants) > 1:
@@ -159,17 +157,22 @@ def _may_start(state: State, job_id: int) -> bool:
     lock_queues = state.tables.lock_queues
     row = lock_queues.get(job_id)
     assert row is not None
-    if not (_locks_are_free(state, row) and lock_queues.is_first(row)):
+    if not (locks_are_free(state, row) and lock_queues.is_first(row)):
         return False
     # Yield to earlier jobs that need several places, which would otherwise starve.
-    return all(
-        _locks_are_free(state, other) for other in lock_queues.earlier_multi_permit_jobs(row)
-    )
+    return all(locks_are_free(state, other) for other in lock_queues.earlier_multi_permit_jobs(row))
 
 
-def _locks_are_free(state: State, row: Turn) -> bool:
+def locks_are_free(state: State, row: Turn) -> bool:
     locks = state.tables.locks
     return all(locks.has_room(name, permits) for name, permits in row.wants.items())
+
+
+def wake(state: State, job: Job, effects: Effects) -> None:
+    """Make a job ready that has waited for its locks."""
+    state.timers.release(job)
+    job.run_at_ms = state.now_ms
+    state.make_ready(job, WAKE[job.state], effects)
 
 
 def _park(state: State, job: Job, effects: Effects) -> None:

@@ -108,10 +108,12 @@ class LockQueues:
             key=lambda job_id: self.by_job[job_id].place,
         )
 
+    def first(self, name: str, lane: Lane) -> Turn:
+        """Return the first job of a wait queue that exists."""
+        return self.by_job[next(iter(self._wait_queues[name][lane]))]
+
     def is_first(self, row: Turn) -> bool:
-        return all(
-            next(iter(self._wait_queues[name][row.lane])) == row.job_id for name in row.wants
-        )
+        return all(self.first(name, row.lane).job_id == row.job_id for name in row.wants)
 
     def earlier_multi_permit_jobs(self, row: Turn) -> Iterator[Turn]:
         """Yield the earlier jobs that need several locks or permits and compete with this job for a

@@ -12,13 +12,14 @@ from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import NONE_REFUSED, Result, Settled
 from cluster.machine.effects import Effects
-from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs import lifecycle, lock_handover
 from cluster.machine.jobs.create_cancel_expire import extra_of
 from cluster.machine.jobs.ending.failed_attempts import (
     ATTEMPTS_PER_YIELD,
     cancellation_reason,
     made_progress,
 )
+from cluster.machine.jobs.lock_queues import Turn
 from cluster.machine.jobs.storage.attempt_start import start_attempts
 from cluster.machine.shared_value_types import Attempt, text_length
 from cluster.machine.state import State
@@ -31,10 +32,17 @@ from cluster.machine.workers.table import ReclaimAttempts, WorkerRow
 @reduces(ReclaimAttempts)
 def reclaim_attempts(state: State, command: ReclaimAttempts, effects: Effects) -> Yielding[Result]:
     worker, refused = state.tables.workers.get(command.worker_id), list[int]()
+    allowed = set[int]()  # All are checked first, because a start changes who waits for a lock.
     for count, (job_id, attempt) in enumerate(command.attempts, 1):
         if count % ATTEMPTS_PER_YIELD == 0:
             yield
-        job = reclaimable_job(state, command.former_id, job_id, attempt)
+        if reclaimable_job(state, command.former_id, job_id, attempt) is not None:
+            allowed.add(job_id)
+    for count, (job_id, _) in enumerate(command.attempts, 1):
+        if count % ATTEMPTS_PER_YIELD == 0:
+            yield
+        job = state.tables.jobs.row(job_id) if job_id in allowed else None
+        allowed.discard(job_id)
         if job is None or worker is None or not _reclaim(state, job, worker, effects):
             refused.append(job_id)
     return Settled(refused) if refused else NONE_REFUSED
@@ -42,21 +50,40 @@ def reclaim_attempts(state: State, command: ReclaimAttempts, effects: Effects) -
 
 def reclaimable_job(state: State, former_id: int, job_id: int, attempt: int) -> Job | None:
     """Return the job if it has only waited since this attempt was lost with the worker
-    `former_id`."""
+    `former_id`, and nobody has taken its locks."""
     job = state.tables.jobs.row(job_id)
-    if job is None or job.state != lifecycle.READY or job.attempt != attempt:
-        return None
-    if job.extra is None or not job.extra.attempts:
+    if job is None or job.attempt != attempt or job.extra is None or not job.extra.attempts:
         return None
     lost = job.extra.attempts[-1]
     if (lost.number, lost.worker_id, lost.outcome) != (attempt, former_id, "lost"):
         return None
-    was_changed = job.run_at_ms > lost.ended_ms  # An edit or a replay gives it a later due time.
     was_restored = job_id < state.first_id_after_restore and attempt <= state.attempts_from
-    needs_locks = state.tables.lock_queues.get(job_id) is not None  # Others may have held them.
-    if was_changed or was_restored or needs_locks or cancellation_reason(state, job) is not None:
+    if was_restored or cancellation_reason(state, job) is not None:
         return None
-    return job
+    if _is_ready_since(job, lost.ended_ms):
+        return job
+    turn = state.tables.lock_queues.get(job_id)
+    if turn is None or not turn.place or job.run_at_ms != lifecycle.BLOCKED_DUE_MS:
+        return None
+    was_edited = job.worker_id != former_id  # See `forget_last_worker`.
+    return None if was_edited or not _stayed_free(state, turn, lost.ended_ms) else job
+
+
+def _is_ready_since(job: Job, since_ms: int) -> bool:
+    """An edit, a replay or a wait for a lock gives a job a later due time."""
+    return job.state == lifecycle.READY and job.run_at_ms <= since_ms
+
+
+def _stayed_free(state: State, turn: Turn, since_ms: int) -> bool:
+    """Return whether the locks of a job that waits behind others have had room all the time. The
+    first job of a wait queue shows that, because it is ready only while its locks have room."""
+    lock_queues = state.tables.lock_queues
+    for name, permits in turn.wants.items():
+        first = lock_queues.first(name, turn.lane)
+        is_ready = _is_ready_since(state.tables.jobs[first.job_id], since_ms)
+        if not is_ready or first.wants[name] < permits:
+            return False
+    return True
 
 
 def _reclaim(state: State, job: Job, worker: WorkerRow, effects: Effects) -> bool:
@@ -65,6 +92,11 @@ def _reclaim(state: State, job: Job, worker: WorkerRow, effects: Effects) -> boo
     serves_queue = queue in worker.spec.queues or "*" in worker.spec.queues
     if not serves_queue or name not in worker.spec.tasks:
         return False
+    turn = state.tables.lock_queues.get(job.id)
+    if turn is not None and not lock_handover.locks_are_free(state, turn):
+        return False
+    if job.state != lifecycle.READY:
+        lock_handover.wake(state, job, effects)  # If the start is refused, it is parked again.
     job.attempt -= 1
     if start_attempts(state, [job.id], [worker.id], effects):
         job.attempt += 1
