@@ -1,7 +1,8 @@
 """The built-in task `command`, which runs a shell line or a program in its own process group.
 
 No process of the group outlives the job: it is waited for or killed. The command has the worker's
-privileges, within the worker's limits. A child that starts its own session leaves the group and is
+privileges, within the worker's limits. If the job waits for background programs, or the application
+has a name, that also covers the other groups of its session. A child that starts its own session is
 not tracked.
 """
 
@@ -26,7 +27,12 @@ import msgspec
 from ..application.context import LOG_BYTES_MAX, Context, GetContext
 from ..clients.strict_mode import warn_once
 from ..errors import NonRetryable
-from ..utils.new_session import start_in_new_session
+from ..utils.new_session import (
+    process_ids,
+    signal_other_groups,
+    start_in_new_session,
+    status_fields,
+)
 from ..wire import decoders
 from ..wire.compatibility import BACKGROUND_PROGRAMS
 from . import sandbox as confinement
@@ -160,6 +166,8 @@ class Command(Executor):
         background = self._background_rule(request)
         out, err = _Tail(context), _Tail(context)
         process = _spawn(request, context, (out, err), self._tools, policy)
+        is_named = BACKGROUND_PROGRAMS.applies_to(self._tools._mode)
+        process.covers_session = is_named or background == "wait"
         self._tools.begun(process.group)
         loop = asyncio.get_running_loop()
         ended = loop.create_task(_wait_for_end(process, background, context))
@@ -339,7 +347,6 @@ POLL_SECONDS = 0.02  # No event reports that a group is empty.
 WAIT_POLL_SECONDS = 0.25  # while a job waits for processes that may run for hours
 DRAIN_SECONDS = 1.0  # for output that is still in the pipes after the group is gone
 READ_BYTES = 64 * 1024
-PROC = Path("/proc")
 
 Sink = Callable[[bytes], None]
 
@@ -354,11 +361,11 @@ class LiveProcess(NamedTuple):
 def live_processes() -> list[LiveProcess]:
     """Lists all processes except zombies. The list is empty on a system without /proc."""
     found = []
-    for pid in filter(str.isdecimal, os.listdir(PROC) if PROC.is_dir() else ()):  # noqa: PTH208
+    for pid in process_ids():
         with suppress(OSError, IndexError):  # The process may just have ended.
-            fields = (PROC / pid / "stat").read_bytes().rpartition(b")")[2].split()
+            fields = status_fields(pid)
             if fields[0] != b"Z":
-                found.append(LiveProcess(int(pid), int(fields[1]), int(fields[2]), int(fields[19])))
+                found.append(LiveProcess(pid, int(fields[1]), int(fields[2]), int(fields[19])))
     return found
 
 
@@ -373,6 +380,7 @@ class ProcessGroup:
         self._exit_code: int | None = None
         self._is_empty = False  # Another group may have its id by now.
         self.group = process.pid  # the leader of a new session leads its group
+        self.covers_session = False  # Whether the session's other groups count as its own.
         loop = asyncio.get_running_loop()
         self._exit = loop.create_task(self._wait_exit())
         pipes = (process.stdout, process.stderr)
@@ -449,11 +457,20 @@ class ProcessGroup:
     def has_left_programs(self) -> bool:
         """Returns whether others of the group still run. Call it after `exited`."""
         self._reap()  # The group's id stays reserved for as long as it has a process.
-        if self._is_empty or not signal_group(self.group, 0):
+        if self._is_empty or not self._signal(0):
             self._is_empty = True
             return False
         table = live_processes()  # In a container, nothing may reap an orphan that has ended.
-        return not table or any(each.group == self.group for each in table)
+        is_in_group = not table or any(each.group == self.group for each in table)
+        return is_in_group or self._signal_other_groups(0)
+
+    def _signal(self, number: int) -> bool:
+        """Signals all its processes. Returns False if none is left."""
+        is_in_group = signal_group(self.group, number)
+        return self._signal_other_groups(number) or is_in_group
+
+    def _signal_other_groups(self, number: int) -> bool:
+        return self.covers_session and signal_other_groups(self.group, number)
 
     def _reap(self, options: int = 0) -> int | None:
         """Reaps the program and returns its exit code. `Popen.wait` would return 0 if it is already
@@ -482,21 +499,21 @@ class ProcessGroup:
             return self._reap()
         loop = asyncio.get_running_loop()
         kill_at = loop.time() + TERM_SECONDS
-        signal_group(self.group, signal.SIGTERM)
+        self._signal(signal.SIGTERM)
         await asyncio.wait((self._exit,), timeout=TERM_SECONDS)
         if self._exit.done():
             exit_code = self._reap()
             await self._wait_empty(kill_at)
-            signal_group(self.group, signal.SIGKILL)
+            self._signal(signal.SIGKILL)
             return exit_code
-        signal_group(self.group, signal.SIGKILL)
+        self._signal(signal.SIGKILL)
         await self._exit
         return self._reap()
 
     async def _wait_empty(self, deadline: float) -> None:
         """Returns when the group has no process left, at the latest at `deadline`."""
         loop = asyncio.get_running_loop()
-        while loop.time() < deadline and signal_group(self.group, 0):  # noqa: ASYNC110 - no event
+        while loop.time() < deadline and self._signal(0):  # noqa: ASYNC110 - no event
             await asyncio.sleep(POLL_SECONDS)
 
     async def close(self) -> None:

@@ -1,34 +1,45 @@
 """Tracks the processes that a task's function starts, so that its attempt ends only with them.
 
 Functions share the worker's process group, so no signal reaches just the processes of one job.
-Instead, `subprocess`, `asyncio.subprocess` and `os.system` record each process in the context of
-the job that starts it. A process with a session of its own is not the job's, as for a command.
+Instead, `process_hooks` records each process in the context of the job that starts it. A process
+with a session of its own is not the job's, as for a command.
+
+In an application without a name, a process may be a helper that later jobs use. So a stopped job
+ends only the processes that it is waiting for.
 """
 
 from __future__ import annotations
 
 import asyncio
-import inspect
 import os
 import signal
 import threading
 from asyncio.subprocess import Process
-from collections.abc import Callable
-from contextlib import suppress
-from functools import cache, wraps
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
 from subprocess import Popen
-from typing import Any
+from typing import Any, TypeAlias
 
-from ..application.context import CURRENT, Context
-from ..application.durable.interruptible_thread_call import RUNNING, ThreadCall
+from ..application.context import Context
+from ..application.durable.interruptible_thread_call import ThreadCall
 from ..clients.strict_mode import warn_once
 from ..wire.compatibility import LEFT_PROCESSES
-from .command import POLL_SECONDS, SHELL, TERM_SECONDS, WAIT_POLL_SECONDS, live_processes
+from .command import POLL_SECONDS, TERM_SECONDS, WAIT_POLL_SECONDS, live_processes
 
 NOTICE_SECONDS = 1.0  # After so long, the job's log says why the job has not ended.
 OPT_OUT = "Start a process that should outlive its job with start_new_session=True"
 
-_lock = threading.Lock()  # Several threads of a job may start processes.
+Child: TypeAlias = "Popen[Any] | Process"
+
+
+@dataclass
+class Start:
+    """What is known about a child."""
+
+    call: ThreadCall | None  # the plain function or step that has started it
+    thread: int = field(default_factory=threading.get_ident)
+    is_awaited: bool = False  # The job waits for its end, or did so when the job was stopped.
 
 
 class JobProcesses:
@@ -36,39 +47,71 @@ class JobProcesses:
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        # Each child, with the call of the plain function or step that has started it.
-        self._children: dict[Popen[Any] | Process, ThreadCall | None] = {}
-        # The start times of the processes that were told to end, by id. Once its parent has ended,
-        # a descendant cannot be found otherwise.
-        self._signalled: dict[int, int] = {}
+        self._owns_all = LEFT_PROCESSES.applies_to(context._mode)
+        self._is_abandoned = False
+        self._children: dict[Child, Start] = {}
+        # The next two have start times by process id. Once its parent has ended, a descendant
+        # cannot be found otherwise.
+        self._signalled: dict[int, int] = {}  # the processes that were told to end
+        self._orphans: dict[int, int] = {}  # below the children that the function itself has killed
         self._ending: asyncio.Task[None] | None = None
 
-    def add(self, child: Popen[Any] | Process) -> None:
-        """Records a child that the calling thread has started, and forgets those that have
-        ended."""
-        running = {each: call for each, call in self._children.items() if _is_running(each)}
-        call = None if asyncio._get_running_loop() else RUNNING.get(threading.get_ident())
-        self._children = {**running, child: call}
+    def add(self, child: Child, call: ThreadCall | None = None) -> None:
+        """Records a child, and forgets those that have ended."""
+        running = {each: start for each, start in self._children.items() if is_running(each)}
+        self._children = {**running, child: Start(call)}
+
+    @contextmanager
+    def waiting_for(self, child: Child) -> Iterator[None]:
+        """Surrounds a call that waits until the child has ended."""
+        start = self._children.get(child)
+        if start is None or start.is_awaited or start.thread != threading.get_ident():
+            yield
+            return
+        # An asyncio task may only watch a helper, so its wait counts once the stop cancels it.
+        start.is_awaited, is_interrupted = isinstance(child, Popen), False
+        try:
+            yield
+        except BaseException as error:
+            is_interrupted = self._is_stopped() and not isinstance(error, Exception)
+            raise
+        finally:
+            start.is_awaited = is_interrupted
+
+    def keep_descendants(self, child: Child) -> None:
+        """Remembers the descendants of a child that the function is about to kill, as
+        `subprocess.run` kills only the shell of a pipeline."""
+        if child.pid in self._to_end():
+            self._orphans.update(_with_descendants({child.pid}, {}))
+
+    def _is_stopped(self) -> bool:
+        return self._is_abandoned or self._context.stop_reason not in (None, "waiting")
 
     def _running(self) -> set[int]:
-        return {child.pid for child in self._children if _is_running(child)}
+        return {child.pid for child in self._children if is_running(child)}
+
+    def _to_end(self) -> dict[int, Start]:
+        """Returns the running children that must not outlive the attempt, by process id."""
+        return {
+            child.pid: start
+            for child, start in self._children.items()
+            if self._owns_all or (start.is_awaited and self._is_stopped())
+            if is_running(child)
+        }
 
     def _interrupt_starters(self) -> None:
         """Otherwise a step could take the death of its process for a result, and be saved."""
-        for child, call in self._children.items():
-            if call is not None and not call._stopped and _is_running(child):
-                call.interrupt()
+        for start in self._to_end().values():
+            if start.call is not None and not start.call._stopped:
+                start.call.interrupt()
 
     def _signal(self, number: int) -> bool:
         """Signals the processes and their descendants. Returns whether any is left."""
-        pids = self._running()
-        if not pids and not self._signalled:
+        children, known = {*self._to_end()}, self._orphans | self._signalled
+        if not children and not known:
             return False
-        table = live_processes()
-        pids |= {each.pid for each in table if self._signalled.get(each.pid) == each.started}
-        while more := {each.pid for each in table if each.parent in pids} - pids:
-            pids |= more
-        self._signalled = {each.pid: each.started for each in table if each.pid in pids}
+        self._signalled = _with_descendants(children, known)
+        pids = children | self._signalled.keys()
         for pid in sorted(pids):
             with suppress(ProcessLookupError, PermissionError):
                 os.kill(pid, number)
@@ -76,6 +119,7 @@ class JobProcesses:
 
     def kill(self) -> None:
         """Kills the processes at once, because the worker gives up on the attempt."""
+        self._is_abandoned = True
         self._interrupt_starters()
         self._signal(signal.SIGKILL)
 
@@ -97,25 +141,29 @@ class JobProcesses:
     async def finish(self, error: BaseException | None) -> BaseException | None:
         """Waits for the processes or ends them, after the function has returned or has raised
         `error`. Returns the attempt's error."""
+        if self._owns_all:
+            is_complete = error is None and await self._wait()
+        else:
+            is_complete = not self._to_end() and not self._signalled
+            if self._running() - self._to_end().keys():
+                self._warn_of_left_process()
+        if self._to_end() or self._signalled or self._orphans:
+            ending = self.stop()
+            while not ending.done():
+                with suppress(asyncio.CancelledError):  # No retry may start beside these processes.
+                    await asyncio.wait((ending,))
+        if error is None and not is_complete:
+            return asyncio.CancelledError("its processes were still running")
+        return error
+
+    def _warn_of_left_process(self) -> None:
         context = self._context
-        if not self._running() and not self._signalled:
-            return error
-        if LEFT_PROCESSES.applies_to(context._mode):
-            if error is None and await self._wait():
-                return None
-        elif context.stop_reason in (None, "waiting"):
-            warn_once(
-                f"job {context.job_id} ({context.name}) has left a process running, which may "
-                "overlap with a retry. With Scheduler(name=...), a job waits for its processes, "
-                f"and ends them if it fails. {OPT_OUT}",
-                once_per=(LEFT_PROCESSES, context.name),
-            )
-            return error
-        ending = self.stop()
-        while not ending.done():
-            with suppress(asyncio.CancelledError):  # No retry may start beside these processes.
-                await asyncio.wait((ending,))
-        return error or asyncio.CancelledError("its processes were still running")
+        warn_once(
+            f"job {context.job_id} ({context.name}) has left a process running, which may "
+            "overlap with a retry. With Scheduler(name=...), a job waits for its processes, "
+            f"and ends them if it fails. {OPT_OUT}",
+            once_per=(LEFT_PROCESSES, context.name),
+        )
 
     async def _wait(self) -> bool:
         """Waits until the processes have ended. Returns False if the job is stopped first."""
@@ -130,7 +178,16 @@ class JobProcesses:
         return not self._running() and not self._signalled
 
 
-def _is_running(child: Popen[Any] | Process) -> bool:
+def _with_descendants(children: set[int], known: dict[int, int]) -> dict[int, int]:
+    """Returns the start times of these processes and their descendants, as far as they run."""
+    table = live_processes()
+    pids = children | {each.pid for each in table if known.get(each.pid) == each.started}
+    while more := {each.pid for each in table if each.parent in pids} - pids:
+        pids |= more
+    return {each.pid: each.started for each in table if each.pid in pids}
+
+
+def is_running(child: Child) -> bool:
     """Returns whether the child runs in this process's session. It does not reap the child."""
     if child.returncode is not None:
         return False
@@ -143,45 +200,3 @@ def _is_running(child: Popen[Any] | Process) -> bool:
         return not has_ended and os.getsid(child.pid) == os.getsid(0)
     except OSError:
         return False
-
-
-def _recording(construct: Callable[..., None]) -> Callable[..., None]:
-    @wraps(construct)
-    def construct_and_record(child: Any, *args: Any, **options: Any) -> None:
-        construct(child, *args, **options)
-        if (get_context := CURRENT.get(None)) is None or options.get("start_new_session"):
-            return
-        context = get_context()
-        with _lock:
-            processes = context.processes = context.processes or JobProcesses(context)
-            processes.add(child)
-
-    return construct_and_record
-
-
-def _replace_lock() -> None:
-    global _lock
-    _lock = threading.Lock()
-
-
-@cache
-def track_processes() -> None:
-    """Starts to record the processes of jobs. Calls from other code pass through unchanged."""
-    if os.name != "posix":
-        return
-    os.register_at_fork(after_in_child=_replace_lock)
-    for kind in (Popen, Process):  # uvloop starts processes without `Popen`.
-        if inspect.isclass(kind):  # A test may have replaced it with a mock.
-            kind.__init__ = _recording(kind.__init__)  # type: ignore[method-assign]
-    original_system = os.system
-    if not inspect.isbuiltin(original_system):
-        return
-
-    @wraps(original_system)
-    def system(command: Any) -> int:
-        if CURRENT.get(None) is None:
-            return int(original_system(command))
-        code = Popen([SHELL, "-c", command], close_fds=False, restore_signals=False).wait()
-        return code << 8 if code >= 0 else -code  # a wait status
-
-    os.system = system

@@ -14,7 +14,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ..clients.texts.logging_setup import is_json_logging
-from ..utils.new_session import start_in_new_session
+from ..utils.new_session import signal_other_groups, start_in_new_session
+from ..wire.compatibility import LEFT_PROCESSES
 from . import process_messages as wire
 from .fork_server import ForkedProcess
 
@@ -165,6 +166,8 @@ class PoolProcess:
         finally:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(process.pid, signal.SIGKILL)
+            if LEFT_PROCESSES.applies_to(self._tools._mode):
+                signal_other_groups(process.pid, signal.SIGKILL)
         await asyncio.shield(exit_task)
         self._tools.ended(process.pid)
         resources, self._sandbox_resources = self._sandbox_resources, None

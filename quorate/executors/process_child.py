@@ -60,7 +60,7 @@ from ..wire.compatibility import INHERITED_VARIABLES
 from . import process_messages as wire
 from .cpu_and_memory_metering import ProcessMeter
 from .durable_step_relay import PipeChunkBuffer, PipeStepStore
-from .job_processes import track_processes
+from .process_hooks import track_processes
 from .sandbox import apply_resource_limits, enter_sandbox, limit_cpu
 
 SANDBOXED = " (in the sandbox, which has no network and restricts files: see --sandbox-read)"

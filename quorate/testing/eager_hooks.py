@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from ..application.lifecycle_hooks import StartVariables
 from ..clients.strict_mode import warn_once
-from ..executors.job_processes import track_processes
+from ..executors.process_hooks import track_processes
 from ..wire.compatibility import EAGER_START_HOOKS, INHERITED_VARIABLES
 from .eager_event_loop import EagerLoop, without_loop
 

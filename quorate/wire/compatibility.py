@@ -84,10 +84,12 @@ INHERITED_VARIABLES = Behaviour(
     "A job starts with only the variables that hooks have set.",
 )
 LEFT_PROCESSES = Behaviour(
-    "A process that is still running when the function that started it returns or raises",
+    "A process that is still running when the function that started it returns, raises or is "
+    "stopped",
     "named",
-    "The process keeps running, and the worker warns once.",
-    "The job waits for the process, or ends it if the function has raised.",
+    "The process keeps running, and the worker warns once. A stopped function ends only a process "
+    "that it is waiting for.",
+    "The job waits for the process, or ends it if the function has raised or is stopped.",
 )
 BACKGROUND_PROGRAMS = Behaviour(
     "A program that a `command` without `QUORATE_BACKGROUND` leaves in the background",

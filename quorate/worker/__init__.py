@@ -492,7 +492,7 @@ class Worker:
             await self._run_start_hooks(self.app)
             tasks |= self.app.tasks
         if tasks:
-            from ..executors.job_processes import track_processes
+            from ..executors.process_hooks import track_processes
 
             track_processes()
         if any(task.signature().context is not None for task in tasks.values()):

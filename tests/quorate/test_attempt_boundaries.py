@@ -282,7 +282,8 @@ def test_a_job_that_blocks_the_loop_of_eager_can_still_submit() -> None:
 # -- processes -----------------------------------------------------------------------------------
 
 APP = """
-import asyncio, contextvars, os, subprocess
+import asyncio, contextvars, os, subprocess, threading, time
+from concurrent.futures import ThreadPoolExecutor
 from quorate import Context, Scheduler
 from quorate.executors import job_processes
 from quorate.worker import runner
@@ -297,6 +298,16 @@ def start(how: str, line: str) -> None:
         os.system(line)
     elif how == "run":
         subprocess.run(line, shell=True, capture_output=True)
+    elif how == "give up":
+        subprocess.run(line, shell=True, timeout=0.5)
+    elif how == "pool":
+        with ThreadPoolExecutor() as pool:
+            pool.submit(start, "run", line).result()
+    elif how == "join":
+        thread = threading.Thread(target=start, args=("run", line))
+        thread.start()
+        time.sleep(0.2)
+        thread.join()
     else:
         subprocess.Popen(line, shell=True, start_new_session=how == "detach")
     if how == "raise":
@@ -307,7 +318,29 @@ app.task("process", kind="process")(start)
 
 @app.task("async")
 async def start_async(how: str, line: str) -> None:
-    await (await asyncio.create_subprocess_shell(line)).wait()
+    if how == "executor":
+        await asyncio.get_running_loop().run_in_executor(None, start, "run", line)
+    elif how == "to_thread":
+        await asyncio.to_thread(start, "run", line)
+    else:
+        await (await asyncio.create_subprocess_shell(line)).wait()
+
+helpers = []
+
+@app.task()
+def share(line: str) -> None:
+    helpers.append(subprocess.Popen(line, shell=True))
+    try:
+        helpers[-1].wait(0.01)
+    except subprocess.TimeoutExpired:
+        for _ in range(1000):
+            time.sleep(0.05)
+
+@app.task()
+async def share_async(line: str) -> None:
+    helper = await asyncio.create_subprocess_shell(line)
+    helpers.append(asyncio.create_task(helper.wait()))
+    await asyncio.sleep(50)
 
 @app.task("step")
 async def start_in_step(how: str, line: str, ctx: Context) -> None:
@@ -335,24 +368,70 @@ async def pid_in(path: Path) -> int:
     return int(path.read_text())
 
 
+AWAITED = [
+    ("thread", "run"),
+    ("thread", "system"),
+    ("async", ""),
+    ("async", "to_thread"),
+    ("step", "run"),
+]
+INDIRECT = [
+    ("thread", "pool"),
+    ("thread", "join"),
+    ("thread", "give up"),
+    ("async", "executor"),
+    ("step", "pool"),
+    ("process", "run"),
+    ("process", "give up"),
+    ("command", ""),
+]
+
+
 @pytest.mark.real
 @pytest.mark.counts_work
+@pytest.mark.parametrize(("name", "cases"), [(None, AWAITED), ("shop", INDIRECT)])
 async def test_a_retry_never_runs_beside_the_processes_of_a_timed_out_attempt(
+    observed: ObservedNode,
+    start_process: StartProcess,
+    tmp_path: Path,
+    name: str | None,
+    cases: list[tuple[str, str]],
+) -> None:
+    await start_process(APP.replace("NAME", repr(name)), "--slots", "16")
+    await observed.finished(await observed.add("session"))  # The process pool is ready.
+    jobs = {}
+    for number, (task, how) in enumerate(cases):
+        pid = tmp_path / str(number)
+        # The first attempt leaves a descendant that ignores SIGTERM, in the process group of
+        # `timeout`. The second one looks for it.
+        program = "trap '' TERM; exec sleep 100"
+        first = f'timeout 100 sh -c "echo \\$\\$ > {pid}; {program}" & wait'
+        second = f"grep -s '^State:.[RSD]' /proc/$(cat {pid})/status > {pid}.seen; true"
+        line = f"if test -e {pid}; then {second}; else {first}; fi"
+        payload = {"command": line} if task == "command" else {"how": how, "line": line}
+        jobs[task, how] = await observed.add(task, payload, timeout_seconds=3), Path(f"{pid}.seen")
+    overlaps = []
+    for case, (job_id, seen) in jobs.items():
+        assert (await observed.finished(job_id))["status"] == "completed"
+        overlaps += [case] if not seen.exists() or seen.read_text() else []
+    assert overlaps == []
+
+
+@pytest.mark.real
+@pytest.mark.counts_work
+async def test_a_shared_helper_of_an_unnamed_application_outlives_a_stopped_job(
     observed: ObservedNode, start_process: StartProcess, tmp_path: Path
 ) -> None:
     await start_process(APP.replace("NAME", "None"))
-    jobs = []
-    for task, how in [("thread", "run"), ("thread", "system"), ("async", ""), ("step", "run")]:
-        pid = tmp_path / f"{task}-{how}"
-        # The first attempt leaves a grandchild that ignores SIGTERM. The second one looks for it.
-        first = f"trap '' TERM; sleep 100 & echo $! > {pid}; wait"
-        second = f"grep -s '^State:.[RSD]' /proc/$(cat {pid})/status > {pid}.seen"
-        line = f"if test -e {pid}; then {second}; else {first}; fi"
-        job_id = await observed.add(task, {"how": how, "line": line}, timeout_seconds=3)
-        jobs.append((job_id, Path(f"{pid}.seen")))
-    for job_id, seen in jobs:
-        assert (await observed.finished(job_id))["status"] == "completed"
-        assert seen.read_text() == ""
+    jobs = {}
+    for task in ("share", "share_async"):
+        payload = f"echo $$ > {tmp_path / task}; exec sleep 60"
+        jobs[task] = await observed.add(task, payload, timeout_seconds=2, max_retries=0)
+    for task, job_id in jobs.items():
+        assert (await observed.finished(job_id))["error_type"] == "timeout"
+        pid = await pid_in(tmp_path / task)
+        assert is_alive(pid)
+        os.kill(pid, signal.SIGKILL)
 
 
 @pytest.mark.real
@@ -373,6 +452,10 @@ async def test_a_job_of_a_named_application_ends_with_its_processes(
         assert await run(task, "raise", f"sleep 100; touch {late}") == "failed"
         commands = (path for path in Path("/proc").glob("[0-9]*/cmdline"))
         assert not any(str(late).encode() in read_or_empty(path) for path in commands)
+    done = tmp_path / "command-done"
+    command = {"command": f"timeout 100 sh -c 'sleep 0.3; touch {done}' & sleep 0.1"}
+    await observed.finished(await observed.add("command", command))
+    assert done.exists()
     for _ in range(2):
         assert (await observed.finished(await observed.add("session")))["output"] == "unset"
     assert await run("thread", "detach", f"echo $$ > {tmp_path}/pid; exec sleep 100") == "completed"
