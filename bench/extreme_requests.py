@@ -178,6 +178,7 @@ ROWS: Rows = {
     **{f"GET /v1/{path}": PLAIN
        for path in ("workers/releases", "workers/{worker_id}", "jobs/{job_id}/why")},
     **dict.fromkeys(("GET /v1/jobs/{job_id}", "GET /v1/jobs/{job_id}/output-limit"), PLAIN),
+    "GET /v1/jobs/{job_id}/public-id": PLAIN,
     "GET /v1/store": PLAIN,
     "POST /v1/store/jobs": _bodies(Body("many", {"job_ids": [*range(1, 1_001)]})),
     "POST /v1/store/files": _bodies(Body("none", {"files": []})),
@@ -204,6 +205,11 @@ ROWS: Rows = {
         Body("10,000 runs", {"from": "2026-01-01T00:00:00Z", "to": "2026-01-01T02:46:00Z"}),
     ),
     "POST /v1/schedules/{schedule_id}/rerun": _bodies(Body("seven years", BACK)),
+    "POST /v1/schedules/{schedule_id}/rerun-stale": _bodies(Body("seven years", BACK)),
+    "POST /v1/schedules/{schedule_id}/skip": _bodies(Body("seven years", BACK)),
+    "POST /v1/schedules/{schedule_id}/uses": _bodies(
+        Body("seven years", {**BACK, "logical_time": {"nominal_at": FAR}})
+    ),
     "GET /v1/schedules/{schedule_id}/backfills": PLAIN,
     "GET /v1/schedules/{schedule_id}/backfills/{backfill_id}": PLAIN,
     "GET /v1/schedules/{schedule_id}/dates": _gets("limit=1000&steps=true"),

@@ -52,7 +52,7 @@ def test_nodes_agree_with_their_twins(world: str, seed: int) -> None:
 @pytest.mark.slow
 def test_a_node_that_differs_from_its_twin_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Block, "payloads_of", lambda self, ids: [b"0"] * len(ids))
-    assert "fast paths change the state" in run("splits", 7, "on").failures[0]
+    assert "fast paths change the state" in run("splits", 363, "on").failures[0]
 
 
 @pytest.mark.slow

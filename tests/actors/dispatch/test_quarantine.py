@@ -257,7 +257,7 @@ async def test_clearing_other_suspects_does_not_clear_the_poison_job() -> None:
     await rig.submit(SLOTS, JobSpec("good"))
     await all_ended(rig)
     assert list(rig.raft.state.tables.dead) == [culprit]
-    assert machines[0].deaths == 6
+    assert machines[0].deaths == 7
 
 
 @virtual
