@@ -69,6 +69,7 @@ from cluster.consensus.snapshots.new_cluster_from_member import adopt_successor
 from cluster.history import History
 from cluster.history.retention.policy import Retention
 from cluster.history.retention.startup import prepare_file
+from cluster.machine.cell_split_table import is_founding_cell
 from cluster.machine.cells import identity
 from cluster.machine.feature_level_support import OWN_SUPPORT, LevelSupport
 from cluster.policy.timing import TIMING_VERSIONS
@@ -164,6 +165,7 @@ class Node:
         self.raft = self.make_raft(config, clock, settings.advertise_http, support=support)
         self.raft.spiller.set_budget(self.budgets.cold_memory_bytes)
         self.raft.on_level(self._on_level)
+        self.raft.before_truncation(self._keep_log_for_new_cell)
         self.ready_queues = ReadyQueues()
         self.metrics = Metrics(lambda: self.raft.state, self._gauges, clock.now_ms())
         self.vitals = Vitals(
@@ -240,14 +242,33 @@ class Node:
         self.leader_duties = self._leader_duties(ttl_ms)
         self.raft.on_leadership(self._on_leadership)
         self.services = Services(
-            settings, clock, self.raft, self.proposer, self.registry, self.polls, self.waiters,
-            self.live, self.history, self.metrics, self.clocks,
-            FireTimeCalculator(self.raft, clock),
-            SubmissionBatcher(self.proposer, self.immediate), source, self.upgrades, self.vitals,
-            self.fetcher, RemovalCheck(self.raft, self.history, self.fetcher), self.corrector,
-            self.ready_queues, self.series, self.pause_intervals, self.account, self.room,
-            backup_scheduler=backup_scheduler, region_watch=region_watch,
-        )  # fmt: skip
+            settings=settings,
+            clock=clock,
+            raft=self.raft,
+            proposer=self.proposer,
+            registry=self.registry,
+            polls=self.polls,
+            waiters=self.waiters,
+            live=self.live,
+            history=self.history,
+            metrics=self.metrics,
+            clocks=self.clocks,
+            planner=FireTimeCalculator(self.raft, clock),
+            submissions=SubmissionBatcher(self.proposer, self.immediate),
+            backups=source,
+            upgrades=self.upgrades,
+            vitals=self.vitals,
+            fetcher=self.fetcher,
+            holders=RemovalCheck(self.raft, self.history, self.fetcher),
+            corrector=self.corrector,
+            ready=self.ready_queues,
+            series=self.series,
+            pause_intervals=self.pause_intervals,
+            storage=self.account,
+            room=self.room,
+            backup_scheduler=backup_scheduler,
+            region_watch=region_watch,
+        )
         self.serving = ApiServers(self.services)
         self._watch_directory()
 
@@ -461,7 +482,7 @@ class Node:
             retention = Retention.of(self.settings, budgets_of(self.settings), lambda tag: True)
             prepare_file(self.settings.data / HISTORY_FILE, retention, self.clock.now_ms())
             self._build()
-            self.raft.on_split(self._restart_if_split_off)
+            self.raft.splits.subscribe(self._restart_if_split_off)
             self.vitals.start()
             await self.raft.consensus.start()
         except (ConsensusStartError, FeatureLevelError, OSError) as error:
@@ -620,8 +641,14 @@ class Node:
         self.raft.spiller.close()
         await self.history.close()
 
+    async def _keep_log_for_new_cell(self, index: int) -> None:
+        if is_founding_cell(self.raft.state):
+            from cluster.cells.split_coordinator import wait_for_founding
+
+            await wait_for_founding(self.raft)
+
     def _restart_if_split_off(self) -> None:
-        if self.raft.split_off_at and self._is_up:
+        if self.raft.splits.split_off_at and self._is_up:
             self._started = self._is_up = False
             self._new_cell_restart = asyncio.create_task(self._restart_in_new_cell())
 

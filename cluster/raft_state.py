@@ -20,21 +20,16 @@ import msgspec
 from cluster.clock import Clock
 from cluster.consensus import Consensus, ConsensusConfig, ProposalOutcome, Role
 from cluster.consensus.members.member_list import VoterStatus
-from cluster.consensus.members.regions_and_generations import (
-    NO_LAYOUT,
-    FailoverRecord,
-    RegionLayout,
-    generation_of,
-)
+from cluster.consensus.members.regions_and_generations import NO_LAYOUT, generation_of
 from cluster.consensus.public_types import ReadError, ReadFailure
 from cluster.consensus.read_only_views import RaftHealth, applied_members, health_of, regions_of
-from cluster.machine import cell_split_table
 from cluster.machine import snapshot as machine_snapshot
 from cluster.machine.apply import Strictness, apply_batch_in_steps
 from cluster.machine.audit.trail import NoteAct
 from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14
 from cluster.machine.base.incremental_entry_decoding import LARGE_BYTES, decode_in_steps
 from cluster.machine.base.yielding_generators import Yielding, run_to_end
+from cluster.machine.cell_split_table import SplitNotifier, splits
 from cluster.machine.command_results import DONE, Rejected
 from cluster.machine.commands import RaiseLevel, decode_batch, encode_entry
 from cluster.machine.effects import (
@@ -65,9 +60,6 @@ log = logging.getLogger("quorate.raft")
 
 JOIN_POLL_S = 0.01
 EPOCH_RETRY_S = 0.02
-FOUNDING_POLL_S = 0.1
-# With more of the state in scratch files than this, old log entries also spill to disk.
-LARGE_STATE_BYTES = 16 << 20
 
 EntryListener = Callable[[int, int, bytes], None]
 BatchCallback = Callable[[ProposalOutcome, Any], None]
@@ -90,13 +82,6 @@ def _dispose(state: State) -> None:
     functions = state.tables.functions.by_job
     while functions:
         functions.popitem()  # Its scratch files are closed with the last reference.
-
-
-def _describe_failover(founding: FailoverRecord, layout: RegionLayout) -> str:
-    """Return the target of a failover's entry in the audit trail."""
-    region = layout.region_of(founding.founders[0])
-    forced = ", not the designated successor" * bool(founding.rank)
-    return f"to {region}{forced}: generation {founding.generation}, after log entry {founding.cut}"
 
 
 class RaftState:
@@ -152,9 +137,7 @@ class RaftState:
         self._level_listeners: list[Callable[[int], None]] = []
         # How many rewinds of time and splits the projections and leader actors were told about.
         self._setbacks = 0
-        self._split_setbacks = 0  # That count after the last split.
-        self._split_listeners: list[Callable[[], None]] = []
-        self.split_off_at = 0  # The log index at which this node left to found a new cell.
+        self.splits = SplitNotifier()
         self._leadership_listeners: list[Callable[[bool], None]] = []
         self._leader_listeners: list[Callable[[str | None], None]] = []
         self._epoch_gates: list[Callable[[], bool]] = []
@@ -203,11 +186,6 @@ class RaftState:
         leader's API, or None if there is no leader or its URL is unknown."""
         self._leader_listeners.append(listener)
 
-    def on_split(self, listener: Callable[[], None]) -> None:
-        """Call `listener()` when tenants have left this cluster. If `split_off_at` is set, this
-        node has left with them, and applies no more entries."""
-        self._split_listeners.append(listener)
-
     def _own_folder(self) -> str:
         return self.consensus.folder_id
 
@@ -254,10 +232,7 @@ class RaftState:
             self._adopt_level()
         if self._has_stopped_applying:
             return None
-        warm = self.state.tables.warm
-        warm.size += len(entry)
-        if warm.total_bytes() >= self.spiller.generation_bytes:
-            self.spiller.end_generation(self.state)
+        self.spiller.after_entry(self.state, len(entry))
         self._applied_index = index
         for delivery in self._listeners.deliveries(effects, at_once=self._entry_boundary.is_set()):
             if delivery is None:
@@ -298,8 +273,7 @@ class RaftState:
             while True:
                 if self.state.is_splitting and not self.state.is_split_off:
                     self._announce_split()
-                if self.state.tables.warm.total_bytes() > self.spiller.generation_bytes:
-                    self.spiller.end_generation(self.state)  # One entry can fill the undo log.
+                self.spiller.during_entry(self.state)
                 yield
                 next(steps)
         except StopIteration as done:
@@ -339,23 +313,20 @@ class RaftState:
         or be gone. Projections are rebuilt and leader actors restart, to drop what they cached."""
         if self.state.is_splitting:
             self._announce_split()
-        if self.state.setbacks != self._split_setbacks:
+        if self.state.setbacks != self.splits.setbacks:
             timestamp = datetime.fromtimestamp(self.state.now_ms / 1000, UTC)
             log.warning(
                 "the cluster's time was set back to %s", timestamp.isoformat(" ", "seconds")
             )
         self._setbacks = self.state.setbacks
-        for prepare in self._projection_builders if not self.split_off_at else ():
+        for prepare in self._projection_builders if not self.splits.split_off_at else ():
             prepare(self.state)()
         self._restart_leadership()
 
     def _announce_split(self) -> None:
         """React to a split before any other task sees the state without the moved tenants."""
-        self.state.is_splitting, self._split_setbacks = False, self.state.setbacks
-        if self.state.is_split_off:
-            self._has_stopped_applying, self.split_off_at = True, self._applied_index
-        for listener in self._split_listeners:
-            listener()
+        self._has_stopped_applying |= self.state.is_split_off
+        self.splits.announce(self.state, self._applied_index)
         self._restart_leadership()
 
     def _restart_leadership(self) -> None:
@@ -379,11 +350,10 @@ class RaftState:
         return self.feature_level >= LEVEL_12
 
     def guests(self) -> tuple[str, ...]:
-        split = cell_split_table.splits(self.state).current
-        return () if split is None else split.members
+        return splits(self.state).guests
 
     def has_state_on_disk(self) -> bool:
-        return self.spiller.disk_bytes > LARGE_STATE_BYTES
+        return self.spiller.holds_large_state
 
     def _on_disk_broken(self, reason: str) -> None:
         """Stop after a scratch file failed; any thread may call this. If a reducer was reading the
@@ -416,8 +386,7 @@ class RaftState:
 
         def adopt() -> Callable[[], None]:
             old, self.state = self.state, state
-            old.tables.warm.generations.clear()
-            self.spiller.watch(state)
+            self.spiller.replace_state(old, state)
             self._setbacks = state.setbacks
             for install in installers:
                 install()
@@ -430,10 +399,6 @@ class RaftState:
         return adopt
 
     async def before_truncate(self, index: int) -> None:
-        # A snapshot from after a split lacks the moved tenants, so a member of the new cell that
-        # received it could not found that cell. It must be able to replay the log instead.
-        while cell_split_table.is_founding_cell(self.state):  # noqa: ASYNC110  (for a few seconds after a split)
-            await asyncio.sleep(FOUNDING_POLL_S)
         for gate in self._truncate_gates:
             await gate(index)
 
@@ -481,13 +446,14 @@ class RaftState:
             elif self.epoch == term and self.consensus.role is Role.LEADER:
                 asyncio.get_running_loop().call_later(EPOCH_RETRY_S, self._reopen_epoch, term)
 
-        incarnation = self.consensus.members().incarnation
-        commands = initial_commands(self.state, incarnation, self._clock.now_ms())
+        members = self.consensus.members()
+        commands = initial_commands(self.state, members.incarnation, self._clock.now_ms())
         if level > self.feature_level:
             commands.append(RaiseLevel(level))
         commands += self.missing_secret(level)
         if is_founding:  # Only one batch opens a generation, so the failover is audited once.
-            commands += self._audit_of_failover()
+            failovers = (members.layout or NO_LAYOUT).describe_failovers_after(self.state.epoch)
+            commands += [NoteAct(operator, "fail over", text) for operator, text in failovers]
         self.propose_raw([msgspec.Raw(_encode(command)) for command in commands], on_outcome)
 
     def missing_secret(self, level: int) -> list[SetPublicIdSecret]:
@@ -508,14 +474,6 @@ class RaftState:
         common = CommonLevels.of(self.levels())
         return max(self.feature_level, common.willing if common.is_new else 0)
 
-    def _audit_of_failover(self) -> list[NoteAct]:
-        layout = self.consensus.members().layout or NO_LAYOUT
-        return [
-            NoteAct(founding.by, "fail over", _describe_failover(founding, layout))
-            for founding in layout.foundings
-            if founding.by and founding.generation > generation_of(self.state.epoch)
-        ]
-
     def _skip_lost_numbers(self, term: int) -> None:
         """Propose the first batch after a failover. It keeps the previous epoch and time, so that
         no timer fires and creates a job before the ids have been skipped."""
@@ -525,10 +483,8 @@ class RaftState:
                 self._ids_skipped_in_term = term
             asyncio.get_running_loop().call_later(EPOCH_RETRY_S, self._reopen_epoch, term)
 
-        state, foundings = self.state, (self.consensus.members().layout or NO_LAYOUT).foundings
-        command = failover_command(
-            state, self._clock.now_ms(), foundings[-1].rank if foundings else 0
-        )
+        state, layout = self.state, self.consensus.members().layout or NO_LAYOUT
+        command = failover_command(state, self._clock.now_ms(), layout.failover_rank)
         entry = encode_entry(state.epoch, state.now_ms, [command], state.setbacks)
         self.consensus.propose(entry, on_outcome)
 
@@ -629,7 +585,7 @@ class RaftState:
         """Wait until `state` includes every write acknowledged before this call (a linearizable
         read). This works on any member. Raises ReadError within `timeout_ms`."""
         index = await self.consensus.read_index(timeout_ms)
-        if self.split_off_at:
+        if self.splits.split_off_at:
             raise ReadError(ReadFailure.STOPPED)
         return index
 

@@ -38,7 +38,14 @@ from cluster.machine import cells as tables
 from cluster.machine import snapshot
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.base.yielding_generators import run_to_end
-from cluster.machine.cell_split_table import CancelSplit, EndSplit, Split, SplitOff, splits
+from cluster.machine.cell_split_table import (
+    CancelSplit,
+    EndSplit,
+    Split,
+    SplitOff,
+    is_founding_cell,
+    splits,
+)
 from cluster.machine.cells import HOME, CellName, PutCell, Urls
 from cluster.machine.command_results import DONE
 from cluster.machine.event_rules import Rule, Rules
@@ -53,6 +60,7 @@ from quorate.wire import decoders
 log = logging.getLogger("quorate.cells")
 
 ROUND_SECONDS = 0.2
+FOUNDING_POLL_SECONDS = 0.1
 CROSSING_SECONDS = 2.0  # The search for crossings reads every job, so it is repeated less often.
 MEMBER_CHANGE_TIMEOUT_MS = 5_000
 BEHIND_ENTRIES_MAX = 256
@@ -363,9 +371,19 @@ class SplitCoordinator:
         return Keyring.of(self._services).node_token() or ""
 
 
+async def wait_for_founding(raft: RaftState) -> None:
+    """Wait until the new cell no longer needs this cluster's log, which takes a few seconds.
+
+    A snapshot from after a split lacks the moved tenants, so a member of the new cell that received
+    it could not found that cell. It must be able to replay the log instead.
+    """
+    while is_founding_cell(raft.state):  # noqa: ASYNC110
+        await asyncio.sleep(FOUNDING_POLL_SECONDS)
+
+
 async def write_new_cell(raft: RaftState, history: History, settings: Settings) -> None:
     """Write the new cell's first snapshot on a node that has stopped at its `SplitOff`."""
-    state, index = raft.state, raft.split_off_at
+    state, index = raft.state, raft.splits.split_off_at
     row = splits(state).current
     assert row is not None
     log.warning(

@@ -46,6 +46,7 @@ log = logging.getLogger("quorate.spilling")
 RESIDENT_BYTES = 16 << 20  # The memory budget, unless the node sets one.
 UNWRITTEN_BYTES_MAX = 1 << 30  # Memory limit while a snapshot is loaded and disk writes fail.
 GARBAGE_BYTES_MIN = 16 << 20  # Files are compacted only above this much garbage.
+LARGE_STATE_BYTES = 16 << 20  # With more in scratch files, old log entries also spill to disk.
 FIELDS_PER_BATCH = 2_000
 BYTES_PER_BATCH = 2 << 20
 LETTER_WORK_BYTES = 8 << 10  # Packing an empty dead letter takes as long as writing this much.
@@ -210,6 +211,23 @@ class Spiller:
 
     # -- the state of a running node -------------------------------------------------------------
 
+    def after_entry(self, state: State, entry_bytes: int) -> None:
+        """Count a log entry that was just applied, and end the generation if it is full."""
+        warm = state.tables.warm
+        warm.size += entry_bytes
+        if warm.total_bytes() >= self.generation_bytes:
+            self.end_generation(state)
+
+    def during_entry(self, state: State) -> None:
+        """Call this between the steps of a large entry, because one entry can fill the undo log."""
+        if state.tables.warm.total_bytes() > self.generation_bytes:
+            self.end_generation(state)
+
+    def replace_state(self, old: State, new: State) -> None:
+        """Stop spilling a state that a snapshot has replaced, and watch the new state."""
+        old.tables.warm.generations.clear()
+        self.watch(new)
+
     def end_generation(self, state: State) -> None:
         """Call this on the event loop when the warm rows have reached `generation_bytes`."""
         warm = state.tables.warm
@@ -304,6 +322,10 @@ class Spiller:
     @property
     def disk_bytes(self) -> int:
         return self._scratch.usage()[0]
+
+    @property
+    def holds_large_state(self) -> bool:
+        return self.disk_bytes > LARGE_STATE_BYTES
 
     @property
     def live_bytes(self) -> int:

@@ -194,11 +194,11 @@ class World(Simulation):
         if not node.alive:
             return
         # At the handover, only the nodes that stay remove the tenant.
-        side = NEW if raft.split_off_at else cluster_id
+        side = NEW if raft.splits.split_off_at else cluster_id
         if self._digests.setdefault((side, index), digest) != digest:
             self.fail(f"{node.name} differs from another replica at entry {index}")
         own = tables.own_cell(state)
-        if raft.split_off_at:
+        if raft.splits.split_off_at:
             self._founding.add(node)
         if index <= self._newest.get(cluster_id, 0):
             return
@@ -210,7 +210,7 @@ class World(Simulation):
                 owners.add(cluster_id)
             if len(owners) > 1:
                 self.fail(f"two cells own {tenant} after entry {index} of {own}")
-        if not raft.split_off_at and (departed := run_to_end(departed_tenants(state))):
+        if not raft.splits.split_off_at and (departed := run_to_end(departed_tenants(state))):
             self.fail(f"{own} has kept data of {departed}")
         self._note_steps(node, raft)
 

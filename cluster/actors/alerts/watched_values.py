@@ -8,7 +8,6 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from cluster.actors.alerts.conditions_and_transitions import MetricReading
-from cluster.actors.alerts.schedule_health import failed_intervals, missed_deadline
 from cluster.actors.applications.code_fit import CodeFit
 from cluster.actors.applications.stranded_work import Stranded, stranded_jobs
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
@@ -105,12 +104,16 @@ class AlertMeasurements:
         return MetricReading(streak, f"{_jobs(streak)} failed without a success in between")
 
     def _failed_runs(self, schedule_id: str) -> MetricReading | None:
+        from cluster.actors.alerts.schedule_health import failed_intervals
+
         row = self._state.tables.schedules.get(schedule_id)
         if row is None:
             return MetricReading(0, "the schedule no longer exists")
         return failed_intervals(self._state, row, self._now_ms)
 
     def _deadline(self, alert: Alert, subject: str) -> MetricReading:
+        from cluster.actors.alerts.schedule_health import missed_deadline
+
         row = self._state.tables.schedules.get(subject)
         if row is None:
             return MetricReading(0, "the schedule no longer exists")

@@ -11,7 +11,6 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from cluster.actors.applications import stopped_functions
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.machine import views
 from cluster.machine.commands import (
@@ -62,6 +61,8 @@ class FailurePolicy:
         now_ms = self._now_ms()
         for error in errors:
             if error.postpones and (job := self._stopped_job(error)):
+                from cluster.actors.applications import stopped_functions
+
                 after_ms = stopped_functions.delay_ms(len(stopped_functions.stopped_attempts(job)))
                 if move := stopped_functions.avoiding_its_version(self._raft.state, job):
                     moves.append(move)

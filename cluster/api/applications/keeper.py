@@ -8,14 +8,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import islice
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
 from cluster.actors.actor import Actor
-from cluster.actors.applications.stopped_functions import next_try_ms
 from cluster.actors.applications.stranded_work import ready_job_ids, stranded_jobs, withheld_lanes
-from cluster.actors.applications.waiting_functions import WaitingFunctions
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
@@ -34,6 +32,9 @@ from cluster.machine.workers.capability_labels import VALUE, VERSION_PREFIX
 from cluster.machine.workers.job_requirements import Wants
 from cluster.raft_state import RaftState
 
+if TYPE_CHECKING:
+    from cluster.actors.applications.waiting_functions import WaitingFunctions
+
 POLL_S = 0.5
 SLOW_ROUND_MS = 10_000  # for counts, stranded work, and switches that have failed
 JOBS_AT_ONCE = 1_000
@@ -50,7 +51,7 @@ class ApplicationKeeper(Actor):
         super().__init__()
         self._raft, self._services = raft, services
         self._slow_round_ms = 0
-        self._waiting_functions = WaitingFunctions()
+        self._waiting_functions: WaitingFunctions | None = None
         raft.on_effects(self._on_workers, "workers_changed", "workers_left")
         raft.on_effects(self._on_schedules, "schedule_events")
         raft.on_level(lambda _: self._wake())
@@ -74,18 +75,21 @@ class ApplicationKeeper(Actor):
 
     async def on_start(self) -> None:
         self._slow_round_ms = 0
-        self._waiting_functions = WaitingFunctions()
+        self._waiting_functions = None
         self._wake()
 
     async def receive(self, message: Any) -> None:
+        from cluster.actors.applications.waiting_functions import WaitingFunctions
+
         self._cancel_timer()
+        waiting = self._waiting_functions = self._waiting_functions or WaitingFunctions()
         services = self._services()
         is_slow_round = (now_ms := services.clock.monotonic_ms()) >= self._slow_round_ms
         with suppress(NotLeader, OutcomeUnknown, Overloaded):
             await _reconcile_all(services, retries=is_slow_round)
-            await self._waiting_functions.find(self._raft.state, TimeSlicer(services.clock))
+            await waiting.find(self._raft.state, TimeSlicer(services.clock))
             commands = [*await _run_updates(services), *_releases(services)]
-            commands += self._waiting_functions.commands(self._raft.state)
+            commands += waiting.commands(self._raft.state)
             if is_slow_round:
                 self._slow_round_ms = now_ms + SLOW_ROUND_MS
                 commands += [*_attempt_counts(services), *_missing_alerts(services)]
@@ -117,6 +121,8 @@ async def _run_updates(services: Services) -> list[Command]:
 
 def _releases(services: Services) -> Iterator[Command]:
     """Lets jobs stop avoiding a version that can now run them, or that has no workers left."""
+    from cluster.actors.applications.stopped_functions import next_try_ms
+
     tables, fit = services.raft.state.tables, services.registry.code_fit
     for lane, avoiding in withheld_lanes(services.ready):
         versions = {

@@ -32,7 +32,7 @@ class RequestInterrupter:
         self._keyring = keyring
         self._running: dict[asyncio.Task[Any] | None, web.Request] = {}
         self._is_stopping = False
-        raft.on_split(self._on_split)
+        raft.splits.subscribe(self._on_split)
 
     @web.middleware
     async def middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:

@@ -121,6 +121,26 @@ class RegionLayout(msgspec.Struct, frozen=True, array_like=True):
         return self.foundings[-1].generation if self.foundings else 0
 
     @property
+    def failover_rank(self) -> int:
+        """The `rank` of the latest failover, or 0 if there was none."""
+        return self.foundings[-1].rank if self.foundings else 0
+
+    def describe_failovers_after(self, term: int) -> list[tuple[str, str]]:
+        """Return the operator and a description of each failover since the generation of `term`,
+        for the audit trail."""
+        return [
+            (failover.by, self._describe(failover))
+            for failover in self.foundings
+            if failover.by and failover.generation > generation_of(term)
+        ]
+
+    def _describe(self, failover: FailoverRecord) -> str:
+        region = self.region_of(failover.founders[0])
+        forced = ", not the designated successor" if failover.rank else ""
+        position = f"generation {failover.generation}, after log entry {failover.cut}"
+        return f"to {region}{forced}: {position}"
+
+    @property
     def names(self) -> list[str]:
         return sorted({region for _, region in self.regions})
 
