@@ -46,7 +46,6 @@ from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.checkins import HearCheckin, checkins
 from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE
-from cluster.policy.next_expected_checkin import expected_ms
 from cluster.projections.outcome_counts_for_alerts import OutcomeTracker
 from cluster.raft_state import RaftState
 
@@ -120,6 +119,8 @@ async def defer_unreported_checkins(raft: RaftState, proposer: Proposer, clock: 
     now_ms, days = max(clock.now_ms(), state.now_ms), views.calendar_days(state)
     unreported = [row for row in checkins(state).rows() if row.unheard]
     for start in range(0, len(unreported), CHECKINS_PER_BATCH):
+        from cluster.policy.next_expected_checkin import expected_ms
+
         commands = []
         for row in unreported[start : start + CHECKINS_PER_BATCH]:
             due_ms = expected_ms(row.plan, row.name, now_ms, days)

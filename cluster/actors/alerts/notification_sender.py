@@ -15,7 +15,6 @@ from cluster.actors.alerts.notification_formats import (
     build_channel_request,
     decode_webhook_secret,
 )
-from cluster.actors.daemon_threads import run_in_daemon_thread
 from cluster.actors.payloads.command_encryption import decrypted_row
 from cluster.actors.payloads.encryption_at_rest import CannotEncrypt, Encryption
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, DataKeys
@@ -136,6 +135,7 @@ class NotificationSender:
     async def _mail(
         self, channel: Channel, notification: ChannelMessage, delivered_to: Sequence[str]
     ) -> str:
+        from cluster.actors.daemon_threads import run_in_daemon_thread
         from quorate.wire.outgoing.mail import Delivery, MailNotSent, message
 
         try:

@@ -19,7 +19,6 @@ from cluster.machine.workflows.commands import StepPlan
 from cluster.machine.workflows.outline import outline_of
 from cluster.machine.workflows.table import Workflow
 from quorate.wire.parsing.encoded_attributes import split_traceparent
-from quorate.wire.template_digest import content_digest
 
 NAMES_CHARACTERS_MAX = 100
 
@@ -33,6 +32,8 @@ def digest_of(value: object) -> str:
 
 def _json_digest(text: bytes) -> str:
     """Return a digest that ignores spaces and the order of fields, which a template changes."""
+    from quorate.wire.template_digest import content_digest
+
     try:
         return content_digest(text)
     except (msgspec.MsgspecError, ValueError, RecursionError):

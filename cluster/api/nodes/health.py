@@ -8,12 +8,12 @@ from cluster.api.access.no_auth_warning import access_warnings
 from cluster.api.access.principals import PRINCIPAL, UNAUTHENTICATED
 from cluster.api.access.role_permissions import OPEN
 from cluster.api.access.secrets_for_jobs import secret_warnings
-from cluster.api.channels import channel_warnings
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.consensus.network.certificate_files import expiry_warnings
 from cluster.consensus.network.tls import TlsContexts
 from cluster.machine import views
+from cluster.machine.alerts.channels import channels
 from quorate.wire.health import HealthAnswer
 
 routes = Routes("health")
@@ -24,6 +24,15 @@ class ReadyQuery(Query, forbid_unknown_fields=True, frozen=True):
     node unready."""
 
     verbose: str | None = None
+
+
+def _channel_warnings(services: Services) -> list[str]:
+    """A cluster without notification channels does not load their routes."""
+    if not len(channels(services.raft.state)):
+        return []
+    from cluster.api.channels import channel_warnings
+
+    return channel_warnings(services)
 
 
 def node_warnings(services: Services) -> list[str]:
@@ -41,7 +50,7 @@ def node_warnings(services: Services) -> list[str]:
         *services.step_capacity.warnings(),
         *services.fetcher.warnings(),
         *services.history.warnings(),
-        *channel_warnings(services),
+        *_channel_warnings(services),
         *(services.cells.warnings() if services.cells is not None else ()),
         *(services.region_watch.warnings() if services.region_watch is not None else ()),
         *(services.backup_scheduler.warnings() if services.backup_scheduler is not None else ()),

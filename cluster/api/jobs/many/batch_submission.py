@@ -37,7 +37,6 @@ from cluster.api.jobs.many.batch_body import (
     decode_batch,
 )
 from cluster.api.jobs.request_to_job_groups import group_jobs
-from cluster.api.jobs.tenant_placement import placed_batch
 from cluster.api.jobs.write_route_helpers import (
     IDEMPOTENCY_KEY,
     KEY_NUMBER,
@@ -111,6 +110,8 @@ async def submit_batch(call: ApiRequest[None, Query]) -> web.Response:
     )
     check_batch_size(len(items), pointer)
     if SENDING_JOB.get() is not None:
+        from cluster.api.jobs.tenant_placement import placed_batch
+
         items = await slicer.run(placed_batch(services, items))
     elif has_declarations(services):
         items = await slicer.run(batch_with_defaults(services, items))
