@@ -636,3 +636,31 @@ async def test_a_plan_replays_a_scheduled_function_that_moves_to_a_renamed_queue
     await site.stop(worker)
     await asyncio.sleep(120)
     assert ((await site.client.jobs.get(job_id)).status == "completed") != is_changed
+
+
+@pytest.mark.parametrize("uses_default_queue", [False, True])
+async def test_an_application_adopts_nothing_from_a_service_in_another_queue(
+    site: Site, uses_default_queue: bool
+) -> None:
+    def service(mark: str, name: str | None, **options: Any) -> Scheduler:
+        app = site.ticking(mark, name, **options)
+
+        @app.on("deleted", id="forget")
+        @app.task(**options)
+        async def forget(event: str, body: Any) -> None:
+            site.ran.append(f"{mark} forgets")
+
+        app.template("report")(app.tasks["cleanup"])
+        return app
+
+    await site.start(service("web", None))
+    mail = service("mail", "mail", queue="mail")
+    if uses_default_queue:
+        site.task(mail, "other", "other")
+    await site.start(mail, queues=["mail"])
+    owned = (await site.client.apps.get("mail")).declarations
+    assert [each.stored_as for each in owned] == ["mail:cleanup", "mail:forget", "mail:report"]
+    site.ran.clear()
+    await site.client.events.send("deleted")
+    await asyncio.sleep(5)
+    assert {*site.ran} == {"web", "mail", "web forgets", "mail forgets"}

@@ -2,7 +2,7 @@
 
 A definition is stored under the name that the code gives it. If that name is taken, it is stored as
 `application:name`. A stored definition without an owner is adopted instead, with its history, if it
-starts one of the application's tasks or workflows in one of its queues.
+starts one of the application's tasks or workflows in the queue that the declaration uses.
 """
 
 from __future__ import annotations
@@ -120,20 +120,21 @@ class Switch:
 
     # -- names -----------------------------------------------------------------------------------
 
-    def _take(self, kind: OwnedKind, name: str, work_of: WorkOf) -> tuple[str, str]:
-        """Chooses the stored name of a declaration. Returns it, and the action if it is changed."""
+    def _take(self, kind: OwnedKind, name: str, queue: str, work_of: WorkOf) -> tuple[str, str]:
+        """Chooses the stored name of a declaration that starts work in `queue`. Returns that name,
+        and the action if the declaration is changed."""
         state, earlier = self._services.raft.state, self._earlier.get((kind, name))
         if earlier is not None:
             stored_as, action = earlier.stored_as, "restore" if earlier.stopped_ms else "change"
         else:
-            stored_as = self._free_name(kind, name, work_of)
+            stored_as = self._free_name(kind, name, queue, work_of)
             action = "adopt"
         stamp = stamp_of(state, kind, stored_as)
         self._read.append(ReadRow(kind, stored_as, stamp))
         self._owned[kind, stored_as] = Owned(kind, name, stored_as)
         return stored_as, action if stamp else "add"
 
-    def _free_name(self, kind: OwnedKind, name: str, work_of: WorkOf) -> str:
+    def _free_name(self, kind: OwnedKind, name: str, queue: str, work_of: WorkOf) -> str:
         state, outline = self._services.raft.state, self._version.outline
         qualified = f"{without_tenant(self._row.name)}:{name}"
         for candidate in (name, qualified):
@@ -145,9 +146,9 @@ class Switch:
             is_taken = bool(stamp_of(state, *key))
             work = work_of(key[1]) if is_taken else ()
             queues = [
-                queue for each, queue in work if each in outline.tasks or each in outline.graphs
+                used for each, used in work if each in outline.tasks or each in outline.graphs
             ]
-            if not is_taken or any(queue in outline.queues for queue in queues):
+            if not is_taken or queue in queues:
                 if candidate != name:
                     self.warnings.append(
                         f"another program has a {kind} named {name}, so this one is stored as "
@@ -178,8 +179,12 @@ class Switch:
         services, rows = self._services, self._services.raft.state.tables.schedules
         if not re.match(SCHEDULE_ID, name):
             raise ProblemError("validation", f"its id is not valid: write {SCHEDULE_ID_RULE}")
+        queue = ""
+        if ("schedule", name) not in self._earlier:  # Only a new declaration needs a name.
+            spec, _, _ = await schedules.work_of(services, request, None)
+            queue = spec.queue
         stored_as, action = self._take(
-            "schedule", name, lambda each: [(rows[each].spec.name, rows[each].spec.queue)]
+            "schedule", name, queue, lambda each: [(rows[each].spec.name, rows[each].spec.queue)]
         )
         before = schedules.find_or_none(services, stored_as)
         draft = await schedules.draft_command(services, request, stored_as, before)
@@ -218,7 +223,8 @@ class Switch:
             queue = with_tenant(job.get("queue", DEFAULT_QUEUE))
             return [(job.get("name", ""), queue)] if row.tenant == PRINCIPAL.get().tenant else []
 
-        stored_as, action = self._take("rule", name, work_of)
+        queue = with_tenant(request.job.queue or DEFAULT_QUEUE)
+        stored_as, action = self._take("rule", name, queue, work_of)
         require_own_rule(services, stored_as, table.find(stored_as))
         if (row := changed_rule(services, stored_as, request)) is not None:
             self._changes.append(PutRule(row))
@@ -229,8 +235,9 @@ class Switch:
 
     async def _template(self, name: str, request: TemplateContent) -> None:
         services, table = self._services, templates(self._services.raft.state)
-        stored_as, action = self._take("template", name, self._work_of_template)
         content = template_content.stored_template(request)
+        _, queue = _work_of_content(template_content.read_content(content))
+        stored_as, action = self._take("template", name, queue, self._work_of_template)
         digest = await template_content.run_off_loop(len(content), content_digest, content)
         source, old = DECLARED + without_tenant(self._row.name), table.find(stored_as)
         last_declared = None if old is None else old.version(old.tags.get(source, 0))
@@ -253,10 +260,7 @@ class Switch:
         for tag, number in row.tags.items():
             if tag.startswith(DECLARED) and (version := row.version(number)) is not None:
                 content = template_content.decrypted_content(self._services, row, version)
-                work = getattr(content, kind_of(content))
-                first = next(iter(work.get("steps") or ()), work)
-                queue = first.get("queue", DEFAULT_QUEUE) if isinstance(first, dict) else None
-                yield str(work.get("name")), with_tenant(str(queue))
+                yield _work_of_content(content)
 
     # -- what has left the code ------------------------------------------------------------------
 
@@ -313,6 +317,14 @@ class Switch:
 
     def _new(self, kind: OwnedKind) -> Iterator[str]:
         return (each.name for each in self._read if each.kind == kind and not each.stamp)
+
+
+def _work_of_content(content: TemplateContent) -> tuple[str, str]:
+    """Returns the task or workflow that a template starts, and its first queue."""
+    work = getattr(content, kind_of(content))
+    first = next(iter(work.get("steps") or ()), work)
+    queue = first.get("queue", DEFAULT_QUEUE) if isinstance(first, dict) else None
+    return str(work.get("name")), with_tenant(str(queue))
 
 
 def _changed_fields(before: ScheduleView, put: PutSchedule) -> str:

@@ -1,6 +1,6 @@
 """Builds the commands that store a version's task defaults, beside those of other applications.
 
-Every worker serves `default`, so two applications with a task of one name meet there. A queue
+Most workers serve `default`, so two applications with a task of one name meet there. A queue
 belongs to the application that declares it as the task's own queue, or else to the first one.
 """
 
@@ -14,6 +14,7 @@ from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api import task_declarations as unnamed
 from cluster.api.access.principals import PRINCIPAL, prefix_for_tenant
+from cluster.api.access.queue_scope import ANY
 from cluster.api.applications.manifest import problems_of
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.declared_task_defaults import (
@@ -55,7 +56,9 @@ async def default_changes(
             if refused:
                 raise ProblemError(refused[0].code, refused[0].detail)
         for tenant, names in by_tenant.items():
-            variant = unnamed.variant_of(services, request, tenant, names, options)
+            keeps_default = options.queue is None or _serves_default(version, tenant)
+            claimed = tuple(name for name in names if keeps_default or name != DEFAULT_QUEUE)
+            variant = unnamed.variant_of(services, request, tenant, claimed, options)
             new[tenant, task] = replace(variant, application=row.name)
         await slicer.step()
     changes = list[tuple[ReadRow, Change]]()
@@ -68,6 +71,13 @@ async def default_changes(
             changes.append((ReadRow("task", name, stamp_of(state, "task", name)), change))
         await slicer.step()
     return changes
+
+
+def _serves_default(version: Version, tenant: str) -> bool:
+    """Without workers there, `default` may be another service's queue for a task of this name."""
+    prefix = prefix_for_tenant(tenant)
+    names = {prefix + DEFAULT_QUEUE, prefix + ANY, ANY}
+    return not version.served or not names.isdisjoint(version.served)
 
 
 def _declared_now(services: Services, row: Application) -> Iterator[tuple[str, str]]:

@@ -259,7 +259,7 @@ async def draft_command(
         next_fire_ms, next_nominal_ms = stored.next_fire_ms, stored.next_nominal_ms
     queue_s, total_s = request.queue_timeout_seconds, request.total_timeout_seconds
     with nullcontext() if author is None else acting_as_author(author):
-        spec, payload, workflow = await _work_of(services, request, stored)
+        spec, payload, workflow = await work_of(services, request, stored)
     put = PutSchedule(
         schedule_id,
         spec if stored is None else spec.with_creator(stored.spec.created_by),
@@ -321,7 +321,7 @@ def _max_active_runs(services: Services, request: wire.ScheduleRequest) -> int:
     return request.max_active_runs
 
 
-async def _work_of(
+async def work_of(
     services: Services, request: wire.ScheduleRequest, stored: ScheduleView | None
 ) -> tuple[JobSpec, bytes, ScheduledWorkflow | None]:
     """Returns the spec and the payload of the schedule, and its workflow if it starts one."""
