@@ -37,11 +37,13 @@ Name = Annotated[str, Meta(min_length=1, max_length=NAME_CHARACTERS_MAX)]
 
 
 class EventOrigin(Struct, array_like=True, frozen=True, gc=False):
-    """The date of a schedule whose run has sent an event, and the sending step if it is known."""
+    """The date of a schedule whose run has sent an event, and the sending step if it is known.
+    If a triggered run has overwritten no date, `is_partial` is set and `nominal_ms` is its own."""
 
     schedule_id: str
     nominal_ms: Ms
     step: str = ""
+    is_partial: bool = False
 
 
 class Event(Struct, array_like=True, frozen=True, gc=False):

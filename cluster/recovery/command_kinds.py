@@ -46,6 +46,7 @@ ROUTINE = frozenset({
     "RegisterWorker", "UpdateWorker", "RemoveWorker", "RenewLock", "MakeRoomForEvent", "BeginUndo",
     "ReclaimAttempts",
     "FireSchedule", "FireDatedSchedule", "ReplanSchedule", "SetReleases", "NoteOmissions",
+    "DescribeIncident",
     "MoveIncident", "EscalateIncident", "NoteSuccess", "NoteDelivery", "NoteAct", "PutDeclaration",
     "CopyDirectory", "ConfirmDirectory", "EndSplit", "DropMoved", "RecordCellClusters",
     "CopyTenants",

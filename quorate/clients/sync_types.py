@@ -146,7 +146,7 @@ class SyncSchedules:
     def backfill(self, schedule_id: str, start: date | str, end: date | str, *, overlap: Overlap | None=None, per_minute: int | None=None, note: str | None=None, dry_run: bool=False, max_parallel: int | None=None, order: BackfillOrder | None=None, skip_succeeded: bool=False, current_timing: bool | None=None) -> Backfill:
         """Runs the schedule's past occurrences from `start` to `end`."""
         ...
-    def rerun(self, schedule_id: str, start: date | str, end: date | str, *steps: str, downstream: bool=True, only_failed: bool=False, ignore_missing: bool=False, dry_run: bool=False, max_parallel: int=..., graph: Literal['original', 'current'] | None=None) -> RerunAnswer:
+    def rerun(self, schedule_id: str, start: date | str, end: date | str, *steps: str, downstream: bool=True, only_failed: bool=False, ignore_missing: bool=False, dry_run: bool=False, max_parallel: int | None=None, graph: Literal['original', 'current'] | None=None) -> RerunAnswer:
         """Clears steps in the workflows of a range of dates, so that they run again. The range is as for `backfill`, and the other arguments are as for `Workflows.rerun`."""
         ...
     def rerun_stale(self, schedule_id: str, start: date | str | None=None, end: date | str | None=None, *, downstream: bool=True, max_parallel: int | None=None, dry_run: bool=False) -> StaleRerun:

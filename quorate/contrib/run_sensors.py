@@ -1,6 +1,6 @@
 """Finds the runs that the sensors `schedule_run` and `previous_run` wait for, and judges them.
 
-Everything but `record_use` reads only the list of a schedule's dates, which every node offers.
+Except for recording inputs, it reads only the list of a schedule's dates, which every node offers.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from functools import cache
 from typing import TYPE_CHECKING, NamedTuple
 
 from ..errors import AccessDenied, Conflict, NotFound, QuorateError
+from ..wire.compatibility import SENSOR_DAYS, Mode
 from ..wire.parsing.cron.zones import load_zone
 from ..wire.schedule_logical_time import DataInterval, LogicalTime, local_time
 
@@ -66,14 +67,17 @@ class Upstream:
         runs = [run for run in runs if run.kind != "triggered"] or runs
         return Awaited(runs, gap if runs else "the schedule's run has not started")
 
-    async def of_day(self, day: date, own: LogicalTime | None) -> Awaited:
+    async def of_day(self, day: date, own: LogicalTime | None, mode: Mode) -> Awaited:
         """Returns the runs of a date. If there are several and the day is over for the waiting run,
-        the runs must also cover that day, whose last interval has the next day's date."""
+        `SENSOR_DAYS` adds the last interval of that day, which has the next day's date."""
         found = await self.named(day)
         if own is None or found.gap or len(found.runs) < 2 or found.runs[0].kind == "triggered":
             return found
         start, end = (_midnight(day + timedelta(days), own.timezone) for days in (0, 1))
         if end > own.nominal_at:
+            return found
+        if not SENSOR_DAYS.applies_to(mode):
+            _warn_of_uncovered_day(self._id)
             return found
         covering = await self.covering(DataInterval(start, end))
         runs = {_end(run): run for run in (*found.runs, *covering.runs)}
@@ -122,7 +126,14 @@ class Upstream:
         if not runs or runs[0].kind == "triggered":
             return
         first, end = runs[0], _end(runs[-1])
-        start = min(first.interval_start or end, _end(first) - MOMENT)
+        await self._record(min(first.interval_start or end, _end(first) - MOMENT), end)
+
+    async def record_absence(self, moment: datetime) -> None:
+        """Tells the cluster that the current job's run has found no interval that ends at this
+        time. A backfill of that interval then makes the run's date stale."""
+        await self._record(moment - MOMENT, moment)
+
+    async def _record(self, start: datetime, end: datetime) -> None:
         try:
             await self._schedules.record_use(self._id, start, end, step=self._step)
         except QuorateError as error:
@@ -130,6 +141,16 @@ class Upstream:
             if not (is_refused or error.code == "feature_level" or error.status == 405):
                 raise
             _warn_of_unrecorded_use(self._id, error.code)
+
+
+@cache
+def _warn_of_uncovered_day(schedule_id: str) -> None:
+    logging.getLogger("quorate").warning(
+        "a sensor waits for the runs of %s with a past date, but the last hours of that day belong "
+        "to a run of the next date. To wait for those hours too, pass a start and an end, such as "
+        "ctx.data_interval",
+        schedule_id,
+    )
 
 
 @cache

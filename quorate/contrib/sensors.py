@@ -389,7 +389,7 @@ def schedule_run(
 
         def find(upstream: Upstream) -> Awaitable[Awaited]:
             is_time = isinstance(day, datetime)
-            return upstream.named(day) if is_time else upstream.of_day(day, own)
+            return upstream.named(day) if is_time else upstream.of_day(day, own, mode_of(app))
 
     else:
         interval = _checked_interval(when)
@@ -416,8 +416,11 @@ def previous_run(app: Scheduler, step: str, *, fail_fast: bool = False) -> Senso
     if own is None or (interval := own.data_interval) is None:
         raise NonRetryable("No schedule has started this job, so it has no previous run.")
 
-    def find(upstream: Upstream) -> Awaitable[Awaited]:
-        return upstream.ending_at(interval.start)
+    async def find(upstream: Upstream) -> Awaited:
+        found = await upstream.ending_at(interval.start)
+        if not found.runs:
+            await upstream.record_absence(interval.start)
+        return found
 
     return _PreviousRunSensor(app, own.schedule_id, "the previous run", find, step, fail_fast)
 

@@ -218,6 +218,30 @@ SENSOR_INTERVALS = Behaviour(
     "The sensor waits for the runs with the same date.",
     "The sensor waits for the runs that cover the run's data interval.",
 )
+SENSOR_DAYS = Behaviour(
+    "`sensors.schedule_run` for a past date on which the other schedule ran several times",
+    "named",
+    "The sensor waits for the runs with that date, and warns once.",
+    "The sensor also waits for the run that covers the end of that day.",
+)
+WITHDRAWN_EVENTS = Behaviour(
+    "The events that a pipeline's date has sent, when that date is repeated",
+    "named",
+    "They are kept. A date that receives one before the repetition has ended becomes stale.",
+    "They are withdrawn, so waiting steps need new ones.",
+)
+PARTIAL_EVENTS = Behaviour(
+    "An event from a pipeline's triggered run, before the planned run of that date",
+    "named",
+    "The event releases a scheduled workflow, whose date becomes stale.",
+    "A scheduled workflow keeps waiting for the event of a complete run.",
+)
+MANUAL_OVERLAPS = Behaviour(
+    "A pipeline's planned run that overlaps only triggered runs or a backfill with `overlap`",
+    "named",
+    "The overlap policy may drop the planned run.",
+    "The planned run waits for them instead of being dropped.",
+)
 PARTIAL_RUNS = Behaviour(
     "Triggering a daily pipeline that has a complete run of today's date",
     "named",

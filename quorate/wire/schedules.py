@@ -144,8 +144,9 @@ class RerunDatesRequest(RerunRequest, kw_only=True):
     from_: DateOrTime = field(name="from")
     to: DateOrTime
     max_parallel: Annotated[
-        int, Meta(ge=1, le=PARALLEL_MAX, description="The most runs that run again at a time.")
-    ] = PARALLEL_DEFAULT
+        Annotated[int, Meta(ge=1, le=PARALLEL_MAX)] | None,
+        Meta(description="The most runs that run again at a time. Default: as for a backfill."),
+    ] = None
 
 
 class RerunStaleRequest(Request, kw_only=True):

@@ -82,7 +82,7 @@ def all_parts() -> list[Part]:
         *in_shards(2, Part("live-regions", ["tests/chaos/test_live_regions.py"])),
         *in_shards(2, Part("live-splits", ["tests/chaos/test_live_splits.py"])),
         *in_shards(4, Part("recovery", [recovery])),
-        Part("quarters", [quarters]),
+        *in_shards(3, Part("quarters", [quarters])),
         *in_shards(2, Part("scaling", [scaling])),
         Part("sim", ["tests/sim", *_ignoring([recovery, quarters, scaling])]),
         *in_shards(8, Part("inputs", [inputs])),

@@ -20,6 +20,7 @@ from cluster.machine.alerts.channels import Channel, NoteDelivery, SetChannel
 from cluster.machine.alerts.table import (
     AcknowledgeIncident,
     Alert,
+    DescribeIncident,
     EscalateIncident,
     MoveIncident,
     NoteSuccess,
@@ -481,6 +482,7 @@ SAMPLES: list[Command] = [
     UpdateRuns((1,)),
     NoteInput("s", 1, "u", 2, 3, "load"),
     SkipIntervals("s", [1]),
+    DescribeIncident(1, "x"),
 ]
 # The recorded encodings: the tag, then the fields in order. Earlier releases wrote fewer fields.
 BYTES = json.loads((GOLDEN / "commands.json").read_text())

@@ -41,6 +41,7 @@ from cluster.machine.alerts.channels import Channel, NoteDelivery, SetChannel
 from cluster.machine.alerts.table import (
     AcknowledgeIncident,
     Alert,
+    DescribeIncident,
     EscalateIncident,
     MoveIncident,
     NoteSuccess,
@@ -512,6 +513,8 @@ def _alert(state: State, m: Move) -> c.Command:
             if m.d % 2:
                 return AcknowledgeIncident(name, row.id, "ann", group)
             return EscalateIncident(row.id, ("b",), group)
+        if m.d % 4 == 2 and state.level >= LEVEL_14:
+            return DescribeIncident(0 if row is None else row.id, "another text")
         moves = (row.moves if row is not None else 0) + (m.d == 1)
         to = ("firing", "over", "pending", "reminder", "firing", "over")[(m.c + m.d) % 6]
         messages = _group(state, m) if m.d % 2 else None

@@ -30,6 +30,7 @@ class Shop:
         self.log: list[str] = []
         self.broken: set[str] = set()
         self.slow: set[str] = set()
+        self.is_silent = False
 
     async def work(self, step: str, ctx: Context) -> None:
         name = f"{step} {ctx.nominal_at:%d %H}"
@@ -75,7 +76,7 @@ class Shop:
 
 @pytest.mark.parametrize("way", ["yesterday", "interval", "default"])
 async def test_a_rollup_waits_for_the_slices_that_cover_its_interval(way: str) -> None:
-    shop = Shop("shop" if way == "default" else None)
+    shop = Shop(None if way == "interval" else "shop")
 
     def wait(ctx: Any) -> Any:
         times = {"yesterday": ctx.run_date - timedelta(1), "interval": ctx.data_interval}
@@ -94,6 +95,19 @@ async def test_a_rollup_waits_for_the_slices_that_cover_its_interval(way: str) -
         (used,) = (await shop.schedules.dates("rollup", DAY_2, DAY_2)).items[0].inputs
         assert (used.schedule_id, used.end) == ("slices", datetime(2026, 5, 5, tzinfo=UTC))
         assert len(used.run_ids) == (5 if way == "yesterday" else 4)
+
+
+async def test_without_a_name_a_date_means_only_the_runs_of_that_date() -> None:
+    shop = Shop(None)
+
+    def wait(ctx: Any) -> Any:
+        return sensors.schedule_run(shop.app, "office", ctx.run_date - timedelta(1))
+
+    shop.add("office", "0 9,17 * * *")
+    shop.add("report", "0 1 * * *", wait, overlap="allow_all")
+    async with shop.running() as world:
+        await world.run("27h")
+        assert shop.log[-1] == "report 05 01"
 
 
 async def test_stale_dates_are_repaired_in_order_across_pipelines() -> None:
@@ -185,13 +199,26 @@ async def test_one_step_can_depend_on_its_past() -> None:
         assert await shop.dates("totals", "stale") == [DAY_2]
 
 
-def add_producer_and_consumer(shop: Shop) -> None:
+async def test_a_date_before_the_first_makes_the_later_totals_stale() -> None:
+    shop = Shop()
+    shop.add("totals", "0 0 * * *", lambda ctx: sensors.previous_run(shop.app, "load"))
+    async with shop.running() as world:
+        await world.run("28h")
+        await shop.schedules.backfill("totals", START.date(), START.date())
+        await world.run("5m")
+        assert await shop.dates("totals", "stale") == [DAY_1, DAY_2]
+
+
+def add_producer_and_consumer(
+    shop: Shop, produces: str = "0 0 * * *", consumes: str = "0 0 * * *"
+) -> None:
     producer, consumer = shop.app.workflow("producer"), shop.app.workflow("consumer")
 
     @producer.task(timeout="5h")
     async def produce(ctx: Context) -> None:
         await shop.work("produce", ctx)
-        await shop.app.client.events.send(f"sales:{ctx.run_date}")
+        if not shop.is_silent:
+            await shop.app.client.events.send(f"sales:{ctx.run_date}")
 
     @producer.task(after=produce)
     async def tidy() -> None: ...
@@ -200,13 +227,13 @@ def add_producer_and_consumer(shop: Shop) -> None:
     async def consume(ctx: Context) -> None:
         await shop.work("consume", ctx)
 
-    shop.app.cron("0 0 * * *")(producer)
-    shop.app.cron("0 0 * * *")(consumer)
+    shop.app.cron(produces)(producer)
+    shop.app.cron(consumes)(consumer)
 
 
 @pytest.mark.parametrize("verb", ["backfill", "rerun"])
 async def test_a_repeated_date_withdraws_its_events(verb: str) -> None:
-    shop = Shop(None)
+    shop = Shop()
     add_producer_and_consumer(shop)
     async with shop.running() as world:
         await world.run("28h")
@@ -219,8 +246,59 @@ async def test_a_repeated_date_withdraws_its_events(verb: str) -> None:
         assert await shop.dates("consumer", "stale") == []
 
 
-async def test_an_event_stays_if_its_step_is_not_repeated() -> None:
+async def test_without_a_name_a_repeated_date_keeps_its_events() -> None:
     shop = Shop(None)
+    add_producer_and_consumer(shop, consumes="0 6 * * *")
+    async with shop.running() as world:
+        await world.run("2h")
+        shop.is_silent = True
+        await shop.schedules.backfill("producer", DAY_1, DAY_1)
+        await world.run("6h")
+        assert await shop.dates("consumer", "completed") == [DAY_1]
+        assert await shop.dates("consumer", "stale") == []
+        shop.slow = {"produce 04 00"}
+        for name in ("producer", "consumer"):
+            await shop.schedules.backfill(name, DAY_1, DAY_1)
+            await world.run("1m")
+        assert await shop.dates("consumer", "stale") == [DAY_1]
+
+
+@pytest.mark.parametrize("name", ["shop", None])
+@pytest.mark.parametrize("consumes", ["0 9 * * *", "0 22 * * *"], ids=["waits", "comes_later"])
+async def test_the_event_of_a_partial_run_completes_no_date(
+    name: str | None, consumes: str
+) -> None:
+    shop = Shop(name)
+    add_producer_and_consumer(shop, "0 22 * * *", consumes)
+    shop.slow = {"produce 04 22"}
+    async with shop.running() as world:
+        await world.run("11h")
+        await shop.schedules.trigger("producer")
+        await world.run("15h")
+        assert await shop.dates("consumer", "completed") == [DAY_1]
+        assert await shop.dates("consumer", "stale") == ([] if name else [DAY_1])
+        assert shop.log[-1].startswith("consume" if name else "produce")
+
+
+async def test_a_repair_repeats_the_sender_of_an_expired_event() -> None:
+    shop = Shop()
+    add_producer_and_consumer(shop)
+    async with shop.running() as world:
+        await world.run("2h")
+        await shop.schedules.backfill("producer", DAY_1, DAY_1)
+        await world.run("25h")
+        alone = await shop.schedules.rerun_stale("consumer", downstream=False)
+        assert not alone.schedules
+        assert "sales:2026-05-04" in alone.warnings[0]
+        shop.log.clear()
+        assert "sales:2026-05-04" in (await shop.schedules.rerun_stale("producer")).warnings[0]
+        await world.run("5m")
+        assert shop.log == ["produce 04 00", "consume 04 00"]
+        assert await shop.dates("consumer", "late") == []
+
+
+async def test_an_event_stays_if_its_step_is_not_repeated() -> None:
+    shop = Shop()
     add_producer_and_consumer(shop)
     async with shop.running() as world:
         await world.run("3h")

@@ -23,6 +23,7 @@ from cluster.actors.alerts.conditions_and_transitions import (
     next_transition,
 )
 from cluster.actors.alerts.incident_commands import (
+    TEXT_CHARACTERS_MAX,
     PlannedTransition,
     escalation_command,
     transition_commands,
@@ -37,11 +38,13 @@ from cluster.clock import Clock
 from cluster.machine import views
 from cluster.machine.alerts.table import (
     Alert,
+    DescribeIncident,
     Incident,
     NoteSuccess,
     escalations,
     incident_responses,
 )
+from cluster.machine.base.feature_levels import LEVEL_14
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.checkins import HearCheckin, checkins
 from cluster.machine.feature_level_support import LEVEL_12
@@ -151,6 +154,7 @@ class AlertEvaluator(Actor):
         self._baselines: Baselines | None = None  # Created when an alert first needs them.
         # By incident id, since when the threshold is not reached.
         self._clear_since_ms: dict[int, int] = {}
+        self._new_texts: dict[int, str] = {}  # By incident id, until the end of a round.
         self._evaluated_ms = self._led_since_ms = 0
 
     async def on_start(self) -> None:
@@ -183,6 +187,7 @@ class AlertEvaluator(Actor):
         measures.led_since_ms = self._led_since_ms
         if self._raft.state.tables.applications.by_name:
             measures.code_fit = CodeFit(lambda: self._raft.state, self._proposer.sealer.data_keys)
+        self._new_texts = {}
         rankings = Rankings(measures, slicer)
         # Also evaluate the subjects of open incidents, which an edited alert may no longer cover.
         open_subjects: dict[str, dict[str, None]] = {}
@@ -228,6 +233,8 @@ class AlertEvaluator(Actor):
                 )
             if incident_subjects and not is_paused:
                 await self._escalate(alert, incident_subjects)
+        if texts := self._new_texts:
+            await self._proposer.propose_all([DescribeIncident(*each) for each in texts.items()])
 
     async def _escalate(self, alert: Alert, subjects: Iterable[str]) -> None:
         """Escalate the incidents that nobody has acknowledged in time. An incident whose condition
@@ -295,10 +302,18 @@ class AlertEvaluator(Actor):
         move = next_transition(
             alert, incident, reached=reached, clear_for_ms=clear_for_ms, now_ms=now_ms
         )
+        if reached and incident is not None and incident.fired_ms:
+            self._note_cause(alert, incident, reading.text[:TEXT_CHARACTERS_MAX])
         table = incident_responses(self._raft.state)
         if move == "reminder" and incident is not None and table.of(incident.id).acknowledged_ms:
             return []
         return [] if move is None else [PlannedTransition(subject, incident, move, reading.text)]
+
+    def _note_cause(self, alert: Alert, incident: Incident, text: str) -> None:
+        """Keep the text of an incident about late dates current, because it says what to repair."""
+        names_date = alert.scope == "schedule" and alert.watch in ("failures", "deadline")
+        if names_date and text != incident.text and self._raft.state.level >= LEVEL_14:
+            self._new_texts[incident.id] = text
 
     async def _propose_transitions(
         self, alert: Alert, transitions: Sequence[PlannedTransition]

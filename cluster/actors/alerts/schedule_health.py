@@ -53,16 +53,19 @@ def missed_deadline(state: State, row: ScheduleRow, seconds: float, now_ms: int)
     ledger, end = planner.ledger, planner.ledger.position(until_ms)
     known = ledger.intervals[max(ledger.position(from_ms) - 1, 0) : end + 1]
     known += run_to_end(planner.not_yet_recorded(until_ms - 1))
-    if ledger.last_failure is not None and not ledger.covering(ledger.last_failure.nominal_ms):
-        known.append(ledger.last_failure)
+    lateness = Lateness(state, row, now_ms)
+    counts_all = ledger.keep and LATE_DATES.applies_to(lateness.mode)
+    forgotten = None if counts_all else ledger.last_failure
+    if forgotten is not None and not ledger.covering(forgotten.nominal_ms):
+        known.append(forgotten)
     known = [e for e in known if (e.start_ms if e.is_range else e.nominal_ms) < until_ms]
     since_ms = min(row.created_ms, from_ms)  # Older dates were backfilled, and never due.
     known = sorted((each for each in known if each.nominal_ms >= since_ms), key=by_time)
     clock = f"{int(seconds) // 3600:02}:{int(seconds) // 60 % 60:02}"
     due = [each for each in known if each.nominal_ms >= from_ms] or known[-1:]
-    lateness = Lateness(state, row, now_ms)
-    if ledger.keep and LATE_DATES.applies_to(lateness.mode):
+    if counts_all:
         due += reversed(ledger.between(row.created_ms, from_ms))
+        due += (e for e in reversed(ledger.unsettled) if row.created_ms <= e.nominal_ms < until_ms)
     for each in due:
         is_done = each.state == lifecycle.COMPLETED or each.first_success_ms
         if not (is_done or each.facts.is_skipped or lateness.is_retired(each)):

@@ -15,7 +15,13 @@ from msgspec.structs import replace
 
 from cluster.machine import views
 from cluster.machine.base.schedule_timing_types import Gap, MissedRange, TimingPlan
-from cluster.machine.schedules.ledger import CHANGED, UNRECORDED, Interval
+from cluster.machine.schedules.ledger import (
+    CHANGED,
+    SAME_DATE_MS,
+    SHORTEST_DAY_MS,
+    UNRECORDED,
+    Interval,
+)
 from cluster.machine.schedules.ledger_updates import ledger_of
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow
@@ -164,11 +170,18 @@ class IntervalPlanner:
         return [replace(each, extra=whole.extra) for each in parts]
 
     def daily_interval_at(self, now_ms: int) -> Steps[Interval | None]:
-        """Return the recorded interval that has today's date, if the schedule is daily."""
-        last, today = self._last(), day_of(now_ms, self._plan.timezone)
-        if last is None or last.is_range or day_of(last.nominal_ms, last.timezone) != today:
-            return None
-        return last if (yield from self._is_daily(today)) else None
+        """Return the recorded interval that has today's date, if the schedule is daily or was
+        daily then. After a change of the time zone, that need not be the last interval."""
+        today = day_of(now_ms, self._plan.timezone)
+        is_daily = yield from self._is_daily(today)
+        for each in reversed(self.ledger.between(now_ms - SAME_DATE_MS, now_ms + 1)):
+            is_long = each.nominal_ms - each.begin_ms >= SHORTEST_DAY_MS
+            was_daily = is_long and each.nominal_ms <= self.row.changed_ms
+            is_whole_date = (is_daily or was_daily) and not each.is_range
+            if is_whole_date and day_of(each.nominal_ms, each.timezone) == today:
+                return each
+            yield
+        return None
 
     def holes(self, times: range) -> list[tuple[Interval | None, Interval | None]]:
         """Return the neighbours of each hole that may reach into `times`."""

@@ -13,20 +13,21 @@ from heapq import merge
 from cluster.actors.schedules.interval_planning import RECORDED_MAX, IntervalPlanner
 from cluster.machine.jobs.lifecycle import COMPLETED, RUNNING
 from cluster.machine.schedules.depends_on_past import has_run_in_progress
-from cluster.machine.schedules.ledger import MISSING, SHORTEST_DAY_MS, TRIGGERED, Interval, by_time
+from cluster.machine.schedules.ledger import (
+    FORGOTTEN,
+    MISSING,
+    SHORTEST_DAY_MS,
+    TRIGGERED,
+    Interval,
+    by_time,
+)
 from cluster.machine.schedules.ledger_updates import ledger_of
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow
 from cluster.policy.timing.catchup import PAUSED
 from cluster.policy.timing.occurrence_iterator import Steps
-from quorate.wire.compatibility import Mode
 
 GRACE_MIN_MS = 86_400_000
-
-
-def mode_of(state: State, schedule_id: str) -> Mode:
-    """Return the mode of the application that owns a schedule."""
-    return Mode(named=("schedule", schedule_id) in state.tables.applications.owners)
 
 
 class Lateness:
@@ -36,7 +37,7 @@ class Lateness:
         self._state, self._row, self._now_ms = state, row, now_ms
         self.ledger = ledger_of(state, row)
         owner = state.tables.applications.owners.get(("schedule", row.id))
-        self.mode = mode_of(state, row.id)
+        self.mode = state.tables.applications.mode_of_schedule(row.id)
         self._retired_ms = owner[1].stopped_ms if owner is not None and row.paused else 0
 
     def is_retired(self, interval: Interval) -> bool:
@@ -68,12 +69,15 @@ class Lateness:
         planner = IntervalPlanner(self._state, self._row)
         unrecorded = yield from planner.not_yet_recorded(self._now_ms)
         recorded = [each for each in self.ledger.intervals if each.extra or each.state != COMPLETED]
-        return sorted(filter(self.is_late, (*recorded, *unrecorded)), key=by_time)
+        intervals = (*self.ledger.unsettled, *recorded, *unrecorded)
+        return sorted(filter(self.is_late, intervals), key=by_time)
 
     def count(self, intervals: Sequence[Interval]) -> int:
         """Count intervals. A range counts as the fewest that it can stand for."""
         range_min = min(self.ledger.keep, RECORDED_MAX) + 1
-        return sum(range_min if each.is_range else 1 for each in intervals)
+        return sum(
+            range_min if each.is_range and each.reason != FORGOTTEN else 1 for each in intervals
+        )
 
     def recent(self) -> tuple[list[Interval], int]:
         """Return the late intervals that count without `LATE_DATES`, oldest first, and a count.

@@ -40,6 +40,7 @@ REASONS = {
     "waiting": "it waits for its turn",
     "backfill": "its backfill has not started it",
     "superseded": "a run with another interval replaced a part of its run",
+    "forgotten": "it stands for old late dates: skip them, or backfill all of them",
     "unrecorded": "no run is on record",
 }
 
@@ -70,7 +71,7 @@ def stale_text(schedule_id: str, interval: Interval) -> str:
     name = name_of(Interval(cause.nominal_ms, cause.start_ms, cause.timezone))
     if cause.schedule_id != schedule_id:
         name += f" of {cause.schedule_id.removeprefix(f'{prefix_owner(schedule_id)}.')}"
-    return f"it was built on {name}, which has been repeated or is stale"
+    return f"it was built on {name}, which has been repeated, or is stale or partial"
 
 
 def cause_of(state: State, interval: Interval) -> str:

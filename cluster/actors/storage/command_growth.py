@@ -115,6 +115,7 @@ GROWTH: dict[str, Growth | str] = {
     "MarkStep": PROGRESS,
     "MeasureJobs": PROGRESS,
     "MoveIncident": UPKEEP,
+    "DescribeIncident": UPKEEP,
     "NameAwaitedEvent": NOTHING,
     "NoteAct": UPKEEP,
     "NoteDelivery": NOTHING,

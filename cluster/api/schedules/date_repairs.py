@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterator
 
 from cluster.actors.schedules.interval_planning import IntervalPlanner, gaps_of
 from cluster.actors.schedules.reason_texts import name_of
@@ -45,6 +46,8 @@ from cluster.machine.state import State
 from quorate.wire import schedules as wire
 
 routes = Routes("schedules")
+
+WARNINGS_MAX = 20
 
 
 def _schedule(state: State, schedule_id: str) -> views.ScheduleView:
@@ -106,7 +109,7 @@ async def skip_dates(call: ApiRequest[wire.SkipDatesRequest, Query]) -> wire.Ski
         services.planner.now_ms,
     )
     unrecorded = await TimeSlicer(services.clock).run(planner.not_yet_recorded(now_ms))
-    reader = LedgerReader(services, view.id, BACKFILL_NOMINALS_MAX)
+    reader = LedgerReader(services, view.id, BACKFILL_NOMINALS_MAX, unsettled=True)
     listed = await reader.oldest_first(period, now_ms + 1)
     if len(listed) > BACKFILL_NOMINALS_MAX:
         raise validation_error("/to", "the range has too many intervals: split it")
@@ -120,7 +123,7 @@ async def skip_dates(call: ApiRequest[wire.SkipDatesRequest, Query]) -> wire.Ski
         holes = [
             each
             for each in chosen.values()
-            if not (each.run_id or reader.ledger.covering(each.nominal_ms))
+            if not (each.run_id or reader.ledger.recorded_at(each.nominal_ms))
         ]
         gaps = gaps_of(sorted((*unrecorded, *holes), key=by_time))
         await propose(services, SkipIntervals(view.id, [*chosen], gaps))
@@ -130,7 +133,7 @@ async def skip_dates(call: ApiRequest[wire.SkipDatesRequest, Query]) -> wire.Ski
 def _as_recorded(ledger: Ledger, period: RunPeriod, listed: Interval) -> Interval:
     """Returns the range that a listed interval is a part of, or else that interval. Raises
     ProblemError if the period has only a part of the range."""
-    whole = ledger.covering(listed.nominal_ms)
+    whole = ledger.recorded_at(listed.nominal_ms)
     if whole is None or not whole.is_range or listed.kind == TRIGGERED:
         return listed
     first = Interval(whole.start_ms + 1, 0, whole.timezone)
@@ -153,19 +156,22 @@ def _as_recorded(ledger: Ledger, period: RunPeriod, listed: Interval) -> Interva
 )
 async def rerun_stale(call: ApiRequest[wire.RerunStaleRequest, Query]) -> wire.StaleRerun:
     """Each schedule gets one backfill, so its dates run from their first step with the current
-    graph. Sensors, events and `depends_on_past` hold a date back until its inputs are repaired."""
+    graph. Sensors, events and `depends_on_past` hold a date back until its inputs are repaired.
+    If a date needs an event that is no longer kept, the date that sent it is repeated too."""
     services, request, state = call.services, call.body, call.services.raft.state
     view = _schedule(state, call.path("schedule_id"))
     require_level(services.raft.feature_level, LEVEL_14, "repeating stale dates needs")
     period = period_of(view.plan.timezone, request.from_, request.to)
+    warnings: list[str] = []
     search = _stale_dates(
         state,
         ledger_of(state, state.tables.schedules[view.id]),
         period,
+        warnings,
         downstream=request.downstream,
     )
     found = await TimeSlicer(services.clock).run(search)
-    commands, schedules, warnings = list[StartDatedBackfill](), [], []
+    commands, schedules = list[StartDatedBackfill](), []
     for schedule_id, stale in found.items():
         name, queued = without_tenant(schedule_id), _queued(state, schedule_id)
         if running := [name_of(each) for each in stale if each.state == RUNNING]:
@@ -189,20 +195,20 @@ async def rerun_stale(call: ApiRequest[wire.RerunStaleRequest, Query]) -> wire.S
 
 
 def _stale_dates(
-    state: State, ledger: Ledger, period: RunPeriod, *, downstream: bool
+    state: State, ledger: Ledger, period: RunPeriod, warnings: list[str], *, downstream: bool
 ) -> Yielding[dict[str, list[Interval]]]:
     """Returns the dates to repeat, by schedule: the stale ones in a period or downstream of it, and
-    those that their repetition would make stale, such as a stale date that was skipped."""
+    those that their repetition would make stale, such as a stale date that was skipped.
+    Explains in `warnings` which dates expired events have added or removed."""
     dates = list[Date]()
-    for each in [*ledger.intervals]:
+    for each in [*ledger.unsettled, *ledger.intervals]:
         if period.contains(each.nominal_ms, date_of_run(each)):
             dates.append((ledger, each))
         yield
     if downstream:
         dates = yield from _with_users(state, dates)
     dates = [(owner, interval) for owner, interval in dates if interval.is_stale]
-    if downstream:
-        dates = yield from _with_users(state, dates)
+    dates = yield from _with_senders(state, dates, warnings, downstream=downstream)
     found: dict[str, list[Interval]] = {}
     for owner, interval in dates:
         if interval.run_id and not was_passed_over(interval):
@@ -214,12 +220,69 @@ def _stale_dates(
     }
 
 
+def _with_senders(
+    state: State, dates: list[Date], warnings: list[str], *, downstream: bool
+) -> Yielding[list[Date]]:
+    """Returns these dates, with the senders of the expired events that they need. `downstream` adds
+    the users of all of them. Without it no date is added, and a date that would wait in vain is
+    left out."""
+    pending, found = deque(dates), {_key(date): date for date in dates}
+    left_out, notes = set[tuple[str, int]](), list[str]()
+    while pending:
+        owner, interval = date = pending.popleft()
+        added = [*users_of(state, date)] if downstream else []
+        is_visible = may_use_schedule(state, owner.schedule_id)
+        for event, sender in _expired_events(state, interval) if is_visible else ():
+            if sender is not None and _key(sender) in found:
+                continue
+            text = (
+                f"{name_of(interval)} of {without_tenant(owner.schedule_id)} needs the event "
+                f"{without_tenant(event)}, which is no longer kept."
+            )
+            if downstream and sender and may_use_schedule(state, sender[0].schedule_id):
+                name = f"{name_of(sender[1])} of {without_tenant(sender[0].schedule_id)}"
+                notes.append(f"{text} Its sender, {name}, is repeated too.")
+                added.append(sender)
+            else:
+                warnings.append(f"{text} The date is left out: send the event, and try again.")
+                left_out.add(_key(date))
+                added = []
+                break
+        for each in added:
+            if _key(each) not in found:
+                found[_key(each)] = each
+                pending.append(each)
+        yield
+    warnings += notes
+    if (more := len(warnings) - WARNINGS_MAX) > 0:
+        warnings[WARNINGS_MAX:] = [f"{more} more warnings are not shown."]
+    return [date for key, date in found.items() if key not in left_out]
+
+
+def _expired_events(state: State, interval: Interval) -> Iterator[tuple[str, Date | None]]:
+    """Yields the events that a date has received and that nobody is about to send again, each with
+    its sender if that is still known."""
+    for used in interval.facts.inputs:
+        if not used.event or used.event in state.tables.events.by_name:
+            continue
+        upstream = state.tables.ledgers.by_id.get(used.schedule_id)
+        sender = upstream.covering(used.until_ms) if upstream is not None else None
+        if upstream is None or sender is None or not sender.run_id or was_passed_over(sender):
+            yield used.event, None
+        elif sender.state != RUNNING and sender.nominal_ms not in _queued(state, used.schedule_id):
+            yield used.event, (upstream, sender)
+
+
+def _key(date: Date) -> tuple[str, int]:
+    return date[0].schedule_id, date[1].nominal_ms
+
+
 def _with_users(state: State, dates: list[Date]) -> Yielding[list[Date]]:
     """Returns these dates, and all that were built on them directly or indirectly."""
     pending, found = deque(dates), dict[tuple[str, int], Date]()
     while pending:
-        owner, interval = date = pending.popleft()
-        if (key := (owner.schedule_id, interval.nominal_ms)) not in found:
+        date = pending.popleft()
+        if (key := _key(date)) not in found:
             found[key] = date
             pending += users_of(state, date)
         yield

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from cluster.actors.schedules.interval_planning import IntervalPlanner
-from cluster.actors.schedules.lateness import mode_of
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.tenant_name_prefixes import without_tenant
@@ -49,7 +48,7 @@ async def plan_partial_run(
     last = planner.ledger.intervals[-1] if planner.ledger.intervals else None
     overwritten = await TimeSlicer(services.clock).run(planner.daily_interval_at(now_ms))
     if overwritten is not None:
-        return PartialRun(interval, overwritten, overwritten)
+        return PartialRun(interval, last, overwritten)
     if last is None or last.is_range or last.nominal_ms < start_ms:
         previous_ms = await services.planner.interval_start(view.plan, view.id, start_ms)
         last = Interval(start_ms, previous_ms, view.plan.timezone)
@@ -58,7 +57,8 @@ async def plan_partial_run(
 
 def require_consent(services: Services, view: ScheduleView, run: PartialRun) -> None:
     """Raises ProblemError if the run would overwrite a date of a named application."""
-    if run.warning and PARTIAL_RUNS.applies_to(mode_of(services.raft.state, view.id)):
+    mode = services.raft.state.tables.applications.mode_of_schedule(view.id)
+    if run.warning and PARTIAL_RUNS.applies_to(mode):
         raise ProblemError(
             "conflict",
             f"{run.warning} Nothing was started. Run the last complete interval with `quorate "

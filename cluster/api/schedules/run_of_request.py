@@ -7,7 +7,7 @@ from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.jobs.request_to_job_groups import logical_time_of
 from cluster.machine.base.feature_levels import LEVEL_14
 from cluster.machine.published_event_table import EventOrigin
-from cluster.machine.schedules.ledger import Interval
+from cluster.machine.schedules.ledger import TRIGGERED, Interval
 from cluster.machine.schedules.lineage import overwritten_by
 from cluster.machine.state import State
 from cluster.machine.workflows.table import WORKFLOWS
@@ -28,7 +28,7 @@ def may_use_schedule(state: State, schedule_id: str) -> bool:
 
 def origin_of(state: State, request: LogicalTimeRequest | None) -> EventOrigin | None:
     """Returns the date that has this logical time, or None. Raises ProblemError."""
-    found = _interval_of(state, request, or_overwritten=False)
+    found = _interval_of(state, request, or_triggered=False)
     return None if found is None else EventOrigin(found[0], found[1].nominal_ms)
 
 
@@ -36,10 +36,12 @@ def event_origin(
     state: State, request: LogicalTimeRequest | None, job_id: str
 ) -> EventOrigin | None:
     """Returns the date whose data an event announces, with the step of the sending job. A triggered
-    run announces the date that it overwrites. Raises ProblemError."""
-    if (found := _interval_of(state, request, or_overwritten=True)) is None:
+    run announces the date that it overwrites, or else a partial interval. Raises ProblemError."""
+    if (found := _interval_of(state, request, or_triggered=True)) is None:
         return None
     schedule_id, interval = found
+    if interval.kind == TRIGGERED:
+        return EventOrigin(schedule_id, interval.nominal_ms, is_partial=True)
     is_id = job_id.isascii() and job_id.isdigit() and len(job_id) <= ID_DIGITS_MAX
     for watcher in state.tables.watched.of(int(job_id)) if is_id else ():
         if watcher.kind == WORKFLOWS and watcher.id == interval.run_id and watcher.place >= 0:
@@ -49,7 +51,7 @@ def event_origin(
 
 
 def _interval_of(
-    state: State, request: LogicalTimeRequest | None, *, or_overwritten: bool
+    state: State, request: LogicalTimeRequest | None, *, or_triggered: bool
 ) -> tuple[str, Interval] | None:
     if state.level < LEVEL_14 or (logical := logical_time_of(request)) is None:
         return None
@@ -58,6 +60,9 @@ def _interval_of(
     if ledger is None or not may_use_schedule(state, schedule_id):
         return None
     interval = ledger.find(logical.nominal_ms)
-    if interval is None and or_overwritten:
-        interval = next(iter(overwritten_by(ledger, logical.nominal_ms)), None)
+    if interval is None and or_triggered:
+        at_ms = logical.nominal_ms
+        earlier = (each for each in overwritten_by(ledger, at_ms) if each.nominal_ms < at_ms)
+        own = (each for each in ledger.unplanned if ledger.keep and each.nominal_ms == at_ms)
+        interval = next(earlier, None) or next(own, None)
     return None if interval is None else (schedule_id, interval)

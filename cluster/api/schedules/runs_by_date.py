@@ -170,7 +170,8 @@ class LedgerReader:
 
     With `whole_plan`, the plan's intervals before and after the ledger are included as missing.
     With `backwards`, an `every` trigger also has occurrences before its anchor. More than
-    `count_max` missing intervals in a row are given as one range.
+    `count_max` missing intervals in a row are given as one range. With `unsettled`, the late
+    intervals beyond the ledger's capacity are included.
     """
 
     def __init__(
@@ -181,6 +182,7 @@ class LedgerReader:
         *,
         whole_plan: bool = False,
         backwards: bool = True,
+        unsettled: bool = False,
     ) -> None:
         state = services.raft.state
         if (row := state.tables.schedules.get(schedule_id)) is None:
@@ -193,6 +195,7 @@ class LedgerReader:
         self._pending = IntervalPlanner(state, row)
         stored = self._planner.ledger  # It may change while this reader waits.
         self.ledger = replace(stored, intervals=[*stored.intervals])
+        self.ledger.unsettled = stored.unsettled if unsettled else ()
         self._planner.ledger = self._pending.ledger = self.ledger
 
     async def oldest_first(self, period: RunPeriod, before_ms: int = TIME_MS_MAX) -> list[Interval]:
@@ -217,7 +220,9 @@ class LedgerReader:
 
         times = range(period.from_ms, min(period.until_ms, before_ms))
         near = range(times.start - MARGIN_MS, min(period.until_ms + MARGIN_MS, before_ms))
-        unplanned = [*{each.nominal_ms: each for each in self.ledger.unplanned}.values()]
+        unsettled = {each.nominal_ms: each for each in self.ledger.unsettled}
+        others = {each.nominal_ms: each for each in self.ledger.unplanned}
+        unplanned = sorted((others | unsettled).values(), key=by_time)
         async with aclosing(self._intervals(times, near)) as intervals:
             async for each in intervals:
                 while unplanned and unplanned[-1].nominal_ms >= each.nominal_ms:
@@ -226,7 +231,7 @@ class LedgerReader:
                         yield run
                 await self._slicer.step()
                 if is_wanted(each):
-                    yield each
+                    yield unsettled.get(each.nominal_ms, each)
         for run in reversed(unplanned):
             await self._slicer.step()
             if is_wanted(run):
@@ -353,13 +358,13 @@ async def list_dates(call: ApiRequest[None, DatesQuery]) -> web.Response:
         answer = replace(answer, not_started=[*map(timestamp_text, waiting)])
     items, scanned, warning = list[wire.RunDate](), 0, ""
     lists_missing = bool(query.status) or is_strict(call)
-    reader = LedgerReader(services, schedule_id)
+    reader = LedgerReader(services, schedule_id, unsettled=bool(query.status))
     queued = {each.nominal_ms for each in unstarted_runs(services.raft.state, schedule_id)}
     lateness = Lateness(services.raft.state, reader.row, services.planner.now_ms)
     async with aclosing(reader.newest_first(period, before_ms)) as intervals:
         async for each in intervals:
             is_date_of_pipeline = view.keep_runs > 0 and each.kind != TRIGGERED
-            is_recorded = reader.ledger.covering(each.nominal_ms) is not None
+            is_recorded = reader.ledger.recorded_at(each.nominal_ms) is not None
             is_late = is_date_of_pipeline and is_recorded and lateness.is_late(each)
             is_match, scanned = query.status in ("", *_labels(each, is_late)), scanned + 1
             if each.state == MISSING and not lists_missing:

@@ -64,7 +64,7 @@ from cluster.machine.workflows.table import RUNNING, WORKFLOWS_MAX, Workflow
 from cluster.machine.workflows.which_failures_are_handled import FAILED_STATES
 from quorate.wire import workflows as wire
 from quorate.wire.parsing.nesting_depth import NESTED_MAX, is_too_deep
-from quorate.wire.schedules import RerunDatesRequest
+from quorate.wire.schedules import PARALLEL_DEFAULT, RerunDatesRequest
 
 routes = Routes("workflows")
 
@@ -114,6 +114,9 @@ async def rerun_dates(call: ApiRequest[RerunDatesRequest, Query]) -> wire.RerunA
     services, request = call.services, call.body
     schedule = find_schedule(services, call.path("schedule_id"))
     require_level(services.raft.feature_level, LEVEL_12, "rerunning steps needs")
+    request = replace(
+        request, max_parallel=request.max_parallel or schedule.max_active_runs or None
+    )
     timezone = schedule.plan.timezone
     bound_ms(timezone, request.from_, "/from")  # Both bounds are required, so "" is refused.
     bound_ms(timezone, request.to, "/to")
@@ -410,7 +413,7 @@ async def _rerun(
     """Checks every workflow, and then clears the steps of all of them with one command."""
     command = await _rerun_command(services, workflows, request)
     if isinstance(request, RerunDatesRequest):
-        command = replace(command, max_parallel=request.max_parallel)
+        command = replace(command, max_parallel=request.max_parallel or PARALLEL_DEFAULT)
     runs, slicer = list[wire.ClearedRun](), TimeSlicer(services.clock)
     for workflow in workflows:
         await slicer.step()

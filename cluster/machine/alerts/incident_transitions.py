@@ -10,6 +10,7 @@ from cluster.machine.alerts.table import (
     OPEN_SHARE,
     AcknowledgeIncident,
     AlertTransition,
+    DescribeIncident,
     EscalateIncident,
     Incident,
     MoveIncident,
@@ -62,6 +63,13 @@ def move_incident(state: State, command: MoveIncident, effects: Effects) -> Resu
     elif command.to != "pending":
         row = replace(row, fired_ms=row.fired_ms or now_ms, notified_ms=now_ms)
     store_incident(state, row)
+    return DONE
+
+
+@reduces(DescribeIncident)
+def describe_incident(state: State, command: DescribeIncident, effects: Effects) -> Result:
+    if (row := _firing_incident(state, command.incident_id)) is not None:
+        store_incident(state, replace(row, text=command.text))
     return DONE
 
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_9, LEVEL_12
+from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_9, LEVEL_12, LEVEL_14
 from cluster.machine.base.named_resources import NamedTable, ResourceName
 from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import ResourceType, all_but_name
@@ -154,6 +154,13 @@ class MoveIncident(Struct, array_like=True, frozen=True, gc=False, tag=102):
     messages: JobGroup | None = None
     key: Key = ""
     notified: tuple[ResourceName, ...] = ()
+
+
+class DescribeIncident(Struct, array_like=True, frozen=True, gc=False, tag=407):
+    """Replace the text of an open incident whose cause has changed. Nobody is notified."""
+
+    incident_id: int
+    text: Text
 
 
 class NoteSuccess(Struct, array_like=True, frozen=True, gc=False, tag=103):
@@ -378,10 +385,11 @@ RESOURCE_TYPE = ResourceType(
             AcknowledgeIncident,
             EscalateIncident,
         ),
+        LEVEL_14: (DescribeIncident,),
     },
     counts_as="definitions",
     tables=(Alerts, Incidents, Escalations, IncidentResponses),
-    commands=(MoveIncident, NoteSuccess, EscalateIncident),
+    commands=(MoveIncident, DescribeIncident, NoteSuccess, EscalateIncident),
     audited={SetAlert: "change", SetEscalatingAlert: "change", AcknowledgeIncident: "acknowledge"},
     audit_view=_audit_view,
     reducers=("alerts.incident_transitions",),

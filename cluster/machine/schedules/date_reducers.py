@@ -31,5 +31,9 @@ def skip_intervals(state: State, command: SkipIntervals, effects: Effects) -> Re
     for interval in map(ledger.find, command.nominals):
         if interval is not None and interval.is_skippable:
             interval.note(is_skipped=True)
+    skipped = {*command.nominals}
+    ledger.unsettled = tuple(
+        each for each in ledger.unsettled if not (each.nominal_ms in skipped and each.is_skippable)
+    )
     state.schedules_freed[row.id] = None  # With `depends_on_past`, the next date may start.
     return DONE

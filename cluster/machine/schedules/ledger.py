@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster.machine.base.feature_levels import LEVEL_14
 from cluster.machine.base.snapshot_record_splitting import DictRecords, chunks_by_weight
 from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
 from cluster.machine.jobs.lifecycle import COMPLETED, FAILED, RUNNING
@@ -35,14 +36,16 @@ DEFAULT_TOTAL, DEFAULT_MIN, DEFAULT_MAX = 200_000, 2, 100
 SUPERSEDED_MAX = 10  # ids of earlier runs per interval
 INPUTS_MAX = 100  # upstream schedules and steps per interval
 INPUT_RUNS_MAX = 31  # ids of upstream runs per input
+UNSETTLED_MAX = 100  # late intervals beyond a ledger's capacity; older ones merge into a range
 ENCODED_BYTES = 90  # of an interval in a snapshot
 SHORTEST_DAY_MS, LONGEST_DAY_MS = 23 * 3_600_000, 25 * 3_600_000
+SAME_DATE_MS = 3 * LONGEST_DAY_MS  # Times with one date are closer than this, in any two zones.
 
 MISSING = -1  # the state of an interval without a run
 TRIGGERED = "triggered"
 # Reasons for a missing interval, besides those of the schedule's events.
 WAITING, IN_BACKFILL, SUPERSEDED = "waiting", "backfill", "superseded"
-CHANGED, UNRECORDED = "changed", "unrecorded"
+CHANGED, UNRECORDED, FORGOTTEN = "changed", "unrecorded", "forgotten"
 NOT_DROPPED = frozenset((WAITING, IN_BACKFILL, SUPERSEDED, UNRECORDED, "paused", "ran_ahead"))
 
 by_time = attrgetter("nominal_ms")
@@ -50,13 +53,19 @@ by_time = attrgetter("nominal_ms")
 
 class Input(Struct, array_like=True, frozen=True, gc=False):
     """The intervals of another schedule that a run has used: those that overlap the time from
-    `from_ms` to `until_ms`. `step` is set if the run has waited for only that step."""
+    `from_ms` to `until_ms`. `step` is set if the run has waited for only that step, and
+    `event` if it has received that event."""
 
     schedule_id: str
     from_ms: int
     until_ms: int
     step: str = ""
     run_ids: tuple[int, ...] = ()
+    event: str = ""
+
+    @property
+    def key(self) -> tuple[str, str, str]:
+        return self.schedule_id, self.step, self.event
 
     def includes(self, schedule_id: str, interval: Interval) -> bool:
         overlaps = interval.begin_ms < self.until_ms and self.from_ms < interval.nominal_ms
@@ -163,6 +172,9 @@ class Ledger(Struct, array_like=True, gc=False):
     failures: int = 0
     last_failure: Interval | None = None
     max_active_runs: int = 0  # The overlap policy applies from this many runs on; 0: one.
+    # A pipeline's intervals that lacked the right data when they were trimmed, oldest first. Each
+    # stays here until a run of it succeeds or an operator skips it.
+    unsettled: tuple[Interval, ...] = ()
 
     def position(self, nominal_ms: int) -> int:
         """Return the number of intervals that end before this time."""
@@ -186,6 +198,11 @@ class Ledger(Struct, array_like=True, gc=False):
     def find(self, nominal_ms: int) -> Interval | None:
         found = self.covering(nominal_ms)
         return found if found is not None and found.nominal_ms == nominal_ms else None
+
+    def recorded_at(self, nominal_ms: int) -> Interval | None:
+        """Like `covering`, but also search the unsettled intervals."""
+        old = (each for each in self.unsettled if each.begin_ms < nominal_ms <= each.nominal_ms)
+        return self.covering(nominal_ms) or next(old, None)
 
     def zone_at(self, nominal_ms: int) -> str:
         """Return the time zone of the interval that ends or starts at this time, or ""."""
@@ -267,6 +284,27 @@ class Ledger(Struct, array_like=True, gc=False):
             if failure is None or (nominal_ms <= failure.nominal_ms) == self.depends_on_past:
                 self.last_failure = interval
 
+    def update_unsettled(self, interval: Interval) -> None:
+        """Let an interval beyond the capacity replace the unsettled time that it covers."""
+        new, kept = replace(interval), list[Interval]()
+        for old in self.unsettled:
+            if old.begin_ms < new.begin_ms:
+                kept.append(replace(old, nominal_ms=min(old.nominal_ms, new.begin_ms)))
+            if old.nominal_ms > new.nominal_ms:
+                is_cut = old.begin_ms < new.nominal_ms
+                kept.append(replace(old, start_ms=new.nominal_ms) if is_cut else old)
+            if old.begin_ms < new.nominal_ms and new.begin_ms < old.nominal_ms:
+                new.note(is_repair=True, succeeded_ms=old.first_success_ms)
+        if new.state == RUNNING or new.is_skippable:
+            kept.append(new)
+        kept.sort(key=by_time)
+        idle = [each for each in kept if each.state != RUNNING]
+        if new.is_skippable and len(idle) > UNSETTLED_MAX:  # A repair must not merge its own dates.
+            first, last = idle[0], idle[-UNSETTLED_MAX]
+            merged = Interval(last.nominal_ms, first.begin_ms, last.timezone, is_range=True)
+            kept[kept.index(first) : kept.index(last) + 1] = [replace(merged, reason=FORGOTTEN)]
+        self.unsettled = tuple(kept)
+
 
 class Ledgers:
     """The table of ledgers, by schedule id. A schedule gets its row when it first needs one."""
@@ -335,6 +373,8 @@ class Ledgers:
         capacity, intervals = self.capacity(state, ledger), ledger.intervals
         while len(intervals) > capacity:
             oldest = intervals.pop(0)
+            if ledger.keep and state.level >= LEVEL_14 and _ran_or_was_due(state, ledger, oldest):
+                ledger.update_unsettled(oldest)
             ledger.forgotten_ms = max(ledger.forgotten_ms, oldest.nominal_ms)
             ledger.forget(oldest)
         if ledger.unplanned:
@@ -364,7 +404,7 @@ class Ledgers:
         """Remove the intervals that have not ended yet. Their runs saw no complete data, so they
         stay only as unplanned runs."""
         for ledger in self.by_id.values():
-            for each in (*ledger.intervals, *ledger.unplanned):
+            for each in (*ledger.unsettled, *ledger.intervals, *ledger.unplanned):
                 each.started_ms = shift.correct_past(each.started_ms)
                 each.ended_ms = shift.correct_past(each.ended_ms)
                 if each.extra is not None:
@@ -376,6 +416,7 @@ class Ledgers:
             early = [each for each in ledger.intervals[at:] if each.run_id]
             del ledger.intervals[at:]
             ledger.unplanned = tuple(sorted((*ledger.unplanned, *early), key=by_time))
+            ledger.unsettled = tuple(e for e in ledger.unsettled if e.nominal_ms <= shift.to_ms)
             ledger.fresh_ms = shift.correct_past(ledger.fresh_ms)
             ledger.forgotten_ms = min(ledger.forgotten_ms, shift.to_ms)
             ledger.success_ms = min(ledger.success_ms, shift.to_ms)
@@ -393,9 +434,16 @@ class Ledgers:
         assert total == self._usage.total, "wrong count of intervals"
 
 
+def _ran_or_was_due(state: State, ledger: Ledger, interval: Interval) -> bool:
+    """Return False for an old interval that a backfill has only reserved."""
+    row = state.tables.schedules.get(ledger.schedule_id)
+    due_from_ms = max(ledger.forgotten_ms + 1, 0 if row is None else row.created_ms)
+    return interval.run_id > 0 or interval.nominal_ms >= due_from_ms
+
+
 def _size(ledger: Ledger) -> int:
     return len(ledger.intervals) + len(ledger.unplanned)
 
 
 def _bytes(ledgers: Sequence[Ledger]) -> int:
-    return ENCODED_BYTES * sum(map(_size, ledgers))
+    return ENCODED_BYTES * sum(_size(each) + len(each.unsettled) for each in ledgers)

@@ -190,6 +190,8 @@ def record_end(
         interval.is_workflow = run_id in state.tables.workflows.by_id
         interval.was_reopened = nominal_ms <= max(ledger.success_ms, row.created_ms)
         ledger.forget(interval)
+        if ledger.keep and state.level >= LEVEL_14:
+            _record_forgotten_end(ledger, interval, now_ms)
     interval.state, interval.ended_ms = outcome, now_ms
     if interval.kind == TRIGGERED:
         on_partial_run(state, ledger, nominal_ms)
@@ -200,6 +202,15 @@ def record_end(
         ledger.fresh_ms = now_ms
     elif nominal_ms >= row.created_ms:
         ledger.fresh_ms = max(ledger.fresh_ms, nominal_ms)
+
+
+def _record_forgotten_end(ledger: Ledger, run: Interval, now_ms: int) -> None:
+    """Record the end of a run whose interval is beyond the ledger's capacity."""
+    old = ledger.recorded_at(run.nominal_ms)
+    if old is None and run.nominal_ms <= ledger.forgotten_ms:
+        ledger.update_unsettled(replace(run, ended_ms=now_ms))
+    elif old is not None and old.run_id == run.run_id:
+        ledger.update_unsettled(replace(old, state=run.state, ended_ms=now_ms))
 
 
 def _is_current(row: ScheduleRow, interval: Interval, now_ms: int) -> bool:

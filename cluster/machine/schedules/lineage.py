@@ -2,8 +2,8 @@
 
 A run *uses* the upstream intervals that its sensors and events have waited for, and with
 `depends_on_past` also the previous interval. When an interval is repeated, the dates that used it
-become *stale*, and so do the dates that used those. Its kept events are withdrawn, so that they
-release nobody early.
+become *stale*, and so do the dates that used those. In a named application, its kept events are
+withdrawn, so that they release nobody early.
 
 Invariant: a date stops being stale only when its run starts again from its first step. A rerun from
 a later step could keep results that came from the old data.
@@ -18,15 +18,17 @@ from msgspec.structs import replace
 
 from cluster.machine.base.feature_levels import LEVEL_14
 from cluster.machine.jobs.lifecycle import COMPLETED, RUNNING, SKIPPED
-from cluster.machine.published_event_table import PREFIX, Event
+from cluster.machine.published_event_table import PREFIX, Event, EventOrigin
 from cluster.machine.schedules.ledger import (
     INPUT_RUNS_MAX,
     INPUTS_MAX,
+    SAME_DATE_MS,
     TRIGGERED,
     Input,
     Interval,
     Ledger,
 )
+from quorate.wire.compatibility import PARTIAL_EVENTS, WITHDRAWN_EVENTS
 from quorate.wire.schedule_logical_time import LogicalTime
 
 if TYPE_CHECKING:
@@ -59,10 +61,12 @@ def record_input(state: State, date: Date, new: Input) -> bool:
     ledger, interval = date
     upstream = state.tables.ledgers.by_id.get(new.schedule_id)
     used = upstream.overlapping(new.from_ms, new.until_ms) if upstream is not None else []
-    inputs = {(each.schedule_id, each.step): each for each in interval.facts.inputs}
-    old = inputs.get((new.schedule_id, new.step), new)
+    inputs = {each.key: each for each in interval.facts.inputs}
+    if len(inputs) >= INPUTS_MAX // 2 and new.key not in inputs:
+        new = replace(new, event="")  # Further events share one input for each schedule.
+    old = inputs.get(new.key, new)
     run_ids = {*old.run_ids, *(each.run_id for each in used if each.run_id)}
-    inputs[new.schedule_id, new.step] = replace(
+    inputs[new.key] = replace(
         new,
         from_ms=min(old.from_ms, new.from_ms),
         until_ms=max(old.until_ms, new.until_ms),
@@ -99,12 +103,18 @@ def record_received_event(state: State, flow: Workflow, event: Event) -> None:
     """Record that a scheduled workflow has received an event, if another run has sent it."""
     if event.origin is None or (date := date_of_workflow(state, flow)) is None:
         return
-    upstream = state.tables.ledgers.by_id.get(event.origin.schedule_id)
-    sender = upstream.find(event.origin.nominal_ms) if upstream is not None else None
-    if upstream is None or sender is None or sender is date[1]:
+    origin = event.origin
+    if (upstream := state.tables.ledgers.by_id.get(origin.schedule_id)) is None:
         return
-    record_input(state, date, Input(upstream.schedule_id, sender.begin_ms, sender.nominal_ms))
-    if sender.state == RUNNING and sender.facts.reopened_ms > event.sent_ms:
+    sender = upstream.find(origin.nominal_ms)
+    if origin.is_partial:
+        sender = Interval(origin.nominal_ms, 0, date[1].timezone)
+    if sender is None or sender is date[1]:
+        return
+    used = Input(upstream.schedule_id, sender.begin_ms, sender.nominal_ms, event=event.name)
+    record_input(state, date, used)
+    began_ms = max(sender.started_ms, sender.facts.reopened_ms)
+    if origin.is_partial or (sender.state == RUNNING and began_ms > event.sent_ms):
         _mark_stale(state, [date], _time_of(upstream, sender))
 
 
@@ -193,10 +203,15 @@ def on_step_reset(state: State, flow: Workflow, step_index: int) -> None:
 
 
 def overwritten_by(ledger: Ledger, triggered_ms: int) -> list[Interval]:
-    """Return the intervals whose data a run that was triggered at this time may overwrite: the one
-    before it if that has the same date or has run since, and the one that contains it."""
+    """Return the intervals whose data a run that was triggered at this time may overwrite: an
+    earlier one with the same date, the one before it if that has run since, and the one that
+    contains it."""
     at = ledger.position(triggered_ms)
-    return [
+    earlier = ledger.intervals[ledger.position(triggered_ms - SAME_DATE_MS) : max(at - 1, 0)]
+    same_date = [
+        each for each in earlier if each.run_id and triggered_ms <= each.facts.triggered_ms
+    ]
+    return same_date + [
         each
         for each in ledger.intervals[max(at - 1, 0) : at + 1]
         if each.run_id and each.begin_ms < triggered_ms
@@ -216,10 +231,20 @@ def on_partial_run(state: State, ledger: Ledger, triggered_ms: int) -> None:
 # -- events ----------------------------------------------------------------------------------------
 
 
+def may_release(state: State, flow: Workflow, origin: EventOrigin | None) -> bool:
+    """Return whether an event ends a wait of this workflow. A date needs a complete run's event."""
+    if origin is None or not origin.is_partial or date_of_workflow(state, flow) is None:
+        return True
+    mode = state.tables.applications.mode_of_schedule(origin.schedule_id)
+    return not PARTIAL_EVENTS.applies_to(mode)
+
+
 def withdraw_events(
     state: State, schedule_id: str, nominal_ms: int, step_id: str | None = None
 ) -> None:
     """Drop the kept events that a date has sent, or only those of one step."""
+    if not WITHDRAWN_EVENTS.applies_to(state.tables.applications.mode_of_schedule(schedule_id)):
+        return
     events = state.tables.events
     for event in events.sent_by(schedule_id, nominal_ms):
         if event.origin is not None and step_id in (None, event.origin.step):

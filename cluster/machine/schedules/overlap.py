@@ -34,6 +34,7 @@ from cluster.machine.schedules.run_outcome_tracking import (
     created_ms_of,
     on_run_ended,
     overlapping_runs,
+    overlaps_only_manual_runs,
     run_nominal_ms,
 )
 from cluster.machine.state import State
@@ -42,6 +43,7 @@ from cluster.machine.time.replicated_timers import BACKFILL, STOP
 from cluster.machine.workflows.advancing import start_rerun
 from cluster.machine.workflows.commands import CancelWorkflow
 from cluster.machine.workflows.submit_pause_cancel_retry import cancel_workflow
+from quorate.wire.compatibility import MANUAL_OVERLAPS
 
 CATCHUP_RUNS_MAX = 10
 LATE_MAX = 1_000
@@ -256,7 +258,16 @@ def offer_planned(state: State, row: ScheduleRow, nominal_ms: int, effects: Effe
     if row.overlap == "allow_all" or not overlapping_runs(state, row):
         return launch(state, row, nominal_ms, effects, "launched")
     queue = ensure_waiting(row).buffer
-    return POLICIES[row.overlap](state, Offer(row, "launched", nominal_ms, queue), effects)
+    policy = _buffer_all if _is_spared(state, row) else POLICIES[row.overlap]
+    return policy(state, Offer(row, "launched", nominal_ms, queue), effects)
+
+
+def _is_spared(state: State, row: ScheduleRow) -> bool:
+    """Return whether a planned run waits, although its overlap policy might drop it. It does not
+    start beside a triggered run, which may write the same date."""
+    mode = state.tables.applications.mode_of_schedule(row.id)
+    may_drop = row.overlap in ("skip", "buffer_one")
+    return may_drop and MANUAL_OVERLAPS.applies_to(mode) and overlaps_only_manual_runs(state, row)
 
 
 def _offer_in_order(state: State, row: ScheduleRow, nominal_ms: int, effects: Effects) -> int:

@@ -96,7 +96,7 @@ RESOURCE_TYPE = ResourceType(
         LEVEL_14: (
             *(OutdatedRuns, UpdateRuns, NoteInput, SkipIntervals),
             *("Interval.extra", "Ledger.max_active_runs", "PutPipelineSchedule.max_active_runs"),
-            "TriggerDatedSchedule.overwrites_ms",
+            *("TriggerDatedSchedule.overwrites_ms", "Ledger.unsettled"),
         ),
     },
     counts_as="schedules",

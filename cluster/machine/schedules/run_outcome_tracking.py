@@ -13,7 +13,7 @@ from cluster.machine.jobs.dead_letters import delete_dead_letter
 from cluster.machine.jobs.ending.outcome_json_for_dependents import JobEnd, encode_outcome
 from cluster.machine.jobs.links.dependencies_and_callbacks import start_callback
 from cluster.machine.jobs.links.notify_dependents_of_job_end import notify_purged
-from cluster.machine.schedules.ledger import MISSING, UNRECORDED, Ledger
+from cluster.machine.schedules.ledger import MISSING, TRIGGERED, UNRECORDED, Ledger
 from cluster.machine.schedules.ledger_updates import record_end, record_reopening, stored_ledger
 from cluster.machine.schedules.lineage import date_of_workflow, outdate_users
 from cluster.machine.schedules.recent_history import record_outcome
@@ -40,6 +40,21 @@ def overlapping_runs(state: State, row: ScheduleRow) -> Collection[int]:
     if exempt_runs:
         runs = set(runs).difference(*exempt_runs)
     return () if ledger is not None and len(runs) < ledger.max_active_runs else runs
+
+
+def overlaps_only_manual_runs(state: State, row: ScheduleRow) -> bool:
+    """Return whether a pipeline would have room without its triggered and backfilled runs."""
+    ledger = state.tables.ledgers.by_id.get(row.id)
+    if ledger is None or not ledger.keep:
+        return False
+    runs = (
+        ledger.find_run(run_id, run_nominal_ms(state, run_id))
+        for run_id in overlapping_runs(state, row)
+    )
+    planned = sum(
+        run is not None and not (run.kind == TRIGGERED or run.backfill_id) for run in runs
+    )
+    return planned < max(ledger.max_active_runs, 1)
 
 
 def _is_repair(state: State, ledger: Ledger | None, run_id: int) -> bool:
@@ -176,7 +191,7 @@ def catch_up_after_deletion(
                 run_id, workflows[run_id].state if run_id in workflows else lifecycle.CANCELLED
             )
     if ledger is not None:
-        for each in (*ledger.intervals, *ledger.unplanned):
+        for each in (*ledger.unsettled, *ledger.intervals, *ledger.unplanned):
             if (workflow := workflows.get(each.run_id)) is not None:
                 each.state, each.ended_ms = workflow.state, workflow.ended_ms
             elif each.run_id in active:

@@ -25,8 +25,14 @@ from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
     keep_until_expiry,
 )
 from cluster.machine.published_event_table import PREFIX as EVENT
-from cluster.machine.published_event_table import Event, MakeRoomForEvent, PublishEvent, SendEvent
-from cluster.machine.schedules.lineage import record_received_event
+from cluster.machine.published_event_table import (
+    Event,
+    EventOrigin,
+    MakeRoomForEvent,
+    PublishEvent,
+    SendEvent,
+)
+from cluster.machine.schedules.lineage import may_release, record_received_event
 from cluster.machine.state import State
 from cluster.machine.workflows import handled_events
 from cluster.machine.workflows.advancing import advance
@@ -48,7 +54,8 @@ OUTAGE_GRACE_MS = 60_000  # extra time for an event to arrive after an outage
 @reduces(SendEvent)
 def send_event(state: State, command: SendEvent, effects: Effects) -> Yielding[Result]:
     if command.ttl_ms or state.level < LEVEL_10:
-        rejection = yield from _make_room(state, command.name, len(command.payload))
+        origin = _origin(command)
+        rejection = yield from _make_room(state, command.name, len(command.payload), origin)
         if rejection is not None:
             return rejection
     return (yield from _deliver(state, command, effects))
@@ -99,11 +106,14 @@ def has_room(state: State, name: str, payload_bytes: int) -> bool:
     )
 
 
-def _make_room(state: State, name: str, payload_bytes: int) -> Yielding[Rejected | None]:
+def _make_room(
+    state: State, name: str, payload_bytes: int, origin: EventOrigin | None = None
+) -> Yielding[Rejected | None]:
     fits = state.tables.events.has_room(state, name, payload_bytes)
     if state.level < LEVEL_12:
         return None if fits else Rejected.FULL
-    is_kept = fits or not _receivers(state, name)[1]  # an event that a step consumes is not kept
+    # An event that a step consumes is not kept.
+    is_kept = fits or not _receivers(state, name, origin)[1]
     evictions = 0
     while True:
         rejection: Rejected | None = Rejected.FULL
@@ -116,11 +126,15 @@ def _make_room(state: State, name: str, payload_bytes: int) -> Yielding[Rejected
             yield
 
 
+def _origin(command: SendEvent) -> EventOrigin | None:
+    return command.origin if isinstance(command, PublishEvent) else None
+
+
 def _deliver(state: State, command: SendEvent, effects: Effects) -> Yielding[Result]:
     events, name = state.tables.events, command.name
-    origin = command.origin if isinstance(command, PublishEvent) else None
+    origin = _origin(command)
     row = Event(name, command.payload, state.now_ms, state.now_ms + command.ttl_ms, origin)
-    waiting, is_consumed = _receivers(state, name)
+    waiting, is_consumed = _receivers(state, name, origin)
     if is_consumed:
         events.drop(name)
     elif command.ttl_ms:
@@ -150,12 +164,16 @@ def _deliver(state: State, command: SendEvent, effects: Effects) -> Yielding[Res
     return EventDelivered(len(waiting) + delivered, row.expires_ms)
 
 
-def _receivers(state: State, name: str) -> tuple[list[tuple[int, int]], bool]:
+def _receivers(
+    state: State, name: str, origin: EventOrigin | None = None
+) -> tuple[list[tuple[int, int]], bool]:
     """Return the steps that an event reaches, and whether one of them consumes it. Among the
     consuming steps, only the one that has waited longest gets the event."""
     by_id, receivers, consumers = state.tables.workflows.by_id, [], []
     for workflow_id, step_index in state.tables.workflows.waiting_for(name):
         flow = by_id[workflow_id]
+        if not may_release(state, flow, origin):
+            continue
         wait = flow.plans[step_index].wait
         if wait is not None and wait.takes:
             consumers.append((flow.steps[step_index].started_ms, workflow_id, step_index))

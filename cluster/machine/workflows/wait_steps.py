@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from cluster.machine.feature_level_support import LEVEL_9
 from cluster.machine.jobs import lifecycle
-from cluster.machine.schedules.lineage import record_received_event
+from cluster.machine.schedules.lineage import may_release, record_received_event
 from cluster.machine.state import State
 from cluster.machine.workflows.step_ending import NULL, TIMEOUT_REASON, complete_step, end_step
 from cluster.machine.workflows.table import PAUSE_INDEX, WAIT_TIMER_PREFIX, Workflow, wait_timer_key
@@ -16,7 +16,11 @@ def begin_waiting(state: State, flow: Workflow, step_index: int) -> None:
     wait, step = flow.plans[step_index].wait, flow.steps[step_index]
     assert wait is not None
     event = state.tables.events.by_name.get(wait.event) if wait.event else None
-    if event is not None and event.expires_ms > state.now_ms:
+    if (
+        event is not None
+        and event.expires_ms > state.now_ms
+        and may_release(state, flow, event.origin)
+    ):
         if wait.takes:
             state.tables.events.drop(event.name)
         record_received_event(state, flow, event)

@@ -94,7 +94,9 @@ def add(verbs: Subparsers) -> None:
         help="repeat the stale dates of this schedule and of those downstream; needs no dates",
     )
     rerun.add_argument(
-        "--max-parallel", type=int, help="the maximum number of runs at a time (default: 10)"
+        "--max-parallel",
+        type=int,
+        help="the maximum number of runs at a time (default: max_active_runs, or else 10)",
     )
     skip = add_client_command(
         verbs, "skip", run_skip, "accept failed, missing or stale dates, so that they are not late"

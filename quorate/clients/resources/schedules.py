@@ -16,7 +16,6 @@ from ...wire.base import Page
 from ...wire.compatibility import BACKFILL_TIMING, MISSING_DATES, UNCHANGED, Mode
 from ...wire.jobs import JobView
 from ...wire.schedules import (
-    PARALLEL_DEFAULT,
     Backfill,
     BackfillOrder,
     BackfillProgress,
@@ -278,7 +277,7 @@ class Schedules(Resource[ScheduleView]):
         only_failed: bool = False,
         ignore_missing: bool = False,
         dry_run: bool = False,
-        max_parallel: int = PARALLEL_DEFAULT,
+        max_parallel: int | None = None,
         graph: Literal["original", "current"] | None = None,
     ) -> RerunAnswer:
         """Clears steps in the workflows of a range of dates, so that they run again. The range is
@@ -287,7 +286,8 @@ class Schedules(Resource[ScheduleView]):
         Args:
             ignore_missing: Leaves out the runs that are no longer kept or lack the steps, instead
                 of refusing the whole range.
-            max_parallel: The maximum number of runs that run again at a time, oldest first.
+            max_parallel: The maximum number of runs that run again at a time, oldest first. The
+                default is the schedule's `max_active_runs`, or else 10.
         """
         body = RerunDatesRequest(
             [*steps], downstream, only_failed, ignore_missing, dry_run, graph,

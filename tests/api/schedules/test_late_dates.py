@@ -1,11 +1,15 @@
 """Alerts and the overview count late dates, and no repair or manual run costs another date."""
 
+from unittest.mock import Mock
+
 import pytest
 from backfill_helpers import DAYS, JOB, ONE_STEP, backfill
 from ledger_helpers import at_seven, dates_of, failures, items, later, night, own
 from schedule_helpers import X, complete, copy_of, day, fail, fire, store, take
 
+from cluster.actors.alerts.evaluator import AlertEvaluator
 from cluster.machine.invariants import check_invariants
+from cluster.machine.schedules import ledger
 from quorate.wire.cluster import STRICT_HEADER, WARNINGS_HEADER
 
 PIPELINE_OF_JOBS = {**JOB, "keep_runs": 100}
@@ -244,3 +248,100 @@ async def test_level_13_stores_nothing_new(api, worker):
         await complete(api, worker, *await take(worker))
     assert not any(each.extra for each in api.node.raft.state.tables.ledgers.by_id["x"].intervals)
     assert (await api("POST", f"{X}/skip", dates_of(jobs[0]))).json["code"] == "feature_level"
+
+
+@pytest.mark.parametrize(
+    "change", [{"timezone": "America/Los_Angeles"}, {"schedule": "30 0,12 * * *"}], ids=str
+)
+async def test_a_partial_run_finds_its_date_after_a_change_of_the_timing(api, worker, change):
+    await store(api, ONE_STEP)
+    own(api)
+    jobs = [await night(api, worker) for _ in range(2)]
+    later(api, 2)
+    await api("PATCH", X, change)
+    overwritten = day(jobs[0] if "timezone" in change else jobs[1])
+    assert overwritten in (await api("POST", f"{X}/trigger")).json["detail"]
+    answer = await api("POST", f"{X}/trigger", {"allow_partial": True})
+    assert answer.json["last_complete"]["date"] == day(jobs[1])
+    assert [each["date"] for each in await items(api, "&status=partial")] == [overwritten]
+
+
+@both_kinds
+@pytest.mark.parametrize("way", ["backfill", "replay", "skip"])
+async def test_a_failure_counts_after_the_ledger_has_dropped_it(api, worker, definition, way):
+    await store(api, definition, keep_runs=2)
+    own(api)
+    job = await night(api, worker, fail)
+    for _ in range(3):
+        await night(api, worker)
+    later(api, 8)
+    assert failures(api).value == 1
+    assert day(job) in at_seven(api).text
+    assert [each["date"] for each in await items(api, "&status=late")] == [day(job)]
+    if way == "skip":
+        assert (await api("POST", f"{X}/skip", dates_of(job))).json["dates"] == [day(job)]
+    for end in () if way == "skip" else (fail, complete):
+        if way == "backfill":
+            await api("POST", f"{X}/backfill", dates_of(job))
+        else:
+            await api("POST", "/v1/dlq/replay", {"all": True})
+        assert failures(api).value == 1
+        await end(api, worker, *await take(worker))
+    assert not (failures(api).value or at_seven(api).value or await overview(api))
+
+
+async def test_too_many_dropped_failures_become_a_range(api, worker, monkeypatch):
+    monkeypatch.setattr(ledger, "UNSETTLED_MAX", 2)
+    await store(api, ONE_STEP, keep_runs=1)
+    own(api)
+    jobs = [await night(api, worker, fail) for _ in range(4)]
+    await night(api, worker)
+    assert [each["is_range"] for each in await items(api, "&status=late")] == [True, False]
+    await api("POST", f"{X}/skip", dates_of(jobs[3]))
+    assert "skip all" in (await api("POST", f"{X}/skip", dates_of(jobs[2]))).json["detail"]
+    await backfill(api, worker, dates_of(jobs[0], jobs[2]))
+    assert not failures(api).value
+
+
+@pytest.mark.parametrize("is_named", [False, True])
+@pytest.mark.parametrize("verb", ["trigger", "backfill"])
+async def test_tonights_run_waits_for_a_manual_run(api, worker, verb, is_named):
+    await store(api, ONE_STEP)
+    if is_named:
+        own(api)
+    job = await night(api, worker, fail)
+    later(api, 23)
+    body = {**dates_of(job), "overlap": "buffer_all"} if verb == "backfill" else {}
+    assert (await api("POST", f"{X}/{verb}", body)).status == 201
+    await fire(api)
+    await complete(api, worker, *await take(worker))
+    tonight = (await api.get(f"{X}/dates"))["items"][0]
+    assert (tonight["reason"] or tonight["status"]) == ("running" if is_named else "overlap")
+
+
+async def test_a_rerun_keeps_to_max_active_runs(api, worker):
+    await store(api, ONE_STEP, max_active_runs=2)
+    jobs = [await night(api, worker) for _ in range(3)]
+    await api("POST", f"{X}/rerun", dates_of(jobs[0], jobs[2]))
+    assert len(api.node.raft.state.tables.jobs) == 2
+
+
+async def test_an_open_incident_names_the_current_cause(api, worker):
+    async def incident():
+        await evaluator.evaluate()
+        (row,) = node.raft.state.tables.incidents.rows()
+        return row
+
+    node = api.node
+    evaluator = AlertEvaluator(node.raft, node.proposer, node.wall, node.ready_queues, Mock())
+    await store(api, ONE_STEP)
+    own(api)
+    await api("PUT", "/v1/alerts/late", {"watch": "failures", "limit": 1, "schedule": "x"})
+    first, second = [await night(api, worker, fail) for _ in range(2)]
+    later(api, 1)
+    before = await incident()
+    assert day(second) in before.text
+    await backfill(api, worker, dates_of(second))
+    after = await incident()
+    assert day(first) in after.text
+    assert (after.id, after.moves, after.notified_ms) == (before.id, 1, before.notified_ms)

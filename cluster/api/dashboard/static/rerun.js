@@ -153,7 +153,8 @@ function Cleared({ data: { runs, warnings, graph }, timezone }) {
  * are the ids to choose from, and `step`, `from` and `to` are the initial choice. */
 export function Rerun({ workflow, schedule, steps, step = "", from = "", to = from, close }) {
   const [fields, set] = useState({
-    scope: workflow ? "run" : "dates", steps: step, graph: "", from, to, max_parallel: "10", downstream: true, only_failed: false, ignore_missing: false,
+    scope: workflow ? "run" : "dates", steps: step, graph: "", from, to, max_parallel: String(schedule?.max_active_runs || 10),
+    downstream: true, only_failed: false, ignore_missing: false,
   });
   const isRange = fields.scope === "dates";
   const path = `${isRange ? schedulePath(schedule.id) : workflowPath(workflow.id)}/rerun`;
