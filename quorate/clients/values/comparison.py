@@ -28,7 +28,7 @@ from .type_structure import (
     origin_of,
 )
 
-SCALARS = frozenset((str, int, float, bool, NoneType))
+SCALARS: frozenset[type] = frozenset((str, int, float, bool, NoneType))
 _STR = frozenset((str,))
 _CONTAINERS = frozenset((list, dict))
 _JSON_TYPES = SCALARS | _CONTAINERS

@@ -142,8 +142,11 @@ def fail_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) 
         _requeue(state, job, state.now_ms, effects)
         return
     job.failures += 1
-    is_lost_for_good = failure.outcome == "lost" and not failure.retry_at_ms
-    if is_lost_for_good and clean_up_before(state, job, failure.error_type, failure.error_message):
+    if (
+        failure.outcome == "lost"
+        and not failure.retry_at_ms
+        and clean_up_before(state, job, failure.error_type, failure.error_message)
+    ):
         _requeue(state, job, state.now_ms, effects)
         return
     retry_at_ms = failure.retry_at_ms and max(failure.retry_at_ms, state.now_ms)
