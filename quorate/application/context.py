@@ -80,6 +80,8 @@ class Port(Protocol):
 class ProcessWaker(Protocol):
     """The interface through which the worker wakes a durable function in a pool process."""
 
+    has_ended_before_calls: bool  # The function has returned or raised without a durable call.
+
     def poll(self) -> None:
         """Tells the process to check whether one of its waits is over."""
 

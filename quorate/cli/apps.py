@@ -187,10 +187,22 @@ def _plan_lines(plan: DeployPlanView) -> Iterator[str]:
         yield ""
         yield "Stored work that would suffer:"
         yield from (f"  ! {_affected_text(each)}" for each in plan.affected)
+    if plan.unchecked:
+        yield ""
+        yield "Functions that could not be replayed to their end, and may still stop:"
+        yield from (f"  ? {_affected_text(each)}" for each in plan.unchecked)
     for note in plan.notes:
         yield f"\nNote: {note}."
-    verdict = "Some stored work would suffer." if plan.affected else "No stored work would suffer."
-    yield f"\n{format_count(len(plan.changes), 'change')}. {verdict} Nothing was changed."
+    yield f"\n{format_count(len(plan.changes), 'change')}. {_verdict(plan)} Nothing was changed."
+
+
+def _verdict(plan: DeployPlanView) -> str:
+    if plan.affected:
+        return "Some stored work would suffer."
+    if count := sum(len(each.ids) for each in plan.unchecked):
+        jobs = format_count(count, "job")
+        return f"The outcome is unknown for {jobs}: keep an old worker during the rollout."
+    return "No stored work would suffer."
 
 
 def _change_lines(change: PlannedChangeView) -> Iterator[str]:

@@ -123,6 +123,11 @@ class ProcessStepRelay:
         self._process = process
         self._store: Store | None = None  # created at the first step
         self._request_tasks: set[asyncio.Task[None]] = set()
+        self.has_ended_before_calls = False
+
+    def note_end(self) -> None:
+        """Notes that the function has ended. If it has read no steps, the worker checks them."""
+        self.has_ended_before_calls = self._store is None and not self._request_tasks
 
     def poll(self) -> None:
         """Tells the process that one of its waits may have ended."""

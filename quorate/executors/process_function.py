@@ -147,6 +147,7 @@ class ProcessFunction(Executor):
             while True:
                 message = await process.read()
                 if isinstance(message, wire.Ended):
+                    steps.note_end()
                     return message
                 if isinstance(message, wire.TimeoutStack):
                     timeout_stacks += [message.text] if message.text else []

@@ -6,7 +6,6 @@ whether the arguments of a job fit, and whether a durable function resumes, so t
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -47,6 +46,7 @@ class _Job(Struct, frozen=True, gc=False):
     attempt: int = 0
     failures: int = 0
     max_retries: int = 0
+    reason: str | None = None
 
 
 async def plan_deploy(
@@ -58,9 +58,9 @@ async def plan_deploy(
     timeout: Duration = 30,
     on_progress: Callable[[int], None] = lambda jobs: None,
 ) -> DeployPlanView:
-    """Returns the plan, whose `affected` lists all stored work that would suffer. `on_progress`
-    gets the number of jobs that have been checked. Raises QuorateError if the cluster would refuse
-    the version."""
+    """Returns the plan, whose `affected` lists all stored work that would suffer, and `unchecked`
+    the functions whose outcome is unknown. `on_progress` gets the number of jobs that have been
+    checked. Raises QuorateError if the cluster would refuse the version."""
     plan = await client.apps._plan(app.name, VersionRequest(manifest_of(app, release), [*queues]))
     lanes = {(each.queue, each.task): each for each in plan.lanes}
     sees_payloads = await _sees_payloads(client)
@@ -76,32 +76,39 @@ async def plan_deploy(
             lane_problem = None if job.job_id in moving else lane.problem
             if problem := lane_problem or _argument_problem(task, lane, job, sees_payloads):
                 _note(found, job, problem)
-            elif task is not None and job.attempt and task.signature().context is not None:
+            elif task is not None and _may_have_steps(task, job, sees_payloads):
                 functions.append(_view(job))
         on_progress(len(seen) - len(plan.following_job_ids))
-    changing = Counter[tuple[str, str]]()
+    changing: dict[tuple[str, str, str], list[str]] = {}
     if functions and not sees_payloads:
         problem = "this API key may not see payloads, so they could not be replayed"
         for each in functions:
             found.setdefault(("function", each.name, problem), []).append(each.job_id)
     else:
         for replay in await replay_these(app, client, functions, timeout):
-            if replay.verdict == "changes":
-                changing[replay.name, replay.detail] += 1
-            elif replay.verdict != "resumes":
-                found.setdefault(("function", replay.name, replay.detail), []).append(replay.job_id)
-    notes = [*plan.notes]
-    for (name, detail), count in changing.items():
-        notes.append(f"{name} {detail}, so its replay could not be finished (jobs: {count:,})")
-    affected = [AffectedWorkView(*key, sorted(ids, key=int)) for key, ids in found.items()]
+            if replay.verdict != "resumes":
+                group = changing if replay.verdict == "changes" else found
+                group.setdefault(("function", replay.name, replay.detail), []).append(replay.job_id)
     return replace(
         plan,
-        affected=[*affected, *plan.affected],
-        notes=notes,
+        affected=[*_views_of(found), *plan.affected],
+        unchecked=_views_of(changing),
         lanes=[],
         following_job_ids=[],
         moving_job_ids=[],
     )
+
+
+def _views_of(found: dict[tuple[str, str, str], list[str]]) -> list[AffectedWorkView]:
+    return [AffectedWorkView(*key, sorted(ids, key=int)) for key, ids in found.items()]
+
+
+def _may_have_steps(task: Task[Any], job: _Job, sees_payloads: bool) -> bool:
+    """The old code may have had a `ctx` parameter that the new code lacks. A key that cannot
+    replay such a job can only tell whether it sleeps."""
+    if not job.attempt:
+        return False
+    return sees_payloads or task.signature().context is not None or job.reason == "waiting"
 
 
 async def _sees_payloads(client: Client) -> bool:

@@ -102,8 +102,8 @@ class JournalCopy(MemoryStepStore):
         example because one of its tasks awaits an `asyncio.Event`."""
         deadline = self.time() + seconds
         while not (await asyncio.wait([self.verdict], timeout=WATCH_SECONDS))[0]:
-            function = self._stub.function() if self._stub.has_steps else None
-            if function is not None and {call.state for call in function.open} == {"waiting"}:
+            function = self._stub.function()
+            if {call.state for call in function.open} == {"waiting"}:
                 may_go_on = function.is_busy or function.scope.timers
                 if not (function.sequencer.is_settling or (may_go_on and self._unreached())):
                     self._on_idle()
@@ -141,6 +141,10 @@ class JournalCopy(MemoryStepStore):
             self.decide("stops", f"raises {type_name(error)}: {exception_message(error)}")
         self._conclude("ends")
 
+    def is_value(self, key: bytes) -> bool:
+        """Whether the open call is one without an effect, such as `ctx.uuid()`."""
+        return any(call.key == key and call.kind == "value" for call in self._stub.function().open)
+
     def on_unknown_result(self, key: bytes) -> None:
         self.decide("changes", f"starts the new step {names.format_key(key)!r} {self._unreached()}")
 
@@ -158,10 +162,7 @@ class JournalCopy(MemoryStepStore):
     def _unreached(self) -> str:
         """Describes the saved work that the function has not come to, or returns ""."""
         function = self._stub.function()
-        if not function.has_read_journal:
-            unreached = [record.name for record in self._journal.items]
-        else:
-            unreached = [*(record.name for record in function.rule.unreached()), *self._abandoned]
+        unreached = [*(record.name for record in function.rule.unreached()), *self._abandoned]
         texts = [repr(name_text(name)) for name in unreached]
         more = ", ..." if len(texts) > NAMES_SHOWN_MAX else ""
         return f"before it reaches {', '.join(texts[:NAMES_SHOWN_MAX])}{more}" if texts else ""
@@ -174,17 +175,20 @@ class JournalCopy(MemoryStepStore):
 
 class UnrunSteps(StepScript):
     """Stands in for the steps that the code has declared as added. The replay can go on past such a
-    step only if its annotation says that it has no result."""
+    step only if it has no effect, or its annotation says that it has no result."""
 
     def __init__(self, store: JournalCopy) -> None:
         super().__init__({}, {})
         self._store = store
 
     def call_of(self, key: bytes, call: Call, returns: Any) -> Call:
-        async def leave_out() -> None:
+        async def leave_out() -> Any:
+            if self._store.is_value(key):
+                return await call()
             if returns not in (None, type(None)):
                 self._store.on_unknown_result(key)
                 await asyncio.Future()
+            return None
 
         return leave_out
 
@@ -297,6 +301,11 @@ async def _replay(
         journal = replace(journal, release_since=None)
     store = stub.recorder.store = JournalCopy(journal, stub)
     stub.recorder.script = UnrunSteps(store)
+    stub.recorder.running_task = task
+    try:
+        await stub.function().prepare_replay(reads_journal=True)
+    except ReplayDiverged as error:
+        return "stops", exception_message(error)
     attempt = asyncio.create_task(run_attempt(task, payload, stub))
     attempt.add_done_callback(
         lambda _: store.on_end(None if attempt.cancelled() else attempt.exception())

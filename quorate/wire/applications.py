@@ -191,6 +191,7 @@ class DeployPlanView(Answer):
     Only the code can check the arguments of jobs, so a node lists the `lanes` to look at, and the
     scheduled jobs that need no check because they will follow their schedule. The jobs in
     `moving_job_ids` keep their arguments and saved steps, and move to their schedule's queue.
+    `unchecked` has the durable functions whose replay could not be followed to its end.
     """
 
     application: str
@@ -199,6 +200,7 @@ class DeployPlanView(Answer):
     current: str | None = None
     changes: list[PlannedChangeView] = []
     affected: list[AffectedWorkView] = []
+    unchecked: list[AffectedWorkView] = []
     notes: list[str] = []
     lanes: list[PlannedLaneView] = []
     following_job_ids: list[str] = []

@@ -24,12 +24,15 @@ ABANDONED = "(abandoned)"  # The code has changed or removed this wait.
 RENAMED = "(renamed)"  # The call begins under a new name.
 SKIPPED = "(skipped)"  # After a repair, the function has gone on without this saved work.
 REFUSED = "(refused)"  # The call's result did not fit its type, and the code got that error.
+ADDED = "(added)"  # The call begins before saved work, so a replay need not reach it.
+NO_PARAMETER = "(no parameter)"  # The function gets its context from `current()`.
 # Only earlier releases save these two, in place of TIMERS.
 TIMED_OUT = "(still waiting)"  # A timer expired, but the call went on.
 BEGAN_AFTER_TIMER = "(began after a timer)"  # An unknown timer or I/O has caused the call.
 DECISIONS = (
     CUT_OFF, TIMERS, NOT_PATCHED, HAS_UNDO, IN_HANDLER, NUMBERED, CLEANED_UP, JOB_CANCELLED,
-    TOOK_OVER, ABANDONED, RENAMED, SKIPPED, REFUSED, TIMED_OUT, BEGAN_AFTER_TIMER,
+    TOOK_OVER, ABANDONED, RENAMED, SKIPPED, REFUSED, ADDED, NO_PARAMETER, TIMED_OUT,
+    BEGAN_AFTER_TIMER,
 )  # fmt: skip
 
 

@@ -235,9 +235,10 @@ class AttemptTasks(JobPort):
         """Fetches what the job needs before it starts, and returns its payload."""
         payload = run.payload
         try:
-            if run.has_steps and isinstance(run.definition.executor, AsyncFunction):
-                # Otherwise the function's own timers would run while its steps are fetched.
-                await run.context().function().read_journal()
+            if run.has_steps:
+                # The timers of an async function must not run while its steps are fetched.
+                is_async = isinstance(run.definition.executor, AsyncFunction)
+                await run.context().function().prepare_replay(reads_journal=is_async)
             if run.definition.has_references:
                 payload, run.origin = split_traceparent(payload)
                 if self.resolve_references is not None:

@@ -140,7 +140,8 @@ class ChangedWaits:
     async def abandon_unreached(self) -> None:
         """Abandons the waits for events and messages, before the function is suspended or ends."""
         for record in self._unreached():
-            if _kind_of(record) in CONSUMERS or self._journal.is_accepted(record):
+            is_added = names.read(record.name) in self._journal.added
+            if _kind_of(record) in CONSUMERS or is_added or self._journal.is_accepted(record):
                 await self._abandon(self._journal.key_of(record.name))
 
     def _unreached(self) -> list[StepView]:

@@ -21,9 +21,9 @@ from ...clients.durations import Duration
 from ...clients.job_request_builder import JobRequest
 from ...clients.strict_mode import warn_once, warn_or_raise
 from ...errors import BeginAgain, NonRetryable, QuorateError, ReplayDiverged
-from ...wire.compatibility import UNUSABLE_RESULT_TYPES
+from ...wire.compatibility import UNDECLARED_CHANGES, UNUSABLE_RESULT_TYPES
 from ...wire.durable import UNDO, MoveAnswer, StepView, decision_name
-from ...wire.durable_values import CUT_OFF, NOT_PATCHED, NUMBERED, REFUSED, RENAMED
+from ...wire.durable_values import CUT_OFF, NO_PARAMETER, NOT_PATCHED, NUMBERED, REFUSED, RENAMED
 from ...wire.parsing.encoded_attributes import mark_explicit_null
 from . import saved_errors
 from . import step_names as names
@@ -36,7 +36,7 @@ from .context_methods import SHIELDED
 from .expected_work import ExpectedWork
 from .job_cancellation import JobCancellation
 from .open_call import WAITS, OpenCall
-from .recorded_cancels_and_timeouts import Decisions
+from .recorded_cancels_and_timeouts import Decisions, is_decision
 from .replay_order import Sequencer
 from .replay_rule import ReplayRule
 from .sleeps_and_waits import Event as Event  # noqa: PLC0414
@@ -239,6 +239,26 @@ class Function:
                 for line in self.held():
                     self.context.log(line)
 
+    async def prepare_replay(self, *, reads_journal: bool) -> None:
+        """Runs before the code of a job that may have saved steps. Raises ReplayDiverged if that
+        code must not start."""
+        is_suspect = self.rule.lacks_parameter and not await self._has_run_without_parameter()
+        if reads_journal or is_suspect:
+            await self.read_journal()
+        if is_suspect and (problem := self.rule.lost_parameter()):
+            self.halted = ReplayDiverged(problem)
+            raise self.halted
+
+    async def _has_run_without_parameter(self) -> bool:
+        """Asks the store, because the journal may be for a pool process to replay."""
+        after: str | None = "0"
+        while after is not None:
+            page = await self.store.read(int(after))
+            if any(is_decision(item, NO_PARAMETER) for item in page.items):
+                return True
+            after = page.next_cursor
+        return False
+
     @cached_property
     def changed_waits(self) -> ChangedWaits:
         return ChangedWaits(self)
@@ -405,6 +425,10 @@ class Function:
             await self.sequencer.admission(call)
             if self.rule.removed:
                 await self.changed_waits.abandon_removed()
+            if self.rule.added:
+                self.rule.record_added(call)
+        if not self.is_live:
+            self.rule.record_no_parameter()
         if self.promise.is_outdated:
             await self.promise.update()
             if self.sleeps.overtaken():
@@ -788,11 +812,8 @@ class Function:
 
     async def _check_end(self, error: BaseException | None) -> None:
         """Keeps a function from completing that has skipped saved work or its cancellation."""
-        if self.expects_past and self.context.in_process is None and not self.context.refusal:
-            from .sync_context import SyncContext
-
-            if isinstance(self.context, SyncContext):  # It has ended before its first call.
-                await self.read_journal()
+        if self.expects_past and not self.context.refusal and self._has_ended_before_calls():
+            await self.read_journal()
         has_returned = error is None or isinstance(error, BeginAgain)
         if self.expected.entries and not self.journal.undoing:
             is_over = has_returned and not self.scope.branches
@@ -808,6 +829,14 @@ class Function:
                 await self.changed_waits.abandon_unreached()
         if has_returned and self.journal.cancellation and self.halted is None:
             self.context.begin_clean_up()
+
+    def _has_ended_before_calls(self) -> bool:
+        """Whether a plain function is the reason why the journal is unread."""
+        from .sync_context import SyncContext
+
+        if (process := self.context.in_process) is None:
+            return isinstance(self.context, SyncContext)
+        return process.has_ended_before_calls and UNDECLARED_CHANGES.applies_to(self.context._mode)
 
     async def _compensate(self, error: BaseException | None) -> BaseException | None:
         if (

@@ -146,7 +146,7 @@ class JobCancellation:
         else:
             may_be_queued = function.sequencer.may_be_queued_behind(calls)
             reason = self, function.calls
-            if function.is_busy and function.sequencer.has_time(reason, REACH_SECONDS):
+            if function.is_busy and function.sequencer.may_still_reach(reason):
                 return ()
         function.sequencer.checks_release = not may_be_queued
         return calls if may_be_queued else None

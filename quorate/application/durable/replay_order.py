@@ -60,6 +60,8 @@ class Sequencer:
         self._hooks: LoopHooks | None = None
         self._awaited: dict[Branch, object] = {}  # See `may_be_queued_behind`.
         self._sequence = 0
+        self._last_replayed: OpenCall | None = None
+        self._is_reordered = False  # A release has moved a saved call before earlier ones.
         self._keeps_order = self.checks_release = True
         self.is_settling = False
         self.is_reacting = False  # It is settling after an input.
@@ -160,9 +162,31 @@ class Sequencer:
         left = self._deadlines.setdefault(reason, loop.time() + seconds) - loop.time()
         if left < 0.002:
             return False
-        if self._alarm is None or self._alarm.when() > loop.time() + left:
+        if loop.time() + left < (math.inf if self._alarm is None else self._alarm.when()):
+            if self._alarm is not None:
+                self._alarm.cancel()
             self._alarm = loop.call_later(left, self.wake, context=Variables())
         return True
+
+    def may_still_reach(self, reason: object) -> bool:
+        """Like `has_time`, for busy code that may be on its way to work that must be reached. The
+        work of another release is more likely gone than behind a heartbeat."""
+        function = self._function
+        if self._is_out_of_time or not self.has_time(reason, REACH_SECONDS):
+            return False
+        busy = [each for each in self._scope.branches if each.is_busy]
+        if busy and all(each.is_heartbeat for each in busy) and function.rule.crosses_releases:
+            return self.has_time((reason, "heartbeats"), ORDER_SECONDS)
+        return True
+
+    @property
+    def _is_out_of_time(self) -> bool:
+        """Whether the replay must be judged now. A stop passes the job to another version, whereas
+        a timeout would use a retry."""
+        function = self._function
+        if not function.rule.covers_all_releases:
+            return False
+        return not self.has_time("timeout", function.waits.seconds_to_stay)
 
     # -- the next action -------------------------------------------------------------------------
 
@@ -178,7 +202,7 @@ class Sequencer:
         cancel_at = function.cancellation.place if function.cancellation.is_pending else math.inf
         place = min(turn.place if turn else math.inf, cancel_at)
         if turn and turn.place < expected.position:
-            expected.position = 0.0  # The last result was that of a step which a release has added.
+            self._go_back()
         if expected.entries and (has_acted := self._replay_until(place)) is not None:
             return has_acted
         if turn and turn.place < min(expected.end, cancel_at):
@@ -192,6 +216,14 @@ class Sequencer:
         if (turn is None or self.decisions.inputs % 2) and self._fire_due():
             return True  # New results and timers alternate, so that neither starves.
         return self._deliver(turn) if turn else self._reprieve() or self._resume_undos()
+
+    def _go_back(self) -> None:
+        """Starts over, because the last result was that of a call that a release has added or
+        moved."""
+        rule, last = self._function.rule, self._last_replayed
+        self._expected.position = 0.0
+        if last is not None and rule.covers_all_releases and not rule.is_added(last):
+            self._is_reordered = True
 
     def _resume_undos(self) -> bool:
         """Ends the replay of a job that has failed, so that its undos need not outlast a wait."""
@@ -221,16 +253,24 @@ class Sequencer:
         elif self._keeps_order and self._function.is_busy:
             if not (found or self._turns or self._new or self._function.cancellation.is_pending):
                 return self._fire_due() or self._reprieve()
-            seconds = REACH_SECONDS if self._function.rule.must_reach(missing) else ORDER_SECONDS
-            if scope.root is not None and self.has_time(missing, seconds):
+            if self._is_reordered and self._turns:
+                # The call may come after the saved results, so their timeouts must not expire.
+                if self.has_time(missing, ORDER_SECONDS) and not self._is_out_of_time:
+                    return False
+            elif scope.root is not None and self._waits_for(missing):
                 return self._fire_due(only_busy=True)
             self._keeps_order = False
         found = expected.moved_timer(scope, place if self._turns else missing.place) or found
         return found and self._fire_recorded(*found)
 
+    def _waits_for(self, missing: Expected) -> bool:
+        if self._function.rule.must_reach(missing):
+            return self.may_still_reach(missing)
+        return self.has_time(missing, ORDER_SECONDS) and not self._is_out_of_time
+
     def _deliver(self, turn: Turn) -> bool:
         if turn.place < self._expected.end:
-            self._expected.position = turn.place
+            self._expected.position, self._last_replayed = turn.place, turn.call
         self.decisions.note_input(turn.place)
         if self._awaited:
             self._awaited.clear()
@@ -340,11 +380,14 @@ class Sequencer:
         else:
             may_be_queued = self.may_be_queued_behind((call,))
             is_moving = self._function.is_busy or self._cut_off or self._turns
-            if is_moving and self.has_time(reason, REACH_SECONDS):
+            if is_moving and self.may_still_reach(reason):
                 return None
+            if is_moving and self._is_out_of_time:
+                return problem
             # Saved work may be behind slow I/O, or in the queue of a lock that this call holds.
             others = scope.branches.keys() - (call.branch.lineage() if call.branch else ())
-            is_unknown = may_be_queued or any(b.is_busy and not b.unrecorded for b in others)
+            is_slow = any(each.is_busy and not each.unrecorded for each in others)
+            is_unknown = may_be_queued or (is_slow and not rule.crosses_releases)
         if is_unknown and not in_any_release:
             self.checks_release = False
             return ""

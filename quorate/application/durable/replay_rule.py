@@ -16,8 +16,9 @@ from typing import TYPE_CHECKING
 from ...errors import BeginAgain, NonRetryable
 from ...wire.compatibility import SKIPPED_STEPS, UNDECLARED_CHANGES
 from ...wire.durable import UNDO, StepView, name_text
-from ...wire.durable_values import SKIPPED
+from ...wire.durable_values import ADDED, NO_PARAMETER, SKIPPED
 from ..attempts.exception_reports import exception_message, is_retry_later, type_name
+from ..task_kind_validation import ENGINE_KINDS
 from . import step_names as names
 from .task_scope import START
 
@@ -60,6 +61,26 @@ class ReplayRule:
             return True
         return any(map(self.must_reach, self._expected.steps_with_undo()))
 
+    @property
+    def crosses_releases(self) -> bool:
+        """Whether the next work that the replay must reach may be that of another release."""
+        if not self.covers_all_releases:
+            return False
+        entry = next(filter(self.must_reach, self._expected.entries), None)
+        if entry is None or (record := entry.record) is None:
+            return False
+        since = self._journal.release_since
+        return since is None or (record.number if record.kind == "step" else record.began) <= since
+
+    @property
+    def lacks_parameter(self) -> bool:
+        """Whether this is a task of a named application that has no `ctx` parameter. It is either
+        no durable function, or gets its context from `current()`."""
+        task = self._function.context._task
+        if task is None or task.kind in ENGINE_KINDS:
+            return False
+        return UNDECLARED_CHANGES.applies_to(task.app._mode) and task.signature().context is None
+
     def is_added(self, call: OpenCall) -> bool:
         """A step that a retry repeats may start before saved work too."""
         return call.key in self._journal.repeated or names.begins_with(call.key, self.added)
@@ -77,11 +98,13 @@ class ReplayRule:
         return not (is_harmless or self.is_added(call))
 
     def is_excused(self, record: StepView) -> bool:
-        """Whether the code or an operator has given up this work, or only a failure leads to it."""
+        """Whether the code or an operator has given up this work, only a failure leads to it, or
+        a release has added it after the job had passed its place."""
         is_undo = isinstance(record.name, list) and record.name[-1:] == [UNDO]
         if is_undo or self.is_removed(record) or self._journal.is_unchecked(record):
             return True
-        return names.read(record.name) in self._journal.skipped
+        key = names.read(record.name)
+        return key in self._journal.skipped or key in self._journal.added
 
     def must_reach(self, entry: Expected) -> bool:
         record, since = entry.record, self._journal.release_since
@@ -139,6 +162,18 @@ class ReplayRule:
         if call.handled is not None and self._is_accident(call.handled):
             return _raised(call.handled, record)
         return ""
+
+    def lost_parameter(self) -> str:
+        """Judges a task without a `ctx` parameter, whose saved work is that of a function with one.
+        Its body is not made of steps, so it must not start."""
+        record = next(self.unreached(), None) if self.covers_all_releases else None
+        if record is None:
+            return ""
+        return (
+            f"The task has no `ctx` parameter, but an earlier attempt has saved "
+            f"{name_text(record.name)!r}, so its body could repeat effects. Keep the parameter and "
+            "the steps until such jobs have ended, and give the new code another task name."
+        )
 
     def early_end(self, error: BaseException | None) -> str:
         """Judges a function that has returned or raised."""
@@ -210,6 +245,22 @@ class ReplayRule:
         is_deliberate = isinstance(error, NonRetryable) and error.code == NonRetryable.code
         is_timeout = isinstance(error.__context__, asyncio.CancelledError)
         return self._is_own_error(error) and not (is_deliberate or is_timeout)
+
+    # -- records for later replays ---------------------------------------------------------------
+
+    def record_added(self, call: OpenCall) -> None:
+        """Lets the release that has saved the work ahead continue the job without this call."""
+        if call.key in self._journal.added or not names.begins_with(call.key, self.added):
+            return
+        if self.covers_all_releases and any(self.unreached()):
+            self._journal.added.add(call.key)
+            self._function.decisions.add(ADDED, call.key)
+
+    def record_no_parameter(self) -> None:
+        """Tells the steps of a function that uses `current()` from those of a replaced function."""
+        if not self._journal.is_without_parameter and self.lacks_parameter:
+            self._journal.is_without_parameter = True
+            self._function.decisions.add(NO_PARAMETER, START)
 
     # -- repairs ---------------------------------------------------------------------------------
 

@@ -24,10 +24,12 @@ from ...wire.durable import (
 )
 from ...wire.durable_values import (
     ABANDONED,
+    ADDED,
     CLEANED_UP,
     HAS_UNDO,
     IN_HANDLER,
     JOB_CANCELLED,
+    NO_PARAMETER,
     NOT_PATCHED,
     NUMBERED,
     REFUSED,
@@ -83,6 +85,8 @@ class StepJournal:
         self._last_skip = 0  # The number of the last SKIPPED decision.
         self.unread: dict[str, str] = {}
         self.skipped: set[bytes] = set()  # See `SKIPPED`.
+        self.added: set[bytes] = set()  # See `ADDED`.
+        self.is_without_parameter = False  # See `NO_PARAMETER`.
         self.refused: set[bytes] = set()  # See `REFUSED`.
         self.abandoned: dict[bytes, SavedInterruption] = {}  # The first decision for each wait.
         self.later_names: dict[bytes, bytes] = {}  # See `RENAMED`.
@@ -249,7 +253,7 @@ class StepJournal:
             handler = (key for key, each in self.saved.items() if each.number >= first.number)
             self.skipped.update(key for key in handler if key not in self.with_undo)
 
-    def _add_decision(self, decision: SavedInterruption, item: StepView) -> None:
+    def _add_decision(self, decision: SavedInterruption, item: StepView) -> None:  # noqa: PLR0912
         if decision.kind == IN_HANDLER:
             self.in_handler = decision
         if decision.kind == HAS_UNDO:
@@ -270,6 +274,10 @@ class StepJournal:
         elif decision.kind == SKIPPED:
             self.skipped.update(map(names.read, decision.source))
             self._last_skip = item.number
+        elif decision.kind == ADDED:
+            self.added.add(names.read(decision.of))
+        elif decision.kind == NO_PARAMETER:
+            self.is_without_parameter = True
         elif decision.kind == REFUSED:
             self.refused.add(self.key_of(decision.of))
         elif decision.kind != TOOK_OVER:

@@ -14,6 +14,7 @@ from msgspec import UNSET, Raw, Struct, UnsetType, json, structs
 
 from ...clients.payloads import encode_result
 from ...wire.durable import Kind, MoveAnswer, StepsAnswer, StepView
+from ...wire.durable_values import NO_PARAMETER
 from ...wire.questions import Asked
 
 if TYPE_CHECKING:
@@ -165,6 +166,8 @@ class StepRecords:
 
     async def read(self) -> StepsAnswer:
         """Returns all steps that the job has saved, in one page. A step's `result` is JSON."""
+        from .recorded_cancels_and_timeouts import is_decision
+
         saved: dict[bytes, StepView] = {}
         after: int | None = 0
         while after is not None:
@@ -172,12 +175,18 @@ class StepRecords:
             saved |= {json.encode(item.name): item for item in answer.items}
             after = int(answer.next_cursor) if answer.next_cursor is not None else None
         self._count = len(saved)
-        return structs.replace(answer, items=[*saved.values()])
+        steps = [each for each in saved.values() if not is_decision(each, NO_PARAMETER)]
+        self._function.journal.is_without_parameter = len(steps) < len(saved)
+        return structs.replace(answer, items=steps)
 
     async def save(self, name: str | list[str | int], value: Any, *, mask: bool = False) -> None:
         """Saves a completed step, and returns when the cluster has committed it. With `mask`, the
         job's secrets are masked in the saved value."""
         text = Raw(encode_result(value))
+        self._function.rule.record_no_parameter()
+        if self._function.decisions.are_unsaved:
+            await self._function.decisions.save()
+            self._count += 1
         move = DurableRequest("completed", json.encode(name), text, self._count, is_shown=mask)
         await self._function.send_move(move)
         self._count += 1

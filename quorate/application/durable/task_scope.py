@@ -30,6 +30,7 @@ T = TypeVar("T")
 
 SCOPE: ContextVar[TaskScope | None] = ContextVar("quorate_scope", default=None)
 START = b'"(start)"'  # Stands for the latest call before there is one.
+SLEEP_CALLBACK = "_set_result_unless_cancelled"  # That of the timer of `asyncio.sleep`.
 TIMERS_MAX = 1_000  # In one journal record.
 
 
@@ -281,6 +282,12 @@ class Branch(Struct, eq=False, dict=True):
         if self.call is not None:
             return False
         return self.awaited is None or self.awaited.done() or not self._awaits_own_future()
+
+    @property
+    def is_heartbeat(self) -> bool:
+        """Whether the branch sleeps, or has slept without making a durable call. A timer that has
+        led to saved work is recorded, and a replay fires it at once."""
+        return bool(self.unrecorded) or any(each.name == SLEEP_CALLBACK for each in self.timers)
 
 
 class TaskScope(Struct, eq=False, dict=True, weakref=True):

@@ -111,6 +111,11 @@ class OpenWaits:
     # -- leaving ---------------------------------------------------------------------------------
 
     @property
+    def seconds_to_stay(self) -> float:
+        """How long the attempt may still wait, if it is to end before its timeout."""
+        return self._leave_by - time.monotonic()
+
+    @property
     def _should_suspend_soon(self) -> bool:
         """Whether the function should leave soon, as others need its resources or the worker
         stops."""

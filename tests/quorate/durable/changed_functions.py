@@ -7,6 +7,7 @@ of the effects of its plain steps, which a rename does not change.
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import dataclass
 from random import Random
 from typing import Any, NamedTuple
@@ -14,9 +15,11 @@ from typing import Any, NamedTuple
 import random_functions as functions
 from random_functions import AsyncRun, Generator, Node, _all_nodes
 
-from quorate import Context, NonRetryable, current
+from quorate import BeginAgain, Context, NonRetryable, current
 
-UNDECLARED = ("add", "remove", "rename", "type", "error", "reword")
+AT_THE_START = ("return", "begin again", "no context")  # The new release makes no durable call.
+RENAMES = ("rename", "added and rename", "rename with heartbeat")
+UNDECLARED = ("add", "remove", "type", "error", "reword", *RENAMES, *AT_THE_START)
 DECLARED = ("added", "removed", "renamed", "patched", "reorder", "default", "topic", "name")
 PAUSES = ("receive", "receive", "question", "failure")
 EXCLUDED = {"crash", "listen", "patched", "guarded"}  # They need a storm, or further senders.
@@ -61,10 +64,12 @@ def pair_of(seed: int) -> Pair:
         old.insert(rng.randint(0, len(old)), node)
     # Only these changes are wrong or right regardless of whether the job has passed them.
     target = rng.choice(steps[:3] if change in ("type", "error", "reorder") else steps)
-    is_in_head = target in steps[:3] or change in ("reword", "name", "topic")
+    is_in_head = target in steps[:3] or change in ("reword", "name", "topic", *AT_THE_START)
+    if change == "rename with heartbeat":
+        old.insert(0, ["heartbeat", "heartbeat"])
     new = _changed(old, target, change, steps)
     moved = _ledger(old if is_in_head else new)
-    if change == "added" and is_in_head:
+    if change.startswith("added") and is_in_head:
         moved.insert(3, "new")
     if change == "topic":
         moved[3] = "got cancel"
@@ -75,6 +80,8 @@ def pair_of(seed: int) -> Pair:
 def _changed(old: list[Node], target: Node, change: str, steps: list[Node]) -> list[Node]:
     _, name, label, has_undo = target
     added, renamed = ["plain", "new", "new", False], ["plain", "other", label, has_undo]
+    if change in AT_THE_START:
+        return [[change, change], *old]
     if change == "reorder":
         swapped = {"s0": steps[2], "s2": steps[0]}
         return [swapped.get(node[1], node) for node in old]
@@ -87,6 +94,8 @@ def _changed(old: list[Node], target: Node, change: str, steps: list[Node]) -> l
         "remove": [],
         "removed": [["declare", "removed", name]],
         "rename": [renamed],
+        "added and rename": [["declare", "added", "new"], added, renamed],
+        "rename with heartbeat": [renamed],
         "renamed": [["declare", "renamed", name, "other"], renamed],
         "type": [[*target, WithRequired]],
         "default": [[*target, WithDefault]],
@@ -110,14 +119,24 @@ def _ledger(nodes: list[Node]) -> list[str]:
     return ledger
 
 
+async def beat(seconds: float) -> None:
+    for _ in range(1_000):
+        await asyncio.sleep(seconds)
+
+
 class ChangedRun(AsyncRun):
     """Interprets a release. Any error would run the handler, which has an effect too."""
 
     def __init__(self, ctx: Context, job: int, ledger: list[str]) -> None:
         super().__init__(ctx, job)
         self.ledger = ledger
+        self.heartbeats: list[asyncio.Task[None]] = []
 
     async def release(self, nodes: list[Node]) -> None:
+        if nodes[0][0] == "return":
+            return
+        if nodes[0][0] == "begin again":
+            raise BeginAgain(self.job)
         try:
             await self.block(nodes)
         except NonRetryable as error:
@@ -127,6 +146,12 @@ class ChangedRun(AsyncRun):
         except Exception:
             await self.plain("handler", "handler", False)
             raise
+        finally:
+            for task in self.heartbeats:
+                task.cancel()
+
+    async def heartbeat(self, name: str) -> None:
+        self.heartbeats.append(asyncio.create_task(beat(2)))
 
     async def plain(self, name: str, label: str, has_undo: bool, returns: Any = Receipt) -> None:
         async def effect() -> Any:

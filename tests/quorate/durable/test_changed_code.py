@@ -5,14 +5,29 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import pytest
+from changed_functions import beat
 from shop_releases import Shop, open_shop
 
-from quorate import Context, SyncContext
+from quorate import (
+    BeginAgain,
+    Context,
+    NonRetryable,
+    RetryLater,
+    Scheduler,
+    SyncContext,
+    Worker,
+    current,
+)
+from quorate.cli.apps import _plan_lines
 from quorate.cli.command_line import run
 from quorate.errors import Conflict
+from quorate.extend import StepRecords
+from quorate.testing import local_node
+from quorate.testing.deploy_plan import plan_deploy
 
 pytestmark = pytest.mark.slow
 
@@ -133,6 +148,154 @@ async def test_a_check_goes_on_past_an_added_step_without_a_result(named: Shop) 
 
     await named.begin(order_of(named, "charge", "go"))
     assert (await named.check(function)).verdict == "stops" and named.done == ["charge"]
+
+
+@pytest.mark.parametrize("added", ["audit", "uuid", "sleep audit"])
+@pytest.mark.parametrize("step", ["charge", "pay"])
+async def test_an_added_step_leaves_the_way_back_open(named: Shop, added: str, step: str) -> None:
+    old = order_of(named, "charge", "go", "ship")
+    new = order_of(named, "added audit uuid", added, step, "go", "ship")
+    await named.begin(old)
+    plan = await plan_deploy(named.app(new), named.site.client)
+    if added == "uuid":
+        assert (bool(plan.affected), plan.unchecked) == (step == "pay", [])
+    else:
+        assert (plan.affected, [each.ids for each in plan.unchecked]) == ([], [[named.job.id]])
+    await named.deploy(new)
+    assert (await named.check(old)).verdict == "resumes"
+    await named.deploy(old)
+    await named.send()
+    assert [each for each in named.done if each != "audit"] == ["charge", "ship"]
+    assert await named.job.status() == "completed"
+
+
+async def test_the_plan_says_that_an_outcome_is_unknown(named: Shop) -> None:
+    await named.begin(order_of(named, "charge", "go"))
+    new = named.app(order_of(named, "added audit", "audit", "pay", "go"))
+    text = "\n".join(_plan_lines(await plan_deploy(new, named.site.client)))
+    assert f"? 1 sleeping function of order ({named.job.id})" in text
+    assert "The outcome is unknown for 1 job" in text and "No stored work" not in text
+
+
+@pytest.mark.parametrize(("seconds", "timeout"), [(0.5, 600), (0.5, 4), (900, 600), (None, 8)])
+async def test_a_background_task_does_not_hide_a_rename(
+    named: Shop, seconds: float | None, timeout: int
+) -> None:
+    def release(step: str) -> Any:
+        async def function(ctx: Context) -> None:
+            work = beat(seconds) if seconds else asyncio.wait([asyncio.Future()])
+            background = asyncio.create_task(work)
+            try:
+                await order_of(named, step, "go", "ship")(ctx)
+            finally:
+                background.cancel()
+
+        return function
+
+    named.options = {"timeout": timeout, "max_retries": 0}
+    await named.begin(release("charge"))
+    await named.deploy(release("pay"))
+    await named.send()
+    await named.add(release("charge"))
+    await asyncio.sleep(12)
+    assert (named.done, await named.job.status()) == (["charge", "ship"], "completed")
+
+
+@pytest.mark.parametrize("end", ["return", "begin again", "plain"])
+async def test_a_check_stops_a_function_that_ends_at_once(named: Shop, end: str) -> None:
+    async def function(ctx: Context) -> None:
+        if end == "begin again":
+            raise BeginAgain(None)
+
+    def plain(ctx: SyncContext) -> None:
+        pass
+
+    await named.begin(order_of(named, "charge", "go"))
+    assert (await named.check(plain if end == "plain" else function)).verdict == "stops"
+
+
+@pytest.mark.parametrize("is_plain", [False, True])
+async def test_a_task_without_a_context_does_not_start(named: Shop, is_plain: bool) -> None:
+    def plain() -> None:
+        named.done.append(current().name)
+
+    async def function() -> None:
+        plain()
+
+    new = plain if is_plain else function
+    await named.begin(order_of(named, "charge", "go"))
+    (affected,) = (await plan_deploy(named.app(new), named.site.client)).affected
+    assert affected.ids == [named.job.id] and "no `ctx` parameter" in affected.problem
+    await named.deploy(new)
+    await named.send()
+    assert "no `ctx` parameter" in await named.why() and named.done == ["charge"]
+    await named.retry(accept_changes=True)
+    assert (named.done, await named.job.status()) == (["charge", "order"], "completed")
+
+
+@pytest.mark.parametrize("from_step", [None, "charge", "ship"])
+async def test_a_function_may_get_its_context_from_current(shop: Shop, from_step: Any) -> None:
+    def function() -> None:
+        ctx: Any = current()
+        ctx.run("charge", shop.effect, "charge")
+        ctx.run("ship", shop.effect, "ship")
+        if not errors:
+            errors.append(NonRetryable("broken"))
+            raise errors[0]
+        ctx.receive("go", timeout="1d")
+
+    errors: list[Exception] = []
+    await shop.begin(function)
+    await shop.retry(from_step=from_step)
+    assert (await shop.check(function)).verdict == "resumes"
+    await shop.deploy(function)
+    await shop.send()
+    assert await shop.job.status() == "completed"
+
+
+apart = Scheduler(name="apart")
+
+
+@apart.task(kind="process")
+def returns_early(flag: Path, ctx: SyncContext) -> None:
+    if not flag.exists():
+        ctx.run("charge", flag.touch)
+        raise RetryLater(0)
+
+
+@apart.task(kind="process")
+def uses_current() -> Any:
+    ctx: Any = current()
+    first = ctx.run("charge", str, ctx.attempt)
+    if ctx.attempt == 1:
+        raise RetryLater(0)
+    return first
+
+
+@pytest.mark.real
+async def test_a_function_in_a_process_follows_the_rule(tmp_path: Path) -> None:
+    async with local_node() as url:
+        apart.use_nodes(url)
+        async with Worker(apart, nodes=url), asyncio.timeout(60):
+            job = await returns_early.submit(tmp_path / "flag")
+            assert await (await uses_current.submit()).result() == "1"
+            while (view := await job.job()).error_type != "ReplayDiverged":
+                assert view.status != "completed"
+                await asyncio.sleep(0.05)
+        await apart.close()
+
+
+async def test_an_extension_may_get_its_context_from_current(named: Shop) -> None:
+    async def function() -> None:
+        records = StepRecords(current())
+        named.done.append([each.name for each in (await records.read()).items])
+        if current().attempt == 1:
+            await records.save("run", 1)
+            raise ConnectionError
+
+    await named.begin(function)
+    await asyncio.sleep(5)
+    assert named.done == [[], ["run"]]
 
 
 async def test_an_operator_accepts_one_difference(named: Shop) -> None:

@@ -42,7 +42,13 @@ class World:
         async def order(job: int, ctx: Context) -> None:
             await ChangedRun(ctx, job, self.ledgers[job]).release(getattr(self.pairs[job], release))
 
+        async def without_context(job: int) -> None:
+            self.ledgers[job].append("whole body")
+
         app = self.shop.app(order)
+        app.task(name="rewritten", **self.shop.options)(
+            order if release == "old" else without_context
+        )
         app.task(name="child")(functions.child.function)
         return app
 
@@ -60,7 +66,9 @@ class World:
     async def run(self) -> None:
         old = await self.start("old")
         assert old.app is not None
-        self.ids = [(await old.app.tasks["order"].submit(job)).id for job in range(PAIRS)]
+        for job, pair in enumerate(self.pairs):
+            task = old.app.tasks["rewritten" if pair.change == "no context" else "order"]
+            self.ids.append((await task.submit(job)).id)
         await asyncio.sleep(12)
         await self.check_plan()
         if self.way != "roll":
@@ -72,7 +80,7 @@ class World:
             await asyncio.sleep(self.rng.uniform(0, 3))
             await self.wake()
         if self.way.startswith("replace"):
-            await asyncio.sleep(14)
+            await asyncio.sleep(18)
             await self.check_new_release()
         else:
             await asyncio.sleep(self.rng.uniform(0, 0.3))
@@ -80,8 +88,9 @@ class World:
             await self.shop.stop()
             await self.start("old")
             await asyncio.sleep(4)
+            await self.check_rollback()
         await self.start("old" if self.way.startswith("replace") else "new")
-        await asyncio.sleep(14)
+        await asyncio.sleep(24)
         await self.check_end()
 
     async def wake(self) -> None:
@@ -102,19 +111,30 @@ class World:
     async def check_plan(self) -> None:
         plan = await plan_deploy(self.app("new"), self.client, release="new")
         problems = {job_id: each.problem for each in plan.affected for job_id in each.ids}
+        unknown = {job_id for each in plan.unchecked for job_id in each.ids}
         for job, pair in enumerate(self.pairs):
             problem = problems.get(self.ids[job])
             is_right = pair.pause == "failure" or bool(problem) == pair.stops
+            if pair.change == "added and rename" and pair.stops and pair.pause != "failure":
+                is_right = self.ids[job] in unknown  # The plan lacks the added step's result.
             self.require(job, is_right, f"the plan says {problem}")
 
     async def check_new_release(self) -> None:
         for job, pair in enumerate(self.pairs):
             why = await self.client.jobs.why(self.ids[job])
             if pair.stops:
-                is_right = "has stopped" in why.explanation and len(self.ledgers[job]) == 3
+                effects = 4 if pair.change == "added and rename" else 3
+                is_right = "has stopped" in why.explanation and len(self.ledgers[job]) == effects
             else:
                 is_right = why.status == "completed" and self.ledgers[job] == pair.ledgers[-1]
             self.require(job, is_right, why.explanation)
+
+    async def check_rollback(self) -> None:
+        """A step that was added to the past of a job does not tie it to the new release."""
+        for job, pair in enumerate(self.pairs):
+            if pair.change == "added" and self.ledgers[job][3:4] == ["new"]:
+                why = await self.client.jobs.why(self.ids[job])
+                self.require(job, "has stopped" not in why.explanation, why.explanation)
 
     async def check_end(self) -> None:
         for job, pair in enumerate(self.pairs):
