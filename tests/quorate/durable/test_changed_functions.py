@@ -80,7 +80,7 @@ class World:
             await asyncio.sleep(self.rng.uniform(0, 3))
             await self.wake()
         if self.way.startswith("replace"):
-            await asyncio.sleep(18)
+            await asyncio.sleep(14)
             await self.check_new_release()
         else:
             await asyncio.sleep(self.rng.uniform(0, 0.3))
