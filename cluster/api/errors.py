@@ -221,6 +221,12 @@ class ProblemError(Exception):
         self.others = others
         self.retry_after_s = KINDS[code].retry_after_s if retry_after_s is None else retry_after_s
 
+    def detached(self) -> ProblemError:
+        """Drops the traceback and the causes. Call this before storing a caught error: its frames
+        refer to the whole request, and to the error, so only a full collection would free them."""
+        self.__context__ = self.__cause__ = None
+        return self.with_traceback(None)
+
     def with_pointer_prefix(self, prefix: str) -> ProblemError:
         """Returns a copy of the error with `prefix` prepended to its JSON pointer."""
         pointer = None if self.pointer is None else prefix + self.pointer

@@ -162,7 +162,7 @@ class CellRouter:
             except ProblemError as problem:
                 if problem.code == "outcome_unknown":
                     raise
-                failure = problem
+                failure = problem.detached()
                 continue
             if response.status != 404 or response.prepared:
                 return response

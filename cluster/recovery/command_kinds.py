@@ -25,7 +25,7 @@ REPORTED = frozenset({
     "SetAlert", "SetEscalatingAlert", "AcknowledgeIncident", "SetChannel",
     "PutCheckin", "DeleteCheckin", "HearCheckin",
     "SetBreaker", "SetLimit", "SetControl", "PurgeDead", "Undo", "AcceptChanges",
-    "AcquireLock", "ReleaseLock", "SizeLock",
+    "SizeLock",
     "PutHook", "DeleteHook", "PutRule", "DeleteRule",
     "PutSchedule", "PutLinkedSchedule", "PutOpenSchedule", "PutPipelineSchedule", "DeleteSchedule",
     "PauseSchedule", "ResumeSchedule", "PutCalendar", "DeleteCalendar",
@@ -45,6 +45,7 @@ ROUTINE = frozenset({
     "MeasureJobs", "CorrectCost", "ExpireOfRelease", "HoldJobs", "SaveCheckpoints", "TellQuestion",
     "RegisterWorker", "UpdateWorker", "RemoveWorker", "RenewLock", "MakeRoomForEvent", "BeginUndo",
     "ReclaimAttempts",
+    "AcquireLock", "ReleaseLock",  # A lease expires, and its holder notices a loss when it renews.
     "FireSchedule", "FireDatedSchedule", "ReplanSchedule", "SetReleases", "NoteOmissions",
     "DescribeIncident",
     "MoveIncident", "EscalateIncident", "NoteSuccess", "NoteDelivery", "NoteAct", "PutDeclaration",

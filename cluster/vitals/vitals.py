@@ -4,6 +4,7 @@ diagnostics."""
 
 from __future__ import annotations
 
+import gc
 import logging
 import time
 from collections import deque
@@ -24,6 +25,7 @@ WORK_FACTOR, RETAINED_FACTOR = 6, 2
 ROW_FACTOR = 8  # Small rows take up to this multiple of their size in the log.
 CHECK_SHARE = 0.01  # Memory is measured at once after admitting this share of the limit.
 SMALL_HEADROOM_BYTES = 256 << 20  # With less room than this, holes in the heap matter.
+COLLECT_SHARE = 0.02  # A node that is short collects garbage after growing by this much.
 CHECK_FACTOR = 50  # Walking the heap may take at most 1/50 of the time.
 
 
@@ -59,7 +61,8 @@ class Vitals:
             self._memory_limit.limit,
             "`quorate cluster status` shows what holds it",
         )
-        self._next_heap_walk_s = 0.0
+        self._next_heap_walk_s = self._next_collection_s = 0.0
+        self._least_since_collection = 0  # the lowest memory use
         self._fork_bytes = 0
         # The bytes of large requests in flight, and of log entries since the last memory check.
         self._in_flight_bytes = self._bytes_since_check = 0
@@ -129,6 +132,8 @@ class Vitals:
     def check(self) -> None:
         """Measure memory and descriptor use. Called about once a second, from any thread."""
         used = memory.used_bytes(self._memory_limit)
+        if self._has_collected_garbage(used):
+            used = memory.used_bytes(self._memory_limit)
         is_short = 0 < WARN_SHARE * self._memory_limit.limit <= used + self.memory.reserved
         if is_short and (begun_s := time.monotonic()) >= self._next_heap_walk_s:
             malloc_tuning.release_free_pages()
@@ -142,6 +147,22 @@ class Vitals:
         self._bytes_since_check = 0
         if self.files.is_warned:
             self.files.note(file_descriptors.count())
+
+    def _has_collected_garbage(self, used: int) -> bool:
+        """Run a full collection if garbage may be what makes the memory short. Python runs one too
+        rarely for that. While a fork runs, a collection would copy the pages that it visits."""
+        usage = self.memory
+        self._least_since_collection = min(self._least_since_collection, used)
+        is_short = 0 < WARN_SHARE * usage.limit <= used + usage.reserved + usage.charged
+        if not is_short or used - self._least_since_collection < COLLECT_SHARE * usage.limit:
+            return False
+        if (begun_s := time.monotonic()) < self._next_collection_s or memory.fork_bytes():
+            return False
+        gc.collect()
+        ended_s = time.monotonic()
+        self._next_collection_s = ended_s + CHECK_FACTOR * (ended_s - begun_s)
+        self._least_since_collection = used
+        return True
 
     def note_growth(self, size: int) -> None:
         """Count the bytes of an applied log entry, and measure at once if they add up."""

@@ -669,7 +669,7 @@ async def test_a_failover_fences_the_primary_and_lost_returns_its_jobs(
         cancelled.id: "runs_again", rich: "exported", plain.id: "exported", ended.id: "finished",
         child.id: "exported", linked: "exported",
     }  # fmt: skip
-    assert report["other_changes"] == {"AcquireLock": 1, "CancelJobs": 1}
+    assert report["other_changes"] == {"CancelJobs": 1}
     new_id = next(job["new_job_id"] for job in report["jobs"] if job["job_id"] == rich)
     copy = await post("GET", f"/v1/jobs/{new_id}")
     assert {name: copy[name] for name in SAME} == {name: original[name] for name in SAME}

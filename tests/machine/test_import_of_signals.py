@@ -15,6 +15,7 @@ from cluster.machine.durable.step_journal import AdvanceFunctions, Await, Wait
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.ids_after_restore import failover_command
 from cluster.machine.invariants import check_invariants
+from cluster.machine.locks import AcquireLock, ReleaseLock, SizeLock
 from cluster.machine.published_event_table import PublishEvent
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
@@ -130,3 +131,8 @@ def test_signals_that_a_second_failover_loses_again_are_recovered_once(state: St
     second = lose(state, *signal_commands(first))
     assert recover(state, second) == recover(state, first) == [0, 0]
     assert (received(state, 1), received(state, 2)) == ([b"7"], [b"true"])
+
+
+def test_lost_leases_of_locks_leave_nothing_to_repeat(state: State) -> None:
+    leases = AcquireLock("a", "w", TTL_MS), AcquireLock("b", "w", TTL_MS), ReleaseLock("b", "w")
+    assert lose(state, *leases, SizeLock("c", 2)).other_changes == {"SizeLock": 1}

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import ctypes
+import gc
 import logging
 import os
 import resource
+import time
 from pathlib import Path
 
 import pytest
@@ -94,6 +96,25 @@ def test_free_heap_memory_is_released_when_memory_is_short(
     monkeypatch.setattr(memory, "used_bytes", lambda bound: sizes[-1] << 20)
     vitals.check()
     assert vitals.memory.used == used << 20
+
+
+@pytest.mark.parametrize(
+    ("resident", "charged", "fork", "collections"),
+    [(50, 0, 0, 0), (95, 0, 0, 1), (50, 40, 0, 1), (95, 0, 1, 0)],
+)
+def test_garbage_is_collected_once_when_memory_is_short_unless_a_fork_runs(
+    resident: int, charged: int, fork: int, collections: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    vitals, sizes = Vitals(memory_limit_mb=100), [resident]
+    vitals.memory.charged = charged << 20
+    monkeypatch.setattr(time, "monotonic", lambda: 1.0)
+    monkeypatch.setattr(gc, "collect", lambda: sizes.append(resident - 5))
+    monkeypatch.setattr(memory, "used_bytes", lambda bound: sizes[-1] << 20)
+    monkeypatch.setattr(memory, "fork_bytes", lambda: fork)
+    for _ in range(2):
+        vitals.check()
+        assert vitals.memory.used == (resident - 5 * collections) << 20
+    assert len(sizes) == 1 + collections
 
 
 @pytest.mark.skipif(not hasattr(ctypes.CDLL(None), "malloc_trim"), reason="It needs glibc.")

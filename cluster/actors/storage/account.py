@@ -12,6 +12,7 @@ from cluster.actors.actor import Actor
 from cluster.actors.alerts.watched_values import format_duration
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.clock import Clock
+from cluster.machine.base.resource_type import StorageKind
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.projections.metrics import Metrics
 from cluster.raft_state import RaftState
@@ -267,6 +268,11 @@ class StorageAccount(Actor):
             return 1.0
         sizes["jobs"] += self._vitals.memory.charged
         return sum([sizes[kind] for kind in kinds]) / max(sum(sizes.values()), 1)
+
+    def memory_of(self, kind: StorageKind) -> float:
+        """Return the bytes of memory that a kind held at the last measurement."""
+        size = self._sizes.by_kind.get(kind)
+        return 0 if size is None else size.memory
 
     def _memory_by_kind(self) -> dict[str, int]:
         kinds = {kind: round(size.memory) for kind, size in self._sizes.by_kind.items()}

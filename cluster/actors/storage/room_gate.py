@@ -30,6 +30,12 @@ from .job_charges import JOB_BYTES
 NEW_JOBS = Growth("jobs")
 DISK_HARD_SHARE = 1.25  # Small queues may use the space that a node gains by keeping one snapshot.
 LARGE_KIND_SHARE = 0.25  # of the state
+# Workers and running jobs need these kinds to drain a node. While such a kind holds less than
+# DRAINING_SHARE of the memory limit, its essential commands are accepted even above that limit.
+DRAINING_KINDS = ("definitions", "locks")
+DRAINING_SHARE = 1 / 64
+CHECKPOINTS_SHARE = 1 / 32  # Checkpoints may always take this part of the memory limit.
+SMALL_CHECKPOINT_BYTES = 256
 FEW_JOBS = 500  # So many jobs fit into any node that does not warn yet.
 BACKLOG_SCAN_PAUSE_MS = 2_000
 BACKLOG_SCAN_IDLE_FACTOR = 20  # Scanning takes at most a twentieth of the time.
@@ -104,7 +110,8 @@ class RoomGate:
         # Small queues would fill the volume with a history that drops nothing.
         has_last_space = self._vitals.budgets.history_yields and not is_large
         disk_share_max = DISK_HARD_SHARE if has_last_space else 1
-        if is_critical or (is_large and memory.is_exhausted):
+        is_memory_full = is_critical or (is_large and memory.is_exhausted)
+        if is_memory_full and not self._helps_to_drain(growth):
             code, reason = "memory_full", memory.describe() + account.memory_holders()
             if jobs > FEW_JOBS and not memory.is_exhausted:
                 reason += (
@@ -118,6 +125,21 @@ class RoomGate:
         subject = "the jobs were" if jobs else "the request was"
         text = f"{subject} refused and nothing was applied, because on the leader {reason}"
         return NoRoom(code, text, large_queue if is_mostly_jobs else "")
+
+    def fits_checkpoint(self, job_id: int, size: int) -> bool:
+        """Return whether the job may save a checkpoint of `size` bytes. This uses the table's own
+        count, because checkpoints can grow faster than they are measured."""
+        memory, table = self._memory, self._raft.state.tables.checkpoints
+        if size <= len(table.find(job_id)) or table.usage.total < CHECKPOINTS_SHARE * memory.limit:
+            return True
+        return not (memory.is_critical or (memory.is_exhausted and size > SMALL_CHECKPOINT_BYTES))
+
+    def _helps_to_drain(self, growth: Growth) -> bool:
+        return (
+            growth.is_essential
+            and growth.kind in DRAINING_KINDS
+            and self._account.memory_of(growth.kind) < DRAINING_SHARE * self._memory.limit
+        )
 
     def _large_queue(self, jobs_by_queue: Mapping[str, int]) -> str:
         """Return one of these queues that has a large backlog, or an empty text."""

@@ -105,7 +105,7 @@ def _take_from_one(job: JobRequest, errors: dict[int, ProblemError]) -> dict[int
     try:
         value = keys_and_notes_of(job)
     except ProblemError as error:
-        errors[0], value = error, None
+        errors[0], value = error.detached(), None
     for name in SIDE_TABLE_FIELDS:
         setattr(job, name, None)
     return {0: value} if value else {}
@@ -160,7 +160,7 @@ def _read_each(
                 requirements, wants = _requirements(job), requirements_of(job)
             values.append(with_notes(key_set_of(job, wants), notes_of(job)))
         except ProblemError as error:
-            errors[position] = error
+            errors[position] = error.detached()
             values.append(None)
     return values
 

@@ -66,7 +66,8 @@ async def submit_linked(
                     await with_resolved_dependencies(services, group, dependencies_by_id)
                 )
             except ProblemError as problem:
-                unknown |= dict.fromkeys(range(count, count + len(group.payloads)), problem)
+                positions = range(count, count + len(group.payloads))
+                unknown |= dict.fromkeys(positions, problem.detached())
             count += len(group.payloads)
             await slicer.step()
         if unknown:

@@ -372,7 +372,7 @@ def group_jobs(  # noqa: PLR0912, PLR0915 - a call more would cost each job
                     enforce_rules(request)
                     group = empty_group_for(request, now_ms, settings)
                 except ProblemError as error:
-                    errors[position] = error
+                    errors[position] = error.detached()
                     continue
                 _apply_mixed_priorities(grouped.groups, priorities)
                 priorities = None
@@ -390,7 +390,7 @@ def group_jobs(  # noqa: PLR0912, PLR0915 - a call more would cost each job
             try:
                 check_payload(text, settings, ADVICE_USE_STORE)
             except ProblemError as error:
-                errors[position] = error
+                errors[position] = error.detached()
                 continue
         payloads.append(text)
         if priorities is not None:
@@ -421,7 +421,7 @@ def _group_homogeneous(
         group.payloads.extend(payloads)
         grouped.groups, grouped.heads, grouped.accepted = [group], [head], positions
     except ProblemError as error:
-        grouped.errors = dict.fromkeys(positions, error)
+        grouped.errors = dict.fromkeys(positions, error.detached())
     return grouped
 
 

@@ -72,7 +72,7 @@ def placed_batch(services: Services, items: Batch) -> Yielding[Batch]:
         except ProblemError as problem:
             if problem.code == "not_ready":
                 raise
-            items[position] = problem
+            items[position] = problem.detached()
     return items
 
 

@@ -343,6 +343,13 @@ async def checkpoint(call: ApiRequest[CheckpointRequest, Query]) -> None:
     worker_id, job_id, attempt = identify_report(call)
     item = (job_id, attempt, b"" if state == NULL_TEXT else state)
     refused = await call.services.registry.checkpoint(worker_id, [item])
+    if refused and call.services.registry.runs(worker_id, job_id, attempt):
+        # After a 503, a worker would repeat the request and hold back the attempt's failure.
+        detail = (
+            "the checkpoint was not saved, because the cluster has no room for it. The attempt "
+            "continues, and the job keeps its previous checkpoint"
+        )
+        raise ProblemError("payload_too_large", detail, pointer="/checkpoint")
     require_current_attempt(call.services, job_id, refused)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 from collections import Counter
 
 import pytest
@@ -10,6 +11,7 @@ import pytest
 from cluster.actors.storage import item_result_eviction
 from cluster.actors.storage.command_growth import GROWTH
 from cluster.actors.storage.job_charges import JOB_BYTES
+from cluster.api.errors import ProblemError
 from cluster.machine.commands import COMMANDS, CancelJobs
 from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Record, Save
 from cluster.vitals import memory as kernel
@@ -171,6 +173,58 @@ async def test_small_steps_stop_before_the_memory_runs_out(api, node, use):
         use(used)
         waits.append([node.services.step_capacity.pause_seconds(each) > 0 for each in jobs])
     assert waits == [[False, False], [True, False], [True, False], [True, True]]
+
+
+@pytest.mark.parametrize(
+    "invalid",
+    [{"retry": {"base_seconds": 3600}}, {"keys": {"a": " b"}}, {"payload": TEXT * 60}],
+    ids=["options", "keys", "payload"],
+)
+@pytest.mark.parametrize("count", [1, 3])
+async def test_the_errors_of_a_batch_are_freed_without_the_garbage_collector(api, invalid, count):
+    gc.collect()
+    gc.disable()
+    try:
+        answer = await api("POST", "/v1/jobs/batch", [{"name": "t"} | invalid] * count)
+        kept = [each for each in gc.get_objects() if type(each) is ProblemError]
+    finally:
+        gc.enable()
+    assert len(answer.json["errors"]) == count
+    assert not kept
+
+
+async def test_checkpoints_stop_growing_before_the_memory_runs_out(api, node, use):
+    await api("POST", "/v1/jobs/batch", SMALL[:5])
+    await (await api.worker(slots=5)).take()
+    node.services.vitals.memory.limit = MIB
+
+    async def save(job_id: int, size: int) -> int:
+        body = {"attempt": 1, "checkpoint": "x" * size}
+        return (await api("PUT", f"/v1/jobs/{job_id}/checkpoint", body)).status
+
+    use(0.92)
+    assert [await save(job_id, 15_000) for job_id in (1, 2, 3, 4)] == [204, 204, 204, 413]
+    assert [await save(1, 15_000), await save(4, 10)] == [204, 204]
+    use(0.98)
+    assert [await save(1, 14_000), await save(5, 10)] == [204, 413]
+    assert await node.registry.checkpoint(0, [(5, 1, b"1"), (4, 1, b"")]) == [5]
+    assert [*node.services.raft.state.tables.checkpoints.states] == [1, 2, 3]
+    use(0.5)
+    assert await save(5, 15_000) == 204
+
+
+async def test_a_node_over_its_limit_accepts_what_workers_need_to_drain_it(api, node, use):
+    await node.services.storage.measure()
+    use(98)
+
+    def version(release: str) -> dict[str, object]:
+        return {"manifest": {"release": release}, "queues": ["default"], "starts_worker": True}
+
+    assert (await api("POST", "/v1/apps/shop/versions", version("1"))).json["is_current"]
+    assert (await api("POST", "/v1/locks/db", {"owner": "job"})).status < 300
+    node.services.vitals.memory.limit = 10_000
+    await node.services.storage.measure()
+    assert (await api("POST", "/v1/apps/shop/versions", version("2"))).code == "memory_full"
 
 
 async def test_a_full_node_follows_a_larger_limit(api, node, use, monkeypatch):
