@@ -286,6 +286,9 @@ ROWS: Rows = {
     ),
     "GET /v1/workflows/{workflow_id}/results": _gets("step=s0&limit=500"),
     "POST /v1/broker/messages": _bodies(Body("a long text", {"name": "t", "payload": TEXT_MIB})),
+    "POST /v1/broker/revocations": _bodies(
+        Body("many ids", {"task_ids": [text(n, 36) for n in range(10_000)]})
+    ),
     "POST /v1/broker/records": _bodies(
         Body("a long text", {"put": {"name": "r", "payload": TEXT_MIB}}),
         Body("many deletions", {"delete": [text(n, 1_000) for n in range(500)]}),

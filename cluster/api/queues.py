@@ -187,7 +187,7 @@ async def purge_queue(call: ApiRequest[wire.PurgeQueueRequest, Query]) -> wire.P
             "validation",
             "all queues cannot be purged at once: purge the queues one by one, by their names",
         )
-    selection = await live_by_filter(services, job_filter, only_ready=call.body.only_ready)
+    selection = await live_by_filter(services, job_filter, spare_delayed=call.body.spare_delayed)
     job_ids = selection.valid_ids()
     undo = await open_undo(services, "purge queue", len(job_ids), call.body.undo)
     command = CancelJobs([], "its queue was purged", undo.id, only_pending=True)

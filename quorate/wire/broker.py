@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from msgspec import Meta, Raw, field
+from msgspec import Meta, Raw, Struct, field
 
 from .base import Answer, Cursor, Request
 from .parsing.job_fields import YEAR_SECONDS
@@ -13,6 +13,10 @@ NAME_CHARACTERS_MAX = 1_000
 ITEMS_MAX = 500
 PREFIXES_MAX = 10
 TASK_ID = "task_id"  # The metadata by which the jobs of a Celery task are found.
+NAMESPACE = "quorate_namespace"  # The property of a message that has the prefix of its queue.
+NOTICE = "quorate_revoked"  # The header of a message that only announces the revoke of its task.
+REVOKED = "revoked/"  # After the namespace, the prefix of the records that list revoked ids.
+REVOKED_IDS_MAX = 10_000  # in one record or request
 ANNOUNCEMENTS = "records"  # The topic of announced records. Their names are the routing keys.
 
 Name = Annotated[str, Meta(min_length=1, max_length=NAME_CHARACTERS_MAX)]
@@ -20,6 +24,20 @@ Text = Annotated[str, Meta(max_length=NAME_CHARACTERS_MAX)]
 Value = Annotated[Raw, Meta(description="Any JSON value.")]
 Wait = Annotated[float, Meta(ge=0, le=20, description="How long to wait if there is nothing new.")]
 Prefixes = Annotated[list[Name], Meta(max_length=PREFIXES_MAX)]
+
+
+class MessagePayload(Struct):
+    """The payload of a message's job. Each part is JSON, or a string with base64."""
+
+    envelope: Raw  # It comes first, so that a shortened payload in a list still has `argsrepr`.
+    body: Raw
+
+
+class Revocation(Request):
+    """The ids of revoked tasks, and the prefix of the queues of their application."""
+
+    task_ids: Annotated[list[Name], Meta(max_length=REVOKED_IDS_MAX)]
+    namespace: Text = ""
 
 
 class NewRecord(Request):

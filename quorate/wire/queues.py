@@ -60,7 +60,9 @@ class PurgedQueue(Answer):
 
 class PurgeQueueRequest(Request):
     undo: PreviousUndoId = None
-    only_ready: Annotated[bool, Meta(description="Spares the jobs that are not due yet.")] = False
+    spare_delayed: Annotated[
+        bool, Meta(description="Spares the jobs that were delayed, even if they are due by now.")
+    ] = False
 
 
 class QueuePauseRequest(Request):

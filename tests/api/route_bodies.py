@@ -19,6 +19,7 @@ BODIES: dict[str, Any] = {
     "POST /v1/jobs/cancel": {"filter": {"tag": "x"}},
     "POST /v1/jobs/retry": {"filter": {"tag": "x"}},
     "POST /v1/broker/messages": {"name": "t"},
+    "POST /v1/broker/revocations": {"task_ids": ["t"]},
     "POST /v1/broker/records": {"put": {"name": "r", "payload": 1}},
     "POST /v1/broker/records/read": {"versions": {"r": 0}},
     "POST /v1/broker/broadcasts": {"items": [{"topic": "t", "payload": 1}]},

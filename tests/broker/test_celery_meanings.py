@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
@@ -20,7 +21,7 @@ from celery.contrib.migrate import migrate_tasks
 from celery.exceptions import ChordError
 from kombu import Connection, Exchange, Queue
 
-from quorate.contrib.broker import beat, cluster
+from quorate.contrib.broker import beat, cluster, revocations
 
 from .conftest import PATIENCE, Nodes, Project, relayed_node, until
 from .project import make_app
@@ -122,6 +123,84 @@ def test_a_revoke_lasts_without_any_worker(project: Project) -> None:
     until(lambda: {countdown.state, later.state, body.state} == {"REVOKED", "FAILURE"})
     until(lambda: len(project.runs()) == 3)
     assert {*project.runs()} == {f"revoked:{each}" for each in (countdown.id, member_id, later.id)}
+
+
+def test_purge_spares_a_due_countdown_that_waits_for_a_worker(project: Project) -> None:
+    project.worker("solo")
+    project.call("echo").get(PATIENCE)
+    project.client.queues.pause(project.queue)
+    due, ready = project.call("echo", countdown=0.3), project.call("echo")
+    until(lambda: project.jobs(due)[0].reason != "scheduled")
+    assert project.app.control.purge() == 1
+    assert [project.jobs(each)[0].status for each in (due, ready)] == ["pending", "cancelled"]
+
+
+@pytest.mark.slow
+def test_a_revoke_is_broadcast_before_one_request_cancels_all_tasks(
+    project: Project, monkeypatch: Any
+) -> None:
+    ids = [project.call("echo", countdown=3_600).id for _ in range(510)]
+    paths, request = [], cluster.Cluster.request
+
+    def note_path(self: Any, method: str, path: str, *args: Any, **options: Any) -> bytes:
+        paths.append(path)
+        return request(self, method, path, *args, **options)
+
+    monkeypatch.setattr(cluster.Cluster, "request", note_path)
+    for _ in range(2):  # The second revoke leaves the notices alone.
+        project.app.control.revoke(ids[1:])
+        assert paths[-2:] == ["/v1/broker/broadcasts", "/v1/broker/revocations"]
+    assert len(paths) < 20
+    jobs = project.client.jobs.iterate(queue=project.queue)
+    counts = Counter((job.status, job.reason == "scheduled") for job in jobs)
+    assert counts == {("cancelled", False): 509, ("pending", False): 509, ("pending", True): 1}
+
+
+@pytest.mark.parametrize("argument", ["secret://name", float("nan"), "x" * 300_000], ids=type)
+def test_a_countdown_that_is_sent_after_its_revoke_is_cancelled(
+    project: Project, argument: Any
+) -> None:
+    other = make_app(f"{project.url}-other")
+    for task_id in (f"first-{project.name}", f"second-{project.name}"):
+        project.app.control.revoke(task_id)
+        result = project.call("echo", argument, task_id=task_id, countdown=3_600)
+        notice, job = project.jobs(result)
+        assert (job.status, notice.status) == ("cancelled", "pending")
+        assert notice.reason != "scheduled"
+        assert notice.payload["body"] == job.payload["body"]
+    elsewhere = other.send_task("echo", task_id=task_id, countdown=3_600)
+    assert project.jobs(elsewhere)[0].reason == "scheduled"
+
+
+def test_a_revoke_warns_if_the_nodes_are_too_old(
+    project: Project, monkeypatch: Any, caplog: Any
+) -> None:
+    monkeypatch.setattr(revocations, "PATH", "/v1/broker/unknown")
+    project.app.control.revoke("any")
+    assert "Upgrade the nodes" in caplog.text
+
+
+def test_a_prefix_tells_a_numeric_task_id_from_a_job_id(project: Project) -> None:
+    (first,) = project.jobs(project.call("echo"))
+    (second,) = project.jobs(project.call("echo", task_id=first.id))
+    assert project.client.jobs.get(first.id).id == first.id
+    assert project.client.jobs.get(f"task:{first.id}").id == second.id
+
+
+@pytest.mark.slow
+def test_the_replay_of_a_chord_member_warns_with_another_backend(project: Project) -> None:
+    (project.folder / "results").mkdir()
+    backend = project.app.conf.result_backend = f"file://{project.folder}/results"
+    project.worker("solo", backend=backend)
+    member, first = project.signature("read", "a"), project.signature("read", "a")
+    results = [member.freeze(), first.freeze(), project.call("read", "a")]
+    chord([member, first | project.signature("echo")])(project.signature("echo"))
+    assert {project.ended_job(each).status for each in results} == {"failed"}
+    (project.folder / "a").write_text("A")
+    project.client.jobs.retry_many([each.id for each in results])
+    assert {project.ended_job(each).status for each in results} == {"completed"}
+    log = (project.folder / "celery-0.log").read_text()
+    assert [f"{each.id} is a replayed member" in log for each in results] == [True, True, False]
 
 
 @pytest.mark.slow

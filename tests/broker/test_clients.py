@@ -256,6 +256,16 @@ def test_tenants_with_keys_and_tls(tmp_path: Path) -> None:
             assert other.AsyncResult(result.id).state == "PENDING"
             assert other.control.ping(timeout=0.5) == []
 
+            countdown = project.call("echo", countdown=3_600)
+            other.control.revoke(countdown.id)
+            assert [job.reason for job in project.jobs(countdown)] == ["scheduled"]
+            operator_key = admin.access.create("operator", "operator", tenant="shop").key
+            make_app(project.url.replace(key, operator_key)).control.revoke(countdown.id)
+            assert project.jobs(countdown)[-1].status == "cancelled"
+            until(lambda: f"revoked:{countdown.id}" in project.runs())
+            project.call("echo", task_id=countdown.id, countdown=3_600)
+            until(lambda: project.runs().count(f"revoked:{countdown.id}") == 2)
+
             for wrong_key, message in (("qrt_1_2", "key"), ("password", "is not an API key")):
                 wrong = make_app(project.url.replace(key, wrong_key), broker_connection_timeout=0.1)
                 with pytest.raises(OperationalError, match=message):

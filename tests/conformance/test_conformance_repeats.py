@@ -40,6 +40,7 @@ EXEMPT: dict[str, str] = {
     "POST /v1/cluster/backup": "It only reads.",
     "POST /v1/cluster/history/read": "It only reads.",
     "POST /v1/broker/records": "A repeat stores the same value under the same name.",
+    "POST /v1/broker/revocations": "A repeat finds only notices, and leaves them alone.",
     "POST /v1/calendars/import": "It needs an optional package, and stores the same days again.",
     "POST /v1/workers": "A second registration gets no jobs unless it polls, and expires.",
     "POST /v1/workers/{worker_id}/poll": "Each poll takes jobs; heartbeats tell which were lost.",

@@ -1,4 +1,5 @@
-"""POST /v1/broker/messages: submits a Celery task whose message exceeds `payload_max_bytes`."""
+"""POST /v1/broker/messages: submits a Celery task that has a countdown, or whose message exceeds
+`payload_max_bytes`."""
 
 from __future__ import annotations
 
@@ -7,6 +8,7 @@ from msgspec.structs import replace
 
 from cluster.api.access.role_permissions import SUBMIT_JOBS
 from cluster.api.broker.common import checked_payload
+from cluster.api.broker.revocations import cancel_if_revoked
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.jobs.job_routes import submit_one_job
 from cluster.api.jobs.name_validation import validation_error
@@ -38,5 +40,8 @@ async def submit_message(call: ApiRequest[JobRequest, Query]) -> None:
     if call.body.payload is not UNSET:
         checked_payload(call.body.payload, settings, "/payload")
     limits = replace(settings, payload_max_bytes=settings.message_max_bytes)
-    if not submitted_ids(await submit_one_job(call, limits))[0]:
+    job_id = submitted_ids(await submit_one_job(call, limits))[0]
+    if not job_id:
         raise unique_conflict()
+    if call.body.delay_seconds:
+        await cancel_if_revoked(call, job_id)

@@ -12,6 +12,7 @@ from cluster.machine.views import JobFilter
 from quorate.wire.broker import TASK_ID
 
 TASK_IDS_MAX = 100  # per request, because each is a search
+PREFIX = "task:"  # It marks a task's id that would otherwise be read as a job's id.
 
 
 async def jobs_of_tasks(services: Services, ids: Iterable[str | int]) -> dict[str, int]:
@@ -26,7 +27,9 @@ async def jobs_of_tasks(services: Services, ids: Iterable[str | int]) -> dict[st
         )
     found = {}
     for task_id in task_ids:
-        job_filter = JobFilter(notes=build_notes_search({TASK_ID: task_id}, None))
+        job_filter = JobFilter(
+            notes=build_notes_search({TASK_ID: task_id.removeprefix(PREFIX)}, None)
+        )
         jobs, _ = await list_jobs_page(services, job_filter, 0, 1)
         if jobs:
             found[task_id] = jobs[0].id

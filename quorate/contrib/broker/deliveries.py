@@ -28,13 +28,15 @@ from kombu.serialization import prepare_accept_content
 from kombu.utils.encoding import safe_str
 
 from quorate.extend import JobFeed
+from quorate.wire.broker import NOTICE
 from quorate.wire.frames import Attempt
 from quorate.wire.frames.from_node import Assignment
 
 from .backend import Backend
+from .chords import warn_of_replay
 from .cluster import ConnectionFailed, label
 from .messages import PLAIN_MESSAGE, from_payload, wait_until_sent
-from .revocations import NOTICE, recently_revoked
+from .revocations import recently_revoked
 from .unknown_tasks import report_unknown_tasks
 from .worker_hooks import DELIVERIES
 
@@ -125,6 +127,8 @@ class Delivery:
         setattr(request, start, partial(self._start, getattr(request, start)))
         for name in WATCHED:
             setattr(request, name, partial(getattr(self, f"_{name}"), getattr(request, name)))
+        if self.job.attempt > 1 and not isinstance(request.task.backend, Backend):
+            warn_of_replay(request.task.backend, _context_of(self.message))
 
     def _start(self, method: Callable[..., Any], *args: Any, **options: Any) -> Any:
         """The last point at which the task can be held back. A task that must not run twice starts

@@ -18,23 +18,22 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu import compression, serialization
 from kombu.exceptions import KombuError
 from kombu.utils import json
-from msgspec import Raw, Struct
+from msgspec import Raw
 
 from quorate.errors import error_from_problem
 from quorate.wire import decoders
-from quorate.wire.broker import TASK_ID
+from quorate.wire.broker import TASK_ID, MessagePayload
 from quorate.wire.parsing.job_fields import YEAR_SECONDS
 from quorate.wire.parsing.nesting_depth import is_too_deep
 from quorate.wire.parsing.size_limits import NO_TIMEOUT_SECONDS
 from quorate.wire.parsing.stored_secret_references import escape_secret_refs
 
-from .cluster import Cluster, Refused, as_json, kombu_error, label
+from .cluster import Cluster, Refused, kombu_error, label
 
 Message = dict[str, Any]  # as Kombu's virtual transports have it
 
 JSON = "application/json"
 PLAIN_MESSAGE = "kombu.message"  # The name of a job whose message is not a task.
-NAMESPACE = "quorate_namespace"  # The property that has the prefix of the message's queue.
 LOST_WORKERS_MAX = 20  # Celery does the retries, so only the loss of a worker uses one of a job's.
 SMALL_BYTES = 200 << 10
 NESTED_MAX = 400
@@ -61,12 +60,7 @@ def extract(value: Raw) -> bytes:
     return b64decode(data[1:-1], validate=True) if data[:1] == b'"' else data
 
 
-class _Payload(Struct):
-    envelope: Raw  # It comes first, so that a shortened payload in a list still has `argsrepr`.
-    body: Raw
-
-
-_decode_payload = decoders.decoder(_Payload).decode
+_decode_payload = decoders.decoder(MessagePayload).decode
 _encode_plain = msgspec.json.Encoder(enc_hook=str.__str__).encode  # The hook takes subclasses.
 
 
@@ -75,7 +69,7 @@ def to_payload(message: Message) -> Raw:
     first = {name: headers[name] for name in ("argsrepr", "kwargsrepr") if name in headers}
     envelope: dict[str, Any] = {"headers": None, **message} | {"headers": first | headers}
     body = embed(envelope.pop("body"), is_json=message["content-type"] == JSON)
-    return Raw(msgspec.json.encode(_Payload(_encode_envelope(envelope), body)))
+    return Raw(msgspec.json.encode(MessagePayload(_encode_envelope(envelope), body)))
 
 
 def _encode_envelope(envelope: Message) -> Raw:
@@ -104,17 +98,6 @@ def from_payload(payload: bytes | Raw, *, is_redelivered: bool = False) -> Messa
     except Exception as error:  # The decoder of a registered type may raise anything.
         raise ValueError(f"the payload is not a Celery message: {error}") from error
     return message
-
-
-def message_of(cluster: Cluster, job: Mapping[str, Any]) -> Message | None:
-    """Returns the message of a listed job, or None for a native job or another namespace's."""
-    try:
-        message = from_payload(as_json(job["payload"]))
-    except (KeyError, ValueError):
-        return None
-    namespace = message["properties"].get(NAMESPACE, cluster.prefix)
-    is_ours = namespace == cluster.prefix and job["queue"].startswith(cluster.prefix)
-    return message if is_ours else None
 
 
 def consumers_of(cluster: Cluster) -> list[Any]:
@@ -190,10 +173,12 @@ def submit(
     key = f"{tag}-{[*tag.options].index(queue)}"
     headers = {"Idempotency-Key": key, "X-Quorate-Key-TTL": KEY_TTL_SECONDS}
     job |= tag.options[queue]
+    # The slower route takes large messages, and cancels a countdown whose task is revoked.
+    is_ordinary = len(payload) <= SMALL_BYTES and "delay_seconds" not in job
     with (lock := threading.Lock()):
         _sending[tag] = lock
         try:
-            if len(payload) > SMALL_BYTES or not _submit_small(cluster, job, headers):
+            if not is_ordinary or not _submit_small(cluster, job, headers):
                 cluster.request("POST", "/v1/broker/messages", job, headers=headers)
         finally:
             _sending.pop(tag, None)

@@ -21,13 +21,13 @@ from celery.exceptions import ImproperlyConfigured
 from kombu.transport import base, virtual
 
 from quorate import __version__
-from quorate.wire.broker import TASK_ID
+from quorate.wire.broker import NAMESPACE, TASK_ID
 
 from . import messages, revocations
 from .bindings import FANOUT, Binding, Bindings
 from .broadcasts import QUEUED, Broadcasts, Inbox
 from .cluster import Address, Cluster, ConnectionFailed, Refused, split_key, with_key
-from .messages import NAMESPACE, Message, Publication
+from .messages import Message, Publication
 from .worker_hooks import DELIVERIES, DRIVER, EVENT_EXCHANGES, worker_of
 
 if TYPE_CHECKING:
@@ -157,15 +157,13 @@ class Channel(virtual.Channel):
             return 0
 
     def _purge(self, queue: str) -> int:
-        """Spares the countdowns if the queue has a worker, which would hold them on Redis."""
+        """Spares all countdowns if the queue has a worker, which would hold them on Redis."""
         if self._declaration(queue).is_private:
             return sum(1 for _ in iter(self._open_inbox(queue).take, None))
         name = self.cluster.queue_name(queue)
-        if self._count(queue, "scheduled") and any(
-            name in each["queues"] for each in messages.consumers_of(self.cluster)
-        ):
+        if any(name in each["queues"] for each in messages.consumers_of(self.cluster)):
             try:
-                return self._cancel_pending(queue, {"only_ready": True})
+                return self._cancel_pending(queue, {"spare_delayed": True})
             except Refused as error:
                 if error.code != "validation":  # Nodes of release 0.3.0 lack the option.
                     raise
@@ -227,7 +225,10 @@ class Channel(virtual.Channel):
             if queues:  # Private queues may be bound to the exchange too.
                 message = {**message, "properties": {**properties, QUEUED: sorted(queues)}}
         elif task_ids := revocations.revoked_by(exchange, message):
-            revocations.revoke(self.cluster, task_ids)
+            revocations.remember(self.cluster, task_ids)
+            self._broadcasts.send(exchange, routing_key, message, may_wait=False)
+            revocations.cancel_pending(self.cluster, task_ids)
+            return
         self._broadcasts.send(exchange, routing_key, message, may_wait=False)
 
     def _route(

@@ -253,7 +253,7 @@ async def live_by_filter(
     job_filter: JobFilter,
     *,
     with_cancelled: bool = False,
-    only_ready: bool = False,
+    spare_delayed: bool = False,
 ) -> BulkSelection:
     """Selects the unfinished jobs that match a filter, in parts so as not to block the loop.
 
@@ -270,9 +270,10 @@ async def live_by_filter(
             state = services.raft.state
             if state.tables.functions.by_job and not with_cancelled:
                 batch = [job_id for job_id in batch if not is_cleaning_up(state, job_id)]
-            if only_ready:
+            if spare_delayed:
                 jobs = filter(None, map(state.tables.jobs.get, batch))
-                batch = [job.id for job in jobs if job.state == lifecycle.READY]
+                ready = (job for job in jobs if job.state == lifecycle.READY)
+                batch = [job.id for job in ready if job.run_at_ms <= job.created_ms]
             ids += views.still_matching(services.raft.state, batch, job_filter)
             await asyncio.sleep(0)
         if len(part) <= IDS_MAX:

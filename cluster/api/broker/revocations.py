@@ -1,0 +1,187 @@
+"""POST /v1/broker/revocations: cancels the pending jobs of revoked Celery tasks.
+
+Each cancelled job is replaced by a *notice*: the same message, due at once and marked as revoked. A
+worker discards it in Celery's usual way, which sends the signal and the event, and fails a chord.
+The leader makes the notices, so the caller does not need the right to see payloads.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from base64 import b64decode, b64encode
+from collections.abc import Iterable
+from typing import Any
+
+import msgspec
+from msgspec import Raw
+from msgspec.structs import replace
+
+from cluster.actors.services_for_api import Services
+from cluster.actors.time_slicing import TimeSlicer
+from cluster.api.access.response_decryption import decrypt_payload
+from cluster.api.access.tenant_name_prefixes import with_tenant
+from cluster.api.broker import common
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes
+from cluster.api.jobs.description_and_metadata import extras_of_clone
+from cluster.api.jobs.lookup_and_listing import count_fitting_page, list_jobs_page
+from cluster.api.jobs.many.bulk_cancel_retry_status import cancel_in_parts
+from cluster.api.jobs.write_route_helpers import BULK_TIMEOUT_S, NO_KEY, submit
+from cluster.machine import views
+from cluster.machine.broker_records import records_of
+from cluster.machine.commands import CancelJobs, JobGroup
+from cluster.machine.jobs.description_and_metadata import Search, decode_notes
+from cluster.machine.views import JobFilter, JobView
+from quorate.wire import broker as wire
+from quorate.wire.jobs import JobChangesRequest
+from quorate.wire.parsing.stored_secret_references import escape_secret_refs
+
+routes = Routes("broker")
+
+LONG_AGO = "2000-01-01T00:00:00+00:00"  # A worker that knows no notices finds the task expired.
+NOTICE_PRIORITY = 1  # the highest
+NAMESPACES_MAX = 100  # whose revoked ids stay in memory
+_TASK_IDS = re.compile(rb'"%b":("(?:[^"\\]|\\.)*")' % wire.TASK_ID.encode())
+
+
+class _AnyTask(Search, frozen=True, gc=False):
+    """Finds the jobs of many tasks in one pass. `encoded_ids` are JSON strings."""
+
+    encoded_ids: frozenset[bytes] = frozenset()
+
+    def fits(self, text: bytes) -> bool:
+        return msgspec.json.encode(_task_id_in(text)) in self.encoded_ids
+
+    def may_fit(self, texts: Iterable[bytes]) -> bool:
+        return not self.encoded_ids.isdisjoint(_TASK_IDS.findall(b"\n".join(texts)))
+
+
+def _task_id_in(notes: bytes) -> str | None:
+    return decode_notes(notes).metadata.get(wire.TASK_ID)
+
+
+class _Message:
+    """The message in a job's payload. Raises ValueError for any other payload."""
+
+    def __init__(self, services: Services, job: JobView) -> None:
+        payload = decrypt_payload(services, job.payload)
+        try:
+            self._parts = msgspec.json.decode(payload, type=wire.MessagePayload)
+            text = bytes(self._parts.envelope)
+            self._is_base64 = text.startswith(b'"')
+            self._envelope = json.loads(b64decode(text[1:-1]) if self._is_base64 else text)
+            self.headers: dict[str, Any] = {**self._envelope["headers"]}
+            self.namespace: object = self._envelope["properties"].get(wire.NAMESPACE)
+        except (AttributeError, LookupError, TypeError, RecursionError) as error:
+            raise ValueError("the payload is not a Celery message") from error
+
+    def as_notice(self) -> bytes:
+        headers = self.headers | {wire.NOTICE: True, "eta": None, "expires": LONG_AGO}
+        text = json.dumps(self._envelope | {"headers": headers}).encode()
+        text = b'"%b"' % b64encode(text) if self._is_base64 else escape_secret_refs(text)
+        return msgspec.json.encode(replace(self._parts, envelope=Raw(text)))
+
+
+def _message_of(services: Services, job: JobView) -> _Message | None:
+    """Returns None for a native job and for a notice."""
+    try:
+        message = _Message(services, job)
+    except ValueError:
+        return None
+    return None if wire.NOTICE in message.headers else message
+
+
+@routes.add(
+    "POST",
+    "/v1/broker/revocations",
+    "Cancel the pending jobs of Celery tasks, and tell the workers",
+    need=common.WRITE,
+    large=True,
+    forward_timeout_s=BULK_TIMEOUT_S,
+    problems=("queue_full",),
+)
+async def revoke_tasks(call: ApiRequest[wire.Revocation, Query]) -> None:
+    services, namespace = call.services, call.body.namespace
+    search = _AnyTask(encoded_ids=frozenset(map(msgspec.json.encode, call.body.task_ids)))
+    job_filter, before_id = JobFilter("pending", notes=search), 0
+    slicer = TimeSlicer(services.clock)
+    while True:
+        jobs, before_id = await list_jobs_page(services, job_filter, before_id, wire.ITEMS_MAX)
+        if (count := count_fitting_page(jobs)) < len(jobs):
+            jobs, before_id = jobs[:count], jobs[count - 1].id
+        revoked = []
+        for job in jobs:
+            await slicer.step()
+            message = _message_of(services, job)
+            is_in_queue = job.spec.queue.startswith(with_tenant(namespace))
+            if message is not None and is_in_queue and message.namespace in (namespace, None):
+                revoked.append((job, message))
+        await _replace_by_notices(services, revoked)
+        if not before_id:
+            return
+
+
+async def _replace_by_notices(services: Services, jobs: list[tuple[JobView, _Message]]) -> None:
+    """A job that has started meanwhile is left to its worker, which has heard the broadcast."""
+    command = CancelJobs([], "the task was revoked", only_pending=True)
+    codes = await cancel_in_parts(services, command, [job.id for job, _ in jobs])
+    groups, extras, slicer = [], [], TimeSlicer(services.clock)
+    for (job, message), code in zip(jobs, codes, strict=True):
+        await slicer.step()
+        if not code and "task" in message.headers:  # Protocol 1 has its expiry in the body.
+            spec = replace(job.spec, priority=NOTICE_PRIORITY)
+            groups.append(JobGroup(spec, [message.as_notice()]))
+            extras.append(extras_of_clone(job, JobChangesRequest()))
+    if groups:
+        await submit(services, groups, NO_KEY, extras)
+
+
+async def cancel_if_revoked(call: ApiRequest[Any, Any], job_id: int) -> None:
+    """Cancels a new countdown whose task was revoked earlier. By its ETA, the workers may have
+    forgotten the revoke. A revoke stores its ids before it searches the jobs, so either that search
+    or this check finds the job."""
+    services = call.services
+    job = views.views_by_id(services.raft.state, [job_id], JobFilter("pending")).get(job_id)
+    if job is None or (message := _message_of(services, job)) is None:
+        return
+    prefix = f"{common.name_prefix()}{message.namespace or ''}{wire.REVOKED}"
+    expiries = await call.singleton(_RevokedIds).read(services, prefix)
+    task_id = str(message.headers.get("id") or _task_id_in(job.notes))
+    if expiries.get(task_id, 0) > services.clock.now_ms():
+        await _replace_by_notices(services, [(job, message)])
+
+
+class _RevokedIds:
+    """An index of the records of revoked ids, so that each record is read only once."""
+
+    def __init__(self) -> None:
+        # The names of the indexed records, and when the revoke of each id expires.
+        self._by_prefix: dict[str, tuple[set[str], dict[str, int]]] = {}
+
+    async def read(self, services: Services, prefix: str) -> dict[str, int]:
+        table, now_ms = records_of(services.raft.state), services.clock.now_ms()
+        names = {*table.pinned_names(prefix)}
+        indexed, expiries = self._by_prefix.pop(prefix, None) or (set[str](), dict[str, int]())
+        if not names:
+            return {}
+        if not indexed <= names:
+            indexed = indexed & names
+            expiries = {task_id: ms for task_id, ms in expiries.items() if ms > now_ms}
+        if len(self._by_prefix) == NAMESPACES_MAX:
+            del self._by_prefix[next(iter(self._by_prefix))]
+        self._by_prefix[prefix] = indexed, expiries
+        slicer = TimeSlicer(services.clock)
+        for name in names - indexed:
+            if (record := table.find(name, now_ms)) is not None:
+                for task_id in _ids_in(decrypt_payload(services, bytes(record.payload))):
+                    expiries[task_id] = max(expiries.get(task_id, 0), record.expires_ms)
+            indexed.add(name)
+            await slicer.step()
+        return expiries
+
+
+def _ids_in(payload: bytes) -> list[str]:
+    try:
+        return msgspec.json.decode(payload, type=list[str])
+    except ValueError:  # Any sender can store a record with this prefix.
+        return []
