@@ -166,7 +166,8 @@ def test_a_countdown_that_is_sent_after_its_revoke_is_cancelled(
         result = project.call("echo", argument, task_id=task_id, countdown=3_600)
         notice, job = project.jobs(result)
         assert (job.status, notice.status) == ("cancelled", "pending")
-        assert notice.reason != "scheduled"
+        # A task that retries stores the state RETRY after it has sent its countdown.
+        assert timedelta(seconds=1) < notice.next_run - job.created_at < timedelta(minutes=5)
         assert notice.payload["body"] == job.payload["body"]
     elsewhere = other.send_task("echo", task_id=task_id, countdown=3_600)
     assert project.jobs(elsewhere)[0].reason == "scheduled"

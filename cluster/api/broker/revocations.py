@@ -1,7 +1,9 @@
 """POST /v1/broker/revocations: cancels the pending jobs of revoked Celery tasks.
 
-Each cancelled job is replaced by a *notice*: the same message, due at once and marked as revoked. A
-worker discards it in Celery's usual way, which sends the signal and the event, and fails a chord.
+Each cancelled job is replaced by a *notice*: the same message, without its ETA and marked as
+revoked. A worker discards it in Celery's usual way, which sends the signal and the event, and fails
+a chord.
+
 The leader makes the notices, so the caller does not need the right to see payloads.
 """
 
@@ -40,6 +42,8 @@ routes = Routes("broker")
 
 LONG_AGO = "2000-01-01T00:00:00+00:00"  # A worker that knows no notices finds the task expired.
 NOTICE_PRIORITY = 1  # the highest
+# A task stores the state RETRY after it has sent its retry. REVOKED must be stored later.
+RETRY_STATE_MS = 2_000
 NAMESPACES_MAX = 100  # whose revoked ids stay in memory
 _TASK_IDS = re.compile(rb'"%b":("(?:[^"\\]|\\.)*")' % wire.TASK_ID.encode())
 
@@ -121,7 +125,9 @@ async def revoke_tasks(call: ApiRequest[wire.Revocation, Query]) -> None:
             return
 
 
-async def _replace_by_notices(services: Services, jobs: list[tuple[JobView, _Message]]) -> None:
+async def _replace_by_notices(
+    services: Services, jobs: list[tuple[JobView, _Message]], run_at_ms: int = 0
+) -> None:
     """A job that has started meanwhile is left to its worker, which has heard the broadcast."""
     command = CancelJobs([], "the task was revoked", only_pending=True)
     codes = await cancel_in_parts(services, command, [job.id for job, _ in jobs])
@@ -130,7 +136,7 @@ async def _replace_by_notices(services: Services, jobs: list[tuple[JobView, _Mes
         await slicer.step()
         if not code and "task" in message.headers:  # Protocol 1 has its expiry in the body.
             spec = replace(job.spec, priority=NOTICE_PRIORITY)
-            groups.append(JobGroup(spec, [message.as_notice()]))
+            groups.append(JobGroup(spec, [message.as_notice()], run_at_ms))
             extras.append(extras_of_clone(job, JobChangesRequest()))
     if groups:
         await submit(services, groups, NO_KEY, extras)
@@ -147,8 +153,9 @@ async def cancel_if_revoked(call: ApiRequest[Any, Any], job_id: int) -> None:
     prefix = f"{common.name_prefix()}{message.namespace or ''}{wire.REVOKED}"
     expiries = await call.singleton(_RevokedIds).read(services, prefix)
     task_id = str(message.headers.get("id") or _task_id_in(job.notes))
-    if expiries.get(task_id, 0) > services.clock.now_ms():
-        await _replace_by_notices(services, [(job, message)])
+    now_ms = services.clock.now_ms()
+    if expiries.get(task_id, 0) > now_ms:
+        await _replace_by_notices(services, [(job, message)], now_ms + RETRY_STATE_MS)
 
 
 class _RevokedIds:
