@@ -88,9 +88,12 @@ def test_a_full_queue_refuses_the_sender(project: Project) -> None:
 
 
 @pytest.mark.counts_work
-@pytest.mark.parametrize("lost", ["/v1/jobs/batch", "/v1/queues/"])
+@pytest.mark.parametrize(
+    ("lost", "countdown"),
+    [("/v1/jobs/batch", None), ("/v1/broker/messages", 5), ("/v1/queues/", 5)],
+)
 def test_a_retry_by_kombu_makes_no_second_job(
-    project: Project, lost: str, monkeypatch: pytest.MonkeyPatch
+    project: Project, lost: str, countdown: int | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     request, losses = Cluster.request, [ConnectionFailed("the response was lost")]
 
@@ -101,7 +104,7 @@ def test_a_retry_by_kombu_makes_no_second_job(
         return response
 
     monkeypatch.setattr(Cluster, "request", lossy)
-    assert (len(project.jobs(project.call("echo", countdown=5))), losses) == (1, [])
+    assert (len(project.jobs(project.call("echo", countdown=countdown))), losses) == (1, [])
 
 
 def test_headers_arrive_as_with_kombus_encoder() -> None:
