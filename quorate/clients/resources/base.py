@@ -60,11 +60,16 @@ class Resource(Generic[V]):
         answer_seconds: float = ATTEMPT_TIMEOUT_SECONDS,
     ) -> T:
         """Sends `body` as JSON through `Transport.request`, and decodes the response as `view`."""
-        body = self._with_items(body)
+        encoded = None if body is None else payloads.encode_payload(self._with_items(body))
         response = await self._transport.request(
-            method, path, None if body is None else payloads.encode_payload(body),
-            params=params, headers=headers, replayable=replayable, answer_seconds=answer_seconds,
-        )  # fmt: skip
+            method,
+            path,
+            encoded,
+            params=params,
+            headers=headers,
+            replayable=replayable,
+            answer_seconds=answer_seconds,
+        )
         return read(response.body, view, method)
 
     def _with_items(self, value: Any) -> Any:
