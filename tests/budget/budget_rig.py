@@ -93,7 +93,7 @@ class NoWatchdog(Watchdog):
     """The watchdog process reads the real clock. It would take the stopped loop for a blocked one
     and send heartbeats of its own."""
 
-    def _start(self) -> None:
+    def start_process(self) -> None:
         pass
 
 
