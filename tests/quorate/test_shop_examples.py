@@ -87,7 +87,7 @@ async def test_a_page_of_django_follows_and_cancels_a_job(
             if heard[-1][0] == "log" and "mail 1 sent" in heard[-1][1]["text"]:
                 assert browser.post(f"{job}/cancel").json() == {"status": "cancelled"}
         assert browser.post(f"{job}/cancel").status_code == 409
-        assert browser.get("/jobs/999").status_code == 404
+        assert browser.get("/jobs/00000000-0000-4000-8000-000000000999").status_code == 404
         return heard
 
     async with local_node() as url:

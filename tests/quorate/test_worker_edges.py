@@ -105,15 +105,15 @@ async def test_a_watchdog_that_keeps_dying_is_not_restarted_forever(
 ) -> None:
     monkeypatch.setattr(sys, "executable", "/bin/true")
     watchdog, started = Watchdog(), 0
-    spawn = watchdog._start
+    spawn = watchdog.start_process
 
     def count() -> None:
         nonlocal started
         started += 1
         spawn()
 
-    monkeypatch.setattr(watchdog, "_start", count)
-    watchdog._start()
+    monkeypatch.setattr(watchdog, "start_process", count)
+    watchdog.start_process()
     while watchdog._process is not None:
         watchdog._process.wait()
         watchdog.groups({1})

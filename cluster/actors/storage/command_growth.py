@@ -5,7 +5,7 @@ Add one line to `GROWTH` for each new command. A test checks that none is missin
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
@@ -36,9 +36,9 @@ UPKEEP = "The cluster needs it to run jobs, to alert or to be repaired, and its 
 
 
 def _jobs_of_groups(command: Any) -> Mapping[str, int]:
-    jobs: dict[str, int] = {}
+    jobs: dict[str, int] = defaultdict(int)
     for group in command.groups:
-        jobs[group.spec.queue] = jobs.get(group.spec.queue, 0) + len(group.payloads)
+        jobs[group.spec.queue] += len(group.payloads)
     return jobs
 
 

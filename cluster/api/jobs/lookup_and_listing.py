@@ -50,6 +50,7 @@ LIVE_STATUSES = ("", "pending", "running")
 DEAD_STATUSES = ("", "failed")
 FINISHED_STATUSES = ("", "completed", "failed", "cancelled", "skipped")
 PAGE_BYTES_MAX = 4 << 20  # limits the payloads and results in one page
+UUID_CHARACTERS = 36
 ID_DIGITS_MAX = 18  # fits in 64 bits, and no real id is longer
 ID_MAX = 10**ID_DIGITS_MAX
 
@@ -117,10 +118,12 @@ def job_id_of(text: str | int) -> int | None:
     None if it is none of them."""
     if isinstance(text, int):
         return text if 0 < text < ID_MAX else None
-    if text.isascii() and text.isdigit() and len(text) <= ID_DIGITS_MAX:
+    if text.isdigit() and text.isascii() and len(text) <= ID_DIGITS_MAX:
         return int(text)
     if (task_jobs := TASK_JOBS.get()) and text in task_jobs:
         return task_jobs[text]
+    if len(text) != UUID_CHARACTERS:
+        return None
     from quorate.wire.public_ids import cipher_of
 
     secret = PUBLIC_ID_SECRET.get()

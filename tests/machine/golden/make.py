@@ -11,14 +11,15 @@ by the release of that level, at each level from 5 on at which operators could h
 
 from __future__ import annotations
 
-import itertools
 import json
 import random
 import struct
 import sys
+from collections.abc import Iterable
 from pathlib import Path
 
 from command_samples import BYTES, SAMPLES
+from golden_logs import LOGS, entries_of
 from machine_application_moves import application
 from machine_failover import lose_and_import
 from machine_moves import KINDS, _alert, _cells, pass_time
@@ -37,6 +38,7 @@ from cluster.machine.workflows import advancing as items
 HERE = Path(__file__).parent
 LIVES = 40
 BATCHES = 40
+SEEDS_MAX = 2_000
 RAISE = Move(KINDS.index(pass_time), NUMBER_MAX, 0, 0, 0)  # to the highest level
 BEGIN = Move(KINDS.index(pass_time), NUMBER_MAX - 1, 5, 5, 0)
 
@@ -83,15 +85,26 @@ def start_late(state: State) -> list[bytes]:
     return log
 
 
+def commands_in(entries: Iterable[bytes]) -> set[type]:
+    return {type(command) for entry in entries for command in c.decode_batch(entry).commands}
+
+
 def main(name: str, first_seed: int) -> None:
     """Writes several runs, each from an empty state, so that no single time jump dominates."""
     items.READ_AT_ONCE = 2  # lists are short here
     log, ends = bytearray(), []
-    for seed in itertools.count(first_seed):
+    missing = {type(each) for each in SAMPLES}
+    for other in {*LOGS} - {name}:
+        missing -= commands_in(entries_of(other))
+    for seed in range(first_seed, first_seed + SEEDS_MAX):
         state, entries = live(script(seed))
         entries += start_late(state)
         if seed % 4 == 1:
             entries += lose_and_import(state, seed)
+        found = commands_in(entries) & missing
+        if len(ends) >= LIVES and missing and not found:
+            continue  # Further runs are kept only for the commands that no log has yet.
+        missing -= found
         for entry in entries:
             log += struct.pack("<I", len(entry)) + entry
         ends.append(
@@ -102,8 +115,10 @@ def main(name: str, first_seed: int) -> None:
                 "dead": len(state.tables.dead),
             }
         )
-        if len(ends) >= LIVES and len(state.tables.jobs) and len(state.tables.dead):
+        if len(ends) >= LIVES and not missing and len(state.tables.jobs) and len(state.tables.dead):
             break  # The last run gives the snapshot, so it needs jobs and dead letters.
+    else:
+        sys.exit(f"No move has produced {sorted(each.__name__ for each in missing)}.")
     (HERE / f"{name}.bin").write_bytes(log)
     (HERE / f"{name}.snapshot").write_bytes(dump(state))  # of the last run
     (HERE / f"{name}.json").write_text(json.dumps(ends, indent=1) + "\n")
