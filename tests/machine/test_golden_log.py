@@ -17,6 +17,7 @@ from machine_replicas import book
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
+from cluster.machine.base import snapshot_record_splitting
 from cluster.machine.command_results import Rejected
 from cluster.machine.commands import Command
 from cluster.machine.jobs.stable_encoding import encode_stable
@@ -56,7 +57,10 @@ def test_a_golden_snapshot_is_read(name: str) -> None:
 
 def test_a_golden_snapshot_is_written_back_unchanged() -> None:
     written = (GOLDEN / "v11.snapshot").read_bytes()
-    with patch.object(snapshot, "encode_with_values", encode_stable):  # without unused new options
+    with (  # without unused new options
+        patch.object(snapshot, "encode_with_values", encode_stable),
+        patch.object(snapshot_record_splitting, "encode_with_values", encode_stable),
+    ):
         assert b"".join(snapshot.dump(snapshot.load([written]))) == written
 
 
