@@ -20,8 +20,8 @@ from typing import Any, NamedTuple
 from sortedcontainers import SortedList
 
 from cluster.actors.dispatch.available_worker_index import DispatchPool, WorkerShare
-from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
 from cluster.actors.dispatch.queues.fair_share import FairShareGroup
+from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
 from cluster.actors.dispatch.queues.lane_heaps import (
     NO_HELD_PRIORITY,
     AnyLane,

@@ -168,7 +168,7 @@ class _RevokedIds:
     async def read(self, services: Services, prefix: str) -> dict[str, int]:
         table, now_ms = records_of(services.raft.state), services.clock.now_ms()
         names = {*table.pinned_names(prefix)}
-        indexed, expiries = self._by_prefix.pop(prefix, None) or (set[str](), dict[str, int]())
+        indexed, expiries = self._by_prefix.pop(prefix, (set(), {}))
         if not names:
             return {}
         if not indexed <= names:

@@ -15,7 +15,7 @@ from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.command_results import CreatedId, Rejected, Result, UndoResult
 from cluster.machine.durable.step_journal import JOB_UNSUCCESSFUL
 from cluster.machine.durable.steps_kept_on_retry import trim_for_retry
-from cluster.machine.effects import note_returning, UNDONE_ERROR_TYPE, Finished
+from cluster.machine.effects import UNDONE_ERROR_TYPE, Finished, note_returning
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import cancel_one
 from cluster.machine.jobs.ending.outcome_json_for_dependents import outcome_status

@@ -358,7 +358,11 @@ def _forget_tenant(state: State, tenant: str, effects: Effects) -> Iterator[None
 RESOURCE_TYPE = ResourceType(
     name="worker",
     level=BASE_LEVEL,
-    later={LEVEL_7: ("RemoveWorker.is_shared",), LEVEL_10: (PastPools,), LEVEL_14: (ReclaimAttempts,)},
+    later={
+        LEVEL_7: ("RemoveWorker.is_shared",),
+        LEVEL_10: (PastPools,),
+        LEVEL_14: (ReclaimAttempts,),
+    },
     counts_as="workers",
     tables=(Workers, PastPools),
     commands=(RegisterWorker, UpdateWorker, ReclaimAttempts),

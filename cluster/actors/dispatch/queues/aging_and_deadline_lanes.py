@@ -69,7 +69,12 @@ class DeadlineQueue:
         self._sorted.update(map(self._item, entries))
 
     def _item(self, entry: QueueEntry) -> tuple[int, int, int, QueueEntry]:
-        return self._order.sort_time_ms(entry), entry.head() or entry.id, next(self._sequence), entry
+        return (
+            self._order.sort_time_ms(entry),
+            entry.head() or entry.id,
+            next(self._sequence),
+            entry,
+        )
 
     def refresh_first(self) -> None:
         """Reinsert the first entry while its sort key is out of date, until the first entry holds

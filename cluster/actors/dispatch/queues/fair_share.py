@@ -67,7 +67,10 @@ class FairShare:
     def take(self, lane_heaps: LaneHeaps, count: int, held_from: int) -> Sequence[Job]:
         """Remove up to `count` jobs like `LaneHeaps.take`, and charge their tenants and queues."""
         headroom, taken = self._headroom, list[Sequence[Job]]()
-        heaps, queue_shares = self._build_heaps(lane_heaps, held_from), self._queue_shares(lane_heaps)
+        heaps, queue_shares = (
+            self._build_heaps(lane_heaps, held_from),
+            self._queue_shares(lane_heaps),
+        )
         while heaps.tenants and count > 0:
             _, (priority, _, _, group), tenant = heaps.tenants[0]
             lane_entry = lane_heaps.first(group)

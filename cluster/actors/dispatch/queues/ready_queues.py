@@ -600,7 +600,11 @@ class ReadyQueues:
         return [*filter(self._offers(queues, tasks), all_lanes)]
 
     def serve(
-        self, queues: Names, tasks: Names, overtake_window_ms: OvertakeWindow | None = None, turns: FairShares | None = None
+        self,
+        queues: Names,
+        tasks: Names,
+        overtake_window_ms: OvertakeWindow | None = None,
+        turns: FairShares | None = None,
     ) -> LaneHeaps:
         """Return a priority queue of the lanes that a worker with these queues and tasks can serve.
         It stays up to date until `version` changes.
