@@ -22,12 +22,11 @@ from msgspec.structs import replace
 from ..clients.app_release import own_release
 from ..clients.pagination import iter_items
 from ..errors import AccessDenied, NotFound, QuorateError, Unavailable, ValidationError
-from ..wire.applications import AnnounceRequest
+from ..wire.applications import DECLARED, AnnounceRequest
 from ..wire.base import Page
 from ..wire.compatibility import VERSIONED_CODE
 from ..wire.parsing.job_fields import LABEL_CHARACTERS_MAX
 from ..wire.schedules import ScheduleChange, ScheduleView
-from ..wire.templates import DECLARED
 from .announcing import announce
 
 if TYPE_CHECKING:

@@ -20,6 +20,7 @@ DECLARATIONS_MAX = 1_000  # of each kind, in one manifest
 VERSION_LABEL = "quorate.version"
 # A label of an unnamed application's worker: its import path and its schedules, as a JSON array.
 SCHEDULES_LABEL = "quorate.schedules"
+DECLARED = "declared-in:"  # The prefix of the tag on what an application declares.
 
 ApplicationName = Annotated[str, Meta(pattern=APPLICATION_NAME)]
 Queues = Annotated[list[Label], Meta(max_length=1_000)]

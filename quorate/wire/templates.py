@@ -9,6 +9,7 @@ from typing import Annotated, Any, ClassVar
 from msgspec import Meta, json
 from msgspec.structs import replace
 
+from .applications import DECLARED as DECLARED  # noqa: PLC0414 (its released import path)
 from .base import Answer, JsonValue, Request, Time, choice
 from .cross_field_rules import (
     FieldRule,
@@ -47,7 +48,6 @@ Definition = Annotated[
 ]
 LITERALLY = '{"$value": "..."} if the text only looks like a placeholder'
 COMPARED_MAX = 10_000
-DECLARED = "declared-in:"  # The prefix of the tag for an application's declared version.
 Digest = Annotated[str, Meta(max_length=64)]
 Reason = Annotated[str, Meta(max_length=1_000, description="The reason, for the history.")]
 VersionTag = Annotated[
