@@ -322,8 +322,8 @@ class Node:
         self.metrics.add_gauges(self.raft.spiller.gauges)
 
     def _leader_duties(self, ttl_ms: int) -> Supervisor:
-        celery_grace_ms = round(self.settings.celery_lost_seconds * 1000)
         """Build the supervisor of the actors that run only on the leader."""
+        celery_grace_ms = round(self.settings.celery_lost_seconds * 1000)
         settings, clock, raft, proposer = self.settings, self.clock, self.raft, self.proposer
         registry, ready = self.registry, self.ready_queues
         self.dispatcher = Dispatcher(raft, proposer, registry, ready)
