@@ -167,7 +167,8 @@ class AttemptTasks(JobPort):
             if run.created_context is not None and run.created_context.unawaited is not None:
                 run.created_context.unawaited.check()
             if value is not None:
-                text, executor = payloads.encode_result(value), definition.executor
+                text = payloads.encode_result(value)
+                executor = definition.executor
                 if type(value) not in executor._safe_result_types and executor.task is not None:
                     text = executor.task._checked_result(value, text)
                 output = text
