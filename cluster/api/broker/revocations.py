@@ -35,6 +35,7 @@ from cluster.machine.commands import CancelJobs, JobGroup
 from cluster.machine.jobs.description_and_metadata import Search, decode_notes
 from cluster.machine.views import JobFilter, JobView
 from quorate.wire import broker as wire
+from quorate.wire import decoders
 from quorate.wire.jobs import JobChangesRequest
 from quorate.wire.parsing.stored_secret_references import escape_secret_refs
 
@@ -70,7 +71,7 @@ class _Message:
     def __init__(self, services: Services, job: JobView) -> None:
         payload = decrypt_payload(services, job.payload)
         try:
-            self._parts = msgspec.json.decode(payload, type=wire.MessagePayload)
+            self._parts = decoders.decode(payload, type=wire.MessagePayload)
             text = bytes(self._parts.envelope)
             self._is_base64 = text.startswith(b'"')
             self._envelope = json.loads(b64decode(text[1:-1]) if self._is_base64 else text)
