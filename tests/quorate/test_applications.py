@@ -664,3 +664,15 @@ async def test_an_application_adopts_nothing_from_a_service_in_another_queue(
     await site.client.events.send("deleted")
     await asyncio.sleep(5)
     assert {*site.ran} == {"web", "mail", "web forgets", "mail forgets"}
+
+
+async def test_a_worker_that_would_run_another_services_schedule_is_refused(site: Site) -> None:
+    await site.start(site.ticking("web", None))
+    mail = site.ticking("mail", "mail", queue="mail")
+    with pytest.raises(Conflict, match="--queues"):
+        await plan_deploy(mail, site.client)
+    with pytest.raises(WorkerRefused, match="--queues"):
+        await site.start(mail)
+    assert {*await site.during(5)} == {"web"}
+    await site.start(mail, queues=["mail"])
+    assert {*await site.during(5)} == {"web", "mail"}

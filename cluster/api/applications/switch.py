@@ -18,7 +18,7 @@ from cluster.actors.payloads.command_encryption import queues_in
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.queue_scope import require_queue_access
+from cluster.api.access.queue_scope import ANY, require_queue_access
 from cluster.api.access.quota_enforcement import (
     TRIGGER_RESOURCES_MAX,
     require_below_count_limit,
@@ -156,8 +156,23 @@ class Switch:
                     )
                 return key[1]
             if queues and kind != "template":
+                self._require_not_served(kind, queues[0])
                 self._note_doubt(kind, candidate, without_tenant(queues[0]))
         raise ProblemError("conflict", "its name is taken or too long: give it another id")
+
+    def _require_not_served(self, kind: OwnedKind, queue: str) -> None:
+        """Workers that serve the queue of another service's definition would run its jobs."""
+        if {queue, ANY, with_tenant(ANY)}.isdisjoint(
+            self._version.served or self._version.outline.queues
+        ):
+            return
+        raise ProblemError(
+            "conflict",
+            f"a stored {kind} of this name starts the same work in the queue "
+            f"{without_tenant(queue)}, so these workers would run its jobs too. If it is another "
+            "service's, leave that queue out with --queues. If it is this application's, add the "
+            "application's name in a deploy that changes no queue",
+        )
 
     def _note_doubt(self, kind: OwnedKind, name: str, queue: str) -> None:
         """A definition of the same work in another queue is either another service's, or this
