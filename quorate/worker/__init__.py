@@ -734,6 +734,9 @@ async def finishes_within(work: Any, seconds: float | None) -> bool:
     return True
 
 
+FREE_DESCRIPTORS_MIN = 6  # A command needs that many for its pipes.
+
+
 class FdLeakDetector:
     """Detects that tasks have leaked all file descriptors. Every job would then fail at once,
     and the worker would take and fail ever more jobs."""
@@ -744,9 +747,9 @@ class FdLeakDetector:
         )
 
     def are_lost(self, running: Callable[[], Collection[AttemptKey]]) -> bool:
-        """Returns whether no descriptor is free, although all jobs that could have held them have
-        ended."""
-        if _has_free_descriptor():
+        """Returns whether hardly a descriptor is free, although all jobs that could have held them
+        have ended."""
+        if _has_free_descriptors():
             self._holders = None
             return False
         if self._holders is None:
@@ -754,11 +757,18 @@ class FdLeakDetector:
         return self._holders.isdisjoint(running())
 
 
-def _has_free_descriptor() -> bool:
+def _has_free_descriptors() -> bool:
+    """One free descriptor is not enough, because the worker may have closed one of its own after
+    the leak."""
+    opened = []
     try:
-        os.close(os.open(os.devnull, os.O_RDONLY))
+        for _ in range(FREE_DESCRIPTORS_MIN):
+            opened.append(os.open(os.devnull, os.O_RDONLY))
     except OSError as error:
         return error.errno not in (errno.EMFILE, errno.ENFILE)
+    finally:
+        for descriptor in opened:
+            os.close(descriptor)
     return True
 
 

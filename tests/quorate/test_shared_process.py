@@ -83,8 +83,11 @@ def sleeps() -> None:
 
 @app.task()
 def leaks() -> None:
-    while True:
-        left.append(open("/dev/null"))
+    try:
+        while True:
+            left.append(open("/dev/null"))
+    finally:
+        left.pop().close()  # The worker may also have had a file or a connection open meanwhile.
 
 @app.hooks.worker_stop
 async def close() -> None:
