@@ -160,6 +160,12 @@ OWN_WAITS = Behaviour(
     "The function stays on its worker, which warns once.",
     "The function is suspended.",
 )
+LIBRARY_TASKS = Behaviour(
+    "A busy background task that a library starts between the steps of a function",
+    "strict",
+    "The function is suspended, unless it holds or awaits that task.",
+    "The function stays on its worker.",
+)
 
 # -- workflows and pipelines -----------------------------------------------------------------------
 

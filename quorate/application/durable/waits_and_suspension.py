@@ -19,9 +19,10 @@ from typing import TYPE_CHECKING
 
 from ...clients.strict_mode import warn_once
 from ...errors import QuorateError
-from ...wire.compatibility import OWN_WAITS
+from ...wire.compatibility import LIBRARY_TASKS, OWN_WAITS
 from ...wire.durable_values import TIMERS
 from .clean_up_blocks import chain
+from .library_tasks import without_library_tasks
 from .step_store_interface import JOB_LOST_CODES, DurableRequest, Store
 
 if TYPE_CHECKING:
@@ -163,24 +164,34 @@ class OpenWaits:
         must_leave = context.shutdown_requested or time.monotonic() >= self._leave_by
         if seconds < self._store.suspend_timeouts.away_seconds_min and not must_leave:
             return None
-        is_busy = bool(function.calls) and function.is_busy
         if scope.root is None:
-            if is_busy:
+            if function.calls and function.is_busy:
                 return None  # Nothing but a call can stop a thread safely.
             if function.calls and function.main_task is not None:
                 seconds = 0.0  # The task has no `ctx` parameter. Its next attempt is tracked.
-        elif is_busy or scope.timers or self._may_get_signal():
+        elif self._may_continue():
             if must_leave:
                 return min(seconds, self._seconds_until_recheck())
             if self._store.stays(function.tasks(), seconds):
                 return None
         return seconds
 
-    def _may_get_signal(self) -> bool:
+    def _may_continue(self) -> bool:
+        """Returns whether an async function may continue before one of its waits ends."""
+        function, scope = self._function, self._function.scope
+        branches, timers = [*scope.branches], [*scope.timers]
+        if len(branches) > 1 and not LIBRARY_TASKS.applies_to(self._context._mode):
+            branches = without_library_tasks(scope)
+            ignored = scope.branches.keys() - branches
+            timers = [timer for timer in timers if timer.branch not in ignored]
+        is_busy = bool(function.calls) and any(branch.is_busy for branch in branches)
+        return is_busy or bool(timers) or self._may_get_signal(branches)
+
+    def _may_get_signal(self, branches: list[Branch]) -> bool:
         """A callback or thread may feed an event or queue of the function. So a function that waits
         for one is not suspended early just because others need its resources. Without `strict`, it
         stays like a function that does I/O."""
-        context, branches = self._context, self._function.scope.branches
+        context = self._context
         fed = [b for b in branches if isinstance(b.primitive, asyncio.Event | asyncio.Queue)]
         stay_seconds = min(self._store.suspend_timeouts.stay_seconds, self._half_timeout)
         if not fed or self._store.time() - self._waiting_since < stay_seconds:

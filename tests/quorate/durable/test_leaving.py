@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sysconfig
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -146,6 +147,78 @@ async def test_the_task_of_a_pool_neither_prevents_a_suspension_nor_ends_with_it
     assert not begun[0].done()
     queues[0].put_nowait(None)
     await begun[0]
+
+
+POOL = """
+import asyncio
+
+async def ping():
+    while True:
+        await asyncio.sleep(1)
+
+async def read(gate):
+    await gate.wait()
+
+class Pool:
+    def __init__(self, work):
+        self.task = asyncio.create_task(work)
+"""
+
+
+def installed_pool() -> dict[str, Any]:
+    library: dict[str, Any] = {}
+    exec(compile(POOL, f"{sysconfig.get_paths()['purelib']}/pool.py", "exec"), library)
+    return library
+
+
+@pytest.mark.parametrize("strict", [False, True])
+@pytest.mark.parametrize("work", ["ping", "read"])
+async def test_a_busy_task_of_a_library_prevents_a_suspension_only_with_strict(
+    work: str, strict: bool
+) -> None:
+    library, gate, pools = installed_pool(), asyncio.Event(), list[Any]()
+
+    async def function(ctx: Context) -> None:
+        pools.append(
+            library["Pool"](library["ping"]() if work == "ping" else library["read"](gate))
+        )
+        await ctx.sleep("nap", "1d")
+
+    job = leaving(function, strict=strict)
+    job.begin()
+    await until(lambda: job.store.names)
+    await asyncio.sleep(5)
+    assert (job.store.away_until is None) == strict
+    assert not pools[0].task.done()
+    pools[0].task.cancel()
+    job.store.jump(86_400)
+    await job.end()
+
+
+@pytest.mark.parametrize("how", ["variable", "list", "gather", "shield", "wait_for"])
+async def test_a_task_of_a_library_that_the_function_needs_prevents_a_suspension(how: str) -> None:
+    read, gate = installed_pool()["read"], asyncio.Event()
+
+    async def function(ctx: Context) -> None:
+        if how == "gather":
+            await asyncio.gather(ctx.sleep("nap", "1d"), asyncio.gather(read(gate)))
+        elif how == "shield":
+            await asyncio.gather(ctx.sleep("nap", "1d"), asyncio.shield(read(gate)))
+        elif how == "wait_for":
+            await asyncio.gather(ctx.sleep("nap", "1d"), asyncio.wait_for(read(gate), 600))
+        else:
+            held: Any = asyncio.create_task(read(gate))
+            held = [held] if how == "list" else held
+            await ctx.sleep("nap", "1d")
+
+    job = leaving(function)
+    job.begin()
+    await until(lambda: job.store.names)
+    await looked(job)
+    assert job.store.away_until is None
+    gate.set()
+    job.store.jump(86_400)
+    assert await job.end() == ("done", None)
 
 
 async def test_catching_the_suspension_has_no_effect() -> None:
