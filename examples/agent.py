@@ -21,7 +21,7 @@ import msgspec
 
 from quorate import Context, Scheduler
 
-app = Scheduler(strict=True)
+app = Scheduler(name="support-agent")
 FOLDER = Path(tempfile.gettempdir())
 ORDERS = {7: 240, 8: 30}  # what was paid for them
 ASK_FROM = 100

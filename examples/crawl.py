@@ -13,7 +13,7 @@ from quorate import Scheduler, Worker
 
 SITES = ("news.example", "shop.example", "wiki.example")
 
-app = Scheduler(strict=True)
+app = Scheduler(name="crawl")
 busy: Counter[str] = Counter()
 
 

@@ -24,7 +24,7 @@ from quorate import Context, Scheduler, Worker, sensors
 
 FOLDER = Path(os.environ.get("SALES_FOLDER") or Path(tempfile.gettempdir(), "daily-sales"))
 
-app = Scheduler(strict=True)
+app = Scheduler(name="daily-sales")
 sales = app.workflow("daily_sales")
 
 

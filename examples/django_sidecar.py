@@ -20,7 +20,7 @@ from quorate import Context, NotFound, Scheduler, Unavailable, embedded
 
 settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], SECRET_KEY="for trying out only")
 django.setup()
-app = Scheduler(strict=True)
+app = Scheduler(name="django-sidecar")
 
 
 @app.task(queue="orders")

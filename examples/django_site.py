@@ -46,7 +46,7 @@ from django.urls import path  # noqa: E402
 
 from quorate import Conflict, Context, NotFound, Scheduler  # noqa: E402
 
-app = Scheduler(strict=True)
+app = Scheduler(name="django-site")
 
 
 @app.task(timeout="30s")

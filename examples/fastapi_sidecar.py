@@ -17,7 +17,7 @@ from fastapi.responses import JSONResponse
 
 from quorate import Context, Scheduler, Unavailable, embedded
 
-app = Scheduler(strict=True)
+app = Scheduler(name="fastapi-sidecar")
 
 
 @app.task(queue="orders")

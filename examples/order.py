@@ -10,7 +10,7 @@ import asyncio
 
 from quorate import EndedJob, Scheduler, Worker
 
-app = Scheduler(strict=True)
+app = Scheduler(name="orders")
 order = app.workflow("order")
 
 

@@ -19,7 +19,7 @@ from quorate import Context, EndedJob, Scheduler, Worker
 
 WIDTHS = (1600, 1200, 800, 400, 200)
 
-app = Scheduler(strict=True)
+app = Scheduler(name="photos")
 photos = app.workflow("photos")
 
 

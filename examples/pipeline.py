@@ -10,7 +10,7 @@ import asyncio
 
 from quorate import EndedJob, Scheduler, Worker
 
-app = Scheduler(strict=True)
+app = Scheduler(name="nightly")
 nightly = app.workflow("nightly")
 Rows = list[dict[str, int]]
 

@@ -136,7 +136,7 @@ async def pay_back(order: int) -> str:
     return "240 euros are on their way"
 
 
-app = Scheduler(strict=True)
+app = Scheduler(name="pydantic-agent")
 
 
 @app.task(max_retries=5)

@@ -18,7 +18,7 @@ from quorate.integrations.sentry import QuorateIntegration
 sentry_sdk.init(
     dsn=os.environ.get("SENTRY_DSN"), traces_sample_rate=0.1, integrations=[QuorateIntegration()]
 )
-app = Scheduler(strict=True)
+app = Scheduler(name="sentry-demo")
 
 
 @app.task(max_retries=1)

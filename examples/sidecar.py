@@ -17,7 +17,7 @@ from aiohttp import web
 
 from quorate import Context, Embedded, ResultTimeout, Scheduler, Unavailable, embedded
 
-app = Scheduler(strict=True)
+app = Scheduler(name="sidecar")
 NODE = web.AppKey("node", Embedded)
 
 

@@ -14,7 +14,7 @@ import msgspec
 
 from quorate import Context, NonRetryable, Scheduler
 
-app = Scheduler(strict=True)
+app = Scheduler(name="demo")
 
 
 class Mail(msgspec.Struct):

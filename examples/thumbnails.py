@@ -12,7 +12,7 @@ from quorate import EndedJob, Scheduler, Worker
 
 PICTURES = 1_000
 
-app = Scheduler(strict=True)
+app = Scheduler(name="thumbnails")
 thumbnails = app.workflow("thumbnails")
 
 

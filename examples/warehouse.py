@@ -22,7 +22,7 @@ REVENUE = """
     FROM orders WHERE status <> 'cancelled' GROUP BY ALL ORDER BY ALL
 """
 
-app = Scheduler(strict=True)
+app = Scheduler(name="warehouse")
 
 
 def clean(order: dict[str, Any]) -> dict[str, Any] | None:
