@@ -323,7 +323,7 @@ class Node:
 
     def _leader_duties(self, ttl_ms: int) -> Supervisor:
         """Build the supervisor of the actors that run only on the leader."""
-        celery_grace_ms = round(self.settings.celery_lost_seconds * 1000)
+        return_ms = round(self.settings.worker_return_seconds * 1000)
         settings, clock, raft, proposer = self.settings, self.clock, self.raft, self.proposer
         registry, ready = self.registry, self.ready_queues
         self.dispatcher = Dispatcher(raft, proposer, registry, ready)
@@ -342,7 +342,7 @@ class Node:
                 self.dispatcher,
                 *(duty(raft, proposer, clock) for duty in (Scheduler, Replanner)),
                 TaskDefaultsSyncer(lambda: self.services),
-                FailureDetector(raft, proposer, registry, clock, ttl_ms, celery_grace_ms),
+                FailureDetector(raft, proposer, registry, clock, ttl_ms, return_ms),
                 *(() if settings.dead_letters_max is None else (self.pruner, self.step_pruner)),
                 MissingReleaseMonitor(raft, proposer, clock, ready, settings.release_wait_seconds),
                 DatedEventNamer(raft, proposer),

@@ -206,10 +206,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         Meta(ge=0, le=3600),
         _help("time that a worker has to reconnect after its connection closes"),
     ] = 2.0
-    celery_lost_seconds: Annotated[
+    worker_return_seconds: Annotated[
         float,
         Meta(ge=0, le=LONG_SECONDS),
-        _help("time that a lost Celery worker has to return before its started tasks fail"),
+        _help("time that a lost worker has to return before jobs that cannot run again fail"),
     ] = 180.0
     release_wait_seconds: Annotated[
         float,

@@ -343,6 +343,12 @@ QUEUES_TAKE_TURNS = Behaviour(
     "The oldest job of all its queues starts first.",
     "The queues take turns, so a backlog in one does not hold up another.",
 )
+LAST_ATTEMPTS = Behaviour(
+    "A job without a retry left, as with `max_retries=0`, whose worker is cut off or paused",
+    "named",
+    "The job fails as soon as the worker counts as lost, even if the worker returns.",
+    "The job waits `worker_return_seconds` for the worker, and ends with the attempt's outcome.",
+)
 
 # -- deploys ---------------------------------------------------------------------------------------
 

@@ -98,6 +98,9 @@ class HeartbeatRequest(Request):
     ) = None
     cpu_cores: CpuCores | None = None
     memory_bytes: MemoryBytes | None = None
+    has_exited: Annotated[
+        bool, Meta(description="The worker's process has ended, so no job waits for its return.")
+    ] = False
 
 
 class WorkerView(Answer):

@@ -17,8 +17,8 @@ from ..application.announcing import announce
 from ..application.manifest import manifest_of
 from ..errors import OutcomeUnknown, QuorateError, TaskDefinitionError, Unavailable, WorkerRefused
 from ..wire.applications import VERSION_LABEL, Announced, AnnounceRequest
-from ..wire.compatibility import QUEUES_TAKE_TURNS
-from ..wire.frames import TURNS_LABEL
+from ..wire.compatibility import LAST_ATTEMPTS, QUEUES_TAKE_TURNS
+from ..wire.frames import AWAITED_LABEL, TURNS_LABEL
 
 if TYPE_CHECKING:
     from ..application.app import Scheduler
@@ -66,6 +66,8 @@ class VersionAnnouncer:
             self.labels = {VERSION_LABEL: answer.label}
             if QUEUES_TAKE_TURNS.applies_to(self._mode):
                 self.labels[TURNS_LABEL] = "true"
+            if LAST_ATTEMPTS.applies_to(self._mode):
+                self.labels[AWAITED_LABEL] = "true"
             state = "is" if answer.is_current else "is not"
             logger.info("this worker runs %s, which %s the current version", answer.label, state)
 

@@ -188,6 +188,7 @@ class Watchdog:
         """Stops the watchdog during a shutdown in which the worker has ended its own commands."""
         if self._timer is not None:
             self._timer.cancel()
+        self._write(b'{"worker_id": ""}\n')  # The watchdog then reports no death.
         process = self._process
         self._detach_process()
         if process is not None:

@@ -1,7 +1,8 @@
 """The watchdog program, which runs beside a worker in its own interpreter.
 
 While the worker is blocked, for example by one call into C, the watchdog sends its heartbeats so
-that its jobs are not reassigned. When the worker dies, the watchdog kills its commands.
+that its jobs are not reassigned. When the worker dies, the watchdog kills its commands and tells
+the cluster.
 
 `watchdog.py` runs this file as a script. Every worker has a watchdog, so it imports only a little
 of the standard library: `contextlib`, `json` and `signal` would cost 1.3 MiB.
@@ -151,10 +152,7 @@ class WatchedWorker:
             "error": f"ran longer than its timeout; {reason}",
             "retryable": failures == 0,  # Each attempt kills a worker.
         }
-        any(
-            _send("PUT", f"{node}/v1/jobs/{job_id}/fail", message, self._key, self._tls)
-            for node in self.nodes
-        )
+        self._request("PUT", f"/v1/jobs/{job_id}/fail", message)
 
     def _call_of(self, thread: int) -> tuple[int, int, int, float, bytes]:
         """Returns the thread's row in the shared table, or zeros if it runs no job."""
@@ -173,16 +171,19 @@ class WatchedWorker:
         if now - self.heartbeat_at < self.ttl_seconds * SILENT_SHARE or _is_stopped(self.pid):
             return
         self.heartbeat_at = now
-        message = {"blocked_seconds": round(blocked_seconds, 1)}
-        for node in self.nodes:
-            if _send(
-                "POST",
-                f"{node}/v1/workers/{self.worker_id}/heartbeat",
-                message,
-                self._key,
-                self._tls,
-            ):
-                return
+        self._heartbeat({"blocked_seconds": round(blocked_seconds, 1)})
+
+    def report_exit(self) -> None:
+        """Tells the cluster that the worker has died, so that no job waits for its return."""
+        if self.worker_id:
+            self._heartbeat({"has_exited": True})
+
+    def _heartbeat(self, message: dict[str, Any]) -> None:
+        self._request("POST", f"/v1/workers/{self.worker_id}/heartbeat", message)
+
+    def _request(self, method: str, path: str, message: dict[str, Any]) -> bool:
+        """Sends a request to one node after another, and returns whether one has accepted it."""
+        return any(_send(method, node + path, message, self._key, self._tls) for node in self.nodes)
 
     def hand_over(self) -> None:
         """Returns to the cluster the attempts that the blocked worker cannot start. It sends one
@@ -191,10 +192,7 @@ class WatchedWorker:
         while self._to_hand_back:
             job_id, attempt = self._to_hand_back.pop(0)
             message = {"worker_id": self.worker_id, "attempt": attempt}
-            path = f"/v1/jobs/{job_id}/release"
-            if not any(
-                _send("PUT", f"{node}{path}", message, self._key, self._tls) for node in self.nodes
-            ):
+            if not self._request("PUT", f"/v1/jobs/{job_id}/release", message):
                 self._to_hand_back.clear()
 
     def end_commands(self) -> None:
@@ -314,6 +312,7 @@ def main() -> None:
         watched.end_with_late_call()
         watched.kill_if_blocked()
     watched.end_commands()
+    watched.report_exit()
 
 
 if __name__ == "__main__":

@@ -140,7 +140,7 @@ class Project:
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
     pytest.importorskip("celery")
     with running_nodes(
-        tmp_path_factory.mktemp("nodes"), 1, "--celery-lost-seconds", "1"
+        tmp_path_factory.mktemp("nodes"), 1, "--worker-return-seconds", "1"
     ) as started:
         yield started
 

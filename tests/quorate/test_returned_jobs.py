@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from cluster.machine.invariants import check_invariants
-from quorate import Context, Scheduler
+from quorate import Context, JobFailed, Scheduler
 from tests.quorate.observed_nodes import ObservedCluster, ObservedWorker, simulation
 
 
@@ -108,6 +108,92 @@ async def test_a_returning_worker_keeps_its_attempts(
     jobs = [cluster.job(handle.id) for handle in handles]
     assert {(job["attempt"], job["failures"]) for job in jobs} == {(1, 0)}
     assert [job["started_at"] for job in jobs] == started_at
+
+
+@pytest.mark.parametrize("protocol", ["stream", "poll"])
+@pytest.mark.parametrize("seconds", [8, 100], ids=["finished", "running"])
+@pytest.mark.parametrize("has_new_leader", [False, True], ids=["same leader", "new leader"])
+@simulation(nodes=3)
+async def test_a_last_attempt_outlasts_the_silences_of_its_worker(
+    cluster: ObservedCluster, protocol: str, seconds: int, has_new_leader: bool
+) -> None:
+    cluster.app = Scheduler(cluster.urls, name="shop")
+    work, starts = define_work(cluster)
+    worker = await cluster.start_worker(protocol=protocol)
+    last = await work.submit("last", seconds, max_retries=0, locks=["db"])
+    other = await work.submit("other", seconds)
+    await cluster.until(lambda: len(starts) == 2)
+    for _ in range(2):
+        with cut_off(cluster, worker):
+            await asyncio.sleep(15)
+            if has_new_leader:
+                await cluster.move_leader(1)
+            await asyncio.sleep(5)
+        await asyncio.sleep(20)
+    check_invariants(cluster.leader.raft.state)
+    assert [await last.result(), await other.result()] == starts == ["last", "other"]
+    assert [cluster.job(each.id)["failures"] for each in (last, other)] == [0, 0]
+    await cluster.app.close()
+
+
+@simulation()
+async def test_the_last_of_several_attempts_outlasts_a_silence(cluster: ObservedCluster) -> None:
+    cluster.app = Scheduler(cluster.urls, name="shop")
+    attempts: list[int] = []
+
+    @cluster.app.task(max_retries=1)
+    async def flaky(ctx: Context) -> int:
+        attempts.append(ctx.attempt)
+        await asyncio.sleep(8)
+        return 1 // (ctx.attempt - 1)
+
+    worker = await cluster.start_worker()
+    handle = await flaky.submit()
+    await cluster.until(lambda: len(attempts) == 2)
+    with cut_off(cluster, worker):
+        await asyncio.sleep(20)
+    assert (await handle.result(), attempts) == (1, [1, 2])
+    await cluster.app.close()
+
+
+@pytest.mark.parametrize("protocol", ["stream", "poll"])
+@pytest.mark.parametrize(("name", "status"), [("shop", "running"), (None, "failed")])
+@simulation(worker_return_seconds=60)
+async def test_only_the_last_attempts_of_a_named_application_wait_for_a_dead_worker(
+    cluster: ObservedCluster, protocol: str, name: str | None, status: str
+) -> None:
+    cluster.app = Scheduler(cluster.urls, name=name)
+    work, starts = define_work(cluster)
+    worker = await cluster.start_worker(protocol=protocol)
+    last = await work.submit("last", 5, max_retries=0)
+    other = await work.submit("other", 5)
+    await cluster.until(lambda: len(starts) == 2)
+    cluster.kill_worker(worker)
+    await cluster.start_worker()
+    assert await other.result(timeout=30) == "other"
+    assert cluster.job(last.id)["status"] == status
+    with pytest.raises(JobFailed, match="was lost"):
+        await last.result(timeout=60)
+    assert (starts, len(cluster.workers)) == (["last", "other", "other"], 1)
+    await cluster.app.close()
+
+
+@pytest.mark.parametrize("report_seconds", [0, 20])
+@simulation()
+async def test_a_last_attempt_does_not_wait_for_a_worker_that_has_exited(
+    cluster: ObservedCluster, report_seconds: int
+) -> None:
+    cluster.app = Scheduler(cluster.urls, name="shop")
+    work, starts = define_work(cluster)
+    worker = await cluster.start_worker()
+    last = await work.submit("last", 5, max_retries=0)
+    await cluster.until(lambda: starts)
+    (worker_id,) = cluster.workers
+    cluster.kill_worker(worker)
+    await asyncio.sleep(report_seconds)
+    cluster.leader.registry.note_exit(worker_id)
+    assert (await last.wait(timeout=5)).error_type == "worker_lost"
+    await cluster.app.close()
 
 
 @pytest.mark.parametrize("seconds", [8, 40], ids=["finished", "running"])

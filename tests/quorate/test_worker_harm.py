@@ -96,6 +96,15 @@ async def test_the_watchdog_sends_heartbeats_for_a_blocked_worker(
     assert "blocked" in await ended(process)
 
 
+async def test_the_watchdog_reports_the_death_of_its_worker(
+    observed: ObservedNode, start: StartProcess
+) -> None:
+    await observed.add("crashes")
+    await start()
+    sessions = observed.leader.registry.sessions
+    await observed.until(lambda: any(each.has_exited for each in sessions.values()))
+
+
 @pytest.mark.counts_work
 async def test_jobs_that_a_blocked_worker_cannot_start_are_released(
     observed: ObservedNode, start: StartProcess

@@ -55,7 +55,7 @@ class FailureDetector(Actor):
         registry: WorkerRegistry,
         clock: Clock,
         ttl_ms: int,
-        celery_grace_ms: int = 0,
+        return_ms: int = 0,
     ) -> None:
         super().__init__()
         self._raft = raft
@@ -67,7 +67,7 @@ class FailureDetector(Actor):
         self._registry = registry
         self._clock = clock
         self._ttl_ms = ttl_ms
-        self._celery_grace_ms = celery_grace_ms
+        self._return_ms = return_ms
         self._round_ms = 0
         self._liveness_timers = LivenessTimers(0)
         # The attempts to fail, each with the worker that must be notified afterwards.
@@ -201,8 +201,13 @@ class FailureDetector(Actor):
             is_disconnected = session.sink is None
             due_ms = session.disconnected_at_ms if is_disconnected else session.seen_ms
             self._liveness_timers.schedule(
-                session, due_ms + (session.grace_ms if is_disconnected else self._ttl_ms)
+                session, due_ms + (self._grace_ms(session) if is_disconnected else self._ttl_ms)
             )
+
+    def _grace_ms(self, session: Session) -> int:
+        """Return how long the worker may stay disconnected."""
+        may_return = session.is_awaited and not session.has_exited
+        return self._return_ms if may_return else session.grace_ms
 
     async def _check_sessions(self) -> None:
         await self._adopt_workers()
@@ -232,29 +237,20 @@ class FailureDetector(Actor):
             reason = self._why_lost(session, now_ms)
             if not reason or not self._is_current(session):
                 continue
-            if not session.is_awaited and self._registry.runs_unrepeatable_tasks(session.worker_id):
-                log.warning(
-                    "worker w%d has %d s to return before its tasks without acks_late fail: %s",
-                    session.worker_id,
-                    self._celery_grace_ms // 1000,
-                    reason,
-                )
-                losses.append(self._registry.await_return(session, reason, self._celery_grace_ms))
-            else:
-                if log_each:
-                    log.warning("worker w%d is lost: %s", session.worker_id, reason)
-                if isinstance(session.sink, PollSink) and (unsent := session.sink.jobs):
-                    ids, attempts = [job.job_id for job in unsent], [job.attempt for job in unsent]
-                    session.sink.jobs = []
-                    losses.append(self._registry.release(session.worker_id, ids, attempts))
-                losses.append(self._registry.remove_lost(session.worker_id, reason))
+            if log_each:
+                log.warning("worker w%d is lost: %s", session.worker_id, reason)
+            if isinstance(session.sink, PollSink) and (unsent := session.sink.jobs):
+                ids, attempts = [job.job_id for job in unsent], [job.attempt for job in unsent]
+                session.sink.jobs = []
+                losses.append(self._registry.release(session.worker_id, ids, attempts))
+            losses.append(self._registry.remove_lost(session.worker_id, reason))
         await self._all_committed(losses)
 
     def _why_lost(self, session: Session, now_ms: int) -> str:
         """Return why this worker counts as lost, or an empty string if it does not."""
         if session.sink is None:
             gone_ms = now_ms - session.disconnected_at_ms
-            return f"connection lost for {gone_ms} ms" if gone_ms >= session.grace_ms else ""
+            return f"connection lost for {gone_ms} ms" if gone_ms >= self._grace_ms(session) else ""
         silent_ms = now_ms - session.seen_ms
         return f"no heartbeat for {silent_ms} ms" if silent_ms >= self._ttl_ms else ""
 

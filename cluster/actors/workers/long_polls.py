@@ -20,6 +20,7 @@ from cluster.clock import Clock
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.workers.capability_labels import LACKS_ALL_REPORTS
 from cluster.raft_state import RaftState
+from quorate.wire.frames import AWAITED_LABEL
 from quorate.wire.frames.from_node import Assignment
 
 DROPPED_TEXT = (
@@ -53,6 +54,8 @@ class PollSink:
         self.moved = False
         # Whether the worker has yet to resend live output to this leader.
         self.is_new_leader = False
+        # The worker may still run jobs that were taken from it, so it must not get them anew.
+        self.needs_heartbeat = False
         self._arrived = asyncio.Event()
 
     def send_jobs(self, jobs: AssignedJobs) -> None:
@@ -198,7 +201,8 @@ class PollingWorkers:
             left_s = until - loop.time()
             if left_s <= 0:
                 return
-            self._registry.grant(session.worker_id, maximum - session.credit)
+            if not sink.needs_heartbeat:
+                self._registry.grant(session.worker_id, maximum - session.credit)
             await sink.wait_for_wakeup(min(left_s, interval_s))
             session.seen_ms = self._clock.monotonic_ms()
 
@@ -209,6 +213,12 @@ class PollingWorkers:
         self._registry.note_alive(worker_id)
         now_ms = session.seen_ms
         held = self._registry.held_attempts(worker_id)
+        if stale := [(i, a) for i, a in running if held.get(i) != a]:
+            await self._registry.reclaim(worker_id, worker_id, stale)
+            held = self._registry.held_attempts(worker_id)
+        if sink.needs_heartbeat:
+            sink.needs_heartbeat = False
+            sink.wake()
         await self._take_back_missing(worker_id, sink, held, set(running), now_ms)
         await self._release_cancelled(worker_id, sink, set(running))
         await self._release_withdrawn(worker_id, sink)
@@ -281,6 +291,7 @@ class PollingWorkers:
         if not isinstance(sink, PollSink):
             sink = PollSink()
             sink.is_new_leader = True
+            sink.needs_heartbeat = AWAITED_LABEL in row.spec.labels and bool(row.running)
             self._registry.connect(session, sink)
         session.polls = True
         session.draining = row.draining

@@ -32,7 +32,7 @@ from cluster.actors.workers.completion_merging import (
 from cluster.actors.workers.connection_types import AttemptError, WorkerSink
 from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
 from cluster.actors.workers.release_limit import excess_releases
-from cluster.actors.workers.retry_decisions import FailurePolicy
+from cluster.actors.workers.retry_decisions import FailurePolicy, Loss
 from cluster.actors.workers.session import NO_USAGE, CpuAndMemory, Session
 from cluster.clock import Clock
 from cluster.consensus import ReadError
@@ -54,7 +54,7 @@ from cluster.machine.jobs.ending.reclaimed_attempts import reclaimable_job
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job
-from cluster.machine.workers.capability_labels import CELERY_LABEL, EXPLANATIONS, UNDECLARED
+from cluster.machine.workers.capability_labels import EXPLANATIONS, UNDECLARED
 from cluster.machine.workers.table import ReclaimAttempts
 from cluster.projections.lazy_prometheus_client import gauge
 from cluster.raft_state import RaftState
@@ -184,7 +184,7 @@ class WorkerRegistry:
         except (ReadError, OutcomeUnknown):  # Retrying is safe, because registration is idempotent.
             raise NotLeader(None) from None
         if reclaims and stale and known_id:
-            stale = await self._reclaim(worker_id, known_id, stale)
+            stale = await self.reclaim(worker_id, known_id, stale)
         self._require_leader()  # A session must not outlive this leadership.
         old = self.sessions.get(worker_id)
         if old is not None and old.sink is not None and old.sink is not sink:
@@ -212,8 +212,9 @@ class WorkerRegistry:
         ended = held_before.items() - held.items() if held != held_before else ()
         return worker_id, stale + [attempt for attempt in ended if attempt in claimed]
 
-    async def _reclaim(self, worker_id: int, former_id: int, attempts: Attempts) -> Attempts:
-        """Give the worker back what it lost under `former_id`. Return the other attempts."""
+    async def reclaim(self, worker_id: int, former_id: int, attempts: Attempts) -> Attempts:
+        """Give the worker back what it lost under `former_id`, which is its own id if it was
+        awaited. Return the other attempts."""
         if self._raft.feature_level < COMMAND_LEVELS[ReclaimAttempts]:
             return attempts
         for start in range(0, len(attempts), AT_ONCE):
@@ -259,42 +260,47 @@ class WorkerRegistry:
         return result is not Rejected.UNKNOWN_WORKER
 
     async def remove_lost(self, worker_id: int, reason: str) -> None:
-        """Remove a worker that is presumed dead. The live logs of its jobs are saved with their
-        attempts, because they exist only in this leader's memory."""
-        held, seen_ms = (
-            self.held_attempts(worker_id),
-            self.last_seen_ms(worker_id) or self._now_ms(),
-        )
-        session, texts = self.sessions.get(worker_id), self._live.log_texts(held)
-        if session is not None and self.outages.record_loss(
-            session, self.sessions.values(), len(held)
-        ):
-            seen_ms = 0
-        commands = self._failure_policy.loss_commands(worker_id, reason, held, texts, seen_ms)
+        """Remove a worker that is presumed dead, unless it first gets time to return. The live logs
+        of its jobs are saved with their attempts, because they exist only in this leader's
+        memory."""
+        held, session = self.held_attempts(worker_id), self.sessions.get(worker_id)
+        seen_ms = self.last_seen_ms(worker_id) or self._now_ms()
+        loss = Loss(worker_id, reason, held, self._live.log_texts(held), seen_ms)
+        if session is not None and not session.is_awaited:
+            if self.outages.record_loss(session, self.sessions.values(), len(held)):
+                loss = loss._replace(seen_ms=0)
+            commands = None if session.has_exited else self._failure_policy.partial_loss(loss)
+            if commands is not None:
+                await self._await_return(session, commands)
+                return
+        commands = self._failure_policy.loss_commands(loss)
         await asyncio.gather(*map(self._proposer.propose, commands))
 
-    def runs_unrepeatable_tasks(self, worker_id: int) -> bool:
-        """Return whether this is a Celery worker that has started a task without `acks_late`. The
-        transport marks the job of such a task with a checkpoint."""
-        tables = self._raft.state.tables
-        row = tables.workers.get(worker_id)
-        if row is None or CELERY_LABEL not in row.spec.labels:
-            return False
-        return any(job_id in tables.checkpoints.states for job_id in row.running)
+    async def _await_return(self, session: Session, commands: Sequence[Command]) -> None:
+        """Keep a lost worker registered, because its removal would fail jobs that may well be
+        running. The `commands` give its other jobs to other workers."""
+        self._close_connection(session)
+        await asyncio.gather(*map(self._proposer.propose, commands))
+        if (current := self.sessions.get(session.worker_id)) is not None:
+            self._close_connection(current)  # If it has just returned, it must reclaim those jobs.
+        session.is_awaited = True
+        log.warning(
+            "jobs of worker w%d cannot run again, so they fail only if the worker has not "
+            "returned within worker_return_seconds",
+            session.worker_id,
+        )
 
-    async def await_return(self, session: Session, reason: str, grace_ms: int) -> None:
-        """Give a silent Celery worker `grace_ms` to return, because its loss would fail tasks that
-        may well be running. The tasks that may run again go to other workers at once."""
+    def _close_connection(self, session: Session) -> None:
         if (sink := session.sink) is not None:
             self.disconnected(session.worker_id, sink)
             sink.close_moved(self._raft.leader_http)
-        started = self._raft.state.tables.checkpoints.states
-        others = [each for each in self.held_attempts(session.worker_id) if each not in started]
-        if others:
-            await self._proposer.propose(
-                self._failure_policy.shared_losses(session.worker_id, reason, others)
-            )
-        session.grace_ms, session.is_awaited = grace_ms, True
+
+    def note_exit(self, worker_id: int) -> None:
+        """Record a watchdog's report that the worker's process has ended, so it cannot return."""
+        self._require_leader()
+        if (session := self.sessions.get(worker_id)) is not None:
+            session.has_exited = True
+            self._schedule_liveness_check(session)
 
     # -- liveness --------------------------------------------------------------------------------
 
@@ -418,7 +424,7 @@ class WorkerRegistry:
             if session.version:
                 self.deployments.note_registered(session.version)
                 self.completions.tallies.setdefault(session.worker_id, AttemptTally())
-        session.sink = sink
+        session.sink, session.is_awaited = sink, False
         session.connected_ms = self._clock.monotonic_ms()
         self.update_eligibility(session)
 

@@ -6,8 +6,9 @@ An attempt can also ask to be postponed. The job then runs again, and no failure
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import islice
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -31,14 +32,31 @@ from cluster.machine.jobs.ending.worker_gone import (
     worker_lost_failure,
 )
 from cluster.machine.tables import Job
+from cluster.machine.workers.capability_labels import CELERY_LABEL
 from cluster.policy.outage_error_detection import is_outage_error
 from cluster.policy.retry_backoff import retry_delay_ms
 from cluster.raft_state import RaftState
 from quorate.wire.durable import REPLAY_DIVERGED
+from quorate.wire.frames import AWAITED_LABEL
 
 POSTPONED_MIN_MS = 100  # A task that always postpones itself must not keep the cluster busy.
 
 LOST_LOGS_CHARS_MAX = 256 << 10  # The live log text that is saved for all jobs of one lost worker.
+FAILURES_PER_COMMAND = 2_000
+
+
+class Loss(NamedTuple):
+    """What the leader knows about a lost worker."""
+
+    worker_id: int
+    reason: str
+    held: Collection[int]  # the ids of its jobs
+    log_texts: Mapping[int, str]  # their live logs
+    seen_ms: int  # when it was last seen, or 0 if it was lost together with other workers
+
+    def is_shared(self, jobs: Sequence[Job]) -> bool:
+        """Return whether the loss may have another cause than any single one of these jobs."""
+        return len(jobs) > 1 or not self.seen_ms
 
 
 class FailurePolicy:
@@ -81,57 +99,60 @@ class FailurePolicy:
             commands.append(FailJobs(worker_id, failures))
         return commands + moves
 
-    def loss_commands(
-        self,
-        worker_id: int,
-        reason: str,
-        held: Iterable[int],
-        log_texts: Mapping[int, str],
-        seen_ms: int,
-    ) -> list[Command]:
-        """Build the commands that remove a lost worker and end its attempts.
+    def loss_commands(self, loss: Loss) -> list[Command]:
+        """Build the commands that remove a lost worker and end its attempts."""
+        jobs = self._raft.state.tables.jobs.rows_of(sorted(loss.held))
+        failures = self._lost_attempts(loss, jobs)
+        is_shared = loss.is_shared(jobs) and self._raft.feature_level >= LEVEL_7
+        removal = RemoveWorker(loss.worker_id, True, loss.reason, is_shared)
+        return [FailJobs(loss.worker_id, failures), removal] if failures else [removal]
 
-        `seen_ms` is when the worker was last seen, or 0 if it was lost together with others, so
-        that no job is to blame. Attempts with live log text are failed individually, to keep
-        that text. If only one job could have crashed the worker, that job is also failed
-        individually.
+    def partial_loss(self, loss: Loss) -> list[Command] | None:
+        """Build the commands that take from a lost worker only the jobs that can run again. Return
+        None if no job needs to wait for the worker's return."""
+        tables = self._raft.state.tables
+        worker = tables.workers.get(loss.worker_id)
+        if worker is None or AWAITED_LABEL not in worker.spec.labels:
+            return None
+        jobs = tables.jobs.rows_of(sorted(loss.held))
+        # Celery's transport marks a started task without `acks_late` with a checkpoint.
+        marked = tables.checkpoints.states if CELERY_LABEL in worker.spec.labels else ()
+        if not any(job.id in marked or _has_no_retry(job) for job in jobs):
+            return None
+        failures = self._lost_attempts(loss, jobs, lists_all=True)
+        others = [each for each in failures if each.retry_at_ms and each.job_id not in marked]
+        if len(others) == len(failures):
+            return None
+        return [
+            FailJobs(loss.worker_id, others[start : start + FAILURES_PER_COMMAND])
+            for start in range(0, len(others), FAILURES_PER_COMMAND)
+        ]
+
+    def _lost_attempts(
+        self, loss: Loss, jobs: Sequence[Job], *, lists_all: bool = False
+    ) -> list[JobFailure]:
+        """Return the failures that the removal of the worker cannot decide by itself, or else all.
+
+        Those are the attempts with live log text, the only job that could have crashed the worker,
+        and the jobs that have lost a worker before.
         """
-        state = self._raft.state
-        jobs = state.tables.jobs.rows_of(sorted(held))
-        suspect_ids = [
-            *islice(
-                (job.id for job in jobs if seen_ms and could_have_crashed_worker(job, seen_ms)), 2
-            )
-        ]
-        is_shared = len(jobs) > 1 or not seen_ms
-        supports_shared = self._raft.feature_level >= LEVEL_7
-        failed_individually = set(log_texts)
-        if is_shared and len(suspect_ids) == 1:
-            failed_individually.add(suspect_ids[0])
+        state, level, is_shared = self._raft.state, self._raft.feature_level, loss.is_shared(jobs)
+        suspects = (job.id for job in jobs if could_have_crashed_worker(job, loss.seen_ms))
+        suspect_ids = [*islice(suspects, 2)] if loss.seen_ms else []
         lost_before = {job.id for job in jobs if was_lost_before(job)}
-        if self._raft.feature_level >= LEVEL_9 or (is_shared and not supports_shared):
-            failed_individually |= lost_before
-        log_chars_max = LOST_LOGS_CHARS_MAX // max(len(log_texts), 1)
-        failures = [
-            worker_lost_failure(
-                state, job, reason, log_texts.get(job.id, "")[-log_chars_max:],
-                is_shared=is_shared and suspect_ids != [job.id],
-            )
-            for job in state.tables.jobs.rows_of(sorted(failed_individually))
-        ]  # fmt: skip
-        failures = [
-            self._with_backoff(failure) if failure.job_id in lost_before else failure
-            for failure in failures
-        ]
-        removal = RemoveWorker(worker_id, True, reason, is_shared and supports_shared)
-        return [FailJobs(worker_id, failures), removal] if failures else [removal]
-
-    def shared_losses(self, worker_id: int, reason: str, job_ids: Iterable[int]) -> Command:
-        """Build the command that takes these jobs from a silent worker, and blames none of them."""
-        state = self._raft.state
-        jobs = state.tables.jobs.rows_of(sorted(job_ids))
-        failures = [worker_lost_failure(state, job, reason, is_shared=True) for job in jobs]
-        return FailJobs(worker_id, failures)
+        listed = set(loss.held if lists_all else loss.log_texts)
+        if is_shared and len(suspect_ids) == 1:
+            listed.add(suspect_ids[0])
+        if level >= LEVEL_9 or (is_shared and level < LEVEL_7):
+            listed |= lost_before
+        log_chars_max = LOST_LOGS_CHARS_MAX // max(len(loss.log_texts), 1)
+        failures = []
+        for job in state.tables.jobs.rows_of(sorted(listed)):
+            log = loss.log_texts.get(job.id, "")[-log_chars_max:]
+            is_excused = is_shared and suspect_ids != [job.id]
+            failure = worker_lost_failure(state, job, loss.reason, log, is_shared=is_excused)
+            failures.append(self._with_backoff(failure) if job.id in lost_before else failure)
+        return failures
 
     def _with_backoff(self, failure: JobFailure) -> JobFailure:
         """Apply the normal retry backoff to a job that may be crashing workers, so that they have
@@ -183,6 +204,10 @@ class FailurePolicy:
         # If a function has clean-up steps, the state machine must see that the deadline ended it.
         is_late = 0 < deadline_ms <= retry_at_ms and not has_clean_up(self._raft.state, job.id)
         return 0 if is_late else retry_at_ms
+
+
+def _has_no_retry(job: Job) -> bool:
+    return job.failures >= job.spec_row.spec.max_retries
 
 
 def _ends_at_deadline(job: Job) -> bool:

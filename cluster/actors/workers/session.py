@@ -30,6 +30,7 @@ class Session:
         "grace_ms",
         "graphs_label",
         "has_culprit",
+        "has_exited",
         "is_awaited",
         "is_last",
         "is_reserved",
@@ -55,7 +56,8 @@ class Session:
         self.disconnected_at_ms = now_ms if sink is None else 0
         self.grace_ms = grace_ms
         self.check_slot: int | None = None  # see `LivenessTimers`
-        self.is_awaited = False  # See `WorkerRegistry.await_return`.
+        self.is_awaited = False  # It is lost, but has time to return to its last attempts.
+        self.has_exited = False  # The watchdog has seen the worker's process end.
         self.is_last = False  # Gets jobs only when other workers are full. See `Deprioritiser`.
         self.is_reserved = False  # Reserved for a single job. See `Quarantine`.
         self.has_culprit = False  # The watchdog has identified the job that blocks this worker.

@@ -18,7 +18,15 @@ from cluster.machine.workers.capability_labels import (
     version_label,
 )
 from quorate.wire.applications import VERSION_LABEL
-from quorate.wire.frames import ALL_REPORTS, BROKER, SECRETS, STORED, TURNS_LABEL, WHOLE_LOGS
+from quorate.wire.frames import (
+    ALL_REPORTS,
+    AWAITED_LABEL,
+    BROKER,
+    SECRETS,
+    STORED,
+    TURNS_LABEL,
+    WHOLE_LOGS,
+)
 from quorate.wire.parsing.trace_ids import TRACES
 from quorate.wire.workers import BUILT_IN_TASKS
 
@@ -34,7 +42,7 @@ UNDECLARED_LABELS = dict.fromkeys((PREFIX + SECRETS, PREFIX + STORED, UNDECLARED
 def stream_worker_labels(offer: Offer) -> dict[str, str]:
     labels = _with_version(offer.labels)
     if BROKER in offer.speaks:
-        labels = labels | {CELERY_LABEL: VALUE, TURNS_LABEL: VALUE}
+        labels = labels | dict.fromkeys((CELERY_LABEL, TURNS_LABEL, AWAITED_LABEL), VALUE)
     if WHOLE_LOGS in offer.speaks and TRACES in offer.speaks:
         return labels
     if CAPABILITIES.isdisjoint(offer.speaks):

@@ -177,6 +177,9 @@ async def poll(call: ApiRequest[PollRequest, Query]) -> PollAnswer:
 async def heartbeat(call: ApiRequest[HeartbeatRequest, Query]) -> HeartbeatAnswer:
     worker_id = visible_worker_id(call)
     registry, body = call.services.registry, call.body
+    if body.has_exited:
+        registry.note_exit(worker_id)
+        return HeartbeatAnswer([], [], False)
     if body.blocked_seconds is not None:
         if not registry.blocked(worker_id, body.blocked_seconds):
             raise unknown_worker(worker_id)
@@ -252,6 +255,14 @@ def _reported_attempt(services: Services, job_id: int, attempt: int | None, work
     )
 
 
+async def _reclaim(services: Services, worker_id: int, job_id: int, attempt: int) -> None:
+    """Gives a worker back the attempt whose result it sends after a silence. A worker that has been
+    removed must register again instead."""
+    is_registered = worker_id in services.raft.state.tables.workers
+    if is_registered and not services.registry.runs(worker_id, job_id, attempt):
+        await services.registry.reclaim(worker_id, worker_id, [(job_id, attempt)])
+
+
 def require_current_attempt(services: Services, job_id: int, refused: list[int]) -> None:
     if not refused:
         return
@@ -281,6 +292,7 @@ async def complete(call: ApiRequest[CompleteRequest, Query]) -> None:
     if fault is not None:
         code = "payload_too_large" if fault.code == TOO_LARGE else "validation"
         raise ProblemError(code, fault.message, pointer="/output")
+    await _reclaim(services, worker_id, job_id, attempt)
     propose_final_measurement(services, worker_id, job_id, attempt, request)
     refused = await services.registry.complete(
         worker_id, [job_id], [attempt], [output], [truncate_log(request.log)]
@@ -309,6 +321,7 @@ async def fail(call: ApiRequest[FailRequest, Query]) -> None:
         None if request.retry_after_seconds is None else to_ms(request.retry_after_seconds),
         request.postpones,
     )
+    await _reclaim(services, worker_id, job_id, attempt)
     propose_final_measurement(services, worker_id, job_id, attempt, request)
     refused = await services.registry.fail(worker_id, [error])
     require_current_attempt(services, job_id, refused)

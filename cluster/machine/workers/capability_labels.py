@@ -7,7 +7,7 @@ capability avoids the label of the workers that lack it.
 from __future__ import annotations
 
 from quorate.wire.applications import SCHEDULES_LABEL, VERSION_LABEL
-from quorate.wire.frames import ALL_REPORTS, SECRETS, STORED, TURNS_LABEL
+from quorate.wire.frames import ALL_REPORTS, AWAITED_LABEL, SECRETS, STORED, TURNS_LABEL
 from quorate.wire.workflow_graphs import GRAPHS_LABEL
 
 PREFIX, VALUE = "quorate.lacks.", "true"
@@ -18,7 +18,15 @@ UNDECLARED = PREFIX + "speaks"
 GRAPHS_PREFIX = f"{GRAPHS_LABEL}."
 VERSION_PREFIX = f"{VERSION_LABEL}."
 CELERY_LABEL = "quorate.celery"  # The worker has the capability `broker`.
-HIDDEN = (CELERY_LABEL, TURNS_LABEL, PREFIX, GRAPHS_LABEL, VERSION_PREFIX, SCHEDULES_LABEL)
+HIDDEN = (
+    AWAITED_LABEL,
+    CELERY_LABEL,
+    TURNS_LABEL,
+    PREFIX,
+    GRAPHS_LABEL,
+    VERSION_PREFIX,
+    SCHEDULES_LABEL,
+)
 
 # Why a job that avoids the label waits.
 EXPLANATIONS = {

@@ -13,6 +13,7 @@ from __future__ import annotations
 import msgspec
 
 TURNS_LABEL = "quorate.turns"  # The queues of a worker with this label take turns.
+AWAITED_LABEL = "quorate.awaited"  # If such a worker is lost, its last attempts wait for it.
 SUBPROTOCOL = "quorate.msgpack.v1"
 
 COLUMNS = "columns"  # Frames `like` and `completed`: jobs in columns, at half the cost.
