@@ -1,0 +1,1 @@
+"""The roles. Each module has a function `serve`, which obeys the conductor."""
