@@ -90,6 +90,7 @@ class Pipelines:
         self.depends_on_past = seed % 4 == 3
         self.max_active_runs = 2 if seed % 4 == 2 else 1
         self.awaited_step = "publish" if seed % 2 else None
+        self.keeps_few_runs = seed % 5 == 0  # in `slices` and `report`, whose timing is fixed
         self.failure_rate = 0.03
 
     async def _work(self, risk: float = 1.0) -> None:
@@ -113,7 +114,9 @@ class Pipelines:
         return app
 
     def _add_slices(self, app: Scheduler) -> None:
-        @app.cron("0 */6 * * *", id=SLICES, keep_runs=1_000, max_active_runs=2)
+        keep_runs = 20 if self.keeps_few_runs else 1_000
+
+        @app.cron("0 */6 * * *", id=SLICES, keep_runs=keep_runs, max_active_runs=2)
         @app.task(**STEP)
         async def copy_slice(ctx: Context) -> None:
             self.warehouse.revisions.update(hours := _hours(ctx))
@@ -183,4 +186,9 @@ class Pipelines:
             rows = self.warehouse.read(SALES, await_sales, _hours(ctx))
             await self._replace(REPORT, ctx.run_date, rows)
 
-        app.cron("0 9 * * 1,4", timezone="Asia/Tokyo", overlap="buffer_all")(flow)
+        app.cron(
+            "0 9 * * 1,4",
+            timezone="Asia/Tokyo",
+            overlap="buffer_all",
+            keep_runs=2 if self.keeps_few_runs else 1_000,
+        )(flow)

@@ -207,9 +207,10 @@ class Operator:
     async def _list_dates(self) -> None:
         """Lists the dates of all pipelines, at a moment at which no table changes."""
         warehouse, changes = self.pipelines.warehouse, -1
+        since = self.created.date() - timedelta(DAYS)  # A start includes the trimmed dates.
         while changes != (changes := warehouse.changes):
             for pipeline in IDS:
-                page = await self.client.schedules.dates(pipeline, limit=1_000)
+                page = await self.client.schedules.dates(pipeline, since, limit=1_000)
                 self.dates[pipeline] = [e for e in page.items[::-1] if e.kind != "triggered"]
 
     async def check(self) -> None:

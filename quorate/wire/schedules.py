@@ -565,7 +565,8 @@ class RunDate(Answer, kw_only=True):
         Meta(description="The status of each step, if asked for and the workflow is still kept."),
     ] = None
     reason: Annotated[
-        str | None, Meta(description="Why it has no run, such as `paused` or `overlap`.")
+        str | None,
+        Meta(description="Why it has no run, such as `paused`. A queued rerun has `waiting`."),
     ] = None
     text: Annotated[str | None, Meta(description="Why it has not succeeded or is stale.")] = None
     superseded: Annotated[

@@ -209,13 +209,115 @@ async def test_a_date_before_the_first_makes_the_later_totals_stale() -> None:
         assert await shop.dates("totals", "stale") == [DAY_1, DAY_2]
 
 
+@pytest.mark.parametrize("depends_on_past", [False, True])
+async def test_a_stale_date_that_is_running_is_repeated_afterwards(depends_on_past: bool) -> None:
+    shop = Shop()
+    shop.add("orders", "0 0 * * *")
+    shop.add("balances", "0 0 * * *", shop.after("orders"), depends_on_past=depends_on_past)
+    shop.add("report", "0 0 * * *", shop.after("balances"))
+    shop.slow = {"balances 05 00"}
+    async with shop.running() as world:
+        await world.run("26h")
+        await shop.schedules.backfill("orders", DAY_1, DAY_2)
+        await world.run("5m")
+        assert await shop.dates("balances", "running") == [DAY_2]
+        assert not (await shop.schedules.rerun_stale("orders")).warnings
+        await world.run("6h")
+        assert shop.log.count("balances 05 00") == 2
+        assert await shop.dates("report", "completed") == [DAY_1, DAY_2]
+        assert not await shop.dates("balances", "late") + await shop.dates("report", "late")
+
+
+@pytest.mark.parametrize("days_before", [0, 4], ids=["trimmed_later", "trimmed_before"])
+@pytest.mark.parametrize("keep_runs", [(9, 2, 9), (2, 2, 9), (2, 2, 2)], ids=str)
+@pytest.mark.parametrize("hours", ["0", "0,12"])
+async def test_trimmed_dates_become_stale_and_are_repaired(
+    days_before: int, keep_runs: tuple[int, int, int], hours: str
+) -> None:
+    shop = Shop()
+    shop.add("orders", f"0 {hours} * * *", keep_runs=2 * keep_runs[0])
+    shop.add("sales", "0 0 * * *", shop.after("orders"), keep_runs=keep_runs[1])
+    shop.add("report", "0 0 * * *", shop.after("sales"), keep_runs=keep_runs[2])
+    async with shop.running() as world:
+        await world.run(timedelta(days_before, hours=26))
+        midnight = datetime(2026, 5, 5, tzinfo=UTC)
+        await shop.schedules.backfill("orders", midnight, midnight + timedelta(hours=1))
+        await world.run(timedelta(4 - days_before, hours=1))
+        world.kill_leader()
+        await world.run("5m")
+        assert await shop.dates("sales", "stale") == await shop.dates("report", "stale") == [DAY_2]
+        shop.log.clear()
+        await shop.schedules.rerun_stale("orders")
+        await world.run("2h")
+        assert [name for name in shop.log if "_" not in name] == ["sales 05 00", "report 05 00"]
+        assert DAY_2 not in await shop.dates("sales", "late") + await shop.dates("report", "late")
+
+
+async def test_trimmed_dates_pass_a_change_on_to_all_later_dates() -> None:
+    shop = Shop()
+    shop.add("totals", "0 0 * * *", lambda ctx: sensors.previous_run(shop.app, "load"), keep_runs=2)
+    shop.add("balances", "0 0 * * *", depends_on_past=True, keep_runs=2)
+    later = [DAY_2 + timedelta(days) for days in range(4)]
+    async with shop.running() as world:
+        await world.run("4d2h")
+        for name in ("totals", "balances"):
+            await shop.schedules.backfill(name, DAY_1, DAY_1)
+            await world.run("5m")
+            assert await shop.dates(name, "stale") == later
+            shop.log.clear()
+            await shop.schedules.rerun_stale(name)
+            await world.run("3h")
+            assert shop.log[1::2] == [f"{name} {day:%d} 00" for day in later]
+            assert await shop.dates(name, "late") == []
+
+
+async def test_a_trimmed_date_is_skipped_alone_and_a_rerun_outdates_it_again() -> None:
+    shop = Shop()
+    shop.add("orders", "0 0 * * *", keep_runs=1)
+    shop.add("report", "0 0 * * *", shop.after("orders"), keep_runs=1)
+    async with shop.running() as world:
+        await world.run("2h")
+        (first,) = (await shop.schedules.dates("orders")).items
+        await world.run("3d")
+        await shop.schedules.backfill("orders", DAY_1, DAY_3)
+        await world.run("5m")
+        assert await shop.dates("report", "late") == [DAY_1, DAY_2, DAY_3]
+        planned = await shop.schedules.rerun_stale("report", DAY_2, DAY_2, dry_run=True)
+        assert planned.schedules[0].dates == [str(DAY_2)]
+        await shop.schedules.skip("report", DAY_1, DAY_2)
+        assert await shop.dates("report", "late") == [DAY_3]
+        await shop.app.client.workflows.rerun(first.workflow_id, "load")
+        assert await shop.dates("report", "late") == [DAY_1, DAY_3]
+
+
+async def test_a_sensor_does_not_take_a_trimmed_date_that_was_skipped_for_a_success() -> None:
+    shop = Shop()
+    shop.add("orders", "0 0 * * *", keep_runs=1)
+    shop.add("report", "0 0 * * *", shop.after("orders"))
+    shop.broken = {"orders 05 00"}
+    async with shop.running() as world:
+        await world.run("4d2h")
+        await shop.schedules.skip("orders", DAY_2, DAY_2)
+        shop.log.clear()
+        await shop.schedules.backfill("report", DAY_1, DAY_3)
+        await world.run("1h")
+        assert sorted(shop.log[2:]) == ["report 04 00", "report 06 00"]
+        assert await shop.dates("report", "running") == [DAY_2]
+
+
 def add_producer_and_consumer(
-    shop: Shop, produces: str = "0 0 * * *", consumes: str = "0 0 * * *"
+    shop: Shop,
+    produces: str = "0 0 * * *",
+    consumes: str = "0 0 * * *",
+    wait: Any = None,
+    **options: Any,
 ) -> None:
     producer, consumer = shop.app.workflow("producer"), shop.app.workflow("consumer")
 
     @producer.task(timeout="5h")
     async def produce(ctx: Context) -> None:
+        if wait is not None:
+            await wait(ctx).wait(**WAIT)
         await shop.work("produce", ctx)
         if not shop.is_silent:
             await shop.app.client.events.send(f"sales:{ctx.run_date}")
@@ -227,8 +329,8 @@ def add_producer_and_consumer(
     async def consume(ctx: Context) -> None:
         await shop.work("consume", ctx)
 
-    shop.app.cron(produces)(producer)
-    shop.app.cron(consumes)(consumer)
+    shop.app.cron(produces, **options)(producer)
+    shop.app.cron(consumes, **options)(consumer)
 
 
 @pytest.mark.parametrize("verb", ["backfill", "rerun"])
@@ -278,6 +380,38 @@ async def test_the_event_of_a_partial_run_completes_no_date(
         assert await shop.dates("consumer", "completed") == [DAY_1]
         assert await shop.dates("consumer", "stale") == ([] if name else [DAY_1])
         assert shop.log[-1].startswith("consume" if name else "produce")
+
+
+@pytest.mark.parametrize("hours", [1, 25], ids=["kept", "expired"])
+async def test_a_trimmed_date_that_received_an_event_is_repaired(hours: int) -> None:
+    shop = Shop()
+    add_producer_and_consumer(shop, keep_runs=1)
+    async with shop.running() as world:
+        await world.run("2d2h")
+        await shop.schedules.backfill("producer", DAY_1, DAY_1)
+        await world.run(hours * 3600)
+        assert await shop.dates("consumer", "stale") == [DAY_1]
+        shop.log.clear()
+        await shop.schedules.rerun_stale("producer")
+        await world.run("5m")
+        assert shop.log == ["produce 04 00"] * (hours > 24) + ["consume 04 00"]
+        assert await shop.dates("consumer", "late") == []
+
+
+async def test_the_event_of_a_run_that_will_be_repeated_releases_no_date() -> None:
+    shop = Shop()
+    shop.add("orders", "0 0 * * *")
+    add_producer_and_consumer(shop, wait=shop.after("orders"))
+    shop.slow = {"produce 04 00"}
+    async with shop.running() as world:
+        await world.run("2h")
+        await shop.schedules.backfill("orders", DAY_1, DAY_1)
+        await world.run("5m")
+        shop.log.clear()
+        await shop.schedules.rerun_stale("orders")
+        await world.run("5h")
+        assert shop.log == ["produce 04 00", "produce 04 00", "consume 04 00"]
+        assert await shop.dates("consumer", "late") == []
 
 
 async def test_a_repair_repeats_the_sender_of_an_expired_event() -> None:

@@ -8,7 +8,13 @@ from cluster.actors.alerts.conditions_and_transitions import MetricReading
 from cluster.actors.payloads.encryption_envelopes import MARK
 from cluster.actors.schedules.interval_planning import IntervalPlanner, day_of
 from cluster.actors.schedules.lateness import Lateness
-from cluster.actors.schedules.reason_texts import blocked_text, cause_of, name_of, stale_text
+from cluster.actors.schedules.reason_texts import (
+    blocked_text,
+    cause_of,
+    is_queued_rerun,
+    name_of,
+    stale_text,
+)
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.jobs import lifecycle
 from cluster.machine.schedules.ledger import MISSING, Interval, by_time
@@ -83,7 +89,10 @@ def _describe(state: State, row: ScheduleRow, interval: Interval) -> str:
         cause = f"step {interval.reason} failed" if interval.reason else ""
     is_dropped = interval.state == MISSING and not interval.is_in_line
     text = f"the run of {name_of(interval)} "
-    text += "was dropped" if is_dropped else OUTCOMES[interval.state]
+    if is_queued_rerun(state, interval):
+        text += "has not started again"
+    else:
+        text += "was dropped" if is_dropped else OUTCOMES[interval.state]
     text += f": {cause[:ERROR_CHARACTERS_MAX]}" if cause else ""
     if interval.run_id:
         text += f" ({'workflow' if interval.is_workflow else 'job'} {interval.run_id})"

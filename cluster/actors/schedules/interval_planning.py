@@ -17,10 +17,13 @@ from cluster.machine import views
 from cluster.machine.base.schedule_timing_types import Gap, MissedRange, TimingPlan
 from cluster.machine.schedules.ledger import (
     CHANGED,
+    FORGOTTEN,
     SAME_DATE_MS,
     SHORTEST_DAY_MS,
     UNRECORDED,
     Interval,
+    by_time,
+    without,
 )
 from cluster.machine.schedules.ledger_updates import ledger_of
 from cluster.machine.state import State
@@ -167,7 +170,51 @@ class IntervalPlanner:
         earlier = Interval(whole.start_ms, 0, whole.timezone)
         later = Interval(whole.nominal_ms + 1, whole.nominal_ms, whole.timezone)
         parts = yield from self.between(earlier, later, times, count_max, whole.reason)
-        return [replace(each, extra=whole.extra) for each in parts]
+        return [replace(each, state=whole.state, extra=whole.extra) for each in parts]
+
+    def widened(self, part: Interval) -> Steps[Interval]:
+        """Return a part of a trimmed range, extended to whole intervals of the plan."""
+        start_ms = min(part.begin_ms, (yield from self._previous(part.begin_ms + 1)))
+        until_ms = max(self.ledger.forgotten_ms, part.nominal_ms)
+        ends = yield from self._occurrences(part.nominal_ms, until_ms, 0)
+        end_ms = ends[0] if ends else until_ms
+        for other in self.ledger.overlapping(start_ms, end_ms):
+            if other.nominal_ms <= part.begin_ms and not other.is_trimmed_range:
+                start_ms = max(start_ms, other.nominal_ms)
+            elif other.begin_ms >= part.nominal_ms and not other.is_trimmed_range:
+                end_ms = min(end_ms, other.begin_ms)
+        return replace(part, start_ms=start_ms, nominal_ms=end_ms, timezone=self._plan.timezone)
+
+    def trimmed_parts(self, from_ms: int, until_ms: int) -> Steps[list[Interval]]:
+        """Return the parts of the trimmed ranges whose dates end in [from_ms, until_ms)."""
+        if until_ms <= self.ledger.forgotten_ms:
+            until_ms = yield from self._previous(until_ms)
+        if 0 < from_ms <= self.ledger.forgotten_ms:
+            from_ms = yield from self._previous(from_ms)
+        return self.ledger.trimmed_parts(from_ms, until_ms)
+
+    def unsettled(self, times: range, count_max: int) -> Steps[list[Interval]]:
+        """Return the unsettled intervals. A stale range is replaced by its dates in `times`."""
+        found = dict[int, Interval]()
+        for each in self.ledger.unsettled:
+            dates = [each]
+            if each.is_trimmed_range and each.is_stale:
+                whole = yield from self.widened(each)
+                dates = yield from self.divide(whole, times, count_max)
+            found.update((one.nominal_ms, one) for one in dates)
+        return sorted(found.values(), key=by_time)
+
+    def settled(self, times: range, count_max: int) -> Steps[list[Interval]]:
+        """Return the trimmed dates in `times` that are known to have succeeded or been skipped."""
+        known = [each for each in self.ledger.settled if each.reason != FORGOTTEN]
+        for each in self.ledger.unsettled:
+            if each.is_trimmed_range and each.is_stale:
+                known = without(known, (yield from self.widened(each)))
+        found = list[Interval]()
+        for each in known:
+            if each.overlaps(times.start - 1, times.stop):
+                found += yield from self.divide(each, times, count_max)
+        return found
 
     def daily_interval_at(self, now_ms: int) -> Steps[Interval | None]:
         """Return the recorded interval that has today's date, if the schedule is daily or was

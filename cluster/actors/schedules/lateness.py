@@ -10,11 +10,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from heapq import merge
 
-from cluster.actors.schedules.interval_planning import RECORDED_MAX, IntervalPlanner
+from cluster.actors.schedules.interval_planning import (
+    RECORDED_MAX,
+    IntervalPlanner,
+    counting_backwards,
+)
 from cluster.machine.jobs.lifecycle import COMPLETED, RUNNING
 from cluster.machine.schedules.depends_on_past import has_run_in_progress
 from cluster.machine.schedules.ledger import (
-    FORGOTTEN,
     MISSING,
     SHORTEST_DAY_MS,
     TRIGGERED,
@@ -66,18 +69,19 @@ class Lateness:
 
     def all_dates(self) -> Steps[list[Interval]]:
         """Return all late intervals of a pipeline, oldest first."""
-        planner = IntervalPlanner(self._state, self._row)
-        unrecorded = yield from planner.not_yet_recorded(self._now_ms)
+        unrecorded = yield from IntervalPlanner(self._state, self._row).not_yet_recorded(
+            self._now_ms
+        )
+        planner = IntervalPlanner(self._state, self._row, counting_backwards(self._row.plan))
+        unsettled = yield from planner.unsettled(range(self._now_ms + 1), RECORDED_MAX)
         recorded = [each for each in self.ledger.intervals if each.extra or each.state != COMPLETED]
-        intervals = (*self.ledger.unsettled, *recorded, *unrecorded)
+        intervals = (*unsettled, *recorded, *unrecorded)
         return sorted(filter(self.is_late, intervals), key=by_time)
 
     def count(self, intervals: Sequence[Interval]) -> int:
-        """Count intervals. A range counts as the fewest that it can stand for."""
+        """Count intervals. A range of unknown size counts as the fewest that it can stand for."""
         range_min = min(self.ledger.keep, RECORDED_MAX) + 1
-        return sum(
-            range_min if each.is_range and each.reason != FORGOTTEN else 1 for each in intervals
-        )
+        return sum((each.facts.merged or range_min) if each.is_range else 1 for each in intervals)
 
     def recent(self) -> tuple[list[Interval], int]:
         """Return the late intervals that count without `LATE_DATES`, oldest first, and a count.

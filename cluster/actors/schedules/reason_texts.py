@@ -52,10 +52,15 @@ def name_of(interval: Interval) -> str:
     return f"{time:%Y-%m-%d}" if is_long else f"{time:%Y-%m-%d %H:%M:%S}".removesuffix(":00")
 
 
+def is_queued_rerun(state: State, interval: Interval) -> bool:
+    """Return whether the interval's run counts as running, but waits for its turn in a rerun."""
+    flow = state.tables.workflows.by_id.get(interval.run_id)
+    return flow is not None and flow.is_queued
+
+
 def blocked_text(state: State, schedule_id: str, interval: Interval) -> str:
     """Return for which date `depends_on_past` lets an interval wait, or ""."""
-    flow = state.tables.workflows.by_id.get(interval.run_id)
-    waits = flow.is_queued if flow is not None else interval.is_in_line
+    waits = interval.is_in_line or is_queued_rerun(state, interval)
     if not (waits and state.tables.ledgers.depends_on_past(schedule_id)):
         return ""
     blocker = blocking_interval(state, state.tables.schedules[schedule_id], interval)

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Iterator
+from msgspec.structs import replace
 
 from cluster.actors.schedules.interval_planning import IntervalPlanner, gaps_of
 from cluster.actors.schedules.reason_texts import name_of
@@ -18,7 +17,7 @@ from cluster.api.jobs.name_validation import check_label, validation_error
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.schedules.create_and_update import unknown_schedule
 from cluster.api.schedules.request_to_plan import timestamp_ms
-from cluster.api.schedules.run_of_request import may_use_schedule, origin_of
+from cluster.api.schedules.run_of_request import origin_of
 from cluster.api.schedules.runs_by_date import (
     LedgerReader,
     RunPeriod,
@@ -26,11 +25,10 @@ from cluster.api.schedules.runs_by_date import (
     date_of_run,
     period_of,
 )
+from cluster.api.schedules.stale_date_search import StaleDateSearch, queued_times
 from cluster.machine import views
 from cluster.machine.base.feature_levels import LEVEL_14
-from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import Rejected
-from cluster.machine.jobs.lifecycle import RUNNING
 from cluster.machine.schedules.commands import (
     BACKFILL_NOMINALS_MAX,
     NoteInput,
@@ -39,25 +37,17 @@ from cluster.machine.schedules.commands import (
 )
 from cluster.machine.schedules.ledger import INPUTS_MAX, TRIGGERED, Interval, Ledger, by_time
 from cluster.machine.schedules.ledger_updates import ledger_of
-from cluster.machine.schedules.lineage import Date, users_of, was_passed_over
 from cluster.machine.schedules.start_and_stop_backfills import OPEN_MAX
-from cluster.machine.schedules.views import unstarted_runs
 from cluster.machine.state import State
 from quorate.wire import schedules as wire
 
 routes = Routes("schedules")
-
-WARNINGS_MAX = 20
 
 
 def _schedule(state: State, schedule_id: str) -> views.ScheduleView:
     if (view := views.schedule(state, schedule_id)) is None:
         raise unknown_schedule(schedule_id)
     return view
-
-
-def _queued(state: State, schedule_id: str) -> set[int]:
-    return {each.nominal_ms for each in unstarted_runs(state, schedule_id)}
 
 
 @routes.add(
@@ -113,7 +103,7 @@ async def skip_dates(call: ApiRequest[wire.SkipDatesRequest, Query]) -> wire.Ski
     listed = await reader.oldest_first(period, now_ms + 1)
     if len(listed) > BACKFILL_NOMINALS_MAX:
         raise validation_error("/to", "the range has too many intervals: split it")
-    queued = _queued(state, view.id)
+    queued = queued_times(state, view.id)
     chosen = {
         whole.nominal_ms: whole
         for whole in (_as_recorded(reader.ledger, period, each) for each in listed)
@@ -126,7 +116,14 @@ async def skip_dates(call: ApiRequest[wire.SkipDatesRequest, Query]) -> wire.Ski
             if not (each.run_id or reader.ledger.recorded_at(each.nominal_ms))
         ]
         gaps = gaps_of(sorted((*unrecorded, *holes), key=by_time))
-        await propose(services, SkipIntervals(view.id, [*chosen], gaps))
+        trimmed = gaps_of(
+            [
+                replace(each, start_ms=each.begin_ms)
+                for each in chosen.values()
+                if each.nominal_ms <= reader.ledger.forgotten_ms
+            ]
+        )
+        await propose(services, SkipIntervals(view.id, [*chosen], gaps, trimmed))
     return wire.SkippedDates(request.dry_run, [*map(name_of, chosen.values())])
 
 
@@ -157,136 +154,30 @@ def _as_recorded(ledger: Ledger, period: RunPeriod, listed: Interval) -> Interva
 async def rerun_stale(call: ApiRequest[wire.RerunStaleRequest, Query]) -> wire.StaleRerun:
     """Each schedule gets one backfill, so its dates run from their first step with the current
     graph. Sensors, events and `depends_on_past` hold a date back until its inputs are repaired.
-    If a date needs an event that is no longer kept, the date that sent it is repeated too."""
+    A date that is running is repeated when that run has ended. If a date needs an event that
+    is no longer kept, the date that sent it is repeated too."""
     services, request, state = call.services, call.body, call.services.raft.state
     view = _schedule(state, call.path("schedule_id"))
     require_level(services.raft.feature_level, LEVEL_14, "repeating stale dates needs")
     period = period_of(view.plan.timezone, request.from_, request.to)
-    warnings: list[str] = []
-    search = _stale_dates(
-        state,
-        ledger_of(state, state.tables.schedules[view.id]),
-        period,
-        warnings,
-        downstream=request.downstream,
-    )
-    found = await TimeSlicer(services.clock).run(search)
+    search = StaleDateSearch(state, downstream=request.downstream)
+    ledger = ledger_of(state, state.tables.schedules[view.id])
+    found = await TimeSlicer(services.clock).run(search.run(ledger, period))
     commands, schedules = list[StartDatedBackfill](), []
     for schedule_id, stale in found.items():
-        name, queued = without_tenant(schedule_id), _queued(state, schedule_id)
-        if running := [name_of(each) for each in stale if each.state == RUNNING]:
-            warnings.append(
-                f"{name} is still running for {running[0]}. If that date stays stale, repeat this "
-                "command."
-            )
-        idle = [each for each in stale if each.state != RUNNING and each.nominal_ms not in queued]
-        if idle:
+        queued = queued_times(state, schedule_id)
+        if chosen := [each for each in stale if each.nominal_ms not in queued]:
             commands.append(
-                _backfill(state, _schedule(state, schedule_id), idle, request.max_parallel)
+                _backfill(state, _schedule(state, schedule_id), chosen, request.max_parallel)
             )
-            schedules.append(wire.StaleDates(name, [*map(name_of, idle)]))
+            schedules.append(wire.StaleDates(without_tenant(schedule_id), [*map(name_of, chosen)]))
     if commands and not request.dry_run:
         async with reserve_job_quota(services, sum(_jobs_at_once(state, c) for c in commands)):
             # One log entry, so that no sensor finds an upstream date before its backfill does.
             result = await services.proposer.propose_all([*commands])
         if isinstance(result, Rejected):
             raise ProblemError("conflict", "A schedule has changed meanwhile. Try again.")
-    return wire.StaleRerun(request.dry_run, schedules, warnings)
-
-
-def _stale_dates(
-    state: State, ledger: Ledger, period: RunPeriod, warnings: list[str], *, downstream: bool
-) -> Yielding[dict[str, list[Interval]]]:
-    """Returns the dates to repeat, by schedule: the stale ones in a period or downstream of it, and
-    those that their repetition would make stale, such as a stale date that was skipped.
-    Explains in `warnings` which dates expired events have added or removed."""
-    dates = list[Date]()
-    for each in [*ledger.unsettled, *ledger.intervals]:
-        if period.contains(each.nominal_ms, date_of_run(each)):
-            dates.append((ledger, each))
-        yield
-    if downstream:
-        dates = yield from _with_users(state, dates)
-    dates = [(owner, interval) for owner, interval in dates if interval.is_stale]
-    dates = yield from _with_senders(state, dates, warnings, downstream=downstream)
-    found: dict[str, list[Interval]] = {}
-    for owner, interval in dates:
-        if interval.run_id and not was_passed_over(interval):
-            found.setdefault(owner.schedule_id, []).append(interval)
-    return {
-        schedule_id: sorted(intervals, key=by_time)
-        for schedule_id, intervals in found.items()
-        if may_use_schedule(state, schedule_id)
-    }
-
-
-def _with_senders(
-    state: State, dates: list[Date], warnings: list[str], *, downstream: bool
-) -> Yielding[list[Date]]:
-    """Returns these dates, with the senders of the expired events that they need. `downstream` adds
-    the users of all of them. Without it no date is added, and a date that would wait in vain is
-    left out."""
-    pending, found = deque(dates), {_key(date): date for date in dates}
-    left_out, notes = set[tuple[str, int]](), list[str]()
-    while pending:
-        owner, interval = date = pending.popleft()
-        added = [*users_of(state, date)] if downstream else []
-        is_visible = may_use_schedule(state, owner.schedule_id)
-        for event, sender in _expired_events(state, interval) if is_visible else ():
-            if sender is not None and _key(sender) in found:
-                continue
-            text = (
-                f"{name_of(interval)} of {without_tenant(owner.schedule_id)} needs the event "
-                f"{without_tenant(event)}, which is no longer kept."
-            )
-            if downstream and sender and may_use_schedule(state, sender[0].schedule_id):
-                name = f"{name_of(sender[1])} of {without_tenant(sender[0].schedule_id)}"
-                notes.append(f"{text} Its sender, {name}, is repeated too.")
-                added.append(sender)
-            else:
-                warnings.append(f"{text} The date is left out: send the event, and try again.")
-                left_out.add(_key(date))
-                added = []
-                break
-        for each in added:
-            if _key(each) not in found:
-                found[_key(each)] = each
-                pending.append(each)
-        yield
-    warnings += notes
-    if (more := len(warnings) - WARNINGS_MAX) > 0:
-        warnings[WARNINGS_MAX:] = [f"{more} more warnings are not shown."]
-    return [date for key, date in found.items() if key not in left_out]
-
-
-def _expired_events(state: State, interval: Interval) -> Iterator[tuple[str, Date | None]]:
-    """Yields the events that a date has received and that nobody is about to send again, each with
-    its sender if that is still known."""
-    for used in interval.facts.inputs:
-        if not used.event or used.event in state.tables.events.by_name:
-            continue
-        upstream = state.tables.ledgers.by_id.get(used.schedule_id)
-        sender = upstream.covering(used.until_ms) if upstream is not None else None
-        if upstream is None or sender is None or not sender.run_id or was_passed_over(sender):
-            yield used.event, None
-        elif sender.state != RUNNING and sender.nominal_ms not in _queued(state, used.schedule_id):
-            yield used.event, (upstream, sender)
-
-
-def _key(date: Date) -> tuple[str, int]:
-    return date[0].schedule_id, date[1].nominal_ms
-
-
-def _with_users(state: State, dates: list[Date]) -> Yielding[list[Date]]:
-    """Returns these dates, and all that were built on them directly or indirectly."""
-    pending, found = deque(dates), dict[tuple[str, int], Date]()
-    while pending:
-        date = pending.popleft()
-        if (key := _key(date)) not in found:
-            found[key] = date
-            pending += users_of(state, date)
-        yield
-    return [*found.values()]
+    return wire.StaleRerun(request.dry_run, schedules, search.warnings)
 
 
 def _backfill(
@@ -299,11 +190,17 @@ def _backfill(
             f"The schedule {without_tenant(view.id)} has {OPEN_MAX} backfills in progress. Nothing "
             "was changed. Stop one, or try again when one has finished.",
         )
+    if len(intervals) > BACKFILL_NOMINALS_MAX or any(each.is_range for each in intervals):
+        raise ProblemError(
+            "conflict",
+            f"The schedule {without_tenant(view.id)} has more than {BACKFILL_NOMINALS_MAX:,} dates "
+            "to repeat. Nothing was changed. Give a shorter range, or backfill the oldest dates.",
+        )
     limit = max_parallel or view.max_active_runs or wire.PARALLEL_DEFAULT
     command = StartDatedBackfill(
         view.id,
         [each.nominal_ms for each in intervals],
-        "allow_all",
+        "buffer_all",
         note="stale dates",
         starts=[each.start_ms for each in intervals],
         max_parallel=1 if view.depends_on_past else limit,

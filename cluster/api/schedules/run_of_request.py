@@ -59,7 +59,7 @@ def _interval_of(
     ledger = state.tables.ledgers.by_id.get(schedule_id)
     if ledger is None or not may_use_schedule(state, schedule_id):
         return None
-    interval = ledger.find(logical.nominal_ms)
+    interval = ledger.find_date(logical.nominal_ms)
     if interval is None and or_triggered:
         at_ms = logical.nominal_ms
         earlier = (each for each in overwritten_by(ledger, at_ms) if each.nominal_ms < at_ms)

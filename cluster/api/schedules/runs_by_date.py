@@ -23,7 +23,12 @@ from cluster.actors.history.cluster_reads import (
 )
 from cluster.actors.schedules.interval_planning import OMITTED, IntervalPlanner, counting_backwards
 from cluster.actors.schedules.lateness import Lateness
-from cluster.actors.schedules.reason_texts import blocked_text, cause_of, stale_text
+from cluster.actors.schedules.reason_texts import (
+    blocked_text,
+    cause_of,
+    is_queued_rerun,
+    stale_text,
+)
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.payload_redaction import may_see_errors
@@ -171,7 +176,8 @@ class LedgerReader:
     With `whole_plan`, the plan's intervals before and after the ledger are included as missing.
     With `backwards`, an `every` trigger also has occurrences before its anchor. More than
     `count_max` missing intervals in a row are given as one range. With `unsettled`, the late
-    intervals beyond the ledger's capacity are included.
+    intervals beyond the ledger's capacity are included. With `settled`, the other trimmed dates
+    are included too, as the plan divides them and without their runs.
     """
 
     def __init__(
@@ -183,6 +189,7 @@ class LedgerReader:
         whole_plan: bool = False,
         backwards: bool = True,
         unsettled: bool = False,
+        settled: bool = False,
     ) -> None:
         state = services.raft.state
         if (row := state.tables.schedules.get(schedule_id)) is None:
@@ -196,6 +203,7 @@ class LedgerReader:
         stored = self._planner.ledger  # It may change while this reader waits.
         self.ledger = replace(stored, intervals=[*stored.intervals])
         self.ledger.unsettled = stored.unsettled if unsettled else ()
+        self.ledger.settled = stored.settled if settled else ()
         self._planner.ledger = self._pending.ledger = self.ledger
 
     async def oldest_first(self, period: RunPeriod, before_ms: int = TIME_MS_MAX) -> list[Interval]:
@@ -220,9 +228,13 @@ class LedgerReader:
 
         times = range(period.from_ms, min(period.until_ms, before_ms))
         near = range(times.start - MARGIN_MS, min(period.until_ms + MARGIN_MS, before_ms))
-        unsettled = {each.nominal_ms: each for each in self.ledger.unsettled}
+        # The settled dates come first, because they depend on the undivided unsettled ranges.
+        settled = await self._slicer.run(self._planner.settled(near, self._count_max))
+        late = await self._slicer.run(self._planner.unsettled(near, self._count_max))
+        self.ledger.unsettled = tuple(late)
+        trimmed = {each.nominal_ms: each for each in (*settled, *late)}
         others = {each.nominal_ms: each for each in self.ledger.unplanned}
-        unplanned = sorted((others | unsettled).values(), key=by_time)
+        unplanned = sorted((others | trimmed).values(), key=by_time)
         async with aclosing(self._intervals(times, near)) as intervals:
             async for each in intervals:
                 while unplanned and unplanned[-1].nominal_ms >= each.nominal_ms:
@@ -231,7 +243,7 @@ class LedgerReader:
                         yield run
                 await self._slicer.step()
                 if is_wanted(each):
-                    yield unsettled.get(each.nominal_ms, each)
+                    yield _with_run(trimmed.get(each.nominal_ms, each), each)
         for run in reversed(unplanned):
             await self._slicer.step()
             if is_wanted(run):
@@ -307,6 +319,13 @@ class LedgerReader:
         return found, from_ms
 
 
+def _with_run(trimmed: Interval, listed: Interval) -> Interval:
+    """Returns a trimmed date, with its run if the job history still has that."""
+    if trimmed.run_id or not listed.run_id or listed.state != trimmed.state:
+        return trimmed
+    return replace(listed, start_ms=trimmed.start_ms, extra=trimmed.extra)
+
+
 async def _not_started(services: Services, view: ScheduleView, day: str) -> list[int]:
     """Returns the occurrences of a date that have not run, or that wait to run again."""
     period = period_of(view.plan.timezone, day, day)
@@ -318,8 +337,17 @@ async def _not_started(services: Services, view: ScheduleView, day: str) -> list
     }
     if view.next_nominal_ms and period.from_ms <= view.next_nominal_ms < period.until_ms:
         found.add(view.next_nominal_ms)
-    reader = LedgerReader(services, view.id, OCCURRENCES_MAX, whole_plan=True, backwards=False)
-    found.update(each.nominal_ms for each in await reader.oldest_first(period) if not each.run_id)
+    reader = LedgerReader(
+        services,
+        view.id,
+        OCCURRENCES_MAX,
+        whole_plan=True,
+        backwards=False,
+        unsettled=True,
+        settled=True,
+    )
+    intervals = await reader.oldest_first(period)
+    found.update(each.nominal_ms for each in intervals if each.state == MISSING)
     return sorted(found)[:PAGE_RUNS]
 
 
@@ -337,7 +365,8 @@ async def list_dates(call: ApiRequest[None, DatesQuery]) -> web.Response:
     """Each item is an interval of the schedule's ledger, or a triggered run. It has the status of
     its latest run, or is `missing` with a reason. Intervals without a run are listed only for a
     strict request, or if `status` selects them. A short page may still have a `next_cursor`. If
-    `from` and `to` are the same date, the first page also has `not_started`."""
+    `from` and `to` are the same date, the first page also has `not_started`. A strict request
+    with `from` also lists the dates that the ledger has trimmed."""
     services, query, schedule_id = call.services, call.query, call.path("schedule_id")
     view = views.schedule(services.raft.state, schedule_id)
     if view is None:
@@ -358,7 +387,10 @@ async def list_dates(call: ApiRequest[None, DatesQuery]) -> web.Response:
         answer = replace(answer, not_started=[*map(timestamp_text, waiting)])
     items, scanned, warning = list[wire.RunDate](), 0, ""
     lists_missing = bool(query.status) or is_strict(call)
-    reader = LedgerReader(services, schedule_id, unsettled=bool(query.status))
+    lists_trimmed = bool(query.from_) and is_strict(call)
+    reader = LedgerReader(
+        services, schedule_id, unsettled=lists_trimmed or bool(query.status), settled=lists_trimmed
+    )
     queued = {each.nominal_ms for each in unstarted_runs(services.raft.state, schedule_id)}
     lateness = Lateness(services.raft.state, reader.row, services.planner.now_ms)
     async with aclosing(reader.newest_first(period, before_ms)) as intervals:
@@ -377,7 +409,10 @@ async def list_dates(call: ApiRequest[None, DatesQuery]) -> web.Response:
                 waits = is_queued and each.state == MISSING
                 shown = replace(each, reason=WAITING) if waits else each
                 item = _answer(services, schedule_id, shown, with_steps=query.steps)
-                items.append(replace(item, is_late=is_late, is_queued=is_queued))
+                item = replace(item, is_late=is_late, is_queued=is_queued)
+                if is_queued_rerun(services.raft.state, each):
+                    item = replace(item, is_queued=True, reason=WAITING)
+                items.append(item)
     return respond(replace(answer, items=items), 200, warning_headers(warning))
 
 

@@ -46,6 +46,7 @@ from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.command_results import Rejected
 from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.jobs import lifecycle
+from cluster.machine.schedules.ledger_updates import ledger_of
 from cluster.machine.views import ScheduleView
 from cluster.machine.workflows import rerun_and_mark_steps
 from cluster.machine.workflows.commands import (
@@ -213,7 +214,12 @@ async def _runs_in(
     intervals = []
     if schedule.keep_runs:
         reader = LedgerReader(
-            services, schedule.id, STEPS_IN_RUNS_MAX, whole_plan=True, backwards=False
+            services,
+            schedule.id,
+            STEPS_IN_RUNS_MAX,
+            whole_plan=True,
+            backwards=False,
+            unsettled=True,
         )
         intervals = await reader.oldest_first(period, services.planner.now_ms + 1)
     if len(intervals) > STEPS_IN_RUNS_MAX:
@@ -224,9 +230,13 @@ async def _runs_in(
         detail = "This schedule starts jobs, which have no steps. Backfill the dates instead."
         raise ProblemError("conflict", detail)
     if not records:
-        raise validation_error(
-            "/from", "The schedule has no run in this range. Backfill it to start some."
-        )
+        problem = "The schedule has no run in this range. Backfill it to start some."
+        if (
+            period.from_ms
+            <= ledger_of(services.raft.state, tables.schedules[schedule.id]).forgotten_ms
+        ):
+            problem = "The schedule no longer lists the runs of this range. Backfill it instead."
+        raise validation_error("/from", problem)
     workflows = [*filter(None, (tables.workflows.by_id.get(record.run_id) for record in records))]
     if (
         len(records) > RUNS_MAX

@@ -211,7 +211,8 @@ class StartDatedBackfill(StartBackfill, array_like=True, frozen=True, gc=False, 
     """A `StartBackfill` with the start of the data interval for each of `nominals`.
 
     `max_parallel` replaces the overlap policy: the backfill then counts only its own runs, and the
-    schedule's other runs ignore them.
+    schedule's other runs ignore them. It skips a date that is running when its turn comes. From
+    feature level 14 on, it waits for that run instead if `overlap` is `buffer_all`.
     """
 
     starts: list[Ms] = []
@@ -250,11 +251,13 @@ class NoteInput(Struct, array_like=True, frozen=True, gc=False, tag=405):
 
 
 class SkipIntervals(Struct, array_like=True, frozen=True, gc=False, tag=406):
-    """Accept these intervals as they are, if they need a repair. `gaps` are recorded first."""
+    """Accept these intervals as they are, if they need a repair. `gaps` are recorded first.
+    `trimmed` has the bounds of the intervals that are beyond the ledger's capacity."""
 
     schedule_id: str
     nominals: list[Ms]
     gaps: tuple[Gap, ...] = ()
+    trimmed: tuple[Gap, ...] = ()
 
 
 class ReplanSchedule(Struct, array_like=True, frozen=True, gc=False, tag=23):

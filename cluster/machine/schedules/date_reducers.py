@@ -6,7 +6,7 @@ from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.effects import Effects
 from cluster.machine.schedules.commands import NoteInput, SkipIntervals
-from cluster.machine.schedules.ledger import Input
+from cluster.machine.schedules.ledger import Input, Ledger
 from cluster.machine.schedules.ledger_updates import record_gaps, stored_ledger
 from cluster.machine.schedules.lineage import record_sensed_input
 from cluster.machine.state import State
@@ -15,7 +15,7 @@ from cluster.machine.state import State
 @reduces(NoteInput)
 def note_input(state: State, command: NoteInput, effects: Effects) -> Result:
     ledger = state.tables.ledgers.by_id.get(command.schedule_id)
-    interval = ledger.find(command.nominal_ms) if ledger is not None else None
+    interval = ledger.find_date(command.nominal_ms) if ledger is not None else None
     if ledger is None or interval is None or not interval.run_id:
         return DONE  # A triggered or forgotten run stands for no date.
     used = Input(command.upstream_id, command.from_ms, command.until_ms, command.step)
@@ -31,9 +31,15 @@ def skip_intervals(state: State, command: SkipIntervals, effects: Effects) -> Re
     for interval in map(ledger.find, command.nominals):
         if interval is not None and interval.is_skippable:
             interval.note(is_skipped=True)
-    skipped = {*command.nominals}
-    ledger.unsettled = tuple(
-        each for each in ledger.unsettled if not (each.nominal_ms in skipped and each.is_skippable)
-    )
+    for gap in command.trimmed:
+        _skip_trimmed(ledger, min(gap.bounds, default=0), max(gap.bounds, default=0))
     state.schedules_freed[row.id] = None  # With `depends_on_past`, the next date may start.
     return DONE
+
+
+def _skip_trimmed(ledger: Ledger, from_ms: int, until_ms: int) -> None:
+    for each in ledger.unsettled:
+        if each.is_skippable and each.overlaps(from_ms, until_ms):
+            part = each.part(from_ms, until_ms)
+            part.note(is_skipped=True)
+            ledger.record_trimmed(part)

@@ -108,13 +108,13 @@ def _start_and_zone(
     if ledger is not None and ledger.intervals and ledger.intervals[-1].nominal_ms > start_ms:
         recorded = ledger.find(nominal_ms) if kind != TRIGGERED else None
         start_ms = recorded.start_ms if recorded and not recorded.is_range else start_ms
-    return start_ms, row.zones.get(
-        nominal_ms, row.plan.timezone
-    ) if row.zones else row.plan.timezone
+    return start_ms, (row.zones or {}).get(nominal_ms, row.plan.timezone)
 
 
 def _enter_run(state: State, ledger: Ledger, interval: Interval, workflow: Workflow | None) -> None:
     replaced = record_run(ledger, interval)
+    if interval.begin_ms < ledger.forgotten_ms and interval.kind != TRIGGERED:
+        replaced += ledger.take_trimmed(interval)
     for old in replaced:
         retire_dead_letters(state, old.run_id)
     if (replaced or ledger.keep) and state.level >= LEVEL_14:

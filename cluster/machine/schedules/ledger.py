@@ -4,6 +4,10 @@ reason why it has none.
 An interval keeps its bounds when the schedule's timing changes, and the next interval starts where
 the last one ended. Lists, alerts, sensors and backfills read it, and `ledger_updates` writes it.
 
+From feature level 14 on, a pipeline's ledger still knows the intervals that it has *trimmed*. The
+late ones are `unsettled`. The others are `settled`, and merge into ranges whose inputs are known
+only as `uses`. A change of an input moves the affected part of a range back to `unsettled`.
+
 Invariant: intervals do not overlap, unless they were recorded below feature level 13. Time that no
 interval covers is a *hole*, such as the months between a backfill and the schedule's creation.
 """
@@ -11,7 +15,8 @@ interval covers is a *hole*, such as the months between a backfill and the sched
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import pairwise
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
@@ -37,6 +42,8 @@ SUPERSEDED_MAX = 10  # ids of earlier runs per interval
 INPUTS_MAX = 100  # upstream schedules and steps per interval
 INPUT_RUNS_MAX = 31  # ids of upstream runs per input
 UNSETTLED_MAX = 100  # late intervals beyond a ledger's capacity; older ones merge into a range
+SETTLED_MAX = 100  # ranges beyond a ledger's capacity; older ones merge, and lose their status
+USES_MAX = 2 * INPUTS_MAX  # upstream schedules and steps of all trimmed intervals
 ENCODED_BYTES = 90  # of an interval in a snapshot
 SHORTEST_DAY_MS, LONGEST_DAY_MS = 23 * 3_600_000, 25 * 3_600_000
 SAME_DATE_MS = 3 * LONGEST_DAY_MS  # Times with one date are closer than this, in any two zones.
@@ -47,6 +54,7 @@ TRIGGERED = "triggered"
 WAITING, IN_BACKFILL, SUPERSEDED = "waiting", "backfill", "superseded"
 CHANGED, UNRECORDED, FORGOTTEN = "changed", "unrecorded", "forgotten"
 NOT_DROPPED = frozenset((WAITING, IN_BACKFILL, SUPERSEDED, UNRECORDED, "paused", "ran_ahead"))
+UNKNOWN_EVENT = "*"  # in the assumed inputs of a trimmed interval
 
 by_time = attrgetter("nominal_ms")
 
@@ -68,8 +76,31 @@ class Input(Struct, array_like=True, frozen=True, gc=False):
         return self.schedule_id, self.step, self.event
 
     def includes(self, schedule_id: str, interval: Interval) -> bool:
-        overlaps = interval.begin_ms < self.until_ms and self.from_ms < interval.nominal_ms
-        return overlaps and schedule_id == self.schedule_id
+        return schedule_id == self.schedule_id and interval.overlaps(self.from_ms, self.until_ms)
+
+
+class Use(Struct, array_like=True, frozen=True, gc=False):
+    """Sums up one kind of input of the trimmed intervals from `from_ms` to `until_ms`. No input
+    started before its interval's start plus `start_offset_ms`, or ended after its interval's end
+    plus `end_offset_ms`."""
+
+    schedule_id: str
+    step: str
+    is_event: bool
+    from_ms: int
+    until_ms: int
+    start_offset_ms: int
+    end_offset_ms: int
+
+    @property
+    def key(self) -> tuple[str, str, bool]:
+        return self.schedule_id, self.step, self.is_event
+
+    def time_of_users(self, used: Interval) -> tuple[int, int]:
+        """Return a time that every trimmed interval overlaps which may have used this one."""
+        from_ms = used.begin_ms - self.end_offset_ms
+        until_ms = max(used.nominal_ms - self.start_offset_ms, from_ms + 1)
+        return max(from_ms, self.from_ms), min(until_ms, self.until_ms)
 
 
 class IntervalFacts(Struct, array_like=True, frozen=True, gc=False):
@@ -83,6 +114,7 @@ class IntervalFacts(Struct, array_like=True, frozen=True, gc=False):
     stale_by: LogicalTime | None = None  # an input that has changed since
     triggered_ms: int = 0  # when a run with the same date was last triggered
     is_partial: bool = False  # A triggered run may have overwritten its data.
+    merged: int = 0  # how many late intervals a FORGOTTEN range stands for
 
 
 NO_FACTS = IntervalFacts()
@@ -154,6 +186,72 @@ class Interval(Struct, array_like=True, gc=False):
         """The start, for comparisons. An empty interval counts as its last millisecond."""
         return self.start_ms if 0 < self.start_ms < self.nominal_ms else self.nominal_ms - 1
 
+    @property
+    def is_trimmed_range(self) -> bool:
+        """Whether it stands for trimmed intervals that may have run."""
+        return self.is_range and (self.state == COMPLETED or self.reason == FORGOTTEN)
+
+    @property
+    def may_have_data(self) -> bool:
+        return self.run_id > 0 or self.is_trimmed_range
+
+    @property
+    def was_passed_over(self) -> bool:
+        """Whether it was skipped without a success, and so has no data."""
+        return self.facts.is_skipped and self.state != COMPLETED
+
+    def overlaps(self, from_ms: int, until_ms: int) -> bool:
+        return max(self.begin_ms, from_ms) < min(self.nominal_ms, until_ms)
+
+    def part(self, from_ms: int, until_ms: int) -> Interval:
+        """Return a copy that is cut to this time, which it must overlap."""
+        start_ms, nominal_ms = max(self.begin_ms, from_ms), min(self.nominal_ms, until_ms)
+        part = replace(self, start_ms=start_ms, nominal_ms=nominal_ms)
+        if self.facts.merged:
+            length_ms = self.nominal_ms - self.begin_ms
+            rounded = (self.facts.merged * (nominal_ms - start_ms) + length_ms // 2) // length_ms
+            part.note(merged=max(rounded, 1))
+        return part
+
+
+def without(intervals: Iterable[Interval], cut: Interval) -> list[Interval]:
+    """Return what remains of these intervals outside the time of `cut`."""
+    kept = []
+    for each in intervals:
+        if not each.overlaps(cut.begin_ms, cut.nominal_ms):
+            kept.append(each)
+            continue
+        if each.begin_ms < cut.begin_ms:
+            kept.append(each.part(each.begin_ms, cut.begin_ms))
+        if each.nominal_ms > cut.nominal_ms:
+            kept.append(each.part(cut.nominal_ms, each.nominal_ms))
+    return kept
+
+
+def _joined(intervals: Iterable[Interval], new: Interval) -> list[Interval]:
+    """Return the intervals with a new range, which absorbs adjacent ranges of the same status."""
+
+    def status(each: Interval) -> tuple[object, ...]:
+        return each.is_range, each.state, each.reason, each.is_stale
+
+    kept = []
+    for each in intervals:
+        is_adjacent = each.nominal_ms == new.begin_ms or each.begin_ms == new.nominal_ms
+        if is_adjacent and status(each) == status(new):
+            new.start_ms = min(each.begin_ms, new.begin_ms)
+            new.nominal_ms = max(each.nominal_ms, new.nominal_ms)
+            if each.facts.merged:
+                new.note(merged=new.facts.merged + each.facts.merged)
+        else:
+            kept.append(each)
+    return sorted((*kept, new), key=by_time)
+
+
+def _merged(intervals: Sequence[Interval]) -> Interval:
+    """Return a range from the first to the last of these intervals, whose status is unknown."""
+    first, last = intervals[0], intervals[-1]
+    return Interval(last.nominal_ms, first.begin_ms, last.timezone, reason=FORGOTTEN, is_range=True)
+
 
 class Ledger(Struct, array_like=True, gc=False):
     """The intervals of one schedule, oldest first. `keep` is its `keep_runs`, or 0."""
@@ -175,6 +273,8 @@ class Ledger(Struct, array_like=True, gc=False):
     # A pipeline's intervals that lacked the right data when they were trimmed, oldest first. Each
     # stays here until a run of it succeeds or an operator skips it.
     unsettled: tuple[Interval, ...] = ()
+    settled: tuple[Interval, ...] = ()  # the other trimmed intervals, as ranges, oldest first
+    uses: tuple[Use, ...] = ()
 
     def position(self, nominal_ms: int) -> int:
         """Return the number of intervals that end before this time."""
@@ -185,9 +285,18 @@ class Ledger(Struct, array_like=True, gc=False):
         return self.intervals[self.position(from_ms) : self.position(until_ms)]
 
     def overlapping(self, from_ms: int, until_ms: int) -> list[Interval]:
-        """Return the intervals that share some time with [from_ms, until_ms)."""
+        """Return the intervals that share some time with [from_ms, until_ms), including the
+        unsettled ones."""
         found = self.intervals[self.position(from_ms + 1) : self.position(until_ms) + 1]
-        return [each for each in found if each.begin_ms < until_ms]
+        return [each for each in (*self.unsettled, *found) if each.overlaps(from_ms, until_ms)]
+
+    def trimmed_parts(self, from_ms: int, until_ms: int) -> list[Interval]:
+        """Return copies of the trimmed ranges that may have data, cut to this time."""
+        return [
+            each.part(from_ms, until_ms)
+            for each in (*self.settled, *self.unsettled)
+            if each.is_trimmed_range and each.overlaps(from_ms, until_ms)
+        ]
 
     def covering(self, nominal_ms: int) -> Interval | None:
         """Return the interval that contains the last moment before this time."""
@@ -204,6 +313,11 @@ class Ledger(Struct, array_like=True, gc=False):
         old = (each for each in self.unsettled if each.begin_ms < nominal_ms <= each.nominal_ms)
         return self.covering(nominal_ms) or next(old, None)
 
+    def find_date(self, nominal_ms: int) -> Interval | None:
+        """Like `find`, but also search the unsettled intervals."""
+        old = (e for e in self.unsettled if e.nominal_ms == nominal_ms and not e.is_range)
+        return self.find(nominal_ms) or next(old, None)
+
     def zone_at(self, nominal_ms: int) -> str:
         """Return the time zone of the interval that ends or starts at this time, or ""."""
         at = self.position(nominal_ms)
@@ -215,7 +329,7 @@ class Ledger(Struct, array_like=True, gc=False):
     def find_run(self, run_id: int, nominal_ms: int) -> Interval | None:
         if self.intervals and self.intervals[-1].run_id == run_id:
             return self.intervals[-1]
-        found = self.covering(nominal_ms)
+        found = self.recorded_at(nominal_ms)
         if found is not None and found.run_id == run_id:
             return found
         at = bisect_left(self.unplanned, nominal_ms, key=by_time)
@@ -284,26 +398,95 @@ class Ledger(Struct, array_like=True, gc=False):
             if failure is None or (nominal_ms <= failure.nominal_ms) == self.depends_on_past:
                 self.last_failure = interval
 
-    def update_unsettled(self, interval: Interval) -> None:
-        """Let an interval beyond the capacity replace the unsettled time that it covers."""
-        new, kept = replace(interval), list[Interval]()
-        for old in self.unsettled:
-            if old.begin_ms < new.begin_ms:
-                kept.append(replace(old, nominal_ms=min(old.nominal_ms, new.begin_ms)))
-            if old.nominal_ms > new.nominal_ms:
-                is_cut = old.begin_ms < new.nominal_ms
-                kept.append(replace(old, start_ms=new.nominal_ms) if is_cut else old)
-            if old.begin_ms < new.nominal_ms and new.begin_ms < old.nominal_ms:
-                new.note(is_repair=True, succeeded_ms=old.first_success_ms)
-        if new.state == RUNNING or new.is_skippable:
-            kept.append(new)
-        kept.sort(key=by_time)
-        idle = [each for each in kept if each.state != RUNNING]
+    def take_trimmed(self, cut: Interval) -> list[Interval]:
+        """Remove the time of an interval from the trimmed ones, and return what was there."""
+        taken = [
+            each.part(cut.begin_ms, cut.nominal_ms) if each.is_range else each
+            for each in (*self.settled, *self.unsettled)
+            if each.overlaps(cut.begin_ms, cut.nominal_ms)
+        ]
+        if taken:
+            self.settled = tuple(without(self.settled, cut))
+            self.unsettled = tuple(without(self.unsettled, cut))
+        return taken
+
+    def record_trimmed(self, interval: Interval) -> None:
+        """Let an interval beyond the capacity replace the trimmed time that it covers."""
+        self.take_trimmed(interval)
+        self._record_uses(interval)
+        if interval.state == RUNNING or interval.is_skippable:
+            self._add_unsettled(replace(interval))
+        else:
+            self._add_settled(interval)
+
+    def _record_uses(self, user: Interval) -> None:
+        uses = {each.key: each for each in self.uses}
+        for used in user.facts.inputs:
+            new = Use(
+                used.schedule_id,
+                used.step,
+                is_event=bool(used.event),
+                from_ms=user.begin_ms,
+                until_ms=user.nominal_ms,
+                start_offset_ms=used.from_ms - user.begin_ms,
+                end_offset_ms=used.until_ms - user.nominal_ms,
+            )
+            old = uses.pop(new.key, new)
+            uses[new.key] = replace(
+                new,
+                from_ms=min(old.from_ms, new.from_ms),
+                until_ms=max(old.until_ms, new.until_ms),
+                start_offset_ms=min(old.start_offset_ms, new.start_offset_ms),
+                end_offset_ms=max(old.end_offset_ms, new.end_offset_ms),
+            )
+        self.uses = tuple(uses.values())[-USES_MAX:]
+
+    def assumed_inputs(self, trimmed: Interval) -> tuple[Input, ...]:
+        """Return inputs that include those which a trimmed interval had."""
+        return tuple(
+            Input(
+                each.schedule_id,
+                trimmed.begin_ms + each.start_offset_ms,
+                trimmed.nominal_ms + each.end_offset_ms,
+                each.step,
+                event=UNKNOWN_EVENT if each.is_event else "",
+            )
+            for each in self.uses
+            if trimmed.overlaps(each.from_ms, each.until_ms)
+        )
+
+    def _add_unsettled(self, new: Interval) -> None:
+        if new.is_trimmed_range:
+            self.unsettled = tuple(_joined(self.unsettled, new))
+        else:
+            self.unsettled = tuple(sorted((*self.unsettled, new), key=by_time))
+        idle = [each for each in self.unsettled if each.state != RUNNING]
         if new.is_skippable and len(idle) > UNSETTLED_MAX:  # A repair must not merge its own dates.
-            first, last = idle[0], idle[-UNSETTLED_MAX]
-            merged = Interval(last.nominal_ms, first.begin_ms, last.timezone, is_range=True)
-            kept[kept.index(first) : kept.index(last) + 1] = [replace(merged, reason=FORGOTTEN)]
-        self.unsettled = tuple(kept)
+            oldest = idle[: len(idle) - UNSETTLED_MAX + 1]
+            merged = _merged(oldest)
+            merged.note(
+                merged=sum(each.facts.merged or 1 for each in oldest),
+                stale_by=next((each.facts.stale_by for each in oldest if each.is_stale), None),
+            )
+            self.take_trimmed(merged)
+            self.unsettled = tuple(sorted((*self.unsettled, merged), key=by_time))
+
+    def _add_settled(self, interval: Interval) -> None:
+        new = _merged([interval])
+        if interval.state == COMPLETED:
+            new.state, new.reason, new.ended_ms = COMPLETED, "", interval.ended_ms
+        elif interval.reason != FORGOTTEN:
+            new.reason = UNRECORDED
+            new.note(is_skipped=True)
+        settled = _joined(self.settled, new)
+        if len(settled) > SETTLED_MAX:
+            # Invariant: no range contains an unsettled interval.
+            for at, pair in enumerate(pairwise(settled)):
+                merged = _merged(pair)
+                if not any(e.overlaps(merged.begin_ms, merged.nominal_ms) for e in self.unsettled):
+                    settled[at : at + 2] = [merged]
+                    break
+        self.settled = tuple(settled)
 
 
 class Ledgers:
@@ -325,9 +508,11 @@ class Ledgers:
     def put(self, ledger: Ledger) -> None:
         self.by_id[ledger.schedule_id] = ledger
         self._usage.add(prefix_owner(ledger.schedule_id), ledger.counted)
-        for each in ledger.intervals:
+        for each in (*ledger.unsettled, *ledger.intervals):
             if each.extra is not None:
                 self.index_inputs(ledger, each)
+        for use in ledger.uses:
+            self._reach.setdefault(use.schedule_id, {}).setdefault(ledger.schedule_id, (0, 0))
 
     def drop(self, schedule_id: str) -> None:
         if (ledger := self.by_id.pop(schedule_id, None)) is not None:
@@ -348,11 +533,16 @@ class Ledgers:
     def has_users(self, schedule_id: str) -> bool:
         return schedule_id in self._reach
 
+    def readers(self, schedule_id: str) -> list[Ledger]:
+        """Return the ledgers that may have used this schedule."""
+        return [self.by_id[user_id] for user_id in sorted(self._reach.get(schedule_id, ()))]
+
     def possible_users(self, schedule_id: str, used: Interval) -> Iterator[tuple[Ledger, Interval]]:
         """Yield the intervals of all schedules that may have this interval among their inputs."""
         for user_id, (earliest, latest) in sorted(self._reach.get(schedule_id, {}).items()):
             ledger = self.by_id[user_id]
-            for each in ledger.between(used.begin_ms - latest, used.nominal_ms - earliest):
+            recent = ledger.between(used.begin_ms - latest, used.nominal_ms - earliest)
+            for each in (*ledger.unsettled, *recent):
                 yield ledger, each
 
     def depends_on_past(self, schedule_id: str) -> bool:
@@ -374,7 +564,7 @@ class Ledgers:
         while len(intervals) > capacity:
             oldest = intervals.pop(0)
             if ledger.keep and state.level >= LEVEL_14 and _ran_or_was_due(state, ledger, oldest):
-                ledger.update_unsettled(oldest)
+                ledger.record_trimmed(oldest)
             ledger.forgotten_ms = max(ledger.forgotten_ms, oldest.nominal_ms)
             ledger.forget(oldest)
         if ledger.unplanned:
@@ -404,7 +594,7 @@ class Ledgers:
         """Remove the intervals that have not ended yet. Their runs saw no complete data, so they
         stay only as unplanned runs."""
         for ledger in self.by_id.values():
-            for each in (*ledger.unsettled, *ledger.intervals, *ledger.unplanned):
+            for each in (*ledger.settled, *ledger.unsettled, *ledger.intervals, *ledger.unplanned):
                 each.started_ms = shift.correct_past(each.started_ms)
                 each.ended_ms = shift.correct_past(each.ended_ms)
                 if each.extra is not None:
@@ -417,6 +607,9 @@ class Ledgers:
             del ledger.intervals[at:]
             ledger.unplanned = tuple(sorted((*ledger.unplanned, *early), key=by_time))
             ledger.unsettled = tuple(e for e in ledger.unsettled if e.nominal_ms <= shift.to_ms)
+            ledger.settled = tuple(
+                each.part(0, shift.to_ms) for each in ledger.settled if each.begin_ms < shift.to_ms
+            )
             ledger.fresh_ms = shift.correct_past(ledger.fresh_ms)
             ledger.forgotten_ms = min(ledger.forgotten_ms, shift.to_ms)
             ledger.success_ms = min(ledger.success_ms, shift.to_ms)
@@ -430,6 +623,8 @@ class Ledgers:
             assert len(times) <= (ledger.keep or DEFAULT_MAX), f"{name}: too many intervals"
             for each in ledger.intervals:
                 assert (each.state == MISSING) == (not each.run_id), f"{name}: wrong state"
+            for one, other in pairwise(sorted((*ledger.settled, *ledger.unsettled), key=by_time)):
+                assert one.nominal_ms <= other.begin_ms, f"{name}: trimmed intervals overlap"
         total = sum(ledger.counted for ledger in self.by_id.values())
         assert total == self._usage.total, "wrong count of intervals"
 
@@ -446,4 +641,6 @@ def _size(ledger: Ledger) -> int:
 
 
 def _bytes(ledgers: Sequence[Ledger]) -> int:
-    return ENCODED_BYTES * sum(_size(each) + len(each.unsettled) for each in ledgers)
+    return ENCODED_BYTES * sum(
+        _size(each) + len(each.unsettled) + len(each.settled) + len(each.uses) for each in ledgers
+    )

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14
 from cluster.machine.command_results import Rejected
-from cluster.machine.jobs.lifecycle import COMPLETED, RUNNING
+from cluster.machine.jobs.lifecycle import COMPLETED, FAILED, RUNNING
 from cluster.machine.schedules.ledger import (
     SUPERSEDED,
     SUPERSEDED_MAX,
@@ -31,6 +31,7 @@ from cluster.machine.schedules.lineage import (
     withdraw_events,
 )
 from cluster.machine.workflows.table import WORKFLOWS
+from quorate.wire.schedule_logical_time import LogicalTime
 
 if TYPE_CHECKING:
     from cluster.machine.base.schedule_timing_types import Gap
@@ -190,9 +191,10 @@ def record_end(
         interval.is_workflow = run_id in state.tables.workflows.by_id
         interval.was_reopened = nominal_ms <= max(ledger.success_ms, row.created_ms)
         ledger.forget(interval)
-        if ledger.keep and state.level >= LEVEL_14:
-            _record_forgotten_end(ledger, interval, now_ms)
     interval.state, interval.ended_ms = outcome, now_ms
+    if ledger.unsettled and any(each is interval for each in ledger.unsettled):
+        ledger.forget(replace(interval))
+        ledger.record_trimmed(interval)
     if interval.kind == TRIGGERED:
         on_partial_run(state, ledger, nominal_ms)
     if outcome != COMPLETED:
@@ -204,15 +206,6 @@ def record_end(
         ledger.fresh_ms = max(ledger.fresh_ms, nominal_ms)
 
 
-def _record_forgotten_end(ledger: Ledger, run: Interval, now_ms: int) -> None:
-    """Record the end of a run whose interval is beyond the ledger's capacity."""
-    old = ledger.recorded_at(run.nominal_ms)
-    if old is None and run.nominal_ms <= ledger.forgotten_ms:
-        ledger.update_unsettled(replace(run, ended_ms=now_ms))
-    elif old is not None and old.run_id == run.run_id:
-        ledger.update_unsettled(replace(old, state=run.state, ended_ms=now_ms))
-
-
 def _is_current(row: ScheduleRow, interval: Interval, now_ms: int) -> bool:
     """Return whether no later interval has become due."""
     if interval.nominal_ms >= row.accounted_ms and not row.paused:
@@ -220,17 +213,43 @@ def _is_current(row: ScheduleRow, interval: Interval, now_ms: int) -> bool:
     return now_ms - interval.nominal_ms < interval.nominal_ms - interval.begin_ms
 
 
-def record_reopening(state: State, schedule_id: str, run_id: int, nominal_ms: int) -> None:
+def record_reopening(
+    state: State, schedule_id: str, run_id: int, nominal_ms: int, logical: LogicalTime | None = None
+) -> None:
     """Count a run that had ended as active again."""
     state.tables.add_run(schedule_id, run_id)
     ledger = state.tables.ledgers.by_id.get(schedule_id)
     interval = ledger.find_run(run_id, nominal_ms) if ledger is not None else None
+    if ledger and ledger.keep and interval is None and state.level >= LEVEL_14:
+        interval = _recall(state, ledger, run_id, logical or LogicalTime(nominal_ms))
     if ledger and interval and interval.state != RUNNING:
         if state.level >= LEVEL_14:
             _note_reopening(state, ledger, interval)
         interval.had_failed = ledger.is_failure(interval)
         interval.state, interval.ended_ms = RUNNING, 0
         interval.reason, interval.was_reopened = "", True
+
+
+def _recall(state: State, ledger: Ledger, run_id: int, logical: LogicalTime) -> Interval | None:
+    """Give a run whose date has merged into a trimmed range an interval again, and return it."""
+    run = Interval(logical.nominal_ms, logical.start_ms, logical.timezone, RUNNING, run_id)
+    recorded = ledger.overlapping(run.begin_ms, run.nominal_ms)
+    if run.nominal_ms > ledger.forgotten_ms or not all(each.is_trimmed_range for each in recorded):
+        return None
+    parts = ledger.take_trimmed(run)
+    run.count, run.is_workflow = 1, run_id in state.tables.workflows.by_id
+    run.note(
+        inputs=ledger.assumed_inputs(run),
+        stale_by=next((each.facts.stale_by for each in parts if each.is_stale), None),
+    )
+    ledger.record_trimmed(run)
+    recalled = ledger.find_run(run_id, run.nominal_ms)
+    if recalled is not None:
+        state.tables.ledgers.index_inputs(ledger, recalled)
+        has_succeeded = {each.state for each in parts} == {COMPLETED}
+        recalled.state = COMPLETED if has_succeeded else FAILED
+        recalled.ended_ms = max((each.ended_ms for each in parts), default=0)
+    return recalled
 
 
 def _note_reopening(state: State, ledger: Ledger, interval: Interval) -> None:

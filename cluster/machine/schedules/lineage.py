@@ -33,6 +33,7 @@ from quorate.wire.schedule_logical_time import LogicalTime
 
 if TYPE_CHECKING:
     from cluster.machine.state import State
+    from cluster.machine.tables import Backfill
     from cluster.machine.workflows.table import Workflow
 
 Date = tuple[Ledger, Interval]
@@ -106,8 +107,8 @@ def record_received_event(state: State, flow: Workflow, event: Event) -> None:
     origin = event.origin
     if (upstream := state.tables.ledgers.by_id.get(origin.schedule_id)) is None:
         return
-    sender = upstream.find(origin.nominal_ms)
-    if origin.is_partial:
+    sender = upstream.find_date(origin.nominal_ms)
+    if origin.is_partial or (sender is None and origin.nominal_ms <= upstream.forgotten_ms):
         sender = Interval(origin.nominal_ms, 0, date[1].timezone)
     if sender is None or sender is date[1]:
         return
@@ -123,13 +124,10 @@ def record_received_event(state: State, flow: Workflow, event: Event) -> None:
 
 def users_of(state: State, date: Date, step_id: str | None = None) -> Iterator[Date]:
     """Yield the dates that have used this one directly. With `step_id`, leave out those that have
-    only waited for other steps."""
+    only waited for other steps. Trimmed dates come as copied parts of their ranges."""
     ledger, interval = date
-    if ledger.depends_on_past:
-        at = ledger.position(interval.nominal_ms + 1)
-        for later in ledger.intervals[at : at + 1]:
-            if later.start_ms == interval.nominal_ms:
-                yield ledger, later
+    if ledger.depends_on_past and (later := _next_interval(ledger, interval)) is not None:
+        yield ledger, later
     for reader, candidate in state.tables.ledgers.possible_users(ledger.schedule_id, interval):
         if candidate is not interval and any(
             each.includes(ledger.schedule_id, interval)
@@ -137,20 +135,46 @@ def users_of(state: State, date: Date, step_id: str | None = None) -> Iterator[D
             for each in candidate.facts.inputs
         ):
             yield reader, candidate
+    for reader in state.tables.ledgers.readers(ledger.schedule_id):
+        for use in reader.uses:
+            if use.schedule_id != ledger.schedule_id:
+                continue
+            if step_id is not None and use.step not in ("", step_id):
+                continue
+            from_ms, until_ms = use.time_of_users(interval)
+            if reader is ledger and from_ms < until_ms:  # Each date passes the change to the next.
+                from_ms, until_ms = max(from_ms, interval.nominal_ms), use.until_ms
+            for part in reader.trimmed_parts(from_ms, until_ms):
+                yield reader, part
+
+
+def _next_interval(ledger: Ledger, interval: Interval) -> Interval | None:
+    """Return the interval that starts where this one ends, or the rest of a trimmed range."""
+    end_ms = interval.nominal_ms
+    at = ledger.position(end_ms + 1)
+    for later in (*ledger.intervals[at : at + 1], *ledger.unsettled, *ledger.settled):
+        if later.start_ms == end_ms < later.nominal_ms:
+            return later.part(end_ms, later.nominal_ms) if later.is_trimmed_range else later
+        if later.is_trimmed_range and later.overlaps(end_ms, end_ms + 1):
+            return later.part(end_ms, later.nominal_ms)
+    return None
 
 
 def _mark_stale(state: State, dates: list[Date], cause: LogicalTime) -> None:
     """Mark these dates and everything that was built on them. A date without data only passes the
     change on."""
-    pending, seen = [(date, cause) for date in dates], set[tuple[str, int]]()
+    pending, seen = [(date, cause) for date in dates], set[tuple[str, int, int]]()
     while pending:
         (ledger, interval), cause = pending.pop()
-        key = ledger.schedule_id, interval.nominal_ms
-        passes_on = was_passed_over(interval)
-        if interval.is_stale or key in seen or not (interval.run_id or passes_on):
+        key = ledger.schedule_id, interval.start_ms, interval.nominal_ms
+        passes_on = interval.was_passed_over
+        if interval.is_stale or key in seen or not (interval.may_have_data or passes_on):
             continue
         seen.add(key)
-        if not passes_on:
+        if interval.is_trimmed_range:
+            interval.note(stale_by=cause)
+            ledger.record_trimmed(interval)
+        elif not passes_on:
             interval.note(stale_by=cause, is_skipped=False)
             cause = _time_of(ledger, interval)
         pending += ((user, cause) for user in users_of(state, (ledger, interval)))
@@ -173,15 +197,15 @@ def begin_afresh(state: State, date: Date) -> None:
     outdate_users(state, date)
     if ledger.depends_on_past:
         at = ledger.position(interval.nominal_ms) - 1
-        while at >= 0 and was_passed_over(ledger.intervals[at]):
+        while at >= 0 and ledger.intervals[at].was_passed_over:
             at -= 1
         if at >= 0 and ledger.intervals[at].is_stale:
             _mark_stale(state, [date], _time_of(ledger, ledger.intervals[at]))
-
-
-def was_passed_over(interval: Interval) -> bool:
-    """Return whether an interval was skipped without a success, and so has no data."""
-    return interval.facts.is_skipped and interval.state != COMPLETED
+        # A trimmed date may not have held this one back.
+        elif (
+            at < 0 and (previous := ledger.recorded_at(interval.begin_ms)) and previous.needs_repair
+        ):
+            _mark_stale(state, [date], _time_of(ledger, previous))
 
 
 def on_workflow_restarted(state: State, flow: Workflow) -> None:
@@ -197,6 +221,13 @@ def on_step_reset(state: State, flow: Workflow, step_index: int) -> None:
         withdraw_events(state, flow.schedule_id, date[1].nominal_ms, step_id)
         if flow.steps[step_index].state == COMPLETED:
             outdate_users(state, date, step_id)
+
+
+def awaits_running_dates(state: State, backfill: Backfill) -> bool:
+    """Return whether a backfill repeats a running date after that run, instead of skipping it."""
+    return (
+        backfill.max_parallel > 0 and backfill.overlap == "buffer_all" and state.level >= LEVEL_14
+    )
 
 
 # -- partial runs ----------------------------------------------------------------------------------
@@ -232,11 +263,24 @@ def on_partial_run(state: State, ledger: Ledger, triggered_ms: int) -> None:
 
 
 def may_release(state: State, flow: Workflow, origin: EventOrigin | None) -> bool:
-    """Return whether an event ends a wait of this workflow. A date needs a complete run's event."""
-    if origin is None or not origin.is_partial or date_of_workflow(state, flow) is None:
+    """Return whether an event ends a wait of this workflow. A date needs the event of a complete
+    run that is not about to be repeated."""
+    if origin is None or date_of_workflow(state, flow) is None:
         return True
     mode = state.tables.applications.mode_of_schedule(origin.schedule_id)
-    return not PARTIAL_EVENTS.applies_to(mode)
+    if origin.is_partial:
+        return not PARTIAL_EVENTS.applies_to(mode)
+    return not (WITHDRAWN_EVENTS.applies_to(mode) and _will_be_repeated(state, origin))
+
+
+def _will_be_repeated(state: State, origin: EventOrigin) -> bool:
+    row = state.tables.schedules.get(origin.schedule_id)
+    if row is None or row.waiting is None:
+        return False
+    return any(
+        awaits_running_dates(state, each) and each.runs and origin.nominal_ms in each.runs.starts
+        for each in row.waiting.backfills.values()
+    )
 
 
 def withdraw_events(

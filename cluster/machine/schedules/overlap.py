@@ -29,6 +29,7 @@ from cluster.machine.jobs.ending.failed_attempts import cancellation_reason
 from cluster.machine.schedules.depends_on_past import next_turn
 from cluster.machine.schedules.launching import MAX_EXECUTIONS, UNCHANGED, drop_planned, launch
 from cluster.machine.schedules.ledger_updates import stored_ledger
+from cluster.machine.schedules.lineage import awaits_running_dates
 from cluster.machine.schedules.recent_history import record_event
 from cluster.machine.schedules.run_outcome_tracking import (
     created_ms_of,
@@ -404,6 +405,8 @@ def _start_backfill_runs(
         blocked = {
             run_nominal_ms(state, r) for r in runs if created_ms_of(state, r) < row.created_ms
         }
+        if awaits_running_dates(state, backfill):
+            blocked = active
         while (position := next_backfill_position(state, row, backfill, blocked)) is not None:
             offer = Offer(row, "backfilled", queue.pop(position), queue, backfill=backfill)
             if reason := _skip_reason(state, offer, active):

@@ -170,12 +170,13 @@ def on_workflow_ended(state: State, workflow: Workflow, effects: Effects) -> Non
 
 def on_workflow_reopened(state: State, workflow: Workflow) -> None:
     """Count a retried workflow as an active run of its schedule again."""
-    assert workflow.logical is not None
-    record_reopening(state, workflow.schedule_id, workflow.id, workflow.logical.nominal_ms)
+    logical = workflow.logical
+    assert logical is not None
+    record_reopening(state, workflow.schedule_id, workflow.id, logical.nominal_ms, logical)
     if state.tables.ledgers.depends_on_past(workflow.schedule_id):
         state.schedules_freed[workflow.schedule_id] = None
     _update_run_index(
-        state, workflow.schedule_id, workflow.id, lifecycle.RUNNING, workflow.logical.nominal_ms
+        state, workflow.schedule_id, workflow.id, lifecycle.RUNNING, logical.nominal_ms
     )
 
 
@@ -191,16 +192,7 @@ def catch_up_after_deletion(
                 run_id, workflows[run_id].state if run_id in workflows else lifecycle.CANCELLED
             )
     if ledger is not None:
-        for each in (*ledger.unsettled, *ledger.intervals, *ledger.unplanned):
-            if (workflow := workflows.get(each.run_id)) is not None:
-                each.state, each.ended_ms = workflow.state, workflow.ended_ms
-            elif each.run_id in active:
-                each.state, each.ended_ms = lifecycle.RUNNING, 0
-            elif (letter := state.tables.dead.get(each.run_id)) is not None:
-                each.state, each.ended_ms = lifecycle.FAILED, letter.finished_ms
-            elif each.state == lifecycle.RUNNING:
-                each.state, each.run_id, each.reason = MISSING, 0, UNRECORDED
-        ledger.unplanned = tuple(each for each in ledger.unplanned if each.run_id)
+        _catch_up_ledger(state, ledger)
         state.tables.ledgers.put(ledger)
     if index is None:
         return
@@ -209,3 +201,20 @@ def catch_up_after_deletion(
             record.state, record.ended_ms = workflow.state, workflow.ended_ms
     index.records = [each for each in index.records if each.ended_ms or each.run_id in active]
     state.tables.run_index.put(index)
+
+
+def _catch_up_ledger(state: State, ledger: Ledger) -> None:
+    active = state.tables.runs.get(ledger.schedule_id, ())
+    for each in (*ledger.unsettled, *ledger.intervals, *ledger.unplanned):
+        if (workflow := state.tables.workflows.by_id.get(each.run_id)) is not None:
+            each.state, each.ended_ms = workflow.state, workflow.ended_ms
+        elif each.run_id in active:
+            each.state, each.ended_ms = lifecycle.RUNNING, 0
+        elif (letter := state.tables.dead.get(each.run_id)) is not None:
+            each.state, each.ended_ms = lifecycle.FAILED, letter.finished_ms
+        elif each.state == lifecycle.RUNNING:
+            each.state, each.run_id, each.reason = MISSING, 0, UNRECORDED
+    for each in ledger.unsettled:
+        if each.state == lifecycle.COMPLETED and not each.is_stale:
+            ledger.record_trimmed(each)
+    ledger.unplanned = tuple(each for each in ledger.unplanned if each.run_id)

@@ -275,7 +275,7 @@ def _restore_timers(state: State, job: Job, extra: JobExtra, cancelled_for_ms: i
     if (key := extra.unique_key) and not _is_held_behind(state, key, job.id):
         acquire_unique(state, key, job.id)
     if extra.schedule_id:
-        record_reopening(state, extra.schedule_id, job.id, extra.nominal_ms)
+        record_reopening(state, extra.schedule_id, job.id, extra.nominal_ms, extra.logical)
 
 
 def _records_to_keep(function: Function, since_ms: int | None) -> int:

@@ -334,7 +334,8 @@ async def run_dates(client: Client, args: Namespace) -> Printer:
 def _status(item: dict[str, Any]) -> str:
     """Returns a date's status, with its most specific mark."""
     marks = [mark for mark in MARKS if item.get(f"is_{mark}")]
-    return ", ".join([item["status"], *marks[:1]])
+    is_waiting = item["status"] == "running" and item.get("reason") == "waiting"
+    return ", ".join(["waiting" if is_waiting else item["status"], *marks[:1]])
 
 
 def _why(item: dict[str, Any]) -> str | None:

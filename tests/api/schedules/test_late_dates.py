@@ -290,6 +290,27 @@ async def test_a_failure_counts_after_the_ledger_has_dropped_it(api, worker, def
     assert not (failures(api).value or at_seven(api).value or await overview(api))
 
 
+async def test_a_rerun_repairs_a_failure_that_the_ledger_has_dropped(api, worker):
+    await store(api, ONE_STEP, keep_runs=1)
+    own(api)
+    job = await night(api, worker, fail)
+    await night(api, worker)
+    assert (await api("POST", f"{X}/rerun", dates_of(job))).status == 200
+    assert [each["status"] for each in await items(api, "&status=late")] == ["running"]
+    await complete(api, worker, *await take(worker))
+    assert not failures(api).value
+
+
+async def test_a_backfill_repairs_a_dropped_failure_after_keep_runs_has_grown(api, worker):
+    await store(api, ONE_STEP, keep_runs=1)
+    own(api)
+    job = await night(api, worker, fail)
+    await night(api, worker)
+    assert (await api("PATCH", X, {"keep_runs": 5})).status == 200
+    await backfill(api, worker, dates_of(job))
+    assert not failures(api).value
+
+
 async def test_too_many_dropped_failures_become_a_range(api, worker, monkeypatch):
     monkeypatch.setattr(ledger, "UNSETTLED_MAX", 2)
     await store(api, ONE_STEP, keep_runs=1)
@@ -297,6 +318,7 @@ async def test_too_many_dropped_failures_become_a_range(api, worker, monkeypatch
     jobs = [await night(api, worker, fail) for _ in range(4)]
     await night(api, worker)
     assert [each["is_range"] for each in await items(api, "&status=late")] == [True, False]
+    assert (failures(api).value, (await overview(api))[0]["count"]) == (4, 4)
     await api("POST", f"{X}/skip", dates_of(jobs[3]))
     assert "skip all" in (await api("POST", f"{X}/skip", dates_of(jobs[2]))).json["detail"]
     await backfill(api, worker, dates_of(jobs[0], jobs[2]))
@@ -324,6 +346,8 @@ async def test_a_rerun_keeps_to_max_active_runs(api, worker):
     jobs = [await night(api, worker) for _ in range(3)]
     await api("POST", f"{X}/rerun", dates_of(jobs[0], jobs[2]))
     assert len(api.node.raft.state.tables.jobs) == 2
+    queued = [each for each in await items(api) if each["is_queued"]]
+    assert [(each["date"], each["reason"]) for each in queued] == [(day(jobs[2]), "waiting")]
 
 
 async def test_an_open_incident_names_the_current_cause(api, worker):

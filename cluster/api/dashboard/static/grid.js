@@ -21,14 +21,17 @@ const hasRun = (run) => Boolean(run.workflow_id || run.job_id);
 /** Returns the most specific mark of a date, or "". */
 const markOf = (run) => Object.keys(MARKS).find((mark) => run[`is_${mark}`]) || "";
 
+/** Returns the status of a date. A rerun that has not had its turn is waiting, not running. */
+const shownStatus = (run) => (run.status === "running" && run.reason === "waiting" ? "waiting" : run.status);
+
 /** Returns the classes of a cell of this date. Only work that has succeeded can be stale or partial. */
-function cellClass(run, status = run.status) {
+function cellClass(run, status = shownStatus(run)) {
   const isMarked = run.is_skipped ? status === run.status : status === "completed";
   return `cell ${status} ${(isMarked && MARKS[markOf(run)]) || ""}`;
 }
 
 /** Returns the status of a date in words. */
-const statusOf = (run) => [run.status, markOf(run), run.is_late && "late"].filter(Boolean).join(", ");
+const statusOf = (run) => [shownStatus(run), markOf(run), run.is_late && "late"].filter(Boolean).join(", ");
 
 /** Returns the step ids of all runs. A step that only older runs have follows the step that preceded it there. */
 function stepsOf(newestFirst) {
