@@ -86,10 +86,12 @@ class Upstream:
     async def covering(self, interval: DataInterval) -> Awaited:
         """Returns the intervals that overlap this one."""
         runs = await self._planned(interval.start + MOMENT, interval.end + MOMENT)
-        for span in SEARCH_SPANS if not runs or _end(runs[-1]) < interval.end else ():
-            if later := await self._planned(interval.end + MOMENT, interval.end + span + MOMENT):
-                runs.append(later[0])
-                break
+        if not runs or _end(runs[-1]) < interval.end:
+            after = interval.end + MOMENT
+            for span in SEARCH_SPANS:
+                if later := await self._planned(after, after + span):
+                    runs.append(later[0])
+                    break
         covered = interval.start
         for run in runs:
             if run.interval_start is not None and run.interval_start > covered:

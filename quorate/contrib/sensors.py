@@ -494,8 +494,8 @@ class _RunSensor(Sensor[list["RunDate"]]):
         if self._step is not None and any(run.job_id for run in runs):
             raise NonRetryable(f"The schedule {self._id} starts jobs, which have no steps.")
         unfinished = [run for run in runs if not self._is_done(run, upstream.status_of(run))]
-        for run in unfinished if self._fail_fast else ():
-            if run.status in FAILURE_STATUSES and not run.is_queued:
+        for run in unfinished:
+            if self._fail_fast and run.status in FAILURE_STATUSES and not run.is_queued:
                 raise NonRetryable(
                     f"The sensor stopped waiting for {self.what}, because that run's status is "
                     f"{run.status}."

@@ -69,9 +69,8 @@ class Lateness:
 
     def all_dates(self) -> Steps[list[Interval]]:
         """Return all late intervals of a pipeline, oldest first."""
-        unrecorded = yield from IntervalPlanner(self._state, self._row).not_yet_recorded(
-            self._now_ms
-        )
+        planner = IntervalPlanner(self._state, self._row)
+        unrecorded = yield from planner.not_yet_recorded(self._now_ms)
         planner = IntervalPlanner(self._state, self._row, counting_backwards(self._row.plan))
         unsettled = yield from planner.unsettled(range(self._now_ms + 1), RECORDED_MAX)
         recorded = [each for each in self.ledger.intervals if each.extra or each.state != COMPLETED]
@@ -103,9 +102,10 @@ class Lateness:
                 is_unplanned and each.nominal_ms < triggered_success_ms
             ):
                 late.append(each)
-        for each in reversed(ledger.between(0, success_ms) if ledger.keep else ()):
-            if each.state == MISSING and _is_long(each) and self._counts(each):
-                late.append(each)
+        if ledger.keep:
+            for each in reversed(ledger.between(0, success_ms)):
+                if each.state == MISSING and _is_long(each) and self._counts(each):
+                    late.append(each)
         count, forgotten = self.count(late), ledger.last_failure
         if forgotten and forgotten.nominal_ms > success_ms and self._counts(forgotten):
             return [forgotten, *reversed(late)], count + ledger.failures

@@ -42,8 +42,9 @@ def event_origin(
     schedule_id, interval = found
     if interval.kind == TRIGGERED:
         return EventOrigin(schedule_id, interval.nominal_ms, is_partial=True)
-    is_id = job_id.isascii() and job_id.isdigit() and len(job_id) <= ID_DIGITS_MAX
-    for watcher in state.tables.watched.of(int(job_id)) if is_id else ():
+    if not (job_id.isascii() and job_id.isdigit() and len(job_id) <= ID_DIGITS_MAX):
+        return EventOrigin(schedule_id, interval.nominal_ms)
+    for watcher in state.tables.watched.of(int(job_id)):
         if watcher.kind == WORKFLOWS and watcher.id == interval.run_id and watcher.place >= 0:
             step = state.tables.workflows.by_id[watcher.id].plans[watcher.place]
             return EventOrigin(schedule_id, interval.nominal_ms, step.id)

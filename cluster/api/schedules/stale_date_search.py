@@ -96,8 +96,9 @@ class StaleDateSearch:
 
     def _planner(self, ledger: Ledger) -> IntervalPlanner | None:
         """Returns None if the schedule has been deleted during the search."""
-        row = self._state.tables.schedules.get(ledger.schedule_id)
-        return row and IntervalPlanner(self._state, row, counting_backwards(row.plan))
+        if (row := self._state.tables.schedules.get(ledger.schedule_id)) is None:
+            return None
+        return IntervalPlanner(self._state, row, counting_backwards(row.plan))
 
     def _stale_dates(self, ledger: Ledger, period: RunPeriod) -> Yielding[list[Date]]:
         """Returns the stale dates in a period, or downstream of it."""
@@ -141,13 +142,14 @@ class StaleDateSearch:
     def _follow(self, whole: Date, dates: list[Interval]) -> Yielding[None]:
         """Adds the senders that these dates need, and the users of the dates."""
         ledger = whole[0]
-        left_out = 0
-        for each in dates if may_use_schedule(self._state, ledger.schedule_id) else []:
-            if not (yield from self._add_senders(ledger, each)):
+        is_visible, left_out = may_use_schedule(self._state, ledger.schedule_id), 0
+        for each in dates:
+            if is_visible and not (yield from self._add_senders(ledger, each)):
                 self._found[ledger.schedule_id].pop(each.nominal_ms, None)
                 left_out += 1
             yield
-        if self._downstream and not (dates and left_out == len(dates)):
+        are_all_left_out = 0 < left_out == len(dates)
+        if self._downstream and not are_all_left_out:
             for user in [*users_of(self._state, whole)]:
                 yield from self._add(user)
 

@@ -96,8 +96,9 @@ async def rerun_workflow(call: ApiRequest[wire.RerunRequest, Query]) -> wire.Rer
     workflow = _find(call.services, call.path("workflow_id"))
     warnings = list[str]()
     request = await _with_graph_chosen(call.services, [workflow], call.body, warnings)
-    for number, step_id in enumerate(request.steps if request.graph in KEEPS_GRAPH else ()):
-        _require_step(workflow, step_id, f"/steps/{number}")
+    if request.graph in KEEPS_GRAPH:
+        for number, step_id in enumerate(request.steps):
+            _require_step(workflow, step_id, f"/steps/{number}")
     return await _rerun(call.services, [workflow], request, warnings)
 
 
@@ -313,8 +314,10 @@ async def _with_graph_chosen(
 ) -> R:
     """Decides for a request that names no graph. If the deployed graph differs, the runs of a named
     application get it, and other runs keep theirs with a warning."""
+    if request.graph is not None:
+        return request
     state, slicer = services.raft.state, TimeSlicer(services.clock)
-    for workflow in workflows if request.graph is None else ():
+    for workflow in workflows:
         await slicer.step()
         scheduled = state.tables.schedule_workflows.find(workflow.schedule_id)
         plans = await declared_plans(services, workflow) if scheduled is None else scheduled.steps

@@ -79,7 +79,7 @@ class Input(Struct, array_like=True, frozen=True, gc=False):
         return schedule_id == self.schedule_id and interval.overlaps(self.from_ms, self.until_ms)
 
 
-class Use(Struct, array_like=True, frozen=True, gc=False):
+class TrimmedUse(Struct, array_like=True, frozen=True, gc=False):
     """Sums up one kind of input of the trimmed intervals from `from_ms` to `until_ms`. No input
     started before its interval's start plus `start_offset_ms`, or ended after its interval's end
     plus `end_offset_ms`."""
@@ -274,7 +274,7 @@ class Ledger(Struct, array_like=True, gc=False):
     # stays here until a run of it succeeds or an operator skips it.
     unsettled: tuple[Interval, ...] = ()
     settled: tuple[Interval, ...] = ()  # the other trimmed intervals, as ranges, oldest first
-    uses: tuple[Use, ...] = ()
+    uses: tuple[TrimmedUse, ...] = ()
 
     def position(self, nominal_ms: int) -> int:
         """Return the number of intervals that end before this time."""
@@ -422,7 +422,7 @@ class Ledger(Struct, array_like=True, gc=False):
     def _record_uses(self, user: Interval) -> None:
         uses = {each.key: each for each in self.uses}
         for used in user.facts.inputs:
-            new = Use(
+            new = TrimmedUse(
                 used.schedule_id,
                 used.step,
                 is_event=bool(used.event),

@@ -123,7 +123,9 @@ def retire_dead_letters(state: State, run_id: int) -> None:
     if (flow := state.tables.workflows.by_id.get(run_id)) is not None:
         flow.is_superseded = True
         for plan, step in zip(flow.plans, flow.steps, strict=True):
-            for job_id in (step.job_id, *step.bad) if plan.teardown_of is None else ():
+            if plan.teardown_of is not None:
+                continue
+            for job_id in (step.job_id, *step.bad):
                 delete_dead_letter(state, job_id)
         state.tables.workflows.update_hold(flow)
     elif (letter := delete_dead_letter(state, run_id)) is not None:

@@ -311,6 +311,21 @@ async def test_a_backfill_repairs_a_dropped_failure_after_keep_runs_has_grown(ap
     assert not failures(api).value
 
 
+async def test_dropped_dates_are_listed_until_too_many_ranges_merge(api, worker, monkeypatch):
+    monkeypatch.setattr(ledger, "SETTLED_MAX", 3)
+    await store(api, ONE_STEP, keep_runs=1)
+    jobs = [await night(api, worker, end) for end in (complete, fail, complete, fail, complete)]
+    await api("POST", f"{X}/skip", dates_of(jobs[1], jobs[3]))
+    listed = {each["date"]: each["status"] for each in await items(api, f"&from={day(jobs[0])}")}
+    assert [listed.get(day(job)) for job in jobs] == [
+        None,
+        None,
+        "completed",
+        "missing",
+        "completed",
+    ]
+
+
 async def test_too_many_dropped_failures_become_a_range(api, worker, monkeypatch):
     monkeypatch.setattr(ledger, "UNSETTLED_MAX", 2)
     await store(api, ONE_STEP, keep_runs=1)
