@@ -15,6 +15,7 @@ from importlib.machinery import ModuleSpec
 
 TYPE_CHECKING = False  # `typing` is not imported, because every program loads this module.
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from types import CodeType, ModuleType
     from typing import Any
 
@@ -677,8 +678,26 @@ class _AliasSpec(ModuleSpec):
         return code
 
 
-class _OldNamesLoader:
-    """Wraps a module's loader, and defines the module's names in `RENAMED` after it has run."""
+_AFTER_IMPORT: dict[str, Callable[[ModuleType], None]] = {}
+
+
+def when_imported(name: str, patch: Callable[[ModuleType], None]) -> None:
+    """Calls `patch` with a module, now or once something imports it. It imports nothing itself."""
+    if name in sys.modules:
+        patch(import_module(name))  # This waits if another thread is still importing it.
+    else:
+        _AFTER_IMPORT[name] = patch
+
+
+def _define_old_names(module: ModuleType, name: str) -> None:
+    names = vars(module)
+    for pair in RENAMED[name].split():
+        old, _, new = pair.partition("=")
+        names.setdefault(old, names[new])
+
+
+class _PatchingLoader:
+    """Wraps a module's loader, and patches the module after it has run."""
 
     def __init__(self, spec: ModuleSpec) -> None:
         self._spec = spec
@@ -690,10 +709,10 @@ class _OldNamesLoader:
     def exec_module(self, module: ModuleType) -> None:
         module.__loader__ = self._spec.loader = self._loader
         self._loader.exec_module(module)
-        names = vars(module)
-        for pair in RENAMED[self._spec.name].split():
-            old, _, new = pair.partition("=")
-            names.setdefault(old, names[new])
+        if (name := self._spec.name) in RENAMED:
+            _define_old_names(module, name)
+        else:
+            _AFTER_IMPORT[name](module)
 
 
 class _AliasFinder:
@@ -701,10 +720,10 @@ class _AliasFinder:
     second copy of a moved submodule."""
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
-        if name in RENAMED:
+        if name in RENAMED or name in _AFTER_IMPORT:
             for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
                 if hasattr(finder, "find_spec") and (spec := finder.find_spec(name, path, target)):
-                    spec.loader = _OldNamesLoader(spec)  # type: ignore[assignment]
+                    spec.loader = _PatchingLoader(spec)  # type: ignore[assignment]
                     return spec
         current = current_name(name)
         if current == name:

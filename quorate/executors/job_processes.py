@@ -5,7 +5,8 @@ Instead, `process_hooks` records each process in the context of the job that sta
 with a session of its own is not the job's, as for a command.
 
 In an application without a name, a process may be a helper that later jobs use. So a stopped job
-ends only the processes that it is waiting for.
+ends only the processes that it is waiting for. In any application, the same goes for a daemon of
+`multiprocessing`. The workers of a pool are the job's only if the pool is (see `job_pools`).
 """
 
 from __future__ import annotations
@@ -13,13 +14,17 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import sys
 import threading
 from asyncio.subprocess import Process
 from collections.abc import Iterator
+from concurrent.futures import Future
 from contextlib import contextmanager, suppress
+from contextvars import Context as Variables
+from contextvars import copy_context
 from dataclasses import dataclass, field
 from subprocess import Popen
-from typing import Any, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, cast
 
 from ..application.context import Context
 from ..application.durable.interruptible_thread_call import ThreadCall
@@ -27,10 +32,15 @@ from ..clients.strict_mode import warn_once
 from ..wire.compatibility import LEFT_PROCESSES
 from .command import POLL_SECONDS, TERM_SECONDS, WAIT_POLL_SECONDS, live_processes
 
+if TYPE_CHECKING:
+    from multiprocessing.popen_fork import Popen as Forked
+
+    from .job_pools import JobPool
+
 NOTICE_SECONDS = 1.0  # After so long, the job's log says why the job has not ended.
 OPT_OUT = "Start a process that should outlive its job with start_new_session=True"
 
-Child: TypeAlias = "Popen[Any] | Process"
+Child: TypeAlias = "Popen[Any] | Process | Forked"
 
 
 @dataclass
@@ -38,8 +48,15 @@ class Start:
     """What is known about a child."""
 
     call: ThreadCall | None  # the plain function or step that has started it
+    is_daemon: bool = False
     thread: int = field(default_factory=threading.get_ident)
     is_awaited: bool = False  # The job waits for its end, or did so when the job was stopped.
+
+
+class CreatedPool(NamedTuple):
+    pool: JobPool
+    start: Start
+    variables: Variables  # With those, `process_hooks` follows the workers that the pool kills.
 
 
 class JobProcesses:
@@ -50,16 +67,40 @@ class JobProcesses:
         self._owns_all = LEFT_PROCESSES.applies_to(context._mode)
         self._is_abandoned = False
         self._children: dict[Child, Start] = {}
+        self._pools: dict[int, CreatedPool] = {}  # by the `id` of the pool
+        self._calls: dict[Future[Any], int] = {}  # the unfinished ones, with the `id` of the pool
         # The next two have start times by process id. Once its parent has ended, a descendant
         # cannot be found otherwise.
         self._signalled: dict[int, int] = {}  # the processes that were told to end
         self._orphans: dict[int, int] = {}  # below the children that the function itself has killed
         self._ending: asyncio.Task[None] | None = None
 
-    def add(self, child: Child, call: ThreadCall | None = None) -> None:
+    def add(self, child: Child, call: ThreadCall | None = None, *, is_daemon: bool = False) -> None:
         """Records a child, and forgets those that have ended."""
         running = {each: start for each, start in self._children.items() if is_running(each)}
-        self._children = {**running, child: Start(call)}
+        self._children = {**running, child: Start(call, is_daemon)}
+
+    def add_pool(self, pool: JobPool, call: ThreadCall | None) -> None:
+        """Records a pool that the job has created. Call it in the job's context."""
+        self._pools[pool.key] = CreatedPool(pool, Start(call, is_awaited=True), copy_context())
+
+    def enter_pool(self, pool: object) -> None:
+        if (created := self._pools.get(id(pool))) is not None:
+            created.pool.is_entered = True
+
+    def close_pool(self, pool: object) -> None:
+        """Precedes a call that closes a pool. If the job is being interrupted, the pool is ended
+        first, because that call may wait for the pool's work and block the event loop."""
+        if (created := self._pools.get(id(pool))) is not None:
+            created.pool.is_closed = True
+            if self._is_interruption(sys.exception()):
+                created.pool.end()
+
+    def add_call(self, pool: object, future: Future[Any]) -> None:
+        """Records a call in a pool. A failed attempt waits for its calls in a shared pool, whose
+        workers it must not kill."""
+        self._calls[future] = id(pool)
+        future.add_done_callback(self._calls.pop)
 
     @contextmanager
     def waiting_for(self, child: Child) -> Iterator[None]:
@@ -69,11 +110,11 @@ class JobProcesses:
             yield
             return
         # An asyncio task may only watch a helper, so its wait counts once the stop cancels it.
-        start.is_awaited, is_interrupted = isinstance(child, Popen), False
+        start.is_awaited, is_interrupted = not isinstance(child, Process), False
         try:
             yield
         except BaseException as error:
-            is_interrupted = self._is_stopped() and not isinstance(error, Exception)
+            is_interrupted = self._is_interruption(error)
             raise
         finally:
             start.is_awaited = is_interrupted
@@ -87,16 +128,29 @@ class JobProcesses:
     def _is_stopped(self) -> bool:
         return self._is_abandoned or self._context.stop_reason not in (None, "waiting")
 
+    def _is_interruption(self, error: BaseException | None) -> bool:
+        """Returns whether this exception unwinds the function because its job was stopped."""
+        return error is not None and not isinstance(error, Exception) and self._is_stopped()
+
+    def _own_pools(self) -> list[CreatedPool]:
+        return [each for each in [*self._pools.values()] if each.pool.is_own]
+
+    def _running_children(self) -> dict[int, Start]:
+        """Returns the running children, including the workers of the job's pools, by process id."""
+        pooled = {each: start for pool, start, _ in self._own_pools() for each in pool.workers()}
+        children = self._children | pooled
+        return {child.pid: start for child, start in children.items() if is_running(child)}
+
     def _running(self) -> set[int]:
-        return {child.pid for child in self._children if is_running(child)}
+        return {pid for pid, start in self._running_children().items() if not start.is_daemon}
+
+    def _must_end(self, start: Start) -> bool:
+        return (self._owns_all and not start.is_daemon) or (start.is_awaited and self._is_stopped())
 
     def _to_end(self) -> dict[int, Start]:
         """Returns the running children that must not outlive the attempt, by process id."""
         return {
-            child.pid: start
-            for child, start in self._children.items()
-            if self._owns_all or (start.is_awaited and self._is_stopped())
-            if is_running(child)
+            pid: start for pid, start in self._running_children().items() if self._must_end(start)
         }
 
     def _interrupt_starters(self) -> None:
@@ -104,6 +158,17 @@ class JobProcesses:
         for start in self._to_end().values():
             if start.call is not None and not start.call._stopped:
                 start.call.interrupt()
+
+    def _end_pools(self) -> list[threading.Thread]:
+        """Starts to end the job's pools. That can block, so each pool gets a thread."""
+        threads = [
+            threading.Thread(target=variables.copy().run, args=(pool.end,), daemon=True)
+            for pool, start, variables in self._own_pools()
+            if self._must_end(start)
+        ]
+        for thread in threads:
+            thread.start()
+        return threads
 
     def _signal(self, number: int) -> bool:
         """Signals the processes and their descendants. Returns whether any is left."""
@@ -121,6 +186,7 @@ class JobProcesses:
         """Kills the processes at once, because the worker gives up on the attempt."""
         self._is_abandoned = True
         self._interrupt_starters()
+        self._end_pools()
         self._signal(signal.SIGKILL)
 
     def stop(self) -> asyncio.Task[None]:
@@ -133,6 +199,9 @@ class JobProcesses:
         loop = asyncio.get_running_loop()
         kill_at = loop.time() + TERM_SECONDS
         self._interrupt_starters()
+        for thread in self._end_pools():  # A signal could kill a worker that holds a pool's lock.
+            while thread.is_alive() and loop.time() < kill_at:  # noqa: ASYNC110
+                await asyncio.sleep(POLL_SECONDS)
         is_left = self._signal(signal.SIGTERM)
         while is_left:
             await asyncio.sleep(POLL_SECONDS if loop.time() < kill_at else WAIT_POLL_SECONDS)
@@ -141,6 +210,8 @@ class JobProcesses:
     async def finish(self, error: BaseException | None) -> BaseException | None:
         """Waits for the processes or ends them, after the function has returned or has raised
         `error`. Returns the attempt's error."""
+        self._pools = {key: each for key, each in self._pools.items() if each.pool.is_closed}
+        shared_calls = [each for each, key in [*self._calls.items()] if key not in self._pools]
         if self._owns_all:
             is_complete = error is None and await self._wait()
         else:
@@ -152,9 +223,18 @@ class JobProcesses:
             while not ending.done():
                 with suppress(asyncio.CancelledError):  # No retry may start beside these processes.
                     await asyncio.wait((ending,))
+        if error is not None or not is_complete:
+            await self._wait_for_calls(shared_calls)
         if error is None and not is_complete:
             return asyncio.CancelledError("its processes were still running")
         return error
+
+    async def _wait_for_calls(self, calls: list[Future[Any]]) -> None:
+        """Cancels the calls that have not started, and waits for the others."""
+        for call in [each for each in calls if not each.cancel()]:
+            while not call.done() and not self._is_abandoned:
+                with suppress(asyncio.CancelledError):  # No retry may start beside this call.
+                    await asyncio.sleep(WAIT_POLL_SECONDS)
 
     def _warn_of_left_process(self) -> None:
         context = self._context
@@ -192,11 +272,15 @@ def is_running(child: Child) -> bool:
     if child.returncode is not None:
         return False
     try:
-        if hasattr(os, "waitid"):
+        if getattr(child, "method", None) == "forkserver":  # It is the child of that server.
+            from multiprocessing.connection import wait
+
+            has_ended = bool(wait([cast("Forked", child).sentinel], 0))
+        elif hasattr(os, "waitid"):
             options = os.WEXITED | os.WNOHANG | os.WNOWAIT
             has_ended = os.waitid(os.P_PID, child.pid, options) is not None
         else:  # macOS before Python 3.13
-            has_ended = isinstance(child, Popen) and child.poll() is not None
+            has_ended = not isinstance(child, Process) and child.poll() is not None
         return not has_ended and os.getsid(child.pid) == os.getsid(0)
     except OSError:
         return False

@@ -1,4 +1,4 @@
-"""Makes `subprocess`, `asyncio.subprocess` and `os.system` report to the job's `JobProcesses`.
+"""Makes the standard library report the processes that it starts to the job's `JobProcesses`.
 
 A thread has no context variables of the job, and may serve several jobs. In a named application,
 it works for a job while it runs a call that the job has given to a thread pool, or while the job
@@ -19,9 +19,11 @@ from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from functools import cache, partial, wraps
 from subprocess import Popen
+from types import ModuleType
 from typing import Any, NamedTuple, cast
 from weakref import WeakKeyDictionary
 
+from ..aliases import when_imported
 from ..application.context import CURRENT, Context
 from ..application.durable.interruptible_thread_call import RUNNING, ThreadCall
 from ..wire.compatibility import LEFT_PROCESSES
@@ -29,6 +31,8 @@ from .command import SHELL
 from .job_processes import Child, JobProcesses, is_running
 
 Method = Callable[..., Any]
+# The modules whose processes serve a pool or a manager.
+SERVERS = ("concurrent.futures.process", "multiprocessing.managers", "multiprocessing.pool")
 
 
 class Owner(NamedTuple):
@@ -43,6 +47,7 @@ _submitter: ContextVar[Owner | None] = ContextVar("quorate_submitter", default=N
 _joiners: dict[int | None, Owner] = {}  # by the id of the joined thread
 # The children that no job has started, with their threads. A job may still join those.
 _unowned: WeakKeyDictionary[Child, threading.Thread] = WeakKeyDictionary()
+_fork_listeners: list[Callable[[int], None]] = []
 
 
 def _owner() -> Owner | None:
@@ -64,10 +69,10 @@ def _processes() -> JobProcesses | None:
     return None if owner is None else cast("JobProcesses | None", owner.context.processes)
 
 
-def _record(child: Child, owner: Owner) -> None:
-    context = owner.context
-    processes = context.processes = context.processes or JobProcesses(context)
-    processes.add(child, owner.call)
+def _processes_of(owner: Owner) -> JobProcesses:
+    with _lock:
+        owner.context.processes = owner.context.processes or JobProcesses(owner.context)
+    return cast("JobProcesses", owner.context.processes)
 
 
 # -- processes -------------------------------------------------------------------------------------
@@ -80,7 +85,7 @@ def _recording(construct: Method) -> Method:
             return
         with _lock:
             if (owner := _owner()) is not None:
-                _record(child, owner)
+                _processes_of(owner).add(child, owner.call)
             else:
                 _unowned[child] = threading.current_thread()
 
@@ -123,6 +128,84 @@ def _system(original: Method) -> Method:
     return system
 
 
+# -- multiprocessing -------------------------------------------------------------------------------
+
+
+def _recording_fork(construct: Method) -> Method:
+    def construct_and_record(child: Child, process: Any) -> None:
+        is_server = getattr(getattr(process, "_target", None), "__module__", "") in SERVERS
+        construct(child, process)
+        for listener in _fork_listeners:
+            listener(child.pid)
+        if not is_server and (owner := _owner()) is not None:
+            with _lock:
+                _processes_of(owner).add(child, owner.call, is_daemon=process.daemon)
+
+    return construct_and_record
+
+
+def _recording_pool(construct: Method) -> Method:
+    def construct_and_record(pool: Any, /, *args: Any, **options: Any) -> None:
+        construct(pool, *args, **options)
+        is_thread_pool = getattr(pool, "_wrap_exception", True) is False
+        if not is_thread_pool and (owner := _owner()) is not None:
+            from .job_pools import JobPool
+
+            _processes_of(owner).add_pool(JobPool(pool), owner.call)
+
+    return construct_and_record
+
+
+def _entering(method: Method) -> Method:
+    def enter(pool: Any) -> Any:
+        if (processes := _processes()) is not None:
+            processes.enter_pool(pool)
+        return method(pool)
+
+    return enter
+
+
+def _closing(method: Method) -> Method:
+    def close(pool: Any, /, *args: Any, **options: Any) -> Any:
+        if (processes := _processes()) is not None:
+            processes.close_pool(pool)
+        return method(pool, *args, **options)
+
+    return close
+
+
+def _recording_call(method: Method) -> Method:
+    def submit(pool: Any, /, *args: Any, **options: Any) -> Any:
+        future = method(pool, *args, **options)
+        if (owner := _owner_of_threads()) is not None:
+            _processes_of(owner).add_call(pool, future)
+        return future
+
+    return submit
+
+
+def _hook_forks(module: ModuleType) -> None:
+    """Hooks the base class of all start methods."""
+    _hook(module.Popen, "__init__", _recording_fork)
+    _hook(module.Popen, "wait", _waiting)
+    _hook(module.Popen, "kill terminate", _killing)
+
+
+def _hook_pool(kind: type) -> None:
+    _hook(kind, "__init__", _recording_pool)
+    _hook(kind, "__enter__", _entering)
+    _hook(kind, "close terminate shutdown", _closing)
+    _hook(kind, "submit", _recording_call)
+
+
+def report_forks(listener: Callable[[int], None]) -> None:
+    """Passes the id of every present and future child of `multiprocessing` to `listener`."""
+    _fork_listeners.append(listener)
+    if (multiprocessing := sys.modules.get("multiprocessing")) is not None:
+        for child in multiprocessing.active_children():
+            listener(child.pid)
+
+
 # -- threads ---------------------------------------------------------------------------------------
 
 
@@ -157,7 +240,7 @@ def _joining(method: Method) -> Method:
                     _joiners[thread.ident] = owner
                 for child, starter in [*_unowned.items()]:
                     if starter is thread and is_running(child):
-                        _record(child, owner)
+                        _processes_of(owner).add(child, owner.call)
             return method(thread, timeout)
         finally:
             if _joiners.get(thread.ident) is owner:
@@ -191,5 +274,9 @@ def track_processes() -> None:
         _hook(kind, "kill terminate", _killing)
     if inspect.isbuiltin(os.system):
         _hook(os, "system", _system)
+        os.system.__module__ = "os"  # `pickle` must find it by name, as for `pool.map`.
     _hook(ThreadPoolExecutor, "submit", _submitting)
     _hook(threading.Thread, "join", _joining)
+    when_imported("multiprocessing.popen_fork", _hook_forks)
+    when_imported("multiprocessing.pool", lambda module: _hook_pool(module.Pool))
+    when_imported("concurrent.futures.process", lambda each: _hook_pool(each.ProcessPoolExecutor))

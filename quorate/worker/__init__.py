@@ -459,6 +459,9 @@ class Worker:
             return _nothing
         name, _, value = watchdog.mark.partition("=")
         os.environ[name] = value
+        from ..executors.process_hooks import report_forks
+
+        report_forks(watchdog.note_fork)  # The environment of a fork does not show the mark.
         return partial(os.environ.pop, name, None)
 
     def _tools(self, watchdog: Watchdog) -> Tools:

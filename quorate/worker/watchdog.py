@@ -114,19 +114,26 @@ class Watchdog:
         self._groups = groups
         self._send({"groups": list(groups)})
 
+    def note_fork(self, pid: int) -> None:
+        """Tells the watchdog to kill this process if the worker dies. Any thread may call it."""
+        self._offer({"fork": pid})
+
     def hand_over(self, keys: list[tuple[int, int]]) -> None:
         """Has the watchdog hand back attempts that cannot start because the loop is blocked.
 
         It is called from a signal handler. If it fails, the worker hands them back when the loop
         resumes.
         """
-        pipe = None if self._process is None else self._process.stdin
-        if pipe is None:
-            return
-        with contextlib.suppress(OSError):  # `_write` would log and start a process.
-            for start in range(0, len(keys), KEYS_AT_ONCE):
-                message = {"waiting": keys[start : start + KEYS_AT_ONCE]}
-                os.write(pipe.fileno(), json.dumps(message).encode() + b"\n")
+        for start in range(0, len(keys), KEYS_AT_ONCE):
+            self._offer({"waiting": keys[start : start + KEYS_AT_ONCE]})
+
+    def _offer(self, message: dict[str, Any]) -> None:
+        """Sends a message if that is possible. Unlike `_write`, it never logs or starts a
+        process."""
+        process = self._process
+        if process is not None and process.stdin is not None:
+            with contextlib.suppress(OSError, ValueError):
+                os.write(process.stdin.fileno(), json.dumps(message).encode() + b"\n")
 
     def _tick(self) -> None:
         """Tells the watchdog periodically that the loop is responsive."""
@@ -188,7 +195,7 @@ class Watchdog:
         """Stops the watchdog during a shutdown in which the worker has ended its own commands."""
         if self._timer is not None:
             self._timer.cancel()
-        self._write(b'{"worker_id": ""}\n')  # The watchdog then reports no death.
+        self._offer({"has_left": True})  # A fork of this process may keep the pipe open.
         process = self._process
         self._detach_process()
         if process is not None:

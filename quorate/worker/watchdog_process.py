@@ -8,7 +8,7 @@ the cluster.
 of the standard library: `contextlib`, `json` and `signal` would cost 1.3 MiB.
 
 It reads lines from stdin. Each is empty or JSON (see `_apply`), and shows that the worker's loop is
-responsive, except for a list of `waiting` attempts.
+responsive, except for a list of `waiting` attempts and the id of a `fork`.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ SILENT_SHARE = 0.25  # After this share of the TTL without a line, the loop coun
 CHECKS_PER_TTL = 8
 ANSWER_SECONDS = 2.0
 TERM_SECONDS = 1.0  # between SIGTERM and SIGKILL
+FORK_POLL_SECONDS = 0.1
 READ_BYTES = 64 * 1024
 TTL_SECONDS = 10.0
 # Checks are counted, not seconds, as the whole host may have been paused.
@@ -71,7 +72,9 @@ class WatchedWorker:
         self._key = ""  # the worker's API key
         self._tls: dict[str, str | None] = {}  # the files of its authority and certificate
         self.ttl_seconds = TTL_SECONDS
+        self.has_left = False  # It has shut down in order.
         self.groups: list[int] = []
+        self._forks: dict[int, bytes] = {}  # start times by process id, which may be reused
         self.turned_at = time.monotonic()  # when its loop was last responsive
         self.heartbeat_at = 0.0  # when the last heartbeat was sent for it
         self._kill_deadline = math.inf  # the latest deadline of its jobs, on the monotonic clock
@@ -89,12 +92,20 @@ class WatchedWorker:
             message: dict[str, Any] = scan(line.decode(), 0)[0] if line else {}
             if "waiting" in message:
                 self._to_hand_back += message["waiting"]
-                continue
-            self.turned_at = time.monotonic()
-            self._apply(message)
+            elif "fork" in message:
+                self._forks = {pid: self._forks[pid] for pid in self._live_forks()}
+                if started := _start_time(message["fork"]):
+                    self._forks[message["fork"]] = started
+            else:
+                self.turned_at = time.monotonic()
+                self._apply(message)
+
+    def _live_forks(self) -> list[int]:
+        return [pid for pid, started in self._forks.items() if _start_time(pid) == started]
 
     def _apply(self, message: dict[str, Any]) -> None:
         self.worker_id = message.get("worker_id", self.worker_id)
+        self.has_left = message.get("has_left", self.has_left)
         self.nodes = message.get("nodes", self.nodes)
         self._key = message.get("key", self._key)
         self._tls = message.get("tls", self._tls)
@@ -175,7 +186,7 @@ class WatchedWorker:
 
     def report_exit(self) -> None:
         """Tells the cluster that the worker has died, so that no job waits for its return."""
-        if self.worker_id:
+        if self.worker_id and not self.has_left:
             self._heartbeat({"has_exited": True})
 
     def _heartbeat(self, message: dict[str, Any]) -> None:
@@ -195,6 +206,11 @@ class WatchedWorker:
             if not self._request("PUT", f"/v1/jobs/{job_id}/release", message):
                 self._to_hand_back.clear()
 
+    def wait_for_forks(self) -> None:
+        """Lets a worker that shuts down close its process pools, in its stop hooks or at exit."""
+        while self.has_left and os.getppid() == self.pid and self._live_forks():
+            time.sleep(FORK_POLL_SECONDS)
+
     def end_commands(self) -> None:
         """Kills the processes that the worker has left behind."""
         if self._signal_all(signal.SIGTERM):
@@ -203,7 +219,8 @@ class WatchedWorker:
 
     def _signal_all(self, signal_number: int) -> bool:
         has_signalled = False
-        for process in [*(-group for group in self.groups), *_pids_with_mark(self._mark)]:
+        groups = [-group for group in self.groups]
+        for process in groups + self._live_forks() + _pids_with_mark(self._mark):
             try:
                 os.kill(process, signal_number)
                 has_signalled = True
@@ -227,14 +244,24 @@ def _cpu_times(pid: int) -> dict[int, int]:
     """Returns the CPU time of each thread, in ticks (Linux only)."""
     ticks_by_thread = {}
     for thread in _list_folder(f"/proc/{pid}/task"):
-        if fields := _read_file(f"/proc/{pid}/task/{thread}/stat").rpartition(b")")[2].split():
+        if fields := _status(f"{pid}/task/{thread}"):
             ticks_by_thread[int(thread)] = int(fields[11]) + int(fields[12])
     return ticks_by_thread
 
 
 def _is_stopped(pid: int) -> bool:
     """Returns whether SIGSTOP or a debugger has paused the process (Linux only)."""
-    return _read_file(f"/proc/{pid}/stat").rpartition(b")")[2].split()[:1] in ([b"T"], [b"t"])
+    return _status(pid)[:1] in ([b"T"], [b"t"])
+
+
+def _start_time(pid: int) -> bytes:
+    """Returns when the process has started, or b"" if it is gone (Linux only)."""
+    fields = _status(pid)
+    return fields[19] if fields and fields[0] != b"Z" else b""
+
+
+def _status(process: int | str) -> list[bytes]:
+    return _read_file(f"/proc/{process}/stat").rpartition(b")")[2].split()
 
 
 def _list_folder(folder: str) -> list[str]:
@@ -305,12 +332,15 @@ def main() -> None:
             if not data:
                 break
             watched.take(data)
+            if watched.has_left:
+                break
         elif ready:
             break
         watched.heartbeat_for_worker()
         watched.hand_over()
         watched.end_with_late_call()
         watched.kill_if_blocked()
+    watched.wait_for_forks()
     watched.end_commands()
     watched.report_exit()
 

@@ -14,7 +14,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from observed_nodes import ObservedCluster, ObservedNode, StartProcess, StartWorker, simulation
+from observed_nodes import (
+    ObservedCluster,
+    ObservedNode,
+    StartProcess,
+    StartWorker,
+    ended,
+    simulation,
+)
 
 from quorate import Context, JobFailed, Scheduler
 from quorate.clients import strict_mode
@@ -175,19 +182,19 @@ def test_hooks_surround_the_awaited_result_under_eager(task: str) -> None:
 async def test_a_decorated_durable_function_is_resumed_inside_its_hooks(
     cluster: ObservedCluster,
 ) -> None:
-    app, ended = cluster.app, list[str]()
-    app.hooks.after_job(lambda ctx, error: ended.append(type(error).__name__))
+    app, errors = cluster.app, list[str]()
+    app.hooks.after_job(lambda ctx, error: errors.append(type(error).__name__))
 
     @app.task()
     @decorated
     async def order(ctx: Context) -> int:
-        first = await ctx.run("first", lambda: len(ended))
+        first = await ctx.run("first", lambda: len(errors))
         await ctx.sleep("pause", "2m")
         return int(first) + 1
 
     await cluster.start_worker()
     assert await (await order.submit()).result("1h") == 1
-    assert ended == ["CancelledError", "NoneType"]
+    assert errors == ["CancelledError", "NoneType"]
 
 
 # -- the test kit --------------------------------------------------------------------------------
@@ -283,6 +290,7 @@ def test_a_job_that_blocks_the_loop_of_eager_can_still_submit() -> None:
 
 APP = """
 import asyncio, contextvars, os, subprocess, threading, time
+from concurrent import futures
 from concurrent.futures import ThreadPoolExecutor
 from quorate import Context, Scheduler
 from quorate.executors import job_processes
@@ -308,6 +316,28 @@ def start(how: str, line: str) -> None:
         thread.start()
         time.sleep(0.2)
         thread.join()
+    elif how in ("fork", "spawn", "forkserver", "daemon"):
+        import multiprocessing
+        kind = multiprocessing.get_context("fork" if how == "daemon" else how).Process
+        process = kind(target=os.system, args=(line,), daemon=how == "daemon")
+        process.start()
+        process.join()
+    elif how == "fork and leave":
+        import multiprocessing
+        multiprocessing.Process(target=os.system, args=(line,)).start()
+    elif how in ("map", "imap"):
+        import multiprocessing
+        with multiprocessing.Pool(2) as pool:
+            list(getattr(pool, how)(os.system, [line]))
+    elif how == "close":
+        import multiprocessing
+        pool = multiprocessing.Pool(2)
+        pool.apply_async(os.system, (line,))
+        pool.close()
+        pool.join()
+    elif how == "process pool":
+        with futures.ProcessPoolExecutor(2) as pool:
+            pool.submit(os.system, line).result()
     else:
         subprocess.Popen(line, shell=True, start_new_session=how == "detach")
     if how == "raise":
@@ -320,6 +350,9 @@ app.task("process", kind="process")(start)
 async def start_async(how: str, line: str) -> None:
     if how == "executor":
         await asyncio.get_running_loop().run_in_executor(None, start, "run", line)
+    elif how == "process pool":
+        with futures.ProcessPoolExecutor(2) as pool:
+            await asyncio.get_running_loop().run_in_executor(pool, os.system, line)
     elif how == "to_thread":
         await asyncio.to_thread(start, "run", line)
     else:
@@ -341,6 +374,16 @@ async def share_async(line: str) -> None:
     helper = await asyncio.create_subprocess_shell(line)
     helpers.append(asyncio.create_task(helper.wait()))
     await asyncio.sleep(50)
+
+pools = {}
+
+@app.task()
+async def share_pools(line: str) -> list[int]:
+    import multiprocessing
+    if not pools:
+        pools.update(executor=futures.ProcessPoolExecutor(1), pool=multiprocessing.Pool(1))
+    await asyncio.wrap_future(pools["executor"].submit(os.system, line))
+    return [pools["executor"].submit(os.getpid).result(), pools["pool"].apply(os.getpid)]
 
 @app.task("step")
 async def start_in_step(how: str, line: str, ctx: Context) -> None:
@@ -385,11 +428,18 @@ INDIRECT = [
     ("process", "give up"),
     ("command", ""),
 ]
+POOLS = [("thread", how) for how in ("map", "imap", "close", "process pool")]
+JOINED = [("thread", "fork"), ("thread", "daemon"), ("step", "map"), ("async", "process pool")]
+STARTED = [("thread", "spawn"), ("thread", "forkserver"), ("thread", "fork and leave")]
 
 
 @pytest.mark.real
 @pytest.mark.counts_work
-@pytest.mark.parametrize(("name", "cases"), [(None, AWAITED), ("shop", INDIRECT)])
+@pytest.mark.parametrize(
+    ("name", "cases"),
+    [(None, AWAITED), ("shop", INDIRECT), (None, JOINED + POOLS), ("shop", STARTED + POOLS)],
+    ids=["awaited", "indirect", "joined", "started"],
+)
 async def test_a_retry_never_runs_beside_the_processes_of_a_timed_out_attempt(
     observed: ObservedNode,
     start_process: StartProcess,
@@ -432,6 +482,27 @@ async def test_a_shared_helper_of_an_unnamed_application_outlives_a_stopped_job(
         pid = await pid_in(tmp_path / task)
         assert is_alive(pid)
         os.kill(pid, signal.SIGKILL)
+
+
+@pytest.mark.real
+@pytest.mark.counts_work
+@pytest.mark.parametrize("end", [signal.SIGKILL, signal.SIGTERM])
+async def test_a_shared_pool_outlives_a_stopped_job_but_not_the_worker(
+    observed: ObservedNode, start_process: StartProcess, tmp_path: Path, end: int
+) -> None:
+    worker = await start_process(APP.replace("NAME", "'shop'"))
+    done = tmp_path / "done"
+    line = f"sleep 2; touch {done}"
+    stopped = await observed.add("share_pools", line, timeout_seconds=1, max_retries=0)
+    assert (await observed.finished(stopped))["error_type"] == "timeout"
+    assert done.exists()  # A retry would not have run beside the call.
+    pids = (await observed.finished(await observed.add("share_pools", "true")))["output"]
+    assert all(map(is_alive, pids))
+    os.kill(worker.pid, end)
+    assert "forcing the exit" not in await ended(worker)
+    async with asyncio.timeout(60):
+        while any(map(is_alive, pids)):  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
 
 
 @pytest.mark.real

@@ -499,7 +499,11 @@ def _run_event_loop(work: Coroutine[Any, Any, None]) -> None:
 
 
 def _restart() -> None:
-    """Restarts the worker, through its supervisor or exec. This ends any hung threads."""
+    """Restarts the worker, through its supervisor or exec. This ends any hung threads, and the
+    children of `multiprocessing`, for which such a thread may be waiting."""
+    if (multiprocessing := sys.modules.get("multiprocessing")) is not None:
+        for child in multiprocessing.active_children():
+            child.kill()
     _flush()
     request_restart()
     os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
