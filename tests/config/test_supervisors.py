@@ -88,6 +88,13 @@ def test_the_systemd_node_can_access_the_paths_in_production_toml() -> None:
     assert not re.findall(r"%[^%]", unit), "older releases of systemd do not know all of these"
 
 
+def test_the_systemd_worker_can_read_the_key_that_its_instructions_install() -> None:
+    unit = (CONFIG / "systemd" / "quorate-worker.service").read_text()
+    (path,) = re.findall(r"^Environment=QUORATE_KEY_FILE=(.*)$", unit, re.MULTILINE)
+    (group,) = re.findall(r"^SupplementaryGroups=(.*)$", unit, re.MULTILINE)
+    assert f"install -D -m 640 -g {group} worker.key {path}" in unit
+
+
 @pytest.mark.real
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd")
 @pytest.mark.parametrize("unit", UNITS, ids=lambda path: path.stem)
