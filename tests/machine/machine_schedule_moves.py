@@ -180,8 +180,8 @@ def _dates(state: State, m: Move) -> c.Command:
         return _stop_backfill(state, m)
     (user_id, user), (used_id, used) = (dates[-1 - at % len(dates)] for at in (m.a, m.b))
     if m.c % 2:
-        trimmed = Gap("", [0, user.nominal_ms])
-        return SkipIntervals(user_id, [user.nominal_ms], trimmed=(trimmed,) * (m.d % 2))
+        bounds = Gap("", [0, user.nominal_ms])
+        return SkipIntervals(user_id, [user.nominal_ms], bounds=(bounds,) * (m.d % 2))
     return NoteInput(user_id, user.nominal_ms, used_id, max(used.begin_ms, 0), used.nominal_ms)
 
 

@@ -116,14 +116,8 @@ async def skip_dates(call: ApiRequest[wire.SkipDatesRequest, Query]) -> wire.Ski
             if not (each.run_id or reader.ledger.recorded_at(each.nominal_ms))
         ]
         gaps = gaps_of(sorted((*unrecorded, *holes), key=by_time))
-        trimmed = gaps_of(
-            [
-                replace(each, start_ms=each.begin_ms)
-                for each in chosen.values()
-                if each.nominal_ms <= reader.ledger.forgotten_ms
-            ]
-        )
-        await propose(services, SkipIntervals(view.id, [*chosen], gaps, trimmed))
+        bounds = gaps_of([replace(each, start_ms=each.begin_ms) for each in chosen.values()])
+        await propose(services, SkipIntervals(view.id, [*chosen], gaps, bounds))
     return wire.SkippedDates(request.dry_run, [*map(name_of, chosen.values())])
 
 

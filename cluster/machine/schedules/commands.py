@@ -252,12 +252,12 @@ class NoteInput(Struct, array_like=True, frozen=True, gc=False, tag=405):
 
 class SkipIntervals(Struct, array_like=True, frozen=True, gc=False, tag=406):
     """Accept these intervals as they are, if they need a repair. `gaps` are recorded first.
-    `trimmed` has the bounds of the intervals that are beyond the ledger's capacity."""
+    `bounds` repeats the intervals with their starts, because a trimmed one is part of a range."""
 
     schedule_id: str
     nominals: list[Ms]
     gaps: tuple[Gap, ...] = ()
-    trimmed: tuple[Gap, ...] = ()
+    bounds: tuple[Gap, ...] = ()
 
 
 class ReplanSchedule(Struct, array_like=True, frozen=True, gc=False, tag=23):

@@ -31,7 +31,7 @@ def skip_intervals(state: State, command: SkipIntervals, effects: Effects) -> Re
     for interval in map(ledger.find, command.nominals):
         if interval is not None and interval.is_skippable:
             interval.note(is_skipped=True)
-    for gap in command.trimmed:
+    for gap in command.bounds:
         _skip_trimmed(ledger, min(gap.bounds, default=0), max(gap.bounds, default=0))
     state.schedules_freed[row.id] = None  # With `depends_on_past`, the next date may start.
     return DONE

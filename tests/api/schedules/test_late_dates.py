@@ -326,6 +326,17 @@ async def test_dropped_dates_are_listed_until_too_many_ranges_merge(api, worker,
     ]
 
 
+async def test_a_skip_covers_the_dates_that_its_own_record_drops(api, worker):
+    await store(api, ONE_STEP, keep_runs=2)
+    own(api)
+    first = await night(api, worker, fail)
+    await night(api, worker, fail)
+    await api("POST", f"{X}/pause")
+    later(api, 50)
+    await api("POST", f"{X}/skip", {"from": day(first), "to": "2999-01-01"})
+    assert not failures(api).value
+
+
 async def test_too_many_dropped_failures_become_a_range(api, worker, monkeypatch):
     monkeypatch.setattr(ledger, "UNSETTLED_MAX", 2)
     await store(api, ONE_STEP, keep_runs=1)
