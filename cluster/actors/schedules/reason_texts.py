@@ -41,6 +41,7 @@ REASONS = {
     "backfill": "its backfill has not started it",
     "superseded": "a run with another interval replaced a part of its run",
     "forgotten": "it stands for old late dates: skip them, or backfill all of them",
+    "skipped": "it was skipped without a success, and its details are no longer kept",
     "unrecorded": "no run is on record",
 }
 

@@ -54,6 +54,7 @@ TRIGGERED = "triggered"
 WAITING, IN_BACKFILL, SUPERSEDED = "waiting", "backfill", "superseded"
 CHANGED, UNRECORDED, FORGOTTEN = "changed", "unrecorded", "forgotten"
 NOT_DROPPED = frozenset((WAITING, IN_BACKFILL, SUPERSEDED, UNRECORDED, "paused", "ran_ahead"))
+SKIPPED_OLD_DATE = "skipped"  # A trimmed interval loses its earlier reason.
 UNKNOWN_EVENT = "*"  # in the assumed inputs of a trimmed interval
 
 by_time = attrgetter("nominal_ms")
@@ -476,7 +477,7 @@ class Ledger(Struct, array_like=True, gc=False):
         if interval.state == COMPLETED:
             new.state, new.reason, new.ended_ms = COMPLETED, "", interval.ended_ms
         elif interval.reason != FORGOTTEN:
-            new.reason = UNRECORDED
+            new.reason = SKIPPED_OLD_DATE
             new.note(is_skipped=True)
         settled = _joined(self.settled, new)
         if len(settled) > SETTLED_MAX:

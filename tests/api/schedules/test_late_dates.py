@@ -316,14 +316,9 @@ async def test_dropped_dates_are_listed_until_too_many_ranges_merge(api, worker,
     await store(api, ONE_STEP, keep_runs=1)
     jobs = [await night(api, worker, end) for end in (complete, fail, complete, fail, complete)]
     await api("POST", f"{X}/skip", dates_of(jobs[1], jobs[3]))
-    listed = {each["date"]: each["status"] for each in await items(api, f"&from={day(jobs[0])}")}
-    assert [listed.get(day(job)) for job in jobs] == [
-        None,
-        None,
-        "completed",
-        "missing",
-        "completed",
-    ]
+    listed = await items(api, f"&from={day(jobs[0])}")
+    found = {each["date"]: each["reason"] or each["status"] for each in listed}
+    assert found == {day(jobs[2]): "completed", day(jobs[3]): "skipped", day(jobs[4]): "completed"}
 
 
 async def test_a_skip_covers_the_dates_that_its_own_record_drops(api, worker):
