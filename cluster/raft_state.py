@@ -77,8 +77,7 @@ def _report_bug(bug: Exception) -> None:
 def _dispose(state: State) -> None:
     """Free a replaced state in small steps, so that other threads can take the GIL."""
     state.tables.jobs.clear_slowly()
-    while state.tables.dead:
-        state.tables.dead.popitem()
+    state.tables.dead.clear_slowly()
     functions = state.tables.functions.by_job
     while functions:
         functions.popitem()  # Its scratch files are closed with the last reference.

@@ -18,7 +18,6 @@ from cluster.machine import invariants, snapshot, views
 from cluster.machine.apply import apply
 from cluster.machine.cold_fields import all_fields
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_12
-from cluster.machine.jobs.dead_letters import DeadJob
 from cluster.machine.jobs.description_and_metadata import NoteJobs, Notes, Search
 from cluster.machine.published_event_table import SendEvent
 from cluster.machine.shared_value_types import JobChanges, JobSpec, WorkerSpec
@@ -42,8 +41,7 @@ def resident(state: State) -> set[str]:
     return {
         name
         for name, value in values
-        if isinstance(value, list | DeadJob)
-        or (isinstance(value, bytes | str) and len(value) > 256)
+        if isinstance(value, list | tuple) or (isinstance(value, bytes | str) and len(value) > 256)
     }
 
 
@@ -191,7 +189,7 @@ async def test_values_wait_in_memory_while_the_disk_is_full(
         patch.setattr(os, "pwrite", fill_up)
         replicas.submit(20, as_rows=False)
         replicas.fail(ids, retries=False)
-        assert await replicas.settle() == {"payloads", "letter", "texts"}
+        assert await replicas.settle() == {"payloads", "letters", "texts"}
     assert not await replicas.settle()
 
 

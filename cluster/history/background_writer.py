@@ -25,9 +25,10 @@ import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from heapq import merge
 from itertools import chain
 from pathlib import Path
-from typing import Protocol, Self, TypeVar
+from typing import Protocol, Self, TypeVar, cast
 
 from cluster.clock import Clock, SystemClock
 from cluster.history import hourly_and_daily_totals
@@ -54,16 +55,17 @@ from cluster.history.step_journals import StepJournalHistory
 from cluster.history.transfer.gap_tracker import GapTracker
 from cluster.history.transfer.gaps import HistoryGap, total_entries
 from cluster.history.transfer.send_and_receive_thread import HistoryTransfer
-from cluster.machine.effects import Finished
+from cluster.machine.effects import EndedJobs, EndedRun, Finished
 from cluster.machine.jobs.description_and_metadata import Search
 from cluster.machine.jobs.key_and_date_filter import KeysAndDates
-from cluster.machine.jobs.lifecycle import STATUS
+from cluster.machine.jobs.lifecycle import FAILED, STATUS
 from cluster.machine.queue_and_task_controls import QueueSet
 from cluster.vitals.throttle_background_threads import UNTHROTTLED, ThreadThrottle
 
 IDS_PER_READ = 50
 BATCH_WAIT_SECONDS = 0.2  # how long the writer waits to batch more rows with the first
 BATCH_ROWS = 8192  # the writer stops waiting at this many rows
+PIECE_ROWS = 5_000  # A longer list is split, so that its lazy runs do not get rows all at once.
 BUFFER_ROWS_MAX = 500_000
 BUFFER_BYTES_MAX = 256 << 20  # counted only while writing fails or has to make room
 BUFFER_MEMORY_DIVISOR = 4  # The buffer also stays within this part of the memory limit.
@@ -736,13 +738,18 @@ class WriteBuffer:
         self.batches = [] if entries is None else entries
         self.rows = sum(len(finished) for _, finished in self.batches)
         self._by_id: dict[int, tuple[int, Finished]] = {}  # covers the first `_indexed` lists
+        self._expired: list[tuple[int, EndedRun]] = []  # Too many for `_by_id`, which omits them.
         self._indexed = 0
         self.check_at = LAG_CHECK_ROWS  # the number of rows at which `add` looks for lag
         self._size = self._sized = 0  # the bytes of the first `_sized` lists
 
     def add(self, index: int, finished: Sequence[Finished]) -> None:
-        self.batches.append((index, finished))
-        self.rows += len(finished)
+        count = len(finished)
+        self.rows += count
+        if count > PIECE_ROWS and isinstance(finished, EndedJobs):
+            self.batches += [(index, piece) for piece in finished.pieces(PIECE_ROWS)]
+        else:
+            self.batches.append((index, finished))
 
     def size(self) -> int:
         self._size += sum(size_bytes(finished) for _, finished in self.batches[self._sized :])
@@ -776,13 +783,28 @@ class WriteBuffer:
 
     def find(self, job_id: int) -> FinishedJob | None:
         found = self._index_by_id().get(job_id)
+        for index, run in self._expired:
+            if job_id in run.ids and (found is None or found[0] <= index):
+                found = index, run.of_job(job_id)
         return None if found is None else to_history_record(found[1], found[0])
+
+    def _latest_below(self, before_id: int) -> Iterator[tuple[int, Finished]]:
+        """Yields the latest outcome of each job below `before_id`, highest id first."""
+        by_id = self._index_by_id()
+        ids = sorted(filter(before_id.__gt__, by_id), reverse=True)
+        expired = [_outcomes_below(index, run, before_id) for index, run in self._expired]
+        outcomes = merge(
+            map(by_id.__getitem__, ids),
+            *expired,
+            key=lambda each: (each[1].job.id, each[0]),
+            reverse=True,
+        )
+        for _, same_job in itertools.groupby(outcomes, lambda each: each[1].job.id):
+            yield next(same_job)
 
     def newest(self, query: HistoryQuery, before_id: int) -> Iterator[FinishedJob]:
         """Yields matching rows with ids below `before_id`, newest first."""
-        by_id = self._index_by_id()
-        for job_id in sorted((job_id for job_id in by_id if job_id < before_id), reverse=True):
-            index, finished = by_id[job_id]
+        for index, finished in self._latest_below(before_id):
             state, spec = finished.job.state, finished.job.spec_row.spec
             if query.accepts(STATUS[state], spec.queue, spec.name, spec.tags, finished.notes):
                 row = to_history_record(finished, index)
@@ -806,6 +828,9 @@ class WriteBuffer:
     def _index_by_id(self) -> dict[int, tuple[int, Finished]]:
         by_id = self._by_id
         for index, batch in self.batches[self._indexed :]:
+            if (run := _expired_run(batch)) is not None:
+                self._expired.append((index, run))
+                continue
             for finished in batch:
                 job_id = finished.job.id
                 other = by_id.get(job_id)
@@ -813,6 +838,17 @@ class WriteBuffer:
                     by_id[job_id] = (index, finished)
         self._indexed = len(self.batches)
         return by_id
+
+
+def _expired_run(jobs: Sequence[Finished]) -> EndedRun | None:
+    """Returns the lazy run of expired jobs that makes up the whole list, if there is one."""
+    run = jobs.lazy_runs.get(0) if isinstance(jobs, EndedJobs) else None
+    is_whole = isinstance(run, EndedRun) and run.state == FAILED and len(run.ids) == len(jobs)
+    return cast(EndedRun, run) if is_whole else None
+
+
+def _outcomes_below(index: int, run: EndedRun, before_id: int) -> Iterator[tuple[int, Finished]]:
+    return ((index, run.of_job(each)) for each in reversed(run.ids) if each < before_id)
 
 
 # -- reader threads --------------------------------------------------------------------------------

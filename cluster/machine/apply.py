@@ -291,7 +291,7 @@ def _roll_digest(state: State, results: list[Result]) -> None:
         state.next_worker_id,
         state.next_schedule_id,
         len(tables.jobs),
-        len(tables.dead),
+        tables.dead.count,
         len(tables.specs),
         len(tables.workers),
         len(tables.schedules),

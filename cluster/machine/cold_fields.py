@@ -11,7 +11,6 @@ from itertools import chain, repeat
 from cluster.machine.base.cold_values import ColdField
 from cluster.machine.broker_records import BrokerRecords
 from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
-from cluster.machine.jobs.dead_letters import LetterPlace
 from cluster.machine.jobs.description_and_metadata import NOTES_PER_GROUP
 from cluster.machine.jobs.keys.key_table import Page
 from cluster.machine.jobs.storage.cold_fields import (
@@ -29,6 +28,7 @@ def take_warm_fields(state: State) -> Iterator[ColdField]:
     new_jobs = ids_between(tables.jobs, range(warm.first_new_job, state.next_job_id))
     fields = chain(
         _of_jobs(tables, chain(new_jobs, sorted(warm.jobs))),
+        tables.dead.cold_fields(warm.jobs),
         _of_functions(tables, warm.functions),
         _of_records(tables, warm.records),
         _of_events(tables, warm.events),
@@ -46,7 +46,8 @@ def take_warm_fields(state: State) -> Iterator[ColdField]:
 def all_fields(state: State) -> Iterator[ColdField]:
     tables = state.tables
     yield from _of_jobs(tables, ids_between(tables.jobs, range(state.next_job_id)))
-    yield from _of_jobs(tables, [*tables.dead])
+    yield from tables.dead.cold_fields()
+    yield from _of_jobs(tables, [*filter(tables.dead.__contains__, tables.job_notes.by_job)])
     yield from _of_records(tables, [*tables[BrokerRecords].by_name])
     yield from _of_functions(tables, dict.fromkeys(tables.functions.by_job, 0))
     yield from _of_events(tables, {*tables.events.by_name, *tables[Backlogs].by_name})
@@ -62,9 +63,6 @@ def all_fields(state: State) -> Iterator[ColdField]:
 def _of_jobs(tables: Tables, job_ids: Iterable[int]) -> Iterator[ColdField]:
     with_notes: list[int] = []
     for job_id in job_ids:
-        if job_id in tables.dead:
-            yield LetterPlace(tables.dead, job_id), "letter"
-        # A block keeps the id of its first job, even if that job is a dead letter by now.
         yield from fields_of_job(tables.jobs, job_id) or (None,)
         if notes := tables.job_notes.by_job:
             with_notes += filter(notes.__contains__, ids_at(tables.jobs, job_id))

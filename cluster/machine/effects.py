@@ -14,7 +14,9 @@ from operator import attrgetter
 from typing import Any, NamedTuple, Protocol
 
 from msgspec import Struct
+from msgspec.structs import replace
 
+from cluster.machine.base.cold_values import ColdField
 from cluster.machine.base.similar_effect_grouping import RunList
 from cluster.machine.durable.step_journal import Function
 from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage
@@ -81,6 +83,17 @@ class EndedJobs(RunList[Finished]):
             else:
                 self += entries
 
+    def pieces(self, size: int) -> Iterator[EndedJobs]:
+        """Yield each lazy run alone, and the other entries in lists of up to `size`. Reading a
+        piece materialises nothing else."""
+        for entries, lazy_run in self.segments():
+            for start in range(0, len(entries), size):
+                yield EndedJobs(entries[start : start + size])
+            if isinstance(lazy_run, EndedRun):
+                piece = EndedJobs()
+                piece.add_lazy_run(lazy_run.first(), len(lazy_run.ids), lazy_run)
+                yield piece
+
     def job_ids(self, start: int = 0) -> list[int]:
         """Return the job ids from position `start` on, without materialising lazy entries. `start`
         must not lie inside a lazy run."""
@@ -102,6 +115,8 @@ class SimilarJobs(Protocol):
 
     def payload_bytes(self, ids: Sequence[int]) -> int: ...
 
+    def payload_field(self) -> ColdField: ...
+
 
 class EndedRun(Struct, frozen=True, gc=False):
     """A lazy entry of `EndedJobs` for similar jobs that ended in the same way. `outputs` and
@@ -121,6 +136,10 @@ class EndedRun(Struct, frozen=True, gc=False):
         """Return the `Finished` of the first job, without its output and keys."""
         job, errors = self.some.row(self.ids[0], self.state), (self.error_type, self.error_message)
         return Finished(job, self.finished_ms, None, *errors, spent=self.spent)
+
+    def of_job(self, job_id: int) -> Finished:
+        """Like `first`, for any of the jobs."""
+        return replace(self, ids=(job_id,)).first()
 
     def payloads(self) -> tuple[bytes, Sequence[int]]:
         """Return the concatenated payloads of the jobs and the length of each."""
@@ -240,7 +259,7 @@ def _is_large(effects: Effects) -> bool:
 def _parts(effects: Effects) -> Iterator[Effects]:
     """Split large effects into chunks of one kind each, followed by all remaining kinds."""
     rest = copy(effects)
-    for kind in ("jobs_ready", "jobs_assigned", "jobs_withdrawn", "places_freed", "jobs_finished"):
+    for kind in ("jobs_ready", "jobs_assigned", "jobs_withdrawn", "places_freed"):
         entries = getattr(effects, kind)
         for start in range(0, len(entries), JOBS_PER_DELIVERY):
             part = new_effects()
@@ -248,6 +267,11 @@ def _parts(effects: Effects) -> Iterator[Effects]:
             setattr(part, kind, type(entries)(entries[start : start + JOBS_PER_DELIVERY]))
             yield part
         setattr(rest, kind, type(entries)())
+    for piece in effects.jobs_finished.pieces(JOBS_PER_DELIVERY):
+        part = new_effects()
+        part.jobs_finished = piece
+        yield part
+    rest.jobs_finished = EndedJobs()
     yield rest
 
 

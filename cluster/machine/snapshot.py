@@ -382,7 +382,6 @@ class SnapshotLoader:
         self._find_running()
         self._state.tables.job_keys.count(self._state.tables)
         self._state.tables.stopping.count(self._state.tables)
-        self._state.tables.dead.loaded()
         for schedule_id, workflow_id in self._state.tables.workflows.scheduled():
             self._state.tables.add_run(schedule_id, workflow_id)
         self._state.tables.count_tenants()

@@ -41,7 +41,7 @@ from cluster.machine.durable.table import Functions, PastEvents
 from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.checkpoints import Checkpoints
-from cluster.machine.jobs.dead_letters import DeadLetters
+from cluster.machine.jobs.dead_letter_table import DeadLetters
 from cluster.machine.jobs.description_and_metadata import JobNotes
 from cluster.machine.jobs.ending.stopping_jobs_table import StoppingJobs
 from cluster.machine.jobs.keys.key_table import KeyRecord, KeyTable, UniqueRecord

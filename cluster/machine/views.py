@@ -291,12 +291,10 @@ def views_by_id(
 
 def dead_jobs(state: State, job_filter: JobFilter, before_id: int, limit: int) -> list[JobView]:
     """Return the dead letters with ids below `before_id` (0: from the newest), newest first."""
-    views = []
-    maximum = before_id or None
-    for job_id in state.tables.dead.irange(maximum=maximum, inclusive=(True, False), reverse=True):
-        dead = state.tables.dead.listed(job_id)
-        if dead is not None and job_filter.matches(lifecycle.FAILED, dead.spec_row.spec):
-            views.append(_dead_view(dead.load()))
+    views, dead = [], state.tables.dead
+    for job_id in dead.ids_below(before_id):
+        if job_filter.matches(lifecycle.FAILED, dead.spec_row_of(job_id).spec):
+            views.append(_dead_view(dead[job_id]))
             if len(views) >= limit:
                 break
     return views

@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate, pairwise
+from operator import attrgetter
 from typing import Any
 
 from msgspec import Raw, Struct, msgpack
 from msgspec.structs import replace
 
 from cluster.machine.base.cold_values import ColdText
-from cluster.machine.jobs.dead_letters import DeadJob
-from cluster.machine.jobs.storage.rows import Job, shared_number
+from cluster.machine.jobs.dead_letters import DeadJob, Failure
+from cluster.machine.jobs.storage.rows import Job, SpecRow, shared_number
 from cluster.machine.jobs.storage.snapshot_columns import ExtraRow, decode_job_extra, extra_row
 from cluster.machine.shared_value_types import Attempt, text_length
 from cluster.utils.fast_zlib import compress, decompress
 from cluster.utils.scratch_files import SpilledBytes, hide_from_collector
 
 VALUE_BYTES_MIN = 128  # A shorter value takes little more memory than its handle.
-TEXT_CHARACTERS_MIN = 256
 
 _decode_attempts: Callable[[Raw], list[Attempt]] = msgpack.Decoder(list[Attempt]).decode
 
@@ -88,71 +89,85 @@ def pack(value: object) -> bytes:
 class _LetterHead(Struct, array_like=True, gc=False):
     """The start of a stored dead letter. Its payload, log and attempts follow."""
 
-    job_id: int
+    finished_ms: int
+    error_type: str
+    message: str
     numbers: tuple[int, int, int, int, int, int, int]  # of `Job`, from `state` to `started_ms`
     extra: ExtraRow | None
-    message: str
     log_characters: int
     attempts: tuple[int, int] | None  # their number and characters
     sizes: list[int]  # of the parts that follow
 
 
 _decode_head = msgpack.Decoder(_LetterHead).decode
-HEAD_SIZE_BYTES = 4
+_numbers_of = attrgetter(
+    "state", "created_ms", "run_at_ms", "attempt", "failures", "worker_id", "started_ms"
+)
+_SIZES = struct.Struct("<II")  # Before each letter: the size of its head, and its whole size.
+FIRST_READ_BYTES = 400  # Most heads are shorter.
 
 
 def pack_letter(letter: DeadJob) -> bytes:
     job, extra = letter.job, letter.job.extra
     attempts = None if extra is None else extra.attempts
-    parts = bytes(job.payload), pack(letter.log) if letter.log else b"", pack(attempts)
-    numbers = (
-        job.state, job.created_ms, job.run_at_ms, job.attempt, job.failures, job.worker_id,
-        job.started_ms,
-    )  # fmt: skip
+    log = pack(letter.log) if letter.log else b""
+    parts = bytes(job.payload), log, b"" if attempts is None else pack(attempts)
     head = _LetterHead(
-        job.id,
-        numbers,
-        None if extra is None else replace(extra_row(extra), attempts=None),
+        letter.finished_ms,
+        letter.error_type,
         str(letter.error_message),
+        _numbers_of(job),
+        None if extra is None else replace(extra_row(extra), attempts=None),
         len(letter.log),
         None if attempts is None else (len(attempts), text_length(attempts)),
         [*map(len, parts)],
     )
     encoded = msgpack.encode(head)
-    return b"".join((len(encoded).to_bytes(HEAD_SIZE_BYTES), encoded, *parts))
+    size = _SIZES.size + len(encoded) + sum(head.sizes)
+    return b"".join((_SIZES.pack(len(encoded), size), encoded, *parts))
 
 
-class SpilledLetter(SpilledObject):
-    """A whole dead letter, which as a row with handles would take twice the memory. Its length is
-    that of its head."""
+def letter_offsets(packed: bytes) -> list[int]:
+    """Return where each letter begins in the joined results of `pack_letter`."""
+    offsets, offset = list[int](), 0
+    while offset < len(packed):
+        offsets.append(offset)
+        offset += _SIZES.unpack_from(packed, offset)[1]
+    return offsets
 
-    __slots__ = ("_short_message", "error_type", "finished_ms", "spec_row")
 
-    def __init__(self, stored: SpilledBytes, letter: DeadJob, packed: bytes) -> None:
-        super().__init__(stored, HEAD_SIZE_BYTES + int.from_bytes(packed[:HEAD_SIZE_BYTES]))
-        self.spec_row, self.finished_ms = letter.spec_row, letter.finished_ms
-        self.error_type, message = letter.error_type, letter.error_message
-        self._short_message = message if len(message) < TEXT_CHARACTERS_MIN else None
+class SpilledLetters(SpilledObject):
+    """A `LetterSource` for dead letters that follow each other in a scratch file."""
 
-    @property
-    def error_message(self) -> ColdText:
-        return self._head().message if self._short_message is None else self._short_message
+    __slots__ = ("spec_row",)
 
-    def _head(self) -> _LetterHead:
-        return _decode_head(bytes(self.stored[HEAD_SIZE_BYTES : self._length]))
+    def __init__(self, stored: SpilledBytes, count: int, spec_row: SpecRow) -> None:
+        super().__init__(stored, count)
+        self.spec_row = spec_row
 
-    def load(self) -> DeadJob:
-        """Read the row. Its payload, log and attempts stay on disk."""
-        head = self._head()
-        bounds = pairwise(accumulate(head.sizes, initial=self._length))
+    def _read_head(self, offset: int) -> tuple[_LetterHead, bytes, int]:
+        """Return a letter's head, the bytes after it that were read too, and their offset."""
+        data = bytes(self.stored[offset : offset + FIRST_READ_BYTES])
+        end = _SIZES.size + _SIZES.unpack_from(data)[0]
+        if end > len(data):
+            data = bytes(self.stored[offset : offset + end])
+        return _decode_head(data[_SIZES.size : end]), data[end:], offset + end
+
+    def failure(self, job_id: int, offset: int) -> Failure:
+        head, _, _ = self._read_head(offset)
+        return Failure(job_id, self.spec_row.spec, head.error_type, head.message, head.finished_ms)
+
+    def letter(self, job_id: int, offset: int) -> DeadJob:
+        """Read the row. Its log, its attempts and a long payload stay on disk."""
+        head, rest, rest_offset = self._read_head(offset)
+        bounds = pairwise(accumulate(head.sizes, initial=rest_offset))
         payload, log, attempts = [self.stored[start:end] for start, end in bounds]
-        is_short = len(payload) < VALUE_BYTES_MIN
-        job = Job(
-            head.job_id, self.spec_row, bytes(payload) if is_short else payload, *head.numbers
-        )
+        job = Job(job_id, self.spec_row, payload, *head.numbers)
+        if (size := len(payload)) < VALUE_BYTES_MIN:
+            job.payload = rest[:size] if size <= len(rest) else bytes(payload)
         if head.extra is not None:
             job.extra = decode_job_extra(head.extra)
             if head.attempts is not None:
                 job.extra.attempts = SpilledAttempts(attempts, *head.attempts)
         text: ColdText = SpilledText(log, head.log_characters) if log else ""
-        return DeadJob(job, self.finished_ms, self.error_type, head.message, text)
+        return DeadJob(job, head.finished_ms, head.error_type, head.message, text)

@@ -27,15 +27,16 @@ from msgspec.structs import force_setattr, replace
 from cluster.machine.base.cold_values import ColdField, WarmRows
 from cluster.machine.cold_fields import all_fields, take_warm_fields
 from cluster.machine.durable.step_journal import Record
-from cluster.machine.jobs.dead_letters import DeadJob, LetterPlace, dead_letter_bytes
+from cluster.machine.jobs.dead_letter_table import LetterPlace, packing_work
 from cluster.machine.shared_value_types import text_length
 from cluster.machine.state import State
 from cluster.state_memory.spilled_values import (
     VALUE_BYTES_MIN,
     SpilledAttempts,
-    SpilledLetter,
+    SpilledLetters,
     SpilledObject,
     SpilledText,
+    letter_offsets,
     pack,
     pack_letter,
 )
@@ -49,7 +50,6 @@ GARBAGE_BYTES_MIN = 16 << 20  # Files are compacted only above this much garbage
 LARGE_STATE_BYTES = 16 << 20  # With more in scratch files, old log entries also spill to disk.
 FIELDS_PER_BATCH = 2_000
 BYTES_PER_BATCH = 2 << 20
-LETTER_WORK_BYTES = 8 << 10  # Packing an empty dead letter takes as long as writing this much.
 CHECK_SECONDS = 10.0  # between checks for garbage, and between attempts to write to a full disk
 
 
@@ -78,15 +78,15 @@ def _data_to_write(value: object) -> bytes | SpilledBytes | None:
     """Return what a scratch file should hold for this value, or None if it stays where it is."""
     if isinstance(value, bytes):
         return value if len(value) >= VALUE_BYTES_MIN else None
-    if isinstance(value, DeadJob):
-        return pack_letter(value)
+    if isinstance(value, tuple):  # of dead letters
+        return b"".join(map(pack_letter, value))
     return pack(value) if isinstance(value, list) else None
 
 
 def _work_bytes(value: Any) -> int:
     """Return a measure of the work of writing this value."""
-    if isinstance(value, DeadJob):
-        return LETTER_WORK_BYTES + dead_letter_bytes([value])
+    if isinstance(value, tuple):
+        return packing_work(value)
     if isinstance(value, SpilledObject):
         return len(value.stored)
     return text_length(value) if isinstance(value, list) else len(value)
@@ -138,7 +138,8 @@ class _Batch:
             if isinstance(value, SpilledObject):
                 value.stored = stored
             elif isinstance(row, LetterPlace):
-                row.table[row.job_id] = SpilledLetter(stored, value, bytes(data))
+                source = SpilledLetters(stored, len(value), value[0].spec_row)
+                row.table.move(value, source, letter_offsets(bytes(data)))
             elif isinstance(value, list):
                 force_setattr(row, name, SpilledAttempts(stored, len(value), text_length(value)))
             else:

@@ -12,7 +12,7 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Container, Mapping, Sized
-from itertools import chain, islice, repeat
+from itertools import islice
 from typing import Any
 
 from cluster.actors.actor import Actor
@@ -25,9 +25,13 @@ from cluster.machine.commands import PurgeDead
 from cluster.machine.durable.step_journal import Function
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.dead_letter_table import DeadLetters
+from cluster.machine.jobs.dead_letters import LETTERS_PER_YIELD
 from cluster.raft_state import RaftState
 
 PURGE_JOBS_MAX = 5_000
+SEARCHED_MAX = 50_000  # One search finds at most so many letters that must go now.
+LOOKAHEAD_DIVISOR = 16  # It also finds the next oldest, up to this part of the queue's letters.
 TOTAL_LIMIT_FACTOR = 10  # The total limit is this many times the limit per queue.
 LOG_INTERVAL_SECONDS = 60.0
 NAMES_MAX = 10
@@ -48,12 +52,14 @@ class DeadLetterPruner(Actor):
         self._queue_max = dead_letters_max
         self._total_max = dead_letters_max * TOTAL_LIMIT_FACTOR
         self._queues_to_check: set[str] = set()  # queues that may have too many
+        self._next_oldest: dict[str, list[tuple[int, int]]] = {}  # by queue: see `_find_oldest`
         self._failed_seen = 0
         self._unlogged: Counter[str] = Counter()
         self._log_timer: asyncio.TimerHandle | None = None
         raft.on_effects(self._on_effects, "jobs_finished")
 
     async def on_start(self) -> None:
+        self._next_oldest.clear()
         self._queues_to_check = set(self._raft.state.tables.dead.by_queue)
         self.tell("check")
 
@@ -74,18 +80,37 @@ class DeadLetterPruner(Actor):
 
     async def receive(self, message: Any) -> None:
         while surplus := self._surplus():
-            queues = self._raft.state.tables.dead.by_queue
-            # There may be 100,000, so avoid a Python loop over them.
-            oldest = [*chain.from_iterable(islice(queues[name], n) for name, n in surplus.items())]
-            names = chain.from_iterable(repeat(name, n) for name, n in surplus.items())
+            oldest, names = list[int](), list[str]()
+            for name, count in surplus.items():
+                oldest += await self._oldest(name, count)
+                names += [name] * (len(oldest) - len(names))
             for start in range(0, len(oldest), PURGE_JOBS_MAX):
                 part = oldest[start : start + PURGE_JOBS_MAX]
                 try:
                     await self._proposer.propose(PurgeDead(part))
                 except (NotLeader, OutcomeUnknown, Overloaded):
                     return  # The next failed job triggers another check.
-                self._record_purges(Counter(islice(names, len(part))))
+                self._record_purges(Counter(names[start : start + PURGE_JOBS_MAX]))
         self._queues_to_check.clear()
+
+    async def _oldest(self, queue: str, count: int) -> list[int]:
+        """Return up to `count` of the queue's oldest dead letters. Finding them reads all its
+        letters from disk, so one search also serves later calls."""
+        dead = self._raft.state.tables.dead
+        if not self._next_oldest.get(queue):
+            wanted = (
+                min(count, SEARCHED_MAX) + len(dead.by_queue.get(queue, ())) // LOOKAHEAD_DIVISOR
+            )
+            self._next_oldest[queue] = await _find_oldest(dead, queue, wanted)
+        found = self._next_oldest[queue][-count:]
+        del self._next_oldest[queue][-count:]
+        if not self._next_oldest[queue]:
+            del self._next_oldest[queue]
+        return [
+            job_id
+            for finished_ms, job_id in reversed(found)
+            if job_id in dead and dead.failure_of(job_id).finished_ms == finished_ms
+        ]
 
     def _surplus(self) -> dict[str, int]:
         """Return how many dead letters to purge from each queue."""
@@ -122,6 +147,19 @@ class DeadLetterPruner(Actor):
             self._log_timer = asyncio.get_running_loop().call_later(
                 LOG_INTERVAL_SECONDS, self._log_purges
             )
+
+
+async def _find_oldest(dead: DeadLetters, queue: str, count: int) -> list[tuple[int, int]]:
+    """Return the times of failure and the ids of a queue's oldest letters, the oldest last."""
+    found: list[tuple[int, int]] = []
+    for number, job_id in enumerate(dead.ids_in(queue), 1):
+        if job_id in dead:
+            found.append((dead.failure_of(job_id).finished_ms, job_id))
+        if len(found) > 2 * count:
+            found = sorted(found)[:count]
+        if number % LETTERS_PER_YIELD == 0:
+            await asyncio.sleep(0)
+    return sorted(found)[:count][::-1]
 
 
 def purge_counts_by_tenant(

@@ -25,7 +25,7 @@ class ResultWaiters:
     def __init__(self, raft: RaftState) -> None:
         self._raft = raft
         self._watchers: dict[int, set[FutureLike]] = {}
-        raft.on_effects(self._on_effects, "jobs_finished", "others_ended")
+        raft.on_effects(self._on_effects, "jobs_finished", "others_ended", in_parts=True)
         raft.on_restored(self._on_restored)
 
     async def finished(self, job_id: int, timeout_s: float) -> bool:

@@ -49,7 +49,7 @@ class LiveJobOutput:
         self.slot_holders = set[int]()
         self.waiting = WaitingHolders(self.awaited)
         self.streams = StreamBuffers(raft)
-        raft.on_effects(self._on_effects, "jobs_finished", "jobs_ready")
+        raft.on_effects(self._on_effects, "jobs_finished", "jobs_ready", in_parts=True)
         raft.on_effects(lambda effects, index: self.waiting.forget(), "limits_changed")
         raft.on_restored(self._on_restored)
         # Workers report waits to the new leader.

@@ -243,7 +243,7 @@ class StreamBuffers:
         self._timer: asyncio.TimerHandle | None = None
         self._woken_s = 0.0
         self._leads_since_ms = self._leads_since_s = 0.0
-        raft.on_effects(self._on_effects, "jobs_finished")
+        raft.on_effects(self._on_effects, "jobs_finished", in_parts=True)
         raft.on_restored(self._on_restored)
         raft.on_leadership(self._on_leadership)
 

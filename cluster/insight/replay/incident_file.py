@@ -376,4 +376,4 @@ def _waits_ms(state: State) -> Counter[str]:
 
 
 def _dead_letter_counts(state: State) -> Counter[str]:
-    return Counter(letter.spec_row.spec.name for letter in state.tables.dead.all_listed())
+    return Counter(row.spec.name for row in state.tables.dead.spec_rows())

@@ -3,8 +3,10 @@ once."""
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from itertools import groupby, repeat
+from operator import itemgetter
 from typing import Any, Generic, Protocol, SupportsIndex, TypeVar, overload
 
 T = TypeVar("T")
@@ -26,8 +28,8 @@ class LazyRun(Protocol[T_co]):
 class RunList(list[T], Generic[T]):
     """A list in which `runs` marks stretches of similar entries by start index and length.
 
-    The runs in `lazy_runs` are lazy. Their first entry fills all their positions until the list is
-    indexed or iterated, which materialises them.
+    The runs in `lazy_runs` are lazy. Their first entry fills all their positions until one of
+    those is read, or the list is sliced or iterated, which materialises them.
     """
 
     # Most instances have no runs, so they share these empty defaults.
@@ -109,6 +111,15 @@ class RunList(list[T], Generic[T]):
             super().__setitem__(slice(start, start + len(entries)), entries)
         self.lazy_runs = NO_LAZY_RUNS
 
+    def _materialise_at(self, index: int) -> None:
+        """Materialise only the run at this index, because the others may hold a whole backlog."""
+        start, count = self.runs[bisect_right(self.runs, index, key=itemgetter(0)) - 1]
+        if start <= index < start + count and (lazy_run := self.lazy_runs.get(start)) is not None:
+            super().__setitem__(slice(start, start + count), lazy_run.each())
+            others = self.lazy_runs.copy()  # Another thread may be iterating over the original.
+            others.pop(start, None)
+            self.lazy_runs = others
+
     def __iter__(self) -> Iterator[T]:
         if self.lazy_runs:
             self._materialise()
@@ -119,6 +130,8 @@ class RunList(list[T], Generic[T]):
     @overload
     def __getitem__(self, place: slice) -> list[T]: ...
     def __getitem__(self, index: Any) -> Any:
-        if self.lazy_runs:
+        if self.lazy_runs and isinstance(index, int):
+            self._materialise_at(index % len(self))
+        elif self.lazy_runs:
             self._materialise()
         return super().__getitem__(index)

@@ -1,29 +1,25 @@
-"""The table of dead letters (jobs that failed for good), and the commands to retry and purge them.
-A dead letter keeps its id and side data. A job is never both live and a dead letter.
+"""Dead letters (jobs that failed for good), and the commands to retry and purge them. A dead letter
+keeps its id and side data. A job is never both live and a dead letter.
 
-`views.dead_jobs` presents them as ordinary failed jobs.
+`dead_letter_table` stores them, and `views.dead_jobs` presents them as ordinary failed jobs.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import cache, lru_cache
-from itertools import islice
-from typing import TYPE_CHECKING, Protocol
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from functools import cache
+from itertools import chain, islice
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 from msgspec.structs import replace
-from sortedcontainers import SortedDict
 
-from cluster.machine.base.cold_values import ColdBytes, ColdText, WarmRows
+from cluster.machine.base.cold_values import ColdBytes, ColdText
 from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_13
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.schedule_timing_types import Count, Id, Ms
-from cluster.machine.base.snapshot_record_splitting import (
-    DictRecords,
-    SortedKeyPages,
-    chunks_by_weight,
-)
+from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
 from cluster.machine.base.yielding_generators import as_yielding
 from cluster.machine.command_results import PerJobCodes, Rejected, Result
 from cluster.machine.durable.steps_kept_on_retry import REFUSE, trim_for_retry, why_not_retryable
@@ -72,7 +68,6 @@ if TYPE_CHECKING:
 LETTERS_PER_YIELD = 500
 REPLAY = lifecycle.transitions("replay")
 REPLAY_LATER = lifecycle.transitions("replay_later")
-_shared_name: Callable[[str], str] = lru_cache(maxsize=256)(str)  # one object for equal names
 
 
 class DeadJob(Struct, gc=False):
@@ -88,32 +83,13 @@ class DeadJob(Struct, gc=False):
     def spec_row(self) -> SpecRow:
         return self.job.spec_row
 
-    def load(self) -> DeadJob:
+    # As a `LetterSource`, it holds only itself.
+    def letter(self, job_id: int, offset: int) -> DeadJob:
         return self
 
-
-class ColdLetter(Protocol):
-    """A dead letter that may be on disk, with the fields that stay in memory for listings."""
-
-    finished_ms: int
-    error_type: str
-
-    @property
-    def spec_row(self) -> SpecRow: ...
-    @property
-    def error_message(self) -> ColdText: ...
-    def load(self) -> DeadJob: ...
-
-
-class LetterPlace(Struct):
-    """Presents one entry of the table as a cold field."""
-
-    table: DeadLetters
-    job_id: int
-
-    @property
-    def letter(self) -> ColdLetter | None:
-        return self.table.listed(self.job_id)
+    def failure(self, job_id: int, offset: int) -> Failure:
+        message = str(self.error_message)
+        return Failure(job_id, self.spec_row.spec, self.error_type, message, self.finished_ms)
 
 
 class DeadColumns(Struct, array_like=True, gc=False):
@@ -155,123 +131,6 @@ def failed_steps_of(command: RetryJobs) -> int:
 class PurgeDead(Struct, array_like=True, frozen=True, gc=False, tag=8):
     job_ids: list[int]
     undo_id: Id = 0
-
-
-class DeadLetters(SortedDict):  # type: ignore[misc]  # which has no types
-    """The table of dead letters, sorted by job id. It stores `ColdLetter`s, and a lookup
-    returns a `DeadJob` that must not be changed in place."""
-
-    section = "dead"
-    record = DeadColumns
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.by_queue: dict[str, dict[int, None]] = {}  # job ids in order of failure
-        self._by_key: dict[str, int | set[int]] = {}  # job ids by unique key; usually just one
-        self.changes = 0  # counted by this replica alone, to invalidate its caches
-        self.warm = WarmRows()  # shared with `Tables`
-
-    def __getitem__(self, job_id: int) -> DeadJob:
-        letter: ColdLetter = dict.__getitem__(self, job_id)
-        return letter.load()
-
-    def get(self, job_id: int) -> DeadJob | None:
-        return self[job_id] if job_id in self else None  # noqa: SIM401
-
-    def listed(self, job_id: int) -> ColdLetter | None:
-        """Return a dead letter without reading from disk."""
-        return dict.get(self, job_id)
-
-    def all_listed(self) -> Iterable[ColdLetter]:
-        return dict.values(self)
-
-    def add(self, letter: DeadJob) -> None:
-        self.changes += 1
-        self[letter.job.id] = letter
-        self.warm.jobs.add(letter.job.id)
-        self.by_queue.setdefault(letter.job.spec_row.spec.queue, {})[letter.job.id] = None
-        self._index(letter)
-
-    def _index(self, letter: DeadJob) -> None:
-        job = letter.job
-        letter.error_type = _shared_name(letter.error_type)
-        if job.extra is not None and job.extra.unique_key:
-            known = self._by_key.setdefault(job.extra.unique_key, job.id)
-            if isinstance(known, set):
-                known.add(job.id)
-            elif known != job.id:
-                self._by_key[job.extra.unique_key] = {known, job.id}
-
-    def has_any_key(self, keys: list[str]) -> bool:
-        return not self._by_key.keys().isdisjoint(keys)
-
-    def last_of_key(self, key: str, before: int) -> int:
-        """Return the newest dead letter with this unique key and an id below `before`, or 0."""
-        ids = self._by_key.get(key, 0)
-        return max((i for i in (ids if isinstance(ids, set) else (ids,)) if i < before), default=0)
-
-    def drop(self, job_id: int) -> DeadJob | None:
-        """Remove and return a dead letter, or return None if there is none with this id."""
-        letter = self.get(job_id)
-        if letter is not None:
-            del self[job_id]
-            self.changes += 1
-            name = letter.job.spec_row.spec.queue
-            queue = self.by_queue[name]
-            del queue[job_id]
-            if not queue:
-                del self.by_queue[name]
-            extra = letter.job.extra
-            if extra is not None and extra.unique_key:
-                key_ids = self._by_key[extra.unique_key]
-                if isinstance(key_ids, set) and len(key_ids) > 1:
-                    key_ids.remove(job_id)
-                else:
-                    del self._by_key[extra.unique_key]
-        return letter
-
-    def records_in_parts(self) -> DictRecords:
-        # The dict's own order is that of the failures, and differs after a restore.
-        return DictRecords(
-            SortedKeyPages(self),
-            lambda ids: map(
-                encode_dead_letters, chunks_by_weight(map(self.__getitem__, ids), dead_letter_bytes)
-            ),
-        )
-
-    def records(self) -> Iterator[object]:
-        return iter(self.records_in_parts())
-
-    def load(self, columns: DeadColumns) -> None:
-        for job_id, letter in zip(columns.jobs.ids, decode_dead_letters(columns), strict=True):
-            self[job_id] = letter
-            self._index(letter)
-        self.warm.jobs.update(columns.jobs.ids)
-
-    def loaded(self) -> None:
-        """Rebuild the queues after loading a snapshot, in order of failure instead of by id."""
-        for job_id, letter in sorted(
-            dict[int, ColdLetter].items(self), key=lambda item: item[1].finished_ms
-        ):
-            self.by_queue.setdefault(letter.spec_row.spec.queue, {})[job_id] = None
-
-    def set_back(self, shift: ClockCorrection) -> None:
-        self.changes += 1
-        for job_id, letter in dict[int, ColdLetter].items(self):
-            if letter.finished_ms > shift.to_ms:
-                self[job_id] = set_letter_back(letter.load(), shift)
-                self.warm.jobs.add(job_id)
-
-    def check(self) -> None:
-        for job_id, letter in self.items():
-            job = letter.job
-            assert job.id == job_id, f"dead letter {job_id}: wrong id"
-            assert job.state == lifecycle.FAILED, f"job {job_id}: a dead letter in another state"
-            assert job.timer is None, f"job {job_id}: dead with a timer"
-            queue = job.spec_row.spec.queue
-            assert job_id in self.by_queue[queue], f"dead letter {job_id}: not in {queue}"
-        assert sum(map(len, self.by_queue.values())) == len(self), "the queue index is wrong"
-        assert all(self.by_queue.values()), "a queue without dead letters is kept"
 
 
 def dead_letter_bytes(letters: Sequence[DeadJob]) -> int:
@@ -574,21 +433,16 @@ def scan_dead_letters(
     for ids in _id_chunks(state, job_filter, before_id):
         dead, found = state.tables.dead, list[Failure]()
         for job_id in ids:
-            if (letter := dead.listed(job_id)) is None:
+            if job_id not in dead:
                 continue
-            spec_row = letter.spec_row
+            spec_row = dead.spec_row_of(job_id)
             cached = matches.get(id(spec_row))
             if cached is None:
                 if len(matches) >= CACHED_SPECS_MAX:
                     matches.clear()
                 cached = matches[id(spec_row)] = spec_row, job_filter.matches_spec(spec_row.spec)
             if cached[1]:
-                found.append(
-                    Failure(
-                        job_id, spec_row.spec, letter.error_type,
-                        str(letter.error_message), letter.finished_ms,
-                    )
-                )  # fmt: skip
+                found.append(dead.failure_of(job_id))
         yield found
 
 
@@ -601,21 +455,14 @@ def _id_chunks(state: State, job_filter: JobFilter, before_id: int) -> Iterator[
         )
         return
     if job_filter.queue or job_filter.queues is not None:
-        queues = [ids for name, ids in dead.by_queue.items() if job_filter.is_of(name)]
-        if sum(map(len, queues)) * INDEX_SELECTIVITY_MIN <= len(dead):
-            ids = sorted([i for each in queues for i in each if i < before_id or not before_id])
+        queues = [name for name in dead.by_queue if job_filter.is_of(name)]
+        if sum([len(dead.by_queue[name]) for name in queues]) * INDEX_SELECTIVITY_MIN <= len(dead):
+            ids = sorted(chain.from_iterable(map(dead.ids_in, queues)))
+            ids = ids[: bisect_left(ids, before_id)] if before_id else ids
             for end in range(len(ids), 0, -JOBS_PER_YIELD):
                 yield ids[max(end - JOBS_PER_YIELD, 0) : end][::-1]
             return
-    while ids := _next_id_chunk(state, before_id):
+    # The table is looked up each time, because a snapshot may have replaced it.
+    while ids := [*islice(state.tables.dead.ids_below(before_id), JOBS_PER_YIELD)]:
         yield ids
         before_id = ids[-1]
-
-
-def _next_id_chunk(state: State, before_id: int) -> list[int]:
-    """Return the next chunk of dead letter ids below `before_id`, newest first. The table is looked
-    up each time, because it may have changed or been replaced."""
-    newest = state.tables.dead.irange(
-        maximum=before_id or None, inclusive=(True, False), reverse=True
-    )
-    return list(islice(newest, JOBS_PER_YIELD))

@@ -39,7 +39,8 @@ from cluster.machine.jobs.commands import (
     ReleaseJobs,
     RemakeJobs,
 )
-from cluster.machine.jobs.dead_letters import DeadLetters, PurgeDead, RetryFunctions, RetryJobs
+from cluster.machine.jobs.dead_letter_table import DeadLetters
+from cluster.machine.jobs.dead_letters import PurgeDead, RetryFunctions, RetryJobs
 from cluster.machine.jobs.description_and_metadata import JobNotes, NoteJobs
 from cluster.machine.jobs.ending.stopping_jobs_table import StoppingJobs
 from cluster.machine.jobs.keys.limit_key_table import JobKeys, KeyColumns, KeyJobs

@@ -146,7 +146,7 @@ class TenantRemoval:
                 self._drop_side_data(row.letter.job.id)
             yield
         for queue in [name for name in tables.dead.by_queue if self._is_removed(name)]:
-            for job_id in [*tables.dead.by_queue[queue]]:
+            for job_id in tables.dead.ids_in(queue):
                 tables.dead.drop(job_id)
                 self._drop_side_data(job_id)
                 yield

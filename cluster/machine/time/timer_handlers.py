@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from functools import partial
+from typing import Any, NamedTuple
 
 from cluster.machine import broker_records, locks
 from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14
@@ -25,6 +26,7 @@ from cluster.machine.jobs.ending.failed_attempts import (
     make_due_now,
 )
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import expire_keys
+from cluster.machine.jobs.storage import bulk_fast_paths
 from cluster.machine.jobs.storage.create_delay_discard import DUE_HANDLERS
 from cluster.machine.locks import PREFIX as LOCK
 from cluster.machine.mailboxes import table as mailboxes
@@ -32,6 +34,7 @@ from cluster.machine.mailboxes.table import PREFIX as MAILBOX
 from cluster.machine.published_event_table import PREFIX as EVENT
 from cluster.machine.schedules.overlap import advance_due_backfills, cancel_overdue_runs
 from cluster.machine.state import State
+from cluster.machine.tables import Job
 from cluster.machine.time.replicated_timers import (
     BACKFILL,
     DEADLINE,
@@ -114,48 +117,76 @@ def _jobs_overdue(state: State, due_ms: int, members: list[int], effects: Effect
             effects.jobs_overdue.append((job.id, job.attempt))
 
 
-def _jobs_expired(state: State, due_ms: int, members: list[int], effects: Effects) -> None:
-    for job in state.mutable_jobs(members):
-        if job is None or job.extra is None or job.extra.expires_at_ms != due_ms:
-            continue
-        was_waiting, job.extra.expire_timer = job.extra.expire_timer is not None, None
-        if state.level >= LEVEL_13 and was_waiting and is_cleaning_up(state, job.id):
-            job.extra.expires_at_ms = 0  # Its clean-up waits for a worker without a limit.
-        elif job.state in EXPIRED and was_waiting:
-            is_stopped = (
-                state.level >= LEVEL_14 and job.id in state.tables.functions.declarations.diverged
-            )
-            if is_stopped or clean_up_before(state, job, "expired", EXPIRED_TEXT):
-                job.extra.expires_at_ms = 0  # It waits for a worker that can run it, or clean up.
-                if job.state == lifecycle.RETRYING and not is_stopped:
-                    make_due_now(state, job, effects)
-            else:
-                fail_pending_job(state, job, "expired", EXPIRED_TEXT, effects)
-
-
-def _jobs_deadline(state: State, due_ms: int, members: list[int], effects: Effects) -> None:
-    for job in state.mutable_jobs(members):
-        if job is None or job.extra is None or job.extra.deadline_ms != due_ms:
-            continue
-        if job.extra.deadline_timer is None:
-            continue  # listed twice: by its own timer and by one that it shared before
-        job.extra.deadline_timer = None
-        if job.state in EXPIRED:
-            if not clean_up_after_deadline(state, job):
-                fail_pending_job(state, job, "deadline", DEADLINE_TEXT, effects)
-            elif job.state == lifecycle.RETRYING:
+def _job_expired(state: State, job: Job, due_ms: int, effects: Effects) -> None:
+    if job.extra is None or job.extra.expires_at_ms != due_ms:
+        return
+    was_waiting, job.extra.expire_timer = job.extra.expire_timer is not None, None
+    if state.level >= LEVEL_13 and was_waiting and is_cleaning_up(state, job.id):
+        job.extra.expires_at_ms = 0  # Its clean-up waits for a worker without a limit.
+    elif job.state in EXPIRED and was_waiting:
+        is_stopped = (
+            state.level >= LEVEL_14 and job.id in state.tables.functions.declarations.diverged
+        )
+        if is_stopped or clean_up_before(state, job, "expired", EXPIRED_TEXT):
+            job.extra.expires_at_ms = 0  # It waits for a worker that can run it, or clean up.
+            if job.state == lifecycle.RETRYING and not is_stopped:
                 make_due_now(state, job, effects)
-        elif job.state == lifecycle.RUNNING:
-            # A running job without a timer counts as overdue, so a new leader finds it too.
-            state.timers.release(job)
-            effects.jobs_overdue.append((job.id, job.attempt))
+        else:
+            fail_pending_job(state, job, "expired", EXPIRED_TEXT, effects)
+
+
+def _job_past_deadline(state: State, job: Job, due_ms: int, effects: Effects) -> None:
+    if job.extra is None or job.extra.deadline_ms != due_ms:
+        return
+    if job.extra.deadline_timer is None:
+        return  # listed twice: by its own timer and by one that it shared before
+    job.extra.deadline_timer = None
+    if job.state in EXPIRED:
+        if not clean_up_after_deadline(state, job):
+            fail_pending_job(state, job, "deadline", DEADLINE_TEXT, effects)
+        elif job.state == lifecycle.RETRYING:
+            make_due_now(state, job, effects)
+    elif job.state == lifecycle.RUNNING:
+        # A running job without a timer counts as overdue, so a new leader finds it too.
+        state.timers.release(job)
+        effects.jobs_overdue.append((job.id, job.attempt))
+
+
+class TimeLimit(NamedTuple):
+    """A kind of time limit of jobs, with the error of a waiting job that reaches it."""
+
+    timer_field: str  # of `JobExtra`
+    error_type: str
+    message: str
+    on_reached: Callable[[State, Job, int, Effects], None]
+
+
+EXPIRY = TimeLimit("expire_timer", "expired", EXPIRED_TEXT, _job_expired)
+TOTAL_TIMEOUT = TimeLimit("deadline_timer", "deadline", DEADLINE_TEXT, _job_past_deadline)
+
+
+def _limit_due(
+    limit: TimeLimit, state: State, due_ms: int, members: list[int], effects: Effects
+) -> None:
+    _reach_limit(state, limit, due_ms, members, effects)
+
+
+@bulk_fast_paths.expire.with_fallback
+def _reach_limit(
+    state: State, limit: TimeLimit, due_ms: int, job_ids: list[int], effects: Effects
+) -> int:
+    """Handle the time limit of those jobs that are live, and return their number."""
+    jobs = [*filter(None, state.mutable_jobs(job_ids))]
+    for job in jobs:
+        limit.on_reached(state, job, due_ms, effects)
+    return len(jobs)
 
 
 _TIMER_HANDLERS: dict[int, Callable[[State, int, list[Any], Effects], Yielding[None] | None]] = {
     **DUE_HANDLERS,
     OVERDUE: _jobs_overdue,
-    EXPIRE: _jobs_expired,
-    DEADLINE: _jobs_deadline,
+    EXPIRE: partial(_limit_due, EXPIRY),
+    DEADLINE: partial(_limit_due, TOTAL_TIMEOUT),
     SCHEDULE: _schedules_due,
     KEYS: _keys_due,
     BACKFILL: advance_due_backfills,

@@ -15,7 +15,6 @@ from cluster.actors.maintenance.dead_letter_pruner import (
     purge_counts_by_tenant,
 )
 from cluster.actors.workers.connection_types import AttemptError
-from cluster.machine import snapshot
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 
 
@@ -32,7 +31,7 @@ async def bury(rig: Rig, queue: str, count: int) -> list[int]:
 
 
 def letters(rig: Rig, queue: str) -> list[int]:
-    return list(rig.raft.state.tables.dead.by_queue.get(queue, ()))
+    return list(rig.raft.state.tables.dead.ids_in(queue))
 
 
 @virtual
@@ -80,7 +79,7 @@ async def test_all_queues_together_are_bounded() -> None:
 
 
 @virtual
-async def test_dead_letters_stay_in_order_of_failure_after_a_snapshot() -> None:
+async def test_the_letter_that_failed_first_is_dropped_whatever_its_id() -> None:
     rig = Rig()
     await rig.lead([rig.dispatcher])
     spec = JobSpec("work", queue="ours", max_retries=0)
@@ -93,10 +92,9 @@ async def test_dead_letters_stay_in_order_of_failure_after_a_snapshot() -> None:
     await rig.registry.fail(
         worker_id, [AttemptError(late, state.tables.jobs[late].attempt, "E", "")]
     )
-    assert letters(rig, "ours") == [*early, late]
-    loaded = snapshot.load(snapshot.dump(state), state.level)
-    assert loaded.tables.dead.by_queue == state.tables.dead.by_queue
-    assert list(loaded.tables.dead.by_queue["ours"]) == [*early, late]
+    await rig.lead([DeadLetterPruner(rig.raft, rig.proposer, 2)])
+    await asyncio.sleep(1)
+    assert letters(rig, "ours") == [late, early[1]]
 
 
 @pytest.mark.parametrize(

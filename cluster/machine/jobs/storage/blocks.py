@@ -155,9 +155,8 @@ class Block(Struct, gc=False):
         return rows
 
     def is_plain(self, ids: range) -> bool:
-        """Return whether these jobs have no time limits or dependencies, and none is reserved or
-        has a row."""
-        if self.extra is not None or self.run_at_ms == lifecycle.BLOCKED_DUE_MS:
+        """Return whether these jobs have no dependencies, and none is reserved or has a row."""
+        if self.run_at_ms == lifecycle.BLOCKED_DUE_MS:
             return False
         return ids.start >= self.reserved_below and (
             not self.materialised or self.materialised.keys().isdisjoint(ids)

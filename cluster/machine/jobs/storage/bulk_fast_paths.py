@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from cluster.machine.shared_value_types import JobSpec
     from cluster.machine.state import State
     from cluster.machine.tables import Tables
+    from cluster.machine.time.timer_handlers import TimeLimit
     from cluster.machine.undo.job_restoration import UndoPageData
 
 BULK_JOBS_MIN = 8  # for fewer jobs, the bulk path is no faster
@@ -266,16 +267,17 @@ def block_runs(state: State, job_ids: list[int]) -> list[BlockRun]:
         if block is None or (len(found) + 1) * blocks.BLOCK_JOBS_MIN > len(ids):
             return []
         run = range(ids[index], ids[index] + len(block.run(ids, index)))
-        if (
-            (found and run.start < found[-1].ids.stop)
-            or not block.is_plain(run)
-            or tables.watched.has_any(run)
-            or tables.dependents.has_any(run)
-        ):
+        is_in_order = not found or run.start >= found[-1].ids.stop
+        if not is_in_order or block.extra is not None or not _may_end_together(tables, block, run):
             return []
         found.append(BlockRun(block, run))
         index += len(run)
     return found if state.uses_fast_paths and not have_side_data(tables, ids, keys=False) else []
+
+
+def _may_end_together(tables: Tables, block: Block, ids: range) -> bool:
+    is_awaited = tables.watched.has_any(ids) or tables.dependents.has_any(ids)
+    return block.is_plain(ids) and not is_awaited
 
 
 def _record_for_undo(state: State, job_ids: list[int], runs: list[BlockRun]) -> bool:
@@ -343,6 +345,63 @@ def cancel_rows(
     effects.jobs_withdrawn += rows
     effects.jobs_finished += [Finished(job, now_ms, None, "cancelled", reason) for job in rows]
     return [0] * len(rows)
+
+
+# -- expiring --------------------------------------------------------------------------------------
+
+
+@FastPath
+def expire(
+    state: State, limit: TimeLimit, due_ms: int, job_ids: list[int], effects: Effects
+) -> int | None:
+    """Turn waiting jobs into dead letters inside their blocks. One entry can expire a whole
+    backlog, and a row for each job would take thirty times the memory."""
+    tables, runs = state.tables, _expiring_runs(state, limit, due_ms, job_ids)
+    if not runs:
+        return None
+    for block, ids in runs:
+        job_slice = block.leave_together(ids)
+        tables.jobs.take_out(block, ids, None, state.timers)
+        tables.count_by_spec(block.spec_row, block.state, -len(ids))
+        template, extra = job_slice.template, job_slice.template.extra
+        assert extra is not None
+        setattr(extra, limit.timer_field, None)  # This timer has fired.
+        for timer in filter(None, (extra.expire_timer, extra.deadline_timer)):
+            state.timers.drop(timer, len(ids))
+        extra.expire_timer = extra.deadline_timer = None
+        template.state = lifecycle.FAILED
+        error = limit.error_type, limit.message
+        ended = EndedRun(job_slice, ids, state.now_ms, (), lifecycle.FAILED, *error)
+        effects.jobs_withdrawn += [template] * len(ids)
+        effects.jobs_finished.add_lazy_run(ended.first(), len(ids), ended)
+        tables.dead.add_expired(ids, ended, block.spec_row)
+        state.totals.failed += len(ids)
+        block.spec_row.jobs -= len(ids)
+        if not block.spec_row.jobs:
+            tables.forget_spec(block.spec_row)
+    return sum([len(ids) for _, ids in runs])
+
+
+def _expiring_runs(
+    state: State, limit: TimeLimit, due_ms: int, job_ids: list[int]
+) -> list[BlockRun]:
+    """Locate the live jobs among these sorted ids. Returns [] if any needs individual handling."""
+    tables, found, index = state.tables, list[BlockRun](), 0
+    while index < len(job_ids):
+        job_id = job_ids[index]
+        block = tables.jobs.block_of(job_id)
+        if block is None and job_id not in tables.jobs:
+            index += 1
+            continue
+        if block is None or block.extra is None or (found and job_id < found[-1].ids.stop):
+            return []
+        timer = getattr(block.extra, limit.timer_field)
+        run = range(job_id, job_id + len(block.run(job_ids, index)))
+        if timer is None or timer.due_ms != due_ms or not _may_end_together(tables, block, run):
+            return []
+        found.append(BlockRun(block, run))
+        index += len(run)
+    return found if state.uses_fast_paths and not have_side_data(tables, job_ids) else []
 
 
 # -- undoing a cancellation ------------------------------------------------------------------------

@@ -35,8 +35,7 @@ def bytes_per_queue(state: State) -> YieldingSearch[Counter[str]]:
         for job in rows:
             bytes_by_queue[job.spec_row.queue.name] += weight * (ROW_BYTES + len(job.payload))
         yield
-    for position in _sample(0, len(dead), step):
-        letter = dead.peekitem(position)[1]
+    for letter in map(dead.__getitem__, dead.sample(step)):
         size = len(letter.job.payload) + len(letter.log) + len(letter.error_message)
         bytes_by_queue[letter.job.spec_row.spec.queue] += step * (ROW_BYTES + size)
     for count, queue in enumerate([*state.tables.queues.values()], 1):

@@ -15,7 +15,7 @@ from typing import Union, cast
 
 from msgspec import Struct
 
-from cluster.machine.base.cold_values import ColdBytes
+from cluster.machine.base.cold_values import ColdBytes, ColdField
 from cluster.machine.jobs.lifecycle import RUNNING
 from cluster.machine.jobs.storage.rows import Job
 
@@ -32,7 +32,9 @@ PayloadOffsets = Union["array[int]", range]  # a range says that all payloads ar
 
 class Slice(Struct, gc=False):
     """Running jobs with consecutive ids, equal to the first job's row `template` except for id and
-    payload. The payload of job i is `payloads[ends[i] - skipped:ends[i + 1] - skipped]`."""
+    payload. The payload of job i is `payloads[ends[i] - skipped:ends[i + 1] - skipped]`.
+
+    A slice also stands for jobs that have ended in their block. Only these can share an `extra`."""
 
     template: Job
     payloads: ColdBytes
@@ -83,6 +85,9 @@ class Slice(Struct, gc=False):
             return ends[ids[-1] - first + 1] - ends[ids[0] - first]
         return sum([ends[job_id - first + 1] - ends[job_id - first] for job_id in ids])
 
+    def payload_field(self) -> ColdField:
+        return self, "payloads"
+
     def row(self, job_id: int, state: int) -> Job:
         """Build a new row for one job."""
         template, index = self.template, job_id - self.template.id
@@ -92,14 +97,18 @@ class Slice(Struct, gc=False):
         return Job(
             job_id, template.spec_row, payload, state, template.created_ms, template.run_at_ms,
             template.attempt, 0, template.worker_id, template.started_ms, template.timer,
+            template.extra,
         )  # fmt: skip
 
     def rows(self, ids: Sequence[int], state: int) -> list[Job]:
         """Build new rows for these jobs."""
         template = self.template
-        return rows_from_template(
+        rows = rows_from_template(
             template, ids, self.payloads_of(ids), state, repeat(template.worker_id)
         )
+        for row in rows if template.extra is not None else ():
+            row.extra = template.extra
+        return rows
 
     def holds(self, jobs: Sequence[Job]) -> bool:
         """Return whether these are the slice's own materialised rows for consecutive jobs."""

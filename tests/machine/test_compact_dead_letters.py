@@ -1,0 +1,138 @@
+"""Tests that a backlog takes little more memory when it fails or expires than when it waits."""
+
+from __future__ import annotations
+
+import random
+import tracemalloc
+from pathlib import Path
+
+import pytest
+
+from cluster.history.background_writer import WriteBuffer
+from cluster.history.job_rows_to_records import FinishedBatch, to_history_record
+from cluster.machine import commands as c
+from cluster.machine import invariants, snapshot, views
+from cluster.machine.apply import apply
+from cluster.machine.effects import Effects, EffectSubscribers
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_12
+from cluster.machine.jobs import dead_letter_table
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.state import State
+from cluster.state_memory.spilling import Spiller
+
+WORKER = c.RegisterWorker(WorkerSpec("w", 10_000, ("*",), ()))
+
+
+def run(state: State, now_ms: int, *commands: c.Command) -> Effects:
+    return apply(state, c.decode_batch(c.encode_batch(c.Batch(1, now_ms, [*commands]))))[1]
+
+
+def group(count: int, queue: str = "default", **times: int) -> c.JobGroup:
+    return c.JobGroup(JobSpec("t", queue), [b'{"n":%d}' % n for n in range(count)], **times)
+
+
+def fail(state: State, now_ms: int, ids: list[int]) -> None:
+    attempts = [state.tables.jobs[each].attempt + 1 for each in ids]
+    failures = [
+        c.JobFailure(each, attempt, "E", f"job {each}", 0, log="line\n" * 40)
+        for each, attempt in zip(ids, attempts, strict=True)
+    ]
+    run(state, now_ms, c.AssignJobs(1, ids), c.FailJobs(1, failures))
+
+
+@pytest.mark.slow
+def test_a_dead_letter_on_disk_takes_as_little_memory_as_a_waiting_job(tmp_path: Path) -> None:
+    state, spiller, count = State(), Spiller(tmp_path), 4_000
+    run(state, 1_000, c.RaiseLevel(HIGHEST_LEVEL), WORKER, c.SubmitJobs([group(2 * count)]))
+
+    def bury(first: int) -> int:
+        for start in range(first, first + count, 1_000):
+            fail(state, 1_000, [*range(start, start + 1_000)])
+            spiller.spill_now(state, 1 << 30)
+        return tracemalloc.get_traced_memory()[0]
+
+    tracemalloc.start()
+    try:
+        before = bury(1)
+        assert bury(1 + count) - before < 20 * count
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize("limit", ["expires_at_ms", "deadline_ms"])
+def test_a_backlog_that_expires_at_once_gets_no_rows(limit: str) -> None:
+    state, subscribers, count = State(), EffectSubscribers(), 8_000
+    subscribers.add(lambda effects, index: None, (), in_parts=True)
+    flow_step = c.JobGroup(JobSpec("other"), [b"{}"], expires_at_ms=2_001)
+    run(state, 1_000, c.RaiseLevel(LEVEL_12), c.SubmitJobs([group(count, **{limit: 2_000})]))
+    run(state, 1_000, c.SubmitJobs([flow_step]))
+    tracemalloc.start()
+    try:
+        effects = run(state, 5_000)
+        ended = effects.jobs_finished
+        assert ended[count].job.id == count + 1
+        parts = [each[1] for each in subscribers.deliveries(effects, at_once=True) if each]
+        assert sum(len(part.jobs_finished) for part in parts) == count + 1
+        del parts
+        buffer = WriteBuffer()
+        buffer.add(1, ended)
+        found = buffer.find(77)
+        assert found is not None and (found.status, found.payload) == ("failed", b'{"n":76}')
+        assert sum(len(FinishedBatch.of(part)) for part in buffer.split(100_000, {})) == count + 1
+        assert tracemalloc.get_traced_memory()[0] < 64 * count
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize("limit", ["expires_at_ms", "deadline_ms"])
+@pytest.mark.parametrize("run_at_ms", [0, 9_000])
+def test_jobs_expire_in_their_blocks_as_they_do_alone(
+    tmp_path: Path, limit: str, run_at_ms: int
+) -> None:
+    states, outcomes = (State(), State()), []
+    times = {"expires_at_ms": 8_000, "deadline_ms": 8_000, "run_at_ms": run_at_ms} | {limit: 2_000}
+    for state in states:
+        run(state, 1_000, c.RaiseLevel(HIGHEST_LEVEL), WORKER)
+    states[1].switch_off_fast_paths()
+    for state in states:
+        run(state, 1_000, c.SubmitJobs([group(40, **times), group(30, "other", **times)]))
+        run(state, 1_000, c.CancelJobs([1, 20, 70]))
+        ended = run(state, 5_000).jobs_finished
+        assert bool(ended.lazy_runs) == state.uses_fast_paths
+        values = FinishedBatch.of([(1, ended)]).values(0, len(ended))
+        limits = [values[name][0] for name in ("expires_at_ms", "deadline_ms", "error_type")]
+        records = [to_history_record(each, 1) for each in ended]
+        Spiller(tmp_path).spill_now(state, 1 << 30)
+        invariants.check_invariants(state)
+        letters = [*state.tables.dead.records()]
+        shown = [views.job(state, each) for each in state.tables.dead]
+        run(state, 6_000, c.RetryJobs([2, 3]), c.PurgeDead([4]))
+        outcomes.append((limits, records, letters, shown, state.digest, [*snapshot.dump(state)]))
+    assert outcomes[0] == outcomes[1] and len(outcomes[0][1]) == 67
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_letters_in_pages_are_found_in_any_order(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    monkeypatch.setattr(dead_letter_table, "PAGE_SIZE", 16)
+    rng, spiller, state, plain = random.Random(seed), Spiller(tmp_path), State(), State()
+    groups = [group(25, "a"), group(25, "b", expires_at_ms=1_005), group(25, "a")]
+    for each in (state, plain):
+        run(each, 1_000, c.RaiseLevel(HIGHEST_LEVEL), WORKER, c.SubmitJobs(groups))
+    for now_ms in range(1_001, 1_013):
+        run(state, now_ms)
+        run(plain, now_ms)
+        live, dead = sorted(plain.tables.jobs), [*plain.tables.dead]
+        failing = rng.sample(live, min(len(live), 9))
+        leaving = rng.sample(dead, len(dead) // 4)
+        for each in (state, plain):
+            fail(each, now_ms, failing)
+            run(each, now_ms, c.RetryJobs(leaving[::2]), c.PurgeDead(leaving[1::2]))
+        spiller.spill_now(state, 1 << 30)
+        table, expected = state.tables.dead, sorted({*dead, *failing} - {*leaving})
+        table.check()
+        assert [*table] == [each for each in range(80) if each in table] == expected
+        assert [*table.ids_below(40)] == [each for each in expected if each < 40][::-1]
+        assert [*table.ids_in("b")] == [each for each in expected if 25 < each <= 50]
+        assert [*snapshot.dump(state)] == [*snapshot.dump(plain)]
