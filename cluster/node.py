@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Self
 
@@ -43,8 +44,8 @@ from cluster.actors.schedules.replanner import Replanner
 from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.services_for_api import CellHooks, Services
 from cluster.actors.storage.account import StorageAccount
-from cluster.actors.storage.item_result_eviction import ItemResultEvictor
 from cluster.actors.storage.room_gate import RoomGate
+from cluster.actors.storage.space_duties import GrowthThrottle, ItemResultEvictor
 from cluster.actors.supervisor import Supervisor
 from cluster.actors.time.clock_skew_monitor import ClockSkewMonitor
 from cluster.actors.time.time_corrector import TimeCorrector
@@ -161,7 +162,7 @@ class Node:
         self.budgets = budgets_of(settings)
         self._open_history()
         support = self._level_file.support(settings.feature_level_max)
-        config = self._consensus_config(support)
+        config = replace(self._consensus_config(support), disk_account=self.budgets)
         self.raft = self.make_raft(config, clock, settings.advertise_http, support=support)
         self.raft.spiller.set_budget(self.budgets.cold_memory_bytes)
         self.raft.on_level(self._on_level)
@@ -349,6 +350,9 @@ class Node:
                 MissingStepMonitor(raft, proposer, clock, settings, registry.code_fit),
                 ApplicationKeeper(raft, lambda: self.services),
                 ItemResultEvictor(raft, proposer, clock, self.vitals),
+                GrowthThrottle(
+                    raft, proposer, ready, self.dispatcher.wake, self.vitals, self.account
+                ),
                 self.upgrades,
                 *build_alert_actors(
                     settings, raft, proposer, clock, registry, self.polls, ready, self.history

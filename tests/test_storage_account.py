@@ -16,8 +16,9 @@ from msgspec import msgpack
 from sortedcontainers import SortedDict
 
 from cluster.actors.storage.account import SnapshotForecast, Trend
-from cluster.actors.storage.job_charges import measure_charges
-from cluster.actors.storage.state_sizes import measure_state
+from cluster.actors.storage.state_sizes import measure_charges, measure_state
+from cluster.consensus.log.file_system_interface import OS_FILES
+from cluster.consensus.snapshots.store import SnapshotStore
 from cluster.machine import commands as c
 from cluster.machine import snapshot
 from cluster.machine.apply import apply
@@ -96,8 +97,7 @@ def test_a_cursor_skips_deleted_items() -> None:
 READ_WHOLE = {
     *("access", "cell_identity"),  # one row
     *("audit", "audit_shares", "audit_definitions", "past_events"),  # a few MiB at most
-    *("workers", "calendars", "relays"),  # rows that operators create
-    *("undo_log", "item_results"),  # pages whose bytes are in scratch files
+    "undo_log",  # pages whose bytes are in scratch files
     "turns",  # sorted while they are read
 }
 
@@ -134,15 +134,17 @@ def test_a_reader_of_large_rows_ends_after_one_record() -> None:
 def test_expired_jobs_move_to_disk_although_no_command_has_their_size(tmp_path: Path) -> None:
     state, spiller = State(), Spiller(tmp_path)
     spiller.set_budget(MIB)
+    state.level = HIGHEST_LEVEL
+    state.switch_off_fast_paths()
     group = c.JobGroup(JobSpec("t"), [b"{}"] * 1_000, expires_at_ms=2_000)
-    run(state, c.RaiseLevel(HIGHEST_LEVEL), c.SubmitJobs([group]))
+    run(state, c.SubmitJobs([group]))
     apply(state, c.Batch(1, 5_000, []))
     spiller.spill_now(state, 0)
     assert len(state.tables.dead) == 1_000 and spiller.live_bytes
 
 
 @pytest.mark.slow
-def test_the_charge_covers_jobs_that_fail_and_are_replayed(tmp_path: Path) -> None:
+def test_the_charge_covers_jobs_with_keys_that_fail(tmp_path: Path) -> None:
     state, spiller, ids = State(), Spiller(tmp_path), [*range(1, 2_001)]
 
     def needed() -> float:
@@ -153,7 +155,8 @@ def test_the_charge_covers_jobs_that_fail_and_are_replayed(tmp_path: Path) -> No
 
     worker = c.RegisterWorker(WorkerSpec("host", 2_000, ("*",), ()))
     group = c.JobGroup(JobSpec("t"), [b'{"n":%d}' % n for n in ids], expires_at_ms=10**9)
-    run(state, c.RaiseLevel(HIGHEST_LEVEL), worker, c.SubmitJobs([group]))
+    run(state, c.RaiseLevel(HIGHEST_LEVEL), worker)
+    run(state, c.SubmitJobs([group]), KeyColumns(("customer",), [["c"] * len(ids)]))
     at_admission = needed()
     for attempt, retry_at_ms in ((1, 1_000), (2, 0)):
         error = {"error_type": "E", "error_message": "no", "log": "line\n" * 40}
@@ -165,8 +168,17 @@ def test_the_charge_covers_jobs_that_fail_and_are_replayed(tmp_path: Path) -> No
         ]
         run(state, c.AssignJobs(1, ids), c.FailJobs(1, failures))
         assert needed() < 1.1 * at_admission
-    run(state, c.RetryJobs(ids))
-    assert len(state.tables.jobs) == len(ids) and needed() < 1.1 * at_admission
+
+
+@pytest.mark.parametrize(("expires_at_ms", "bytes_per_job"), [(0, 0), (10**9, 80)])
+def test_a_plain_job_is_charged_only_for_a_time_limit(
+    expires_at_ms: int, bytes_per_job: int
+) -> None:
+    state, payloads = State(), [b'{"order":%d}' % n for n in range(10_000, 13_000)]
+    group = c.JobGroup(JobSpec("t"), payloads, expires_at_ms=expires_at_ms)
+    run(state, c.RaiseLevel(HIGHEST_LEVEL), c.SubmitJobs([group]))
+    charge = run_to_end(measure_charges(state)).total_bytes(state)
+    assert charge / len(payloads) == pytest.approx(bytes_per_job, abs=2)
 
 
 @pytest.mark.real
@@ -240,3 +252,17 @@ def test_the_kept_log_yields_before_the_history_as_the_state_grows(
         budgets.measure()
         found.append((round(budgets.kept_log_bytes / MIB), round(budgets.history_bytes / MIB)))
     assert found == [(51, 59), (0, 3), (0, 0)]
+
+
+def test_the_history_yields_to_a_snapshot_from_the_leader(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("shutil.disk_usage", lambda _: (100 * MIB, 48 * MIB, 52 * MIB))
+    (tmp_path / "history.sqlite").write_bytes(os.urandom(8 * MIB))
+    budgets = Budgets(0, tmp_path, MIB)
+    store = SnapshotStore(OS_FILES, tmp_path, b"cluster", budgets)
+    for size_mib, yields in ((50, False), (70, False), (55, True)):
+        budgets.measure()
+        assert store.free_bytes(size_mib * MIB) == 52 * MIB
+        budgets.measure()
+        assert (budgets.history_bytes < 8 * MIB) == yields

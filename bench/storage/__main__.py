@@ -7,7 +7,6 @@ formula. Memory includes the forks that write snapshots. The full size needs 10 
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import shlex
 import sys
@@ -18,6 +17,7 @@ from pathlib import Path
 from bench.harness import QUIET
 from chaos.live.processes import LocalCluster, loopback_places
 
+from .arguments import parser_for
 from .loads import LOADS, Refused, Run
 
 
@@ -44,23 +44,17 @@ async def run_load(
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("loads", nargs="*", help=f"default: {' '.join(LOADS)}")
+    parser = parser_for(__doc__, LOADS)
     parser.add_argument("--scale", type=float, default=1.0, help="the part of the full size")
     parser.add_argument("--nodes", type=int, default=1, help="every node holds the whole state")
-    parser.add_argument("--folder", type=Path, help="for the data; must be on a disk, not a tmpfs")
     parser.add_argument(
         "--prefix",
         default="",
         help="a command that executes a node in a cgroup of {mb} MiB, instead of --memory-limit-mb",
     )
     args = parser.parse_args()
-    if unknown := {*args.loads} - {*LOADS}:
-        parser.error(f"unknown load {min(unknown)!r}: choose from {', '.join(LOADS)}")
     misses = []
-    for name in args.loads or LOADS:
+    for name in args.names:
         with tempfile.TemporaryDirectory(prefix="quorate-storage-", dir=args.folder) as folder:
             misses += asyncio.run(run_load(name, Path(folder), args.scale, args.nodes, args.prefix))
     return 1 if misses else 0

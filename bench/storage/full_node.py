@@ -9,7 +9,6 @@ The kernel must kill nothing. Once the state is gone, the node must accept work 
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import sys
 import tempfile
@@ -22,6 +21,7 @@ from typing import Any, NamedTuple
 from chaos.live.processes import LocalCluster, loopback_places
 from chaos.live.testbed import MemoryCgroup, NotPossibleError, ext4_volume
 
+from .arguments import parser_for
 from .failing_worker import report_jobs, short_failure
 from .loads import Refused, Run
 from .sizing import MIB
@@ -34,9 +34,11 @@ BATCH = 1_000
 PHASE_S = 600.0
 NO_ROOM = ("memory_full", "disk_full")
 QUEUE = {"name": "order", "queue": "failing"}
-JOB = QUEUE | {"max_retries": 1, "retry": {"strategy": "fixed", "base_seconds": 10}}
+JOB = QUEUE | {"max_retries": 1, "retry": {"strategy": "fixed", "base_seconds": 2}}
 NOT_DUE = {"delay_seconds": 3_600}
+EXPIRING = {"queue_timeout_seconds": 20}
 TTL_S = 60
+FAILING_PLAIN_JOBS = 50_000
 
 Request = tuple[str, str, object]
 
@@ -48,7 +50,7 @@ class Filler(NamedTuple):
         kinds: The lines of the account that grow.
         request: Returns the request with this number.
         requests_max: The node must refuse one of this many requests, unless `is_bounded`.
-        is_bounded: The kind has a limit of its own, at which it evicts or refuses rows.
+        is_bounded: The node need not refuse a request, usually because the kind has its own limit.
         removal: Returns the request that removes what `request` has added, if no job ends that.
     """
 
@@ -66,6 +68,14 @@ def _batches(options_of: Callable[[int], dict[str, Any]]) -> Callable[[int], Req
         return "POST", "/v1/jobs/batch", jobs
 
     return request
+
+
+def _plain_job(number: int) -> dict[str, Any]:
+    """Return a job's options. Failing millions of jobs would take half an hour, so most of them
+    only fill the node, with the largest payload that stays in memory."""
+    if number < FAILING_PLAIN_JOBS:
+        return {}
+    return NOT_DUE | {"queue": "default", "payload": f"{number:060}"}
 
 
 def _schedule(number: int) -> Request:
@@ -106,13 +116,19 @@ def _function(number: int) -> Request:
     return "POST", "/v1/jobs/batch", [job] * 50
 
 
+def _completion(job_id: int, attempt: int, *_: object) -> tuple[int, int]:
+    return job_id, attempt
+
+
 def _deletion(request: Callable[[int], Request]) -> Callable[[int], Request]:
     return lambda number: ("DELETE", request(number)[1], None)
 
 
 FILLERS = {
-    "plain_jobs": Filler(("jobs", "dead_letters", "undo"), _batches(lambda n: {}), 500),
-    "expiring_jobs": Filler(("timers",), _batches(lambda n: {"queue_timeout_seconds": 20}), 500),
+    "plain_jobs": Filler(("jobs", "undo"), _batches(_plain_job), 3_000),
+    # These fit while they wait, and would not fit if they all had rows.
+    "failing_jobs": Filler(("dead_letters",), _batches(lambda n: {}), 250, is_bounded=True),
+    "expiring_jobs": Filler(("timers",), _batches(lambda n: EXPIRING), 250, is_bounded=True),
     "tagged_jobs": Filler(("jobs",), _batches(lambda n: {"tags": [f"order-{n}"]}), 500),
     "keys": Filler(("keys",), _batches(lambda n: {"unique_key": text(n, 40)}), 500),
     "schedules": Filler(("schedules",), _schedule, 10_000, removal=_deletion(_schedule)),
@@ -155,8 +171,8 @@ class FullNode(Run):
         await self.account()
         await self.backup("?history=true")
         self.survived("failed, with backups")
-        await self._repeat("/v1/dlq/replay", {"all": True})
-        self.survived("replayed")
+        await self._replay()
+        self.survived("replayed as far as they fit")
         await self.restart()
         await self.backup("?history=true")
         self.survived("restarted, with a backup")
@@ -236,7 +252,7 @@ class FullNode(Run):
 
     async def _complete_ready(self) -> None:
         done = self._until_none("ready", "retrying", "running")
-        await self._while_reporting("done", lambda job_id, attempt, *_: (job_id, attempt), done)
+        await self._while_reporting("done", _completion, done)
 
     async def _repeat(self, path: str, body: object) -> None:
         """Repeat a bulk request for as long as it says that there are more."""
@@ -245,11 +261,24 @@ class FullNode(Run):
                 return
         self.check(False, f"{path} still has more")
 
+    async def _replay(self) -> bool:
+        """Replay dead letters until the node is full, and return whether none is left."""
+        try:
+            await self._repeat("/v1/dlq/replay", {"all": True})
+        except Refused as refusal:
+            if not str(refusal).startswith(NO_ROOM):
+                raise
+            return False
+        return True
+
     async def _remove_all(self, filler: Filler, accepted: Sequence[int]) -> None:
         await self._complete_ready()
         for queue in ("failing", "default"):
             if await self._count(queue, "scheduled", "ready", "retrying"):
                 await self._repeat(f"/v1/queues/{queue}/purge", {})
+        replayed = self.cluster.until(self._replay, "all dead letters to be replayed", PHASE_S)
+        await self._while_reporting("done", _completion, replayed)
+        await self._complete_ready()
         if filler.removal is not None:
             for number in accepted:
                 await self.send(*filler.removal(number))
@@ -283,16 +312,11 @@ async def fill_in_turn(names: Sequence[str], folder: Path) -> list[str]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("fillers", nargs="*", help=f"default: {' '.join(FILLERS)}")
-    names = parser.parse_args().fillers or [*FILLERS]
-    if unknown := {*names} - {*FILLERS}:
-        parser.error(f"unknown filler {min(unknown)!r}: choose from {', '.join(FILLERS)}")
-    with tempfile.TemporaryDirectory(prefix="quorate-full-") as folder:
+    parser = parser_for(__doc__, FILLERS)
+    args = parser.parse_args()
+    with tempfile.TemporaryDirectory(prefix="quorate-full-", dir=args.folder) as folder:
         try:
-            return 1 if asyncio.run(fill_in_turn(names, Path(folder))) else 0
+            return 1 if asyncio.run(fill_in_turn(args.names, Path(folder))) else 0
         except NotPossibleError as error:
             parser.error(str(error))
 

@@ -25,7 +25,8 @@ BATCH = 500
 TIMEOUT_S = 3_600.0
 TOLERANCE = 0.2
 COMPRESSED_BYTES = tasks.PAYLOAD_BYTES * 3 / 4  # A payload is random bytes in Base64.
-TRANSIENT = {"too_busy", "overloaded", "no_quorum", "no_leader", "outcome_unknown"}
+TRANSIENT = {"too_busy", "overloaded", "no_quorum", "no_leader", "outcome_unknown", "not_ready"}
+ATTEMPTS_MAX = 60
 
 
 class Refused(Exception):
@@ -68,7 +69,7 @@ class Run:
     async def send(self, method: str, path: str, body: object, key: str = "") -> Any:
         headers = {"Content-Type": "application/json"} | ({"Idempotency-Key": key} if key else {})
         data = None if body is None else msgspec.json.encode(body)
-        for _ in range(60):
+        for _ in range(ATTEMPTS_MAX):
             status, answer = await self.cluster.request(
                 method, path, data=data, headers=headers, timeout_s=TIMEOUT_S
             )
@@ -93,13 +94,17 @@ class Run:
 
     async def backup(self, query: str = "") -> int:
         """Download a backup, which takes a snapshot, and return its size."""
-        async with (
-            aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(TIMEOUT_S)) as session,
-            session.post(f"{self.cluster.nodes[0].url}/v1/cluster/backup{query}") as response,
-        ):
-            if not response.ok:
-                raise Refused(f"backup_failed: {await response.text()}")
-            return sum([len(chunk) async for chunk in response.content.iter_any()])
+        url = f"{self.cluster.nodes[0].url}/v1/cluster/backup{query}"
+        async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(TIMEOUT_S)) as session:
+            for _ in range(ATTEMPTS_MAX):
+                async with session.post(url) as response:
+                    if response.ok:
+                        return sum([len(chunk) async for chunk in response.content.iter_any()])
+                    problem = await response.json(content_type=None)
+                if problem["code"] not in TRANSIENT:
+                    break
+                await asyncio.sleep(1)
+        raise Refused(f"backup_failed: {problem['detail']}")
 
     async def restart(self) -> None:
         await self.cluster.kill_all_nodes()

@@ -59,7 +59,6 @@ PATHS: dict[str, dict[str, Probe]] = {
         "complete rows": (bulk_fast_paths, "_complete_rows", bool),
         "cancel blocks": (bulk_fast_paths.cancel, "attempt", bool),
         "cancel rows": (bulk_fast_paths.cancel_rows, "attempt", bool),
-        "expire blocks": (bulk_fast_paths.expire, "attempt", bool),
         "restore blocks": (bulk_fast_paths.restore, "attempt", bool),
         "restore rows": (bulk_fast_paths.restore_rows, "attempt", bool),
     },

@@ -27,7 +27,7 @@ def different_budgets() -> Iterator[None]:
 
     with (
         patch.object(spilling.Spiller, "set_budget", set_next),
-        patch.multiple(spilled_values, VALUE_BYTES_MIN=1, TEXT_CHARACTERS_MIN=1),
+        patch.object(spilled_values, "VALUE_BYTES_MIN", 1),
         patch.multiple(spilling, VALUE_BYTES_MIN=1, GARBAGE_BYTES_MIN=1 << 60),
         patch.object(description_and_metadata, "GROUP_BYTES_MIN", 1),
         patch.object(cold_fields, "BLOCK_BYTES_PER_JOB_MIN", 0),

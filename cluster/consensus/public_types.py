@@ -201,6 +201,20 @@ class TlsFiles:
     key: Path
 
 
+class DiskAccount(Protocol):
+    """The node's account of its volume. Any thread may use it."""
+
+    @property
+    def kept_log_bytes(self) -> int:
+        """The size that the archive of the log may have."""
+
+    def free_bytes(self) -> int:
+        """Return how much can be written now. Raises OSError."""
+
+    def make_room_for_snapshot(self, size: int) -> None:
+        """Have finished work give up its space, because a snapshot of this size did not fit."""
+
+
 @dataclass(frozen=True)
 class ConsensusConfig:
     """The configuration of one Raft node. Times are in milliseconds and sizes in bytes, unless a
@@ -241,6 +255,7 @@ class ConsensusConfig:
     trailing_bytes: int = 32 * MIB
     past_bytes: int = 0  # How much old log and snapshots to archive for log replay.
     past_age_s: float = 0.0
+    disk_account: DiskAccount | None = None  # None if nothing else shares the data folder.
     disabled_guards: frozenset[str] = frozenset()  # names from guards.GUARDS; only for tests
     on_fatal: Callable[[str], None] = exit_process
 

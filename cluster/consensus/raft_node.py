@@ -254,7 +254,7 @@ class Consensus:
         config, folder, cluster_id = self._config, self._folder, identity.cluster
         assert folder is not None and self._mesh is not None
         storage, guards = self._host.storage, SafetyGuards(config.disabled_guards)
-        store = SnapshotStore(storage, folder.snapshots, cluster_id)
+        store = SnapshotStore(storage, folder.snapshots, cluster_id, config.disk_account)
 
         def read() -> tuple[RecoveredLog, SnapshotFile | None]:
             # The state is not loaded yet, but a large snapshot implies a long journal.
@@ -284,9 +284,14 @@ class Consensus:
         members = store.members(snapshot) if snapshot is not None else identity.first
         journal = self._journal = Journal(recovered, applied_index, guards)
         files = SegmentFiles(
-            storage, folder.journal, cluster_id, recovered, config.segment_bytes,
+            storage,
+            folder.journal,
+            cluster_id,
+            recovered,
+            config.segment_bytes,
             fsync=config.fsync and guards.on("b1_fsync"),
-        )  # fmt: skip
+            account=config.disk_account,
+        )
         files.get_commit_index = journal.durable_commit_index
         files.archive = store.archive = open_archive(config)
         await self._host.offload(

@@ -6,7 +6,7 @@ This module has their row, commands, table and views. `cluster.policy` interpret
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import TYPE_CHECKING
 
@@ -19,6 +19,7 @@ from cluster.machine.base.feature_levels import BASE_LEVEL
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Count
+from cluster.machine.base.snapshot_record_splitting import DictRecords, SortedKeyPages
 from cluster.machine.command_results import DONE, Rejected, Result
 
 if TYPE_CHECKING:
@@ -104,10 +105,16 @@ class Calendars(SortedDict):  # type: ignore[misc]  # which has no types
             other_name: days for other_name, days in self.days.items() if other_name != name
         }
 
+    def records_in_parts(self) -> DictRecords:
+        return DictRecords(SortedKeyPages(self), self._records_of)
+
     def records(self) -> Iterator[list[CalendarEntry]]:
+        return self._records_of(self)
+
+    def _records_of(self, names: Iterable[str]) -> Iterator[list[CalendarEntry]]:
         """Yield one snapshot record per calendar, because each may have thousands of labelled
         days."""
-        for row in self.values():
+        for row in map(self.__getitem__, names):
             yield [
                 CalendarEntry(
                     row.name, row.days.tolist(), row.labels, row.description, row.source,

@@ -28,6 +28,7 @@ SPARE_JOURNAL_BYTES = 32 * MIB  # The journal is allocated and deleted in whole 
 MARGIN_DIVISOR = 20  # This part of the volume absorbs the writes between two measurements.
 MARGIN_BYTES_MAX = 1024 * MIB
 SWING_DECAY_BYTES = MIB // 4  # per measurement
+REFUSED_SNAPSHOT_MEASUREMENTS = 600  # long enough to prune the history and receive the snapshot
 # The state needs three snapshots and the journal between them. An interval is half a snapshot.
 STATE_COPIES = SNAPSHOTS_AT_PEAK - 1 + JOURNAL_INTERVALS_AT_PEAK / 2
 SPILLED_LOG_COPIES = 0.75  # One interval of the leader's log can be in scratch files too.
@@ -68,7 +69,7 @@ class DiskUse:
 
 
 class Budgets:
-    """The byte budgets of one node. Any thread may read them, and reading does no I/O.
+    """The byte budgets of one node. Any thread may read them, and its properties do no I/O.
 
     The disk budgets follow the last call of `measure`, and are `UNLIMITED` before the first.
     """
@@ -93,6 +94,8 @@ class Budgets:
         self._folder = folder
         self._snapshot_journal_bytes = snapshot_journal_bytes
         self._free_share = free_share
+        self._refused_snapshot_bytes = 0  # It counts for the next measurements.
+        self._refused_snapshot_measurements = 0
 
     @property
     def cold_memory_bytes(self) -> int:
@@ -158,6 +161,21 @@ class Budgets:
         the fork's readers, and for the pages that requests and heartbeats still change."""
         return 2 * (min(FORK_BYTES, self.memory_limit // FORK_DIVISOR) + self.copy_bytes)
 
+    def free_bytes(self) -> int:
+        """Return the free space of this moment, for the journal and the snapshots. They come first,
+        so they may use all of it. This blocks, and raises OSError."""
+        if self._folder is None:
+            return UNLIMITED
+        _, _, free = shutil.disk_usage(self._folder)
+        return free
+
+    def make_room_for_snapshot(self, size: int) -> None:
+        """Reserve space for a snapshot that is larger than expected, such as one from the leader.
+        The history yields only if that lets the snapshot fit."""
+        if size <= self.disk.free + self.disk.history + self.disk.kept_log:
+            self._refused_snapshot_bytes = size
+            self._refused_snapshot_measurements = REFUSED_SNAPSHOT_MEASUREMENTS
+
     def measure(self) -> DiskUse:
         """Measure the data folder and its volume. This blocks, so call it in a thread."""
         if self._folder is not None:
@@ -170,6 +188,9 @@ class Budgets:
         journal, snapshots = sum(_sizes(folder / "journal")), _sizes(folder / "snapshots")
         scratch = self.scratch_bytes()
         snapshot = max([self.next_snapshot_bytes, *snapshots])
+        if self._refused_snapshot_measurements:
+            self._refused_snapshot_measurements -= 1
+            snapshot = max(snapshot, self._refused_snapshot_bytes)
         interval = max(self._snapshot_journal_bytes, snapshot // 2)
         reserve = (
             max(SNAPSHOTS_AT_PEAK * snapshot - sum(snapshots), snapshot)

@@ -12,7 +12,7 @@ from machine_workflows import WORKER, raised, run, tell
 from msgspec import json
 from workflow_model import plans
 
-from cluster.actors.storage.item_result_eviction import READ_MS, runs_to_evict
+from cluster.actors.storage.space_duties import READ_MS, runs_to_evict
 from cluster.actors.storage.state_sizes import measure_state
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot

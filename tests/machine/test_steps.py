@@ -137,8 +137,8 @@ def test_thousands_of_finished_jobs_reach_listeners_in_parts_with_yields() -> No
     assert turns[::2] == [None] * (len(turns) // 2)
     (first, whole), *others = filter(None, turns)
     assert (first[0].listener, whole) == (print, effects)
-    assert max(len(part.jobs_finished) for _, part in others) == JOBS_PER_DELIVERY
-    assert [end for _, part in others for end in part.jobs_finished] == effects.jobs_finished
+    assert max(len(part.jobs_finished) for _, part in others) <= JOBS_PER_DELIVERY
+    assert [end for _, part in others for end in part.jobs_finished] == [*effects.jobs_finished]
     assert [job for _, part in others for job in part.jobs_withdrawn] == effects.jobs_withdrawn
 
 

@@ -14,6 +14,7 @@ from cluster.actors.time_slicing import TimeSlicer
 from cluster.clock import Clock
 from cluster.machine.base.resource_type import StorageKind
 from cluster.machine.base.yielding_generators import Yielding
+from cluster.machine.jobs.storage.memory_per_queue import JOB_BYTES
 from cluster.projections.metrics import Metrics
 from cluster.raft_state import RaftState
 from cluster.state_memory.bounded_copying import ForkBrake
@@ -22,8 +23,7 @@ from cluster.vitals.budgets import MIB
 from cluster.vitals.vitals import REFUSE_SHARE, WARN_SHARE
 from quorate.wire.cluster import SpaceView, StorageView
 
-from .job_charges import JOB_BYTES, JobCharges, measure_charges
-from .state_sizes import StateSizes, measure_state
+from .state_sizes import JobCharges, StateSizes, measure_charges, measure_state
 
 T = TypeVar("T")
 
@@ -122,6 +122,7 @@ class StorageAccount(Actor):
         self.is_making_room = False  # A snapshot must free disk space before more jobs fit.
         self.state_memory = 0
         self.unapplied_jobs = 0  # They are admitted, and wait for their log entry.
+        self.stopped_queues: set[str] = set()  # They start no new jobs: see `GrowthThrottle`.
         self.other_memory: dict[str, Callable[[], int]] = {}  # by kind, outside of the state
         self.disk_share = 0.0  # At 1, the volume has no room for a larger state.
         self._step_disk_share = 0.0
@@ -138,7 +139,8 @@ class StorageAccount(Actor):
         self.is_making_room = disk.free < disk.reserve and bool(self._raft_figure("making_room"))
         is_urgent = abs(disk.free - self._free_when_measured) > disk.volume * URGENT_SHARE
         memory = self._vitals.memory
-        has_grown = 0 < memory.limit * URGENT_MEMORY_SHARE < memory.used - self._used_when_measured
+        growth = memory.used + memory.charged - self._used_when_measured
+        has_grown = 0 < memory.limit * URGENT_MEMORY_SHARE < growth
         is_due = is_urgent or has_grown or now_ms >= self._due_ms
         if is_due and self._position() != self._measured_at:
             await self.measure()
@@ -156,10 +158,11 @@ class StorageAccount(Actor):
     async def measure(self) -> None:
         self._measured_at = self._position()
         self._free_when_measured = self._budgets.disk.free
-        self._used_when_measured = self._vitals.memory.used
+        used = self._vitals.memory.used
         slicer = TimeSlicer(self._clock)
         self._sizes = await self._sample(slicer, measure_state(self._raft.state))
-        self._charges = await self._sample(slicer, measure_charges(self._raft.state))
+        if self._vitals.memory.limit:
+            self._charges = await self._sample(slicer, measure_charges(self._raft.state))
         self._sizes.correct_scratch(self._raft.spiller.live_bytes)
         sizes = self._sizes.by_kind.values()
         self.state_memory = round(sum(size.memory for size in sizes))
@@ -179,6 +182,7 @@ class StorageAccount(Actor):
         self._update_reusable()
         self.update_charge()
         self._update_disk_share()
+        self._used_when_measured = used + self._vitals.memory.charged
         is_short = self._vitals.memory.is_warned or self.disk_share >= WARN_SHARE
         pause_ms = 0 if is_short else min(slicer.worked_ms * IDLE_FACTOR, PAUSE_MS_MAX)
         self._due_ms = self._clock.monotonic_ms() + max(pause_ms, PAUSE_MS_MIN)
@@ -347,6 +351,12 @@ class StorageAccount(Actor):
 
     def warnings(self) -> list[str]:
         warnings = [self.describe_disk()] if self.disk_share >= WARN_SHARE else []
+        if self.stopped_queues:
+            warnings.append(
+                f"the memory is full, so {len(self.stopped_queues):,} of the queues start no new "
+                "jobs until fewer of their jobs wait for a retry; fix what makes those jobs fail, "
+                "cancel them, or add memory"
+            )
         for name, space in self._spaces().items():
             if 0 < (seconds := space.full_in_seconds or 0) < WARN_AHEAD_S:
                 holders = self.memory_holders() if name == "memory" else f": {self.describe_disk()}"

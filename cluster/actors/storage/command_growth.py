@@ -46,6 +46,10 @@ def _single_jobs(command: Any) -> Mapping[str, int]:
     return Counter(command.options[place].spec.queue for place in command.places)
 
 
+def _replayed_jobs(command: Any) -> Mapping[str, int]:
+    return {"": len(command.job_ids)}  # The command does not name their queues.
+
+
 def _jobs_of_steps(command: Any) -> Mapping[str, int]:
     return Counter(plan.spec.queue for plan in command.steps if plan.has_job)
 
@@ -156,8 +160,8 @@ GROWTH: dict[str, Growth | str] = {
     "RerunSteps": Growth("jobs"),
     "RerunWithGraph": Growth("jobs"),
     "ResumeSchedule": NOTHING,
-    "RetryFunctions": Growth("jobs", is_essential=True),
-    "RetryJobs": Growth("jobs", is_essential=True),
+    "RetryFunctions": Growth("jobs", _replayed_jobs, is_essential=True),
+    "RetryJobs": Growth("jobs", _replayed_jobs, is_essential=True),
     "RetryWorkflow": Growth("jobs", is_essential=True),
     "RevokeKey": NOTHING,
     "RotateKey": NOTHING,

@@ -17,7 +17,7 @@ from cluster.clock import Clock
 from cluster.machine import views
 from cluster.machine.commands import Command
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import RECEIPT_PREFIX
-from cluster.machine.jobs.storage.memory_per_queue import ROW_BYTES, bytes_per_queue
+from cluster.machine.jobs.storage.memory_per_queue import JOB_BYTES, ROW_BYTES, bytes_per_queue
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
 from cluster.vitals import Vitals
@@ -25,7 +25,6 @@ from cluster.vitals.vitals import HARD_LIMIT_SHARE, WARN_SHARE
 
 from .account import StorageAccount
 from .command_growth import GROWTH, Growth
-from .job_charges import JOB_BYTES
 
 NEW_JOBS = Growth("jobs")
 DISK_HARD_SHARE = 1.25  # Small queues may use the space that a node gains by keeping one snapshot.
@@ -53,6 +52,7 @@ class RoomGate:
         self._account = account
         self._clock = clock
         self._backlogs = QueueMemoryEstimate()
+        self._uncharged_jobs = 0  # admitted since the charge was last updated here
 
     @property
     def is_short(self) -> bool:
@@ -83,13 +83,17 @@ class RoomGate:
     def note_queued(self, jobs: int) -> None:
         """Charge for admitted jobs until `note_settled`, because the state does not have them."""
         self._account.unapplied_jobs += jobs
-        self._account.update_charge()
+        self._uncharged_jobs += jobs
+        if self._memory.is_warned or self._uncharged_jobs > FEW_JOBS:
+            self._uncharged_jobs = 0
+            self._account.update_charge()
 
     def note_settled(self, jobs: int, size: int) -> None:
         """Note that commands were applied or dropped. `size` is that of their log entry."""
         self._account.unapplied_jobs -= jobs
-        if self._memory.limit:
+        if self._memory.is_warned:
             self._account.update_charge()
+        if self._memory.limit:
             self._vitals.note_growth(size)
 
     def refusal(
@@ -103,8 +107,9 @@ class RoomGate:
             return Overloaded(text)
         large_queue = "" if is_awaited else self._large_queue(jobs_by_queue)
         is_large_kind = growth.kind != "jobs" and account.share_of(growth.kind) >= LARGE_KIND_SHARE
-        is_large = is_large_kind or bool(large_queue)
         jobs = sum(jobs_by_queue.values())
+        is_bulk_replay = growth.is_essential and jobs > FEW_JOBS
+        is_large = is_large_kind or bool(large_queue) or is_bulk_replay
         needed = 0 if growth.is_essential else memory.demand + jobs * JOB_BYTES
         is_critical = memory.is_critical or 0 < HARD_LIMIT_SHARE * memory.limit <= needed
         # Small queues would fill the volume with a history that drops nothing.

@@ -1,4 +1,4 @@
-"""Estimates the bytes of the replicated state by kind."""
+"""Estimates the bytes of the replicated state by kind, and how much accepted work may add."""
 
 from __future__ import annotations
 
@@ -6,11 +6,15 @@ from typing import NamedTuple, get_args
 
 from cluster.machine.base.resource_type import StorageKind
 from cluster.machine.base.yielding_generators import Yielding
+from cluster.machine.jobs.storage.memory_per_queue import JOB_BYTES, JobCounts, possible_growth
 from cluster.machine.resource_types import RESOURCE_TYPES
 from cluster.machine.snapshot import is_read_in_parts
 from cluster.machine.state import State
+from cluster.machine.workflows.table import WAITING, Workflow
 
-from .object_sizes import Size, SizeEstimator
+from .object_sizes import Size, SizeEstimator, sample_of
+
+WORKFLOWS_SAMPLED = 200
 
 # The attributes of `Tables` that are not tables of a resource type.
 CORE_TABLES: dict[StorageKind, tuple[str, ...]] = {
@@ -54,3 +58,40 @@ def measure_state(state: State) -> Yielding[StateSizes]:
         if id(part) in whole:
             copied_whole = max(copied_whole, size.memory)
     return StateSizes(by_kind, round(copied_whole))
+
+
+class JobCharges(NamedTuple):
+    """The memory that accepted jobs may still need, and which the node therefore keeps free.
+
+    Nothing can refuse a failure or an expiry. A plain job needs almost no charge, because a dead
+    letter is as small as a waiting job, and `GrowthThrottle` limits how many wait for a retry.
+    Payloads and tracebacks are not part of the charge, because they move to scratch files.
+    """
+
+    sampled_bytes: int = 0
+    counts: JobCounts = JobCounts()  # at the time of the sample
+    future_jobs_per_workflow: float = 0.0
+
+    def total_bytes(self, state: State) -> int:
+        then, now = self.counts, JobCounts.of(state.tables)
+        left = min((now.in_blocks + now.others) / max(then.in_blocks + then.others, 1), 1)
+        future_jobs = self.future_jobs_per_workflow * len(state.tables.workflows.by_id)
+        return round(left * self.sampled_bytes + future_jobs * JOB_BYTES) + now.growth_since(then)
+
+
+def measure_charges(state: State) -> Yielding[JobCharges]:
+    counts = JobCounts.of(state.tables)
+    sampled_bytes = yield from possible_growth(state)
+    workflows = state.tables.workflows.by_id
+    count = min(len(workflows), WORKFLOWS_SAMPLED)
+    future_jobs = 0
+    for each in sample_of(workflows, count):
+        if isinstance(each, Workflow) and not each.ended_ms:  # The sample has the ids too.
+            future_jobs += _future_jobs(each)
+            yield
+    return JobCharges(sampled_bytes, counts, future_jobs / max(count, 1))
+
+
+def _future_jobs(flow: Workflow) -> int:
+    """Count the steps and the known items of a workflow that have no job yet."""
+    return sum([(step.state == WAITING) + step.unstarted_items for step in flow.steps])

@@ -11,7 +11,7 @@ from typing import Annotated, Any, NamedTuple, cast
 from aiohttp import web
 from msgspec import Meta
 
-from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
+from cluster.actors.errors import NoRoom, NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals.audit_context import single_audit_entry
 from cluster.actors.proposals.submission_merging import is_mergeable
 from cluster.actors.services_for_api import Services
@@ -192,9 +192,12 @@ async def propose_in_parts(
             began_ms = services.clock.monotonic_ms()
             try:
                 result = await propose(services, part)
-            except (NotLeader, Overloaded, ProblemError):
+            except (NotLeader, Overloaded, ProblemError) as error:
                 if not start:
                     raise
+                if isinstance(error, NoRoom):
+                    text = f"only the first {start:,} jobs were handled. As for the rest, {error}"
+                    raise NoRoom(error.code, text, "") from None
                 raise OutcomeUnknown from None  # Earlier parts were already applied.
             record_audit(result.codes)
             codes += result.codes

@@ -18,7 +18,7 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-from cluster.consensus.public_types import ConsensusConfig
+from cluster.consensus.public_types import ConsensusConfig, DiskAccount
 from cluster.consensus.snapshots.file import SNAPSHOT_PATTERN as SNAPSHOT
 from cluster.consensus.snapshots.file import SnapshotFile
 from quorate.wire.disk_sync import sync_file
@@ -86,7 +86,10 @@ class LogArchive:
 
     _lock = threading.Lock()  # Shared, because `shrink_archive` uses an instance of its own.
 
-    def __init__(self, data: Path, bytes_max: int, age_max_s: float) -> None:
+    def __init__(
+        self, data: Path, bytes_max: int, age_max_s: float, account: DiskAccount | None = None
+    ) -> None:
+        self._account = account
         self._folder = data / ARCHIVE_FOLDER
         self._bytes_max = bytes_max
         self._age_max_s = age_max_s
@@ -138,7 +141,7 @@ class LogArchive:
             self.prune()
 
     def prune(self) -> None:
-        """Remove files that exceed the size limit, the age limit or half of the available space."""
+        """Remove files that exceed the size limit, the age limit or the budget in the account."""
         self._checked_at = time.monotonic()
         with self._lock, contextlib.suppress(OSError):
             if self._folder.is_dir():
@@ -147,7 +150,9 @@ class LogArchive:
     def _prune(self) -> None:
         stats = {path: path.stat() for path in self._folder.iterdir()}
         total = sum(each.st_size for each in stats.values())
-        limit = min(self._bytes_max, (shutil.disk_usage(self._folder).free + total) // 2)
+        limit = self._bytes_max
+        if self._account is not None:
+            limit = min(limit, self._account.kept_log_bytes)
 
         def remove(path: Path) -> None:
             nonlocal total
@@ -209,7 +214,9 @@ def shrink_archive(data: Path, bytes_max: int) -> None:
 def open_archive(config: ConsensusConfig) -> LogArchive | None:
     """Return the archive. If archiving is off, delete any existing archive and return None."""
     if config.past_bytes:
-        return LogArchive(config.data_dir, config.past_bytes, config.past_age_s)
+        return LogArchive(
+            config.data_dir, config.past_bytes, config.past_age_s, config.disk_account
+        )
     if (config.data_dir / ARCHIVE_FOLDER).is_dir():
         shutil.rmtree(config.data_dir / ARCHIVE_FOLDER, ignore_errors=True)
     return None

@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Protocol
 
+from cluster.consensus.public_types import DiskAccount
 from quorate.wire.disk_sync import sync_file, sync_file_data
 
 IOV_PARTS_MAX = 512  # below IOV_MAX (1,024) everywhere
@@ -183,6 +184,11 @@ class OsFileSystem:
 
 
 OS_FILES = OsFileSystem()
+
+
+def free_bytes(account: DiskAccount | None, files: FileSystem, folder: Path) -> int:
+    """Return the free space by a node's account. A tool or a test has none, and asks the files."""
+    return files.free_bytes(folder) if account is None else account.free_bytes()
 
 
 def is_disk_full(error: OSError) -> bool:

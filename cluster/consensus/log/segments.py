@@ -13,12 +13,13 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from cluster.consensus.public_types import DiskAccount
 from cluster.consensus.pysyncobj_patches import random_bytes
 
 from . import binary_format
 from .compacted_log_archive import LogArchive
 from .durable_position_file import DurableMark
-from .file_system_interface import FileSystem, OpenMode, is_disk_full
+from .file_system_interface import FileSystem, OpenMode, free_bytes, is_disk_full
 from .recovery import SEGMENT_SUFFIX, SPARE_SEGMENT, RecoveredLog, Segment
 
 
@@ -51,7 +52,9 @@ class SegmentFiles:
         segment_bytes: int,
         *,
         fsync: bool,
+        account: DiskAccount | None = None,
     ) -> None:
+        self._account = account
         self._storage = storage
         self._folder = folder
         self._cluster = cluster
@@ -148,7 +151,10 @@ class SegmentFiles:
         try:
             self._spare = self._storage.open(path, OpenMode.REPLACE)
             is_allocated = self._storage.allocate(self._spare, size)
-            if not is_allocated and self._storage.free_bytes(self._folder) < 2 * size:
+            if (
+                not is_allocated
+                and free_bytes(self._account, self._storage, self._folder) < 2 * size
+            ):
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         except OSError as error:
             self._drop_spare()

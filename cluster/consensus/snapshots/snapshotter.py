@@ -131,7 +131,7 @@ class Snapshotter:
             return
         self._checked_at, self._added_when_checked = now(), core.journal.added_bytes
         try:
-            free = self._store.storage.free_bytes(self._store.folder)
+            free = self._store.free_bytes()
         except OSError:
             return  # The journal reports a disk that fails.
         # The journal takes its space a segment at a time.

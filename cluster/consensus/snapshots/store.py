@@ -11,8 +11,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from cluster.consensus.log.compacted_log_archive import LogArchive
-from cluster.consensus.log.file_system_interface import FileSystem, OpenMode
+from cluster.consensus.log.file_system_interface import FileSystem, OpenMode, free_bytes
 from cluster.consensus.members.member_list import MemberList
+from cluster.consensus.public_types import DiskAccount
 
 from .file import (
     SNAPSHOT_PATTERN,
@@ -31,12 +32,19 @@ TEMP_SUFFIX = ".tmp"
 class SnapshotStore:
     """Lists, reads, publishes and removes snapshot files. Any thread may use it."""
 
-    def __init__(self, storage: FileSystem, folder: Path, cluster_id: bytes) -> None:
+    def __init__(
+        self,
+        storage: FileSystem,
+        folder: Path,
+        cluster_id: bytes,
+        account: DiskAccount | None = None,
+    ) -> None:
         self.storage = storage
         self.folder = folder
         self.cluster_id = cluster_id
         self.corrupt: set[int] = set()  # Indexes of snapshots found damaged; they are never sent.
         self.archive: LogArchive | None = None
+        self._account = account
 
     def all(self) -> list[SnapshotFile]:
         """List the snapshots, newest first, without validating them."""
@@ -77,12 +85,14 @@ class SnapshotStore:
             self.storage.remove(old.path)
         return SnapshotFile(path, index, term)
 
-    def free_bytes(self, needed_bytes: int) -> int:
+    def free_bytes(self, needed_bytes: int = 0) -> int:
         """Return the free disk space, after clearing the archive if less than `needed_bytes` is
-        free."""
-        free = self.storage.free_bytes(self.folder)
+        free. If that is not enough, the account makes room for a later attempt."""
+        free = free_bytes(self._account, self.storage, self.folder)
         if free < needed_bytes and self.archive is not None and self.archive.clear():
-            free = self.storage.free_bytes(self.folder)
+            free = free_bytes(self._account, self.storage, self.folder)
+        if free < needed_bytes and self._account is not None:
+            self._account.make_room_for_snapshot(needed_bytes)
         return free
 
     def damage_of(self, index: int) -> str:

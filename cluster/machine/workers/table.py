@@ -16,6 +16,7 @@ from cluster.machine.applications.tables import WorkerVersion, WorkerVersions
 from cluster.machine.base.feature_levels import BASE_LEVEL, LEVEL_7, LEVEL_10, LEVEL_14
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import ResourceType
+from cluster.machine.base.snapshot_record_splitting import DictRows, rows_of_dict
 from cluster.machine.command_results import DONE, Registered, Rejected, Result
 from cluster.machine.jobs.storage.running_jobs import RunningJobs
 from cluster.machine.queue_and_task_controls import QueueSet
@@ -192,6 +193,10 @@ class WorkerLabelIndex:
             assert values == rebuilt.values(name), f"the index of label {name} is wrong"
 
 
+def _entry_of(row: WorkerRow) -> WorkerEntry:
+    return WorkerEntry(row.id, row.spec, row.registered_ms, list(row.running), row.draining)
+
+
 class Workers(dict[int, WorkerRow]):
     """The table of workers, by id."""
 
@@ -233,8 +238,10 @@ class Workers(dict[int, WorkerRow]):
         self.labels.remove(row)
 
     def rows(self) -> Iterator[WorkerEntry]:
-        for w in self.values():
-            yield WorkerEntry(w.id, w.spec, w.registered_ms, list(w.running), w.draining)
+        return map(_entry_of, self.values())
+
+    def records_in_parts(self) -> DictRows:
+        return rows_of_dict(self, _entry_of)
 
     def load(self, rows: Iterable[WorkerEntry]) -> None:
         for w in rows:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from msgspec import Raw, Struct, json
 
 from cluster.machine.base.cold_values import ColdBytes, WarmRows
-from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
+from cluster.machine.base.snapshot_record_splitting import DictRecords, chunks_by_weight
 
 if TYPE_CHECKING:
     from cluster.machine.time.correct_one_timestamp import ClockCorrection
@@ -98,7 +98,13 @@ class ItemResults:
         self.bytes_by_workflow.pop(workflow_id, None)
 
     def records(self) -> Iterator[list[ResultPage]]:
-        return chunks_by_weight(chain.from_iterable(map(self.pages_of, self._pages)), _size)
+        return self._records_of(self._pages)
+
+    def records_in_parts(self) -> DictRecords:
+        return DictRecords([self._pages], self._records_of)
+
+    def _records_of(self, workflow_ids: Iterable[int]) -> Iterator[list[ResultPage]]:
+        return chunks_by_weight(chain.from_iterable(map(self.pages_of, workflow_ids)), _size)
 
     def load(self, record: Iterable[ResultPage]) -> None:
         sizes = self.bytes_by_workflow

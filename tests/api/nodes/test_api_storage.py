@@ -8,12 +8,12 @@ from collections import Counter
 
 import pytest
 
-from cluster.actors.storage import item_result_eviction
+from cluster.actors.storage import space_duties
 from cluster.actors.storage.command_growth import GROWTH
-from cluster.actors.storage.job_charges import JOB_BYTES
 from cluster.api.errors import ProblemError
 from cluster.machine.commands import COMMANDS, CancelJobs
 from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Record, Save
+from cluster.machine.jobs.storage.memory_per_queue import JOB_BYTES
 from cluster.vitals import memory as kernel
 from cluster.vitals.budgets import MIB, DiskUse
 
@@ -87,15 +87,26 @@ async def test_a_node_over_its_limit_runs_jobs_and_serves_an_operator(api, node,
     assert (len(tables.jobs), len(tables.dead)) == (0, 0)
 
 
-async def test_jobs_are_charged_for_their_failure_even_in_concurrent_requests(api, node, use):
+async def test_jobs_with_keys_are_charged_for_their_failure_in_concurrent_requests(api, node, use):
     use(85)
-    answers = await asyncio.gather(*(api("POST", "/v1/jobs/batch", SMALL) for _ in range(8)))
+    jobs = [job | {"keys": {"customer": "c"}} for job in SMALL]
+    answers = await asyncio.gather(*(api("POST", "/v1/jobs/batch", jobs) for _ in range(8)))
     assert Counter(answer.status for answer in answers) == {201: 3, 503: 5}
+    assert "more if they fail" in answers[-1].json["detail"]
+    await node.services.storage.measure()
     assert node.services.vitals.memory.charged == 3 * len(SMALL) * JOB_BYTES
-    assert "accepted jobs need 5 more if they fail" in answers[-1].json["detail"]
     await node.services.proposer.propose(CancelJobs([*range(1, 3 * len(SMALL) + 1)]))
     use(84)
     await api.submit()
+
+
+async def test_a_full_node_replays_a_few_dead_letters_but_not_a_backlog(api, node, use):
+    await api("POST", "/v1/jobs/batch", [{"name": "t", "queue_timeout_seconds": 1}] * 600)
+    node.wall.advance(2_000)
+    await node.services.proposer.propose(CancelJobs([]))
+    use(92)
+    assert (await api("POST", "/v1/dlq/replay", {"all": True})).code == "memory_full"
+    assert (await api("POST", "/v1/dlq/replay", {"ids": ["1"]})).json["count"] == 1
 
 
 async def test_a_batch_that_cannot_fit_is_refused_by_a_node_that_does_not_warn(api, node, use):
@@ -145,14 +156,14 @@ async def test_the_account_is_measured_again_when_the_memory_grows(api, node, us
 
 
 async def test_a_full_node_evicts_its_oldest_finished_workflows(api, node, use, monkeypatch):
-    monkeypatch.setattr(item_result_eviction, "STEP_BYTES", MIB)
-    monkeypatch.setattr(item_result_eviction, "READ_MS", 0)
+    monkeypatch.setattr(space_duties, "STEP_BYTES", MIB)
+    monkeypatch.setattr(space_duties, "READ_MS", 0)
     ids = [(await api(*WRITES["workflow"])).json["id"] for _ in range(9)]
     for each in ids[:-1]:
         await api("POST", f"/v1/workflows/{each}/cancel")
         node.wall.advance(1)
     services = node.services
-    evictor = item_result_eviction.ItemResultEvictor(
+    evictor = space_duties.ItemResultEvictor(
         services.raft, services.proposer, services.clock, services.vitals
     )
     for used, kept in ((50, ids), (95, ids[4:]), (95, ids[5:]), (95, ids[5:])):

@@ -12,6 +12,7 @@ from consensus_helpers import SMALL, entries, running
 from cluster.consensus.log import compacted_log_archive as past
 from cluster.consensus.log.compacted_log_archive import ARCHIVE_FOLDER, LogArchive, list_archive
 from cluster.consensus.log.offline_reader import read_data_folder
+from cluster.vitals.budgets import Budgets, DiskUse
 
 KEEPS = {**SMALL, "past_bytes": 1 << 30, "past_age_s": 3600.0}
 DAY_S = 86_400
@@ -63,6 +64,16 @@ def test_the_archive_is_pruned_to_its_size_limit(tmp_path: Path) -> None:
     keeper._bytes_max = 700
     keeper.prune()
     assert [each.index for each in list_archive(tmp_path / ARCHIVE_FOLDER).snapshots] == [65, 85]
+
+
+def test_the_archive_is_pruned_to_its_budget_in_the_account(tmp_path: Path) -> None:
+    kept(tmp_path, 4)
+    budgets = Budgets()
+    archive = LogArchive(tmp_path, 1 << 30, DAY_S, budgets)
+    for spare, snapshots in ((10_000, 4), (0, 0)):
+        budgets.disk = DiskUse(volume=1 << 20, free=spare)
+        archive.prune()
+        assert len(list_archive(tmp_path / "past").snapshots) == snapshots
 
 
 def test_clear_removes_the_whole_archive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

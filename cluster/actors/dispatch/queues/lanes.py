@@ -9,6 +9,8 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import compress
+from operator import attrgetter, not_
 from typing import Any
 
 from cluster.machine.jobs import lifecycle
@@ -31,6 +33,8 @@ STALE_ROWS_MIN = 1_024  # below this a compaction is not worth it
 RESUME_PRIORITY_BOOST = (
     0.5  # Subtracted from the priority of a resuming function, so that it goes before new jobs.
 )
+
+_started_ms_of = attrgetter("started_ms")
 
 
 def due_key_of(entry: QueueEntry) -> tuple[int, int]:
@@ -87,7 +91,7 @@ class Lane:
             self.news.append(self)
         return entries
 
-    def add_all(self, priority: int, entries: Sequence[JobEntry | QueueEntry]) -> None:
+    def add_all(self, priority: float, entries: Sequence[JobEntry | QueueEntry]) -> None:
         """Append many entries of one priority."""
         added, jobs = to_queue_entries(entries)
         self._level_to_append(priority).extend(added)
@@ -190,6 +194,25 @@ class Lane:
         part = split_off(first, end)
         self._job_count += first.live
         return part
+
+    def move_new_jobs(self, other: Lane) -> None:
+        """Append to `other` the jobs that have never started. This reads each entry only once,
+        because there may be millions."""
+        for priority, entries in self.levels:
+            are_started = [*map(bool, map(_started_ms_of, entries))]
+            new = [*compress(entries, map(not_, are_started))]
+            if not new:
+                continue
+            started = [*compress(entries, are_started)]
+            entries.clear()
+            entries.extend(started)
+            length_before = len(other)
+            other.add_all(priority, new)
+            self._job_count -= len(other) - length_before
+            if self._requeued:
+                self._requeued.difference_update(map(id, new))
+        if self.news is not None:
+            self.news.append(self)
 
     def take_any(self, count: int) -> Sequence[Job]:
         """Remove up to `count` jobs, most urgent first, then longest due."""

@@ -221,6 +221,9 @@ class ReadyQueues:
         self._lanes, self._keyed = LaneTable[Lane](), LaneTable[KeyedLane]()
         self._placed = LaneTable[RequirementLanes]()  # Lanes of jobs with worker requirements.
         self._lanes_max = LANES_KEPT_MIN
+        # The jobs that wait for their first attempt outside their lane: see `hold_new_jobs`.
+        self._held: dict[LaneKey, Lane] = {}
+        self._window_of: Callable[[str], int] = lambda queue: 0
         self._arrivals = NewlyReadyBuffer()
         self._controls = Controls()
         self._keys = JobKeys()  # The state's own table.
@@ -284,12 +287,51 @@ class ReadyQueues:
         limit has capacity again.
         """
         self._add_arrivals()
+        if self._held:
+            self._admit_held()
         if (
             self._blocked_jobs.headroom is not None
             and self._blocked_jobs.headroom.refresh_tenants()
         ):
             self._refresh_limits()
         self._blocked_jobs.begin_round(now_ms)
+
+    def hold_new_jobs(self, window_of: Callable[[str], int]) -> None:
+        """Let a job that has never started enter its lane only while that has fewer jobs than
+        `window_of(queue)`. Retries then go first. Call this repeatedly, because it affects only
+        the lanes that are longer now. Jobs with keys are not held."""
+        self._window_of = window_of
+        for key, lane in self._lanes.items():
+            if key not in self._held and len(lane) > window_of(lane.queue):
+                order = self._blocked_jobs.order(lane.queue)
+                self._held[key] = new_lane(*key, order, self._blocked_jobs)
+                lane.move_new_jobs(self._held[key])
+
+    def release_new_jobs(self) -> None:
+        """Put the held jobs back, behind the retries that are due."""
+        while self._held:
+            key, held = self._held.popitem()
+            held.move_new_jobs(self._lane(key))
+
+    def stopped_queues(self) -> set[str]:
+        """Return the queues that have held jobs, and admit none of them now."""
+        queues = {held.queue for held in self._held.values() if held.head()}
+        return {queue for queue in queues if not self._window_of(queue)}
+
+    def _admit_held(self) -> None:
+        for key, held in self._held.items():
+            while (head := held.head()) is not None:
+                lane = self._lane(key)
+                if (room := self._window_of(lane.queue) - len(lane)) <= 0:
+                    break
+                lane.add(held.move_first(head[0], head[2] + room))
+
+    def _add_if_held(self, entry: NewlyReadyEntry) -> bool:
+        held = self._held.get(entry.spec_row.lane)
+        if held is None or entry.started_ms or not self._keys.jobs.keys().isdisjoint(entry.ids()):
+            return False
+        held.add(entry)
+        return True
 
     @property
     def opens_ms(self) -> int:
@@ -315,6 +357,7 @@ class ReadyQueues:
                 new._functions,
             )
             self._arrivals.clear()
+            self._held.clear()
             new._blocked_jobs.headroom, self._blocked_jobs = (
                 self._blocked_jobs.headroom,
                 new._blocked_jobs,
@@ -401,6 +444,8 @@ class ReadyQueues:
         keyed = self._keys.jobs
         if self._functions.by_job:
             entries = [each for each in entries if not self._add_if_resuming(each)]
+        if self._held:
+            entries = [each for each in entries if not self._add_if_held(each)]
         if len(entries) > BULK_ADD_THRESHOLD and (not keyed or surely_none_in(keyed, entries)):
             levels: dict[tuple[tuple[str, str], int], list[NewlyReadyEntry]] = {}
             for spec_row, same_spec in groupby(entries, key=spec_row_of):
@@ -534,6 +579,8 @@ class ReadyQueues:
             lane, removed_count = self._lanes.get(spec_row.lane), len(same_spec) * times
             if lane is not None:
                 lane.trim(spec_row.spec.priority, removed_count)
+            if self._held and (held := self._held.get(spec_row.lane)) is not None:
+                held.trim(spec_row.spec.priority, 0 if started_ms else removed_count)
             if self._keyed and (keyed := self._keyed.get(spec_row.lane)) is not None:
                 keyed.trim(spec_row.spec.priority, removed_count)
             if self._placed and spec_row.lane in self._placed:
@@ -548,11 +595,8 @@ class ReadyQueues:
         row = self._keys.jobs.get(job.id)
         if row is not None:
             return self._keyed_lane(job.spec_row.lane, row.wants).jobs_ahead(row, job)
-        return (
-            jobs_before(lane, job)
-            if (lane := self._lanes.get(job.spec_row.lane)) is not None
-            else 0
-        )
+        lanes = self._lanes.get(job.spec_row.lane), self._held.get(job.spec_row.lane)
+        return sum([jobs_before(lane, job) for lane in lanes if lane is not None])
 
     def estimate_wait_ms(self, job: Job, jobs_ahead: int, now_ms: int) -> tuple[int, int] | None:
         """Estimate how long a ready job still waits, with `StartRate.estimate_wait_ms`. A job that
@@ -578,18 +622,21 @@ class ReadyQueues:
 
     def lanes(self) -> Iterable[Lane]:
         """Return all lanes, including the line for each set of blocked keys."""
-        return chain(self._lanes.values(), *(lane.lines() for lane in self._all_keyed()))
+        lines = [lane.lines() for lane in self._all_keyed()]
+        return chain(self._lanes.values(), self._held.values(), *lines)
 
     def oldest(self) -> Callable[[], dict[str, int]]:
         """Return a function that finds the due time of each queue's oldest ready job. It is slow
         with many queues, and may be called in a thread."""
-        return partial(oldest_by_queue, [*self._lanes.values()], [*self._all_keyed()])
+        lanes = [*self._lanes.values(), *self._held.values()]
+        return partial(oldest_by_queue, lanes, [*self._all_keyed()])
 
-    def oldest_of(self, queues: Iterable[str]) -> tuple[int, Callable[[], dict[str, int]]]:
+    def oldest_of(self, queues: Names) -> tuple[int, Callable[[], dict[str, int]]]:
         """Return a function that finds the due time of the oldest ready job in each of these
         queues, preceded by its cost: the number of lanes and per-key FIFOs that it will examine.
         """
         lanes = [lane for queue in queues for lane in self._lanes.of_queue(queue)]
+        lanes += [held for held in self._held.values() if held.queue in queues]
         keyed = [lane for queue in queues for lane in self._all_keyed(queue)]
         lines = len(lanes) + sum(lane.line_count for lane in keyed)
         return lines, partial(oldest_by_queue, lanes, keyed)
@@ -672,7 +719,12 @@ class ReadyQueues:
             return 0
         if keyed is not None and (keyed.head() or self.has_more_work):
             return 0
-        if self._arrivals or self.held_from_priority or not self.may_start(*key):
+        if (
+            self._arrivals
+            or self.held_from_priority
+            or key in self._held
+            or not self.may_start(*key)
+        ):
             return 0
         return COUNT_MAX if self.headroom is None else self.headroom.room_for_new(key)
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 
 from cluster.machine.base.schedule_timing_types import Count
+from cluster.machine.base.snapshot_record_splitting import DictRows
 from cluster.machine.command_results import Rejected, Submitted
 
 if TYPE_CHECKING:
@@ -55,6 +56,9 @@ class Relays:
 
     def rows(self) -> Iterator[Relay]:
         return chain.from_iterable(rows.values() for rows in self._rows.values())
+
+    def records_in_parts(self) -> DictRows:
+        return DictRows([*self._rows.values()], lambda _, row: row)
 
     def load(self, rows: Iterable[Any]) -> None:
         for row in rows:

@@ -38,11 +38,17 @@ class WatcherIndex:
     """The index from job ids to watchers, for single jobs and for ranges of jobs created
     together."""
 
-    __slots__ = ("_runs", "_single")
+    __slots__ = ("_in_runs", "_runs", "_single")
 
     def __init__(self) -> None:
         self._single: dict[int, dict[JobWatcher, None]] = {}
         self._runs: SortedDict = SortedDict()  # first job id -> (id after the last, watcher)
+        self._in_runs = 0
+
+    @property
+    def job_count(self) -> int:
+        """An upper bound of the number of watched jobs."""
+        return len(self._single) + self._in_runs
 
     def __bool__(self) -> bool:
         return bool(self._single or self._runs)
@@ -60,9 +66,11 @@ class WatcherIndex:
     def add_run(self, first: int, count: int, watcher: JobWatcher) -> None:
         """Watch a range of `count` jobs. The range must not overlap another watched range."""
         self._runs[first] = (first + count, watcher)
+        self._in_runs += count
 
     def drop_run(self, first: int) -> None:
-        self._runs.pop(first, None)
+        if (run := self._runs.pop(first, None)) is not None:
+            self._in_runs -= run[0] - first
 
     def of(self, job_id: int) -> list[JobWatcher]:
         """Return a job's watchers, sorted so that every replica notifies them in the same order."""

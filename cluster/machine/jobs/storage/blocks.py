@@ -57,6 +57,7 @@ class Block(Struct, gc=False):
     # Invariant: a job in a block has never started.
     attempt: ClassVar[int] = 0
     failures: ClassVar[int] = 0
+    started_ms: ClassVar[int] = 0
 
     @property
     def end(self) -> int:

@@ -1,4 +1,4 @@
-"""Estimates how much memory the jobs of each queue use, and how many jobs have failed before.
+"""Estimates how much memory the jobs of each queue use, and how much more they may need.
 
 Large tables are sampled. Reading every row during a snapshot would make the kernel copy them all.
 """
@@ -7,20 +7,30 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from operator import sub
+from typing import TYPE_CHECKING, NamedTuple
 
 from cluster.machine.base.dict_with_sorted_index import YieldingSearch
-from cluster.machine.jobs.storage.rows import Job
+from cluster.machine.jobs.dead_letter_table import LETTER_BYTES
+from cluster.machine.jobs.has_side_table_entries import have_side_data
+from cluster.machine.jobs.storage.rows import Job, JobExtra
 from cluster.machine.jobs.storage.sharded_id_dict import PAGE_BITS
 
 if TYPE_CHECKING:
+    from cluster.machine.jobs.storage.blocks import Block
     from cluster.machine.jobs.storage.table import JobTable
     from cluster.machine.state import State
+    from cluster.machine.tables import Tables
 
 CHUNK_SIZE = 500
 SAMPLE_SIZE, STEP_MIN = 500, 8
 GOLDEN_RATIO = 40_503  # Of 65,536. Its multiples fall in step with no pattern in the ids.
+BLOCKS_SAMPLED = 200
 ROW_BYTES = 400  # per job, without its payload
+NEW_ROW_BYTES = 250
+JOB_BYTES = 1_024  # the largest form: a job with a time limit that waits for its retry
+# One entry can expire all jobs, and its effects last until the history has written them.
+EXPIRING_ROW_BYTES, EXPIRING_IN_BLOCK_BYTES = 320, 80
 
 
 def bytes_per_queue(state: State) -> YieldingSearch[Counter[str]]:
@@ -46,18 +56,66 @@ def bytes_per_queue(state: State) -> YieldingSearch[Counter[str]]:
     return bytes_by_queue
 
 
-def jobs_without_rows(state: State) -> int:
-    """Return how many live jobs are stored as columns."""
-    return state.tables.jobs.in_blocks + state.tables.jobs.unordered.in_slices
+class JobCounts(NamedTuple):
+    """The numbers of jobs by what they may need, as far as these are known without a sample."""
+
+    in_blocks: int = 0
+    others: int = 0
+    with_side_data: int = 0  # an upper bound, which includes dead letters
+
+    @classmethod
+    def of(cls, tables: Tables) -> JobCounts:
+        side_tables = tables.job_keys.jobs, tables.job_notes.by_job, tables.lock_queues.by_job
+        with_side_data = sum(map(len, side_tables)) + tables.watched.job_count
+        in_blocks = tables.jobs.in_blocks
+        return cls(in_blocks, len(tables.jobs) - in_blocks, with_side_data)
+
+    def growth_since(self, earlier: JobCounts) -> int:
+        """Return the most that the jobs may need that were added since."""
+        sizes = EXPIRING_IN_BLOCK_BYTES, EXPIRING_ROW_BYTES, JOB_BYTES
+        added = map(sub, self, earlier)
+        return sum([size * count for size, count in zip(sizes, added, strict=True) if count > 0])
 
 
-def rows_with_attempts(state: State) -> YieldingSearch[int]:
-    """Estimate how many live jobs have past attempts."""
-    jobs, count = state.tables.jobs, 0
+def possible_growth(state: State) -> YieldingSearch[int]:
+    """Estimate the memory that the live jobs need in addition if they all fail or expire."""
+    tables, jobs = state.tables, state.tables.jobs
+    total = jobs.unordered.in_slices * JOB_BYTES
     for rows, weight in _sampled_rows(jobs, (len(jobs) - jobs.in_blocks) // SAMPLE_SIZE + 1):
-        count += weight * sum([bool(job.extra and job.extra.attempts) for job in rows])
+        total += weight * sum([_growth_of_row(tables, job) for job in rows])
         yield
-    return count
+    step = len(jobs.blocks) // BLOCKS_SAMPLED + 1
+    for block in [jobs.blocks.peekitem(at)[1] for at in _sample(0, len(jobs.blocks), step)]:
+        total += step * _growth_of_block(tables, block)
+        yield
+    return total
+
+
+def _needs_own_handling(tables: Tables, ids: range) -> bool:
+    is_awaited = tables.watched.has_any(ids) or tables.dependents.has_any(ids)
+    return is_awaited or have_side_data(tables, ids)
+
+
+def _has_time_limit(extra: JobExtra | None) -> bool:
+    return extra is not None and bool(extra.expires_at_ms or extra.deadline_ms)
+
+
+def _growth_of_row(tables: Tables, job: Job) -> int:
+    has_failed = job.extra is not None and job.extra.attempts is not None and job.started_ms
+    if not has_failed and _needs_own_handling(tables, range(job.id, job.end)):
+        return JOB_BYTES - NEW_ROW_BYTES
+    return EXPIRING_ROW_BYTES if _has_time_limit(job.extra) else 0
+
+
+def _growth_of_block(tables: Tables, block: Block) -> int:
+    if _needs_own_handling(tables, range(block.id, block.end)):
+        return block.live * JOB_BYTES
+    if _has_time_limit(block.extra):
+        return block.live * EXPIRING_IN_BLOCK_BYTES
+    freed = len(block.payloads) if isinstance(block.payloads, bytes) else 0
+    if not isinstance(block.ends, range):
+        freed += len(block.ends) * block.ends.itemsize
+    return max(block.live * LETTER_BYTES - freed, 0)
 
 
 def _sampled_rows(jobs: JobTable, step: int) -> Iterator[tuple[list[Job], int]]:

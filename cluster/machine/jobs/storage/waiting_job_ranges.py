@@ -35,7 +35,7 @@ class BlockSpan:
     has not taken yet. `live` counts them, and may include jobs that have left the block."""
 
     __slots__ = ("block", "end", "id", "live")
-    attempt = 0
+    attempt = started_ms = 0
 
     def __init__(self, block: Block, part: range | None = None, live: int = 0) -> None:
         self.block = block
@@ -112,10 +112,10 @@ class BlockSpan:
 
 
 # One or more ready jobs in a queue, with ids from `id` up to `end`. Code outside this package may
-# also use `live`, `spec_row`, `state`, `attempt`, `created_ms`, `run_at_ms`, `extra`, `ids`,
-# `head`, `count`, `next_ids`, `parts` and `take`, which `BlockSpan` describes. An entry whose
-# `head` is 0 is stale. An entry of one job may not record a `take`, so remove it from its queue
-# first.
+# also use `live`, `spec_row`, `state`, `attempt`, `created_ms`, `run_at_ms`, `started_ms`, `extra`,
+# `ids`, `head`, `count`, `next_ids`, `parts` and `take`, which `BlockSpan` describes. An entry
+# whose `head` is 0 is stale. An entry of one job may not record a `take`, so remove it from its
+# queue first.
 QueueEntry = Job | BlockSpan
 
 

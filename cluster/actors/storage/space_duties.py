@@ -1,0 +1,170 @@
+"""The two leader duties that keep accepted work within the memory and the disk. `RoomGate` cannot
+refuse that work any more, so one duty slows it down, and the other evicts finished workflows."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+
+from cluster.actors.actor import Actor
+from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
+from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
+from cluster.actors.proposals.proposer import Proposer
+from cluster.clock import Clock
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.storage.memory_per_queue import JOB_BYTES
+from cluster.machine.workflows.commands import EvictWorkflows
+from cluster.machine.workflows.table import WorkflowTable
+from cluster.raft_state import RaftState
+from cluster.vitals import Vitals
+from cluster.vitals.budgets import UNLIMITED
+
+from .account import StorageAccount
+
+CHECK_SECONDS, SHORT_CHECK_SECONDS = 60, 5  # The second applies while the memory is short.
+STEP_BYTES = 2_000  # of memory, with its plan
+MEMORY_DIVISOR = 32  # Finished workflows may keep this part of a full node's memory.
+READ_MS = 60_000  # A client has this long to read how a run has ended.
+DISK_DIVISOR = 4
+RETAINED_BYTES_MAX = 1 << 30  # Every snapshot has to write them.
+
+THROTTLE_SECONDS, SHORT_THROTTLE_SECONDS = 1.0, 0.2  # The second applies while the memory is short.
+RETRIES_DIVISOR = 32  # Jobs that wait for a retry may always take this part of the memory limit.
+NEW_JOBS_WINDOW = 1_000  # The length up to which a lane gets new jobs on a full node.
+
+
+def runs_to_evict(table: WorkflowTable, budget: int, now_ms: int) -> list[int]:
+    """Choose the runs whose item results exceed the budget for the disk."""
+    return _excess_runs(table, table.results.bytes_by_workflow, budget, now_ms)
+
+
+def runs_to_evict_for_memory(table: WorkflowTable, limit: int, now_ms: int) -> list[int]:
+    """Choose half of the finished runs, because finished work must not stop new work."""
+    sizes = {run.id: len(run.steps) * STEP_BYTES for run in table.by_id.values() if run.ended_ms}
+    budget = max(sum(sizes.values()) // 2, limit // MEMORY_DIVISOR)
+    return _excess_runs(table, sizes, budget, now_ms)
+
+
+def _excess_runs(
+    table: WorkflowTable, sizes: Mapping[int, int], budget: int, now_ms: int
+) -> list[int]:
+    """Choose the oldest runs of the tenant that keeps the most, and its failed runs last."""
+    if sum(sizes.values()) <= budget:
+        return []
+    runs = [table.by_id[each] for each in sizes if each not in table.held]
+    runs.sort(key=lambda run: (run.state == lifecycle.FAILED, run.ended_ms), reverse=True)
+    used, ids_by_owner, evicted = Counter[str](), dict[str, list[int]](), list[int]()
+    for run in runs:
+        if not 0 < run.ended_ms <= now_ms - READ_MS:
+            continue
+        if sizes[run.id] > budget:  # It would displace all the others, and still not fit.
+            evicted.append(run.id)
+        else:
+            used[run.owner] += sizes[run.id]
+            ids_by_owner.setdefault(run.owner, []).append(run.id)
+    while used.total() > budget:
+        owner = max(used, key=used.__getitem__)
+        evicted.append(ids_by_owner[owner].pop())
+        used[owner] -= sizes[evicted[-1]]
+    return evicted
+
+
+class ItemResultEvictor(Actor):
+    """Keeps the item results of finished workflows within a share of the disk, and keeps finished
+    workflows from filling the memory. It evicts whole workflows, so that a run has its results for
+    as long as it can be retried."""
+
+    name = "item_results"
+
+    def __init__(self, raft: RaftState, proposer: Proposer, clock: Clock, vitals: Vitals) -> None:
+        super().__init__()
+        self._raft, self._proposer, self._clock = raft, proposer, clock
+        self._budgets, self._memory = vitals.budgets, vitals.memory
+
+    async def on_start(self) -> None:
+        self._call_in(CHECK_SECONDS, self.tell, None)
+
+    async def receive(self, message: None) -> None:
+        share = self._budgets.work_bytes // DISK_DIVISOR // self._budgets.disk_demand(1, 1)
+        table, budget = self._raft.state.tables.workflows, min(share, RETAINED_BYTES_MAX)
+        memory, now_ms = self._memory, self._clock.now_ms()
+        ids = runs_to_evict(table, budget, now_ms)
+        if not ids and (memory.is_exhausted or memory.is_critical):
+            ids = runs_to_evict_for_memory(table, memory.limit, now_ms)
+        if ids:
+            with suppress(NotLeader, OutcomeUnknown, Overloaded):
+                await self._proposer.propose(EvictWorkflows(tuple(ids)))
+        self._call_in(SHORT_CHECK_SECONDS if memory.is_warned else CHECK_SECONDS, self.tell, None)
+
+
+class GrowthThrottle(Actor):
+    """Slows down accepted work that would outgrow the memory.
+
+    A job that waits for its retry takes up to fifty times the memory of a job in a block. So on a
+    full node, retries go before new jobs, and a queue starts no new jobs while too many of its jobs
+    wait for a retry. Each retry ends as a success or as a dead letter, which frees the memory.
+    """
+
+    name = "growth_throttle"
+
+    def __init__(
+        self,
+        raft: RaftState,
+        proposer: Proposer,
+        ready: ReadyQueues,
+        wake_dispatcher: Callable[[], None],
+        vitals: Vitals,
+        account: StorageAccount,
+    ) -> None:
+        super().__init__()
+        self._raft = raft
+        self._proposer = proposer
+        self._ready = ready
+        self._wake_dispatcher = wake_dispatcher
+        self._memory = vitals.memory
+        self._account = account
+        self._retries_per_queue = 0  # 0 while no jobs are held
+
+    async def on_start(self) -> None:
+        self.tell(None)
+
+    async def on_stop(self) -> None:
+        self._release_new_jobs()
+
+    async def receive(self, message: None) -> None:
+        memory = self._memory
+        self._account.update_charge()
+        is_full = memory.is_exhausted or memory.is_critical
+        if is_full:
+            self._hold_new_jobs()
+        elif self._retries_per_queue and memory.is_warned:  # Holding again would scan the lanes.
+            self._retries_per_queue = UNLIMITED
+            self._account.stopped_queues = set()
+            self._wake_dispatcher()
+        elif self._retries_per_queue:
+            self._release_new_jobs()
+        pause_s = SHORT_THROTTLE_SECONDS if memory.is_warned else THROTTLE_SECONDS
+        self._call_in(pause_s if memory.limit else CHECK_SECONDS, self.tell, None)
+
+    def _hold_new_jobs(self) -> None:
+        queues = self._raft.state.tables.queues.values()
+        failing = sum([queue.retrying > 0 for queue in queues])
+        retries = self._memory.limit // RETRIES_DIVISOR // JOB_BYTES
+        self._retries_per_queue = max(retries // max(failing, 1), 1)
+        self._ready.hold_new_jobs(self._window_of)
+        self._account.stopped_queues = self._ready.stopped_queues()
+        self._wake_dispatcher()
+
+    def _release_new_jobs(self) -> None:
+        self._retries_per_queue = 0
+        self._ready.release_new_jobs()
+        self._account.stopped_queues = set()
+        self._wake_dispatcher()
+
+    def _window_of(self, name: str) -> int:
+        tables = self._raft.state.tables
+        queue = tables.queues.get(name)
+        # Suspended functions count as retrying too, but they may be waiting for the new jobs.
+        retries = 0 if queue is None else queue.retrying - len(tables.functions.by_job)
+        return NEW_JOBS_WINDOW if retries < self._retries_per_queue else 0

@@ -1,0 +1,112 @@
+"""Tests that a full node starts new jobs only as fast as its failed jobs leave the memory."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from msgspec.structs import replace
+
+from cluster.actors.storage import space_duties
+from cluster.actors.storage.account import StorageAccount
+from cluster.actors.storage.space_duties import RETRIES_DIVISOR, GrowthThrottle
+from cluster.machine.base.feature_levels import LEVEL_13
+from cluster.machine.commands import CancelJobs, FailJobs, JobFailure
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
+from cluster.machine.jobs.storage.memory_per_queue import JOB_BYTES
+from cluster.machine.shared_value_types import JobSpec
+from cluster.vitals import Vitals
+from tests.actors.actor_rig import SPEC, FakeSink, Rig, virtual
+
+WINDOW, RETRIES, SLOTS = 10, 20, 4
+
+
+@pytest.fixture(autouse=True)
+def small_window(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(space_duties, "NEW_JOBS_WINDOW", WINDOW)
+
+
+class FullRig(Rig):
+    def __init__(self, level: int = HIGHEST_LEVEL) -> None:
+        super().__init__(level)
+        vitals = Vitals()
+        self.memory, self.account = vitals.memory, StorageAccount(self.raft, vitals, self.clock)
+        self.memory.limit = RETRIES * RETRIES_DIVISOR * JOB_BYTES
+        self.throttle = GrowthThrottle(
+            self.raft, self.proposer, self.ready, self.dispatcher.wake, vitals, self.account
+        )
+        self.seen = 0  # the jobs in the worker's sink that it has answered
+
+    async def fill(self, share: float) -> None:
+        self.memory.note(round(share * self.memory.limit))
+        await asyncio.sleep(1.5)
+
+    async def start(self, *queues: str) -> tuple[int, FakeSink]:
+        await self.lead([self.dispatcher, self.throttle])
+        await self.fill(0.92)
+        return await self.worker(0, replace(SPEC, queues=queues))
+
+    async def work(self, worker_id: int, sink: FakeSink, retry_in_ms: int) -> int:
+        """Fail each job twice, until no more jobs come. Return the most that were to be retried."""
+        most, tables = 0, self.raft.state.tables
+        self.registry.grant(worker_id, SLOTS)
+        for _ in range(500):
+            await asyncio.sleep(0.3)
+            jobs, self.seen = sink.jobs[self.seen :], len(sink.jobs)
+            if not jobs:
+                break
+            retry_at_ms = self.raft.now_ms + retry_in_ms
+            failures = [
+                JobFailure(job.job_id, job.attempt, "E", "", retry_at_ms * (job.attempt == 1))
+                for job in jobs
+            ]
+            await self.proposer.propose(FailJobs(worker_id, failures))
+            most = max(most, sum([job.failures for job in tables.jobs.values()]))
+            self.registry.grant(worker_id, len(jobs))
+        return most
+
+
+@pytest.mark.parametrize("level", [LEVEL_13, HIGHEST_LEVEL])
+@virtual
+async def test_retries_go_before_the_backlog(level: int) -> None:
+    rig = FullRig(level)
+    worker_id, sink = await rig.start("default")
+    await rig.submit(60)
+    await asyncio.sleep(1)
+    assert await rig.work(worker_id, sink, retry_in_ms=0) <= WINDOW + SLOTS
+    assert [job.job_id for job in sink.jobs if job.attempt == 1] == [*range(1, 61)]
+    assert len(rig.raft.state.tables.dead) == 60
+
+
+@pytest.mark.parametrize("share", [0.5, 0.8])
+@virtual
+async def test_only_the_queue_whose_jobs_fail_stops_until_there_is_memory(share: float) -> None:
+    rig = FullRig()
+    worker_id, sink = await rig.start("default", "other")
+    await rig.submit(50)
+    await asyncio.sleep(1)
+    await rig.submit(10)
+    started = await rig.work(worker_id, sink, retry_in_ms=3_600_000)
+    assert RETRIES <= started <= RETRIES + WINDOW + SLOTS
+    assert "start no new jobs" in rig.account.warnings()[0]
+    assert rig.ready.oldest()().keys() == {"default"}
+    assert rig.ready.jobs_ahead(rig.raft.state.tables.jobs[60]) == 59 - started
+    other = await rig.submit(1, JobSpec("work", "other"))
+    await rig.proposer.propose(CancelJobs([59]))
+    await asyncio.sleep(1)
+    assert sink.ids()[started:] == [other]
+    await rig.fill(share)
+    await rig.work(worker_id, sink, retry_in_ms=3_600_000)
+    assert sink.ids()[started + 1 :] == [*range(started + 1, 59), 60]
+    assert not rig.account.warnings()
+
+
+@virtual
+async def test_a_deposed_leader_holds_no_jobs() -> None:
+    rig = FullRig()
+    await rig.start("default")
+    await rig.submit(50)
+    await asyncio.sleep(1)
+    assert sorted(map(len, rig.ready.lanes())) == [WINDOW, 50 - WINDOW]
+    await rig.resign()
+    assert [*map(len, rig.ready.lanes())] == [50]
