@@ -157,6 +157,8 @@ def ledger_of(seed: int, broker: Broker, folder: Path, *, has_fault: bool = True
         worker = project.worker(program.pool, *flags, **program.settings)
         ready = project.call("echo")
         until(lambda: project.app.backend.get_state(ready.id) == states.SUCCESS)
+        # On Redis, a worker may run tasks before it has subscribed to control commands.
+        until(lambda: project.app.control.ping(timeout=1, limit=1))
         program.send(project.app)
         fault = program.fault if has_fault else ""
         if fault == "stall":
@@ -254,11 +256,15 @@ def differences(seed: int, quorate: Broker, folder: Path) -> dict[str, tuple[Any
     with ThreadPoolExecutor(1) as threads:
         reference = threads.submit(on_redis, "redis", has_fault=True)
         found = ledger_of(seed, quorate, folder / "quorate")
-    if Program(seed).fault and (reference.exception() or reference.result() != found):
-        print(f"seed {seed}: comparing with Redis without the fault")
-        expected = on_redis("healthy-redis", has_fault=False)
-    else:
-        expected = reference.result()
+    if not Program(seed).fault:
+        return _unequal(reference.result(), found)
+    if not (under_fault := reference.exception() or _unequal(reference.result(), found)):
+        return {}
+    print(f"seed {seed}: comparing with Redis without the fault, because of {under_fault!r}")
+    return _unequal(on_redis("healthy-redis", has_fault=False), found)
+
+
+def _unequal(expected: Ledger, found: Ledger) -> dict[str, tuple[Any, Any]]:
     pairs = {name: (expected.get(name), found.get(name)) for name in expected | found}
     return {name: pair for name, pair in pairs.items() if pair[0] != pair[1]}
 

@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -24,6 +25,7 @@ from kombu import Connection, Exchange, Queue
 from quorate.contrib.broker import beat, cluster, revocations
 
 from .conftest import PATIENCE, Nodes, Project, relayed_node, until
+from .programs import running_redis
 from .project import make_app
 from .relay import Relay
 
@@ -205,6 +207,43 @@ def test_the_replay_of_a_chord_member_warns_with_another_backend(project: Projec
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("is_ordered", [True, False])
+def test_replays_complete_a_chord_that_redis_counts(project: Project, is_ordered: bool) -> None:
+    pytest.importorskip("redis")
+
+    def replay(result: Any) -> Any:
+        project.client.jobs.retry(result.id)
+        return project.ended_job(result).status
+
+    with running_redis(project.folder) as redis:
+        settings = {"result_backend_transport_options": {"result_chord_ordered": is_ordered}}
+        project.app.conf.update(result_backend=redis.url, **settings)
+        project.app.backend.result_consumer = Mock()  # Its subscriptions would outlive the server.
+        project.worker("solo", backend=redis.url, **settings)
+        a, b, c, d = (project.signature("read", name) for name in "abcd")
+        first, second, third, fourth = (each.freeze() for each in (a, b, c, d.set(queue="later")))
+        on_error = project.signature("record", "failed").set(immutable=True)
+        members = [a, b | project.signature("echo"), c, d]
+        body = chord(members)(project.signature("echo").on_error(on_error))
+        assert {project.ended_job(each).status for each in (first, second, third)} == {"failed"}
+        for name in "ad":
+            (project.folder / name).write_text(name.upper())
+        assert [replay(first), replay(second)] == ["completed", "failed"]  # before the chord's end
+        project.app.control.add_consumer("later", reply=True, limit=1, timeout=PATIENCE)
+        assert project.ended_job(fourth).status == "completed"
+        until(project.runs)
+        for name in "bc":
+            (project.folder / name).write_text(name.upper())
+        assert (replay(third), project.jobs(body)) == ("completed", [])
+        assert replay(second) == "completed"
+        until(lambda: project.jobs(body))
+        assert project.ended_job(body).status == "completed"
+        result = project.app.backend.get_task_meta(body.id, cache=False)["result"]
+        assert (result if is_ordered else sorted(result)) == [*"ABCD"]
+        assert (len(project.jobs(body)), project.runs()) == (1, ["failed"])
+
+
+@pytest.mark.slow
 def test_a_result_keeps_any_number_of_children(project: Project) -> None:
     children = [project.app.AsyncResult(f"{n:036}") for n in range(90_000)]
     project.app.backend.mark_as_done("parent", 7, Context(id="parent", _children=children))
@@ -270,11 +309,15 @@ def test_many_threads_get_their_rpc_results(project: Project) -> None:
 
 def test_beat_pins_a_record_only_until_its_entry_is_due_again(project: Project) -> None:
     hourly = SimpleNamespace(schedule=schedules.schedule(3_600, app=project.app))
-    record = beat._record_of("name", hourly, {}, stays_due=False)
+    record = beat._record_of("name", hourly, {})
     assert (record.pinned, round(record.ttl_seconds / 3_600)) == (True, 25)
-    assert not beat._record_of("name", hourly, {}, stays_due=True).pinned
+    clocked = SimpleNamespace(schedule=Mock(is_due=lambda _: (True, None)))
+    assert not beat._record_of("name", clocked, {}).pinned
+    custom = SimpleNamespace(schedule=schedules.BaseSchedule(app=project.app))
+    custom.schedule.is_due = lambda _: (False, 1)
+    assert beat._record_of("name", custom, {}).ttl_seconds == beat.RECORD_SECONDS_MAX
     hourly.model = SimpleNamespace(one_off=True)
-    assert not beat._record_of("name", hourly, {}, stays_due=False).pinned
+    assert not beat._record_of("name", hourly, {}).pinned
 
 
 @pytest.mark.slow

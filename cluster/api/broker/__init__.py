@@ -5,5 +5,6 @@ messages and events through the leader's memory. `large_messages` submits countd
 that exceed the payload limit of jobs, `revocations` cancels revoked tasks, and `job_outputs` copies
 each task's result to its job. The client of these routes is `quorate.contrib.broker`.
 
-Invariant: every stored name and topic starts with the caller's tenant.
+Invariant: every stored name and topic starts with the caller's tenant. For a key that is restricted
+to queues, a namespace whose queues the key covers follows.
 """

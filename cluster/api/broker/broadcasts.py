@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 from msgspec import Raw
 
 from cluster.actors.payloads.encryption_envelopes import escape_plaintext
+from cluster.api.access.role_permissions import READ_QUEUE_PAYLOADS, SUBMIT_QUEUE
 from cluster.api.broker import common
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError
@@ -171,29 +172,37 @@ def buffer_of(call: ApiRequest[Any, Any]) -> BroadcastBuffer:
     "POST",
     "/v1/broker/broadcasts",
     "Send messages to the current listeners of their topics",
-    need=common.WRITE,
+    need=SUBMIT_QUEUE,
     large=True,
     problems=("conflict",),
 )
 async def send_broadcasts(call: ApiRequest[wire.Broadcasts, Query]) -> None:
     """A repeated request delivers its messages again, so give them ids."""
     items, owner = call.body.items, common.name_prefix()
+    topics = {item.topic for item in items}
+    common.require_access(topics)
     payloads = [
         common.checked_payload(item.payload, call.services.settings, f"/items/{index}/payload")
         for index, item in enumerate(items)
     ]
     await confirm_leadership(call.proof)
     buffer = buffer_of(call)
-    buffer.require_room(owner, {item.topic for item in items})
+    buffer.require_room(owner, topics)
     for item, payload in zip(items, payloads, strict=True):
         buffer.add(owner, item.topic, item.routing_key, payload)
 
 
 @routes.add(
-    "POST", "/v1/broker/broadcasts/read", "Wait for the next messages of topics", need=common.READ
+    "POST",
+    "/v1/broker/broadcasts/read",
+    "Wait for the next messages of topics",
+    need=READ_QUEUE_PAYLOADS,
 )
 async def read_broadcasts(call: ApiRequest[wire.BroadcastQuery, Query]) -> wire.FoundBroadcasts:
     query, buffer, owner = call.body, buffer_of(call), common.name_prefix()
+    common.require_access(
+        prefix if topic == wire.ANNOUNCEMENTS else topic for topic, prefix in query.topics.items()
+    )
     until = asyncio.get_running_loop().time() + query.wait_seconds
     names = {_poll_name(owner, *each) for each in query.topics.items()}
     found = buffer.read(owner, query.topics, query.cursor)

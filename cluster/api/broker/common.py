@@ -3,23 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import Any
 
 from msgspec import Raw
 
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.role_permissions import RequiredPermission
 from cluster.api.endpoint_framework import ApiRequest
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.name_validation import validation_error
 from cluster.settings import Settings
 from quorate.wire.parsing.nesting_depth import NESTED_MAX, is_too_deep
 
-# Records and broadcasts belong to no queue, so a key must cover a whole tenant.
-READ = RequiredPermission(("read",), payloads=True, by_tenant=True)
-WRITE = RequiredPermission(("submit",), by_tenant=True)
 RESPONSE_BYTES_TARGET = 1 << 20
 CHECK_SECONDS = 0.5  # A long poll notices this soon that the node stops or no longer leads.
 ADVICE = "send a reference to the data instead, or raise the nodes' message_max_bytes"
@@ -29,6 +25,26 @@ def name_prefix() -> str:
     """Returns the prefix of the caller's names. Callers without a tenant have one too, because
     Celery's names contain dots that do not denote a tenant."""
     return f"{PRINCIPAL.get().tenant or NO_TENANT}."
+
+
+def may_use(names: Iterable[str]) -> bool:
+    """Returns whether the caller may use the records or topics with these names or prefixes. They
+    belong to no single queue, so a key must cover their whole tenant or their whole namespace."""
+    principal = PRINCIPAL.get()
+    if not principal.queues or principal.has_tenant:
+        return True
+    namespaces = tuple(each for each in principal.beginnings if each.endswith(":"))
+    return all((principal.prefix + name).startswith(namespaces) for name in [*names] or [""])
+
+
+def require_access(names: Iterable[str]) -> None:
+    if not may_use(names):
+        raise ProblemError(
+            "forbidden",
+            "this key is for some queues only, but Celery's results, events and control messages "
+            "belong to a whole namespace. Add a namespace to the URL, as in quorate://node1/shop, "
+            "and use a key made with `--queues 'shop:*'`, or use a key made without `--queues`",
+        )
 
 
 def checked_payload(value: Raw, settings: Settings, pointer: str) -> bytes:

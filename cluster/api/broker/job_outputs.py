@@ -13,7 +13,8 @@ from msgspec import DecodeError, Raw
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.response_decryption import decrypt_payload
-from cluster.api.broker.common import READ, name_prefix
+from cluster.api.access.role_permissions import READ_QUEUE_PAYLOADS
+from cluster.api.broker.common import may_use, name_prefix
 from cluster.machine.broker_records import records_of
 from quorate.wire import decoders
 from quorate.wire.frames.from_worker import DoneItem
@@ -24,13 +25,15 @@ _decode = decoders.decoder(tuple[str, Raw]).decode
 def fill_in_outputs(services: Services, items: list[DoneItem]) -> None:
     """Replaces each output by its final record, or by its fallback if none fits."""
     state, bytes_max = services.raft.state, services.settings.output_max_bytes
-    table, owner, may_read = records_of(state), name_prefix(), PRINCIPAL.get().may(READ)
+    table, owner = records_of(state), name_prefix()
+    may_read = PRINCIPAL.get().may(READ_QUEUE_PAYLOADS)
     bytes_left = services.settings.request_max_bytes
     for item in items:
         with suppress(DecodeError, UnicodeDecodeError, RecursionError):
             name, fallback = _decode(item.output or b"")
             item.output = bytes(fallback) if len(fallback) <= bytes_max else None
-            row = table.find(owner + name, state.now_ms) if name and may_read else None
+            is_readable = name and may_read and may_use([name])
+            row = table.find(owner + name, state.now_ms) if is_readable else None
             if row is not None and row.is_final and len(row.payload) <= min(bytes_max, bytes_left):
                 item.output = decrypt_payload(services, bytes(row.payload))
                 bytes_left -= len(item.output)

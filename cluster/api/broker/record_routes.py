@@ -9,6 +9,7 @@ from itertools import chain
 from msgspec import Raw
 
 from cluster.actors.services_for_api import Services
+from cluster.api.access.role_permissions import READ_QUEUE_PAYLOADS, SUBMIT_QUEUE
 from cluster.api.broker import common
 from cluster.api.broker.broadcasts import buffer_of
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
@@ -38,13 +39,15 @@ def _limits(services: Services) -> tuple[int, int]:
     "POST",
     "/v1/broker/records",
     "Store or delete records",
-    need=common.WRITE,
+    need=SUBMIT_QUEUE,
     large=True,
     problems=("conflict", "feature_level"),
 )
 async def change_records(call: ApiRequest[wire.RecordChanges, Query]) -> None:
     services, body, owner = call.services, call.body, common.name_prefix()
     require_level(services.raft.feature_level, LEVEL_13, "Celery's transport and backend need")
+    put_names = [] if body.put is None else [body.put.name]
+    common.require_access(put_names + body.delete + body.delete_prefixes)
     commands: list[DeleteRecords | PutRecord] = []
     if body.delete or body.delete_prefixes:
         names = [owner + name for name in body.delete]
@@ -64,10 +67,14 @@ async def change_records(call: ApiRequest[wire.RecordChanges, Query]) -> None:
 
 
 @routes.add(
-    "POST", "/v1/broker/records/read", "Read records, or wait until one changes", need=common.READ
+    "POST",
+    "/v1/broker/records/read",
+    "Read records, or wait until one changes",
+    need=READ_QUEUE_PAYLOADS,
 )
 async def read_records(call: ApiRequest[wire.RecordQuery, Query]) -> wire.FoundRecords:
     services, query, owner = call.services, call.body, common.name_prefix()
+    common.require_access(filter(None, (query.prefix, *query.versions, *query.count)))
     until = asyncio.get_running_loop().time() + query.wait_seconds
     versions = {owner + name: version for name, version in query.versions.items()}
     while True:

@@ -13,6 +13,7 @@ import json
 import re
 from base64 import b64decode, b64encode
 from collections.abc import Iterable
+from dataclasses import dataclass, field
 from typing import Any
 
 import msgspec
@@ -22,6 +23,7 @@ from msgspec.structs import replace
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.response_decryption import decrypt_payload
+from cluster.api.access.role_permissions import SUBMIT_QUEUE
 from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.broker import common
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
@@ -100,13 +102,15 @@ def _message_of(services: Services, job: JobView) -> _Message | None:
     "POST",
     "/v1/broker/revocations",
     "Cancel the pending jobs of Celery tasks, and tell the workers",
-    need=common.WRITE,
+    need=SUBMIT_QUEUE,
     large=True,
     forward_timeout_s=BULK_TIMEOUT_S,
     problems=("queue_full",),
 )
 async def revoke_tasks(call: ApiRequest[wire.Revocation, Query]) -> None:
     services, namespace = call.services, call.body.namespace
+    common.require_access([namespace])
+    call.singleton(_RevokedIds).revoke_count += 1
     search = _AnyTask(encoded_ids=frozenset(map(msgspec.json.encode, call.body.task_ids)))
     job_filter, before_id = JobFilter("pending", notes=search), 0
     slicer = TimeSlicer(services.clock)
@@ -145,8 +149,8 @@ async def _replace_by_notices(
 
 async def cancel_if_revoked(call: ApiRequest[Any, Any], job_id: int) -> None:
     """Cancels a new countdown whose task was revoked earlier. By its ETA, the workers may have
-    forgotten the revoke. A revoke stores its ids before it searches the jobs, so either that search
-    or this check finds the job."""
+    forgotten the revoke. A revoke stores its ids and outdates the index before it searches the
+    jobs, so either that search or this check finds the job."""
     services = call.services
     job = views.views_by_id(services.raft.state, [job_id], JobFilter("pending")).get(job_id)
     if job is None or (message := _message_of(services, job)) is None:
@@ -159,33 +163,47 @@ async def cancel_if_revoked(call: ApiRequest[Any, Any], job_id: int) -> None:
         await _replace_by_notices(services, [(job, message)], now_ms + RETRY_STATE_MS)
 
 
+@dataclass
+class _Index:
+    names: set[str] = field(default_factory=set)  # of the records that have been read
+    expiries: dict[str, int] = field(default_factory=dict)  # by task id
+    stamp: tuple[int, ...] = ()  # the leader's epoch, and the counts of revokes and records
+
+
 class _RevokedIds:
-    """An index of the records of revoked ids, so that each record is read only once."""
+    """An index of the records of revoked ids. Each record is read only once, and the records are
+    listed again only if they may have changed."""
 
     def __init__(self) -> None:
-        # The names of the indexed records, and when the revoke of each id expires.
-        self._by_prefix: dict[str, tuple[set[str], dict[str, int]]] = {}
+        self.revoke_count = 0
+        self._by_prefix: dict[str, _Index] = {}  # the most recently used one last
 
     async def read(self, services: Services, prefix: str) -> dict[str, int]:
-        table, now_ms = records_of(services.raft.state), services.clock.now_ms()
-        names = {*table.pinned_names(prefix)}
-        indexed, expiries = self._by_prefix.pop(prefix, (set(), {}))
-        if not names:
-            return {}
-        if not indexed <= names:
-            indexed = indexed & names
-            expiries = {task_id: ms for task_id, ms in expiries.items() if ms > now_ms}
+        index = self._by_prefix.pop(prefix, None) or _Index()
         if len(self._by_prefix) == NAMESPACES_MAX:
             del self._by_prefix[next(iter(self._by_prefix))]
-        self._by_prefix[prefix] = indexed, expiries
-        slicer = TimeSlicer(services.clock)
-        for name in names - indexed:
-            if (record := table.find(name, now_ms)) is not None:
-                for task_id in _ids_in(decrypt_payload(services, bytes(record.payload))):
-                    expiries[task_id] = max(expiries.get(task_id, 0), record.expires_ms)
-            indexed.add(name)
-            await slicer.step()
-        return expiries
+        self._by_prefix[prefix] = index
+        record_count = records_of(services.raft.state).count_pinned(prefix)
+        stamp = services.raft.epoch, self.revoke_count, record_count
+        if index.stamp != stamp:
+            await _update(services, index, prefix)
+            index.stamp = stamp
+        return index.expiries
+
+
+async def _update(services: Services, index: _Index, prefix: str) -> None:
+    table, now_ms = records_of(services.raft.state), services.clock.now_ms()
+    names = {*table.pinned_names(prefix)}
+    if not index.names <= names:
+        index.names &= names
+        index.expiries = {task_id: ms for task_id, ms in index.expiries.items() if ms > now_ms}
+    slicer = TimeSlicer(services.clock)
+    for name in names - index.names:
+        if (record := table.find(name, now_ms)) is not None:
+            for task_id in _ids_in(decrypt_payload(services, bytes(record.payload))):
+                index.expiries[task_id] = max(index.expiries.get(task_id, 0), record.expires_ms)
+        index.names.add(name)
+        await slicer.step()
 
 
 def _ids_in(payload: bytes) -> list[str]:

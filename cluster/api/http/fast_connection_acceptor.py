@@ -43,6 +43,7 @@ from cluster.api.http.minimal_http import (
     HEAD_BYTES_MAX,
     HEAD_END,
     JOBS_PATH,
+    MESSAGES_PATH,
     ROUTED_PATHS,
     SubmissionHead,
     WaitRequest,
@@ -64,6 +65,7 @@ from cluster.api.jobs.finished_job_peer_lookup import NotInLocalHistoryError
 from cluster.api.jobs.lookup_and_listing import fetch_job_response, live_job_response
 from cluster.api.jobs.many.batch_submission import accepted_response, unique_keys_response
 from cluster.api.jobs.validated_options_cache import ValidatedOptions, ValidatedOptionsCache
+from cluster.api.jobs.write_route_helpers import submitted_ids
 from cluster.api.merging.busy_signal import BusySignal
 from cluster.api.merging.follower import SubmissionMerger
 from cluster.api.merging.leader import MergeReceiver
@@ -227,6 +229,8 @@ class Acceptor:
             return self._routes is not None and self._routes.try_start(
                 head, body, reply, self._error_response
             )
+        if head.path == MESSAGES_PATH and not (self._routes and self._routes.takes_message(head)):
+            return False
         if not self._raft.is_leader:
             merger = self._merger
             return merger is not None and merger.try_submit(principal, head, body, reply)
@@ -288,7 +292,7 @@ class Acceptor:
             or result.replayed
             or not result.count
             or head.is_minimal
-            or head.path == JOBS_PATH
+            or head.path != BATCH_PATH
         ):
             self.respond(principal, head, reply, result)
             return
@@ -323,9 +327,12 @@ class Acceptor:
             reply(self._problem(problem_from_rejection(result), head.path))
         elif head.path == JOBS_PATH:
             self._respond_with_job(reply, result.first)
-        elif result.replayed:
+        elif result.replayed or (head.path == MESSAGES_PATH and not result.count):
             # The ordinary server looks up what was accepted the first time.
             self._pass_to_server(principal, head, reply)
+        elif head.path == MESSAGES_PATH and self._routes is not None:
+            job_id = submitted_ids(result)[0]
+            self._routes.finish_message(principal, job_id, reply, self._error_response)
         elif result.ids is not None:
             status, body = unique_keys_response(result)
             reply(http_response(status, JSON_HEADERS, self._common_headers(), body))

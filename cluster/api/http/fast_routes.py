@@ -7,7 +7,8 @@ request is declined if a middleware could refuse, redact, rewrite or forward it.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from contextvars import Context
 from functools import partial
 from typing import Any, TypeVar
 
@@ -15,7 +16,7 @@ from aiohttp import web
 
 from cluster.actors.errors import NotLeader
 from cluster.actors.proposals.leader_check_for_reads import LeadershipProof
-from cluster.api.access.principals import PRINCIPAL
+from cluster.api.access.principals import PRINCIPAL, Principal
 from cluster.api.access.response_decryption import INLINE_BYTES_MAX, decrypt_payload
 from cluster.api.endpoint_framework import (
     HANDLER_STATE,
@@ -27,6 +28,7 @@ from cluster.api.endpoint_framework import (
 from cluster.api.http.consistency import run_with_leader_proof
 from cluster.api.http.fast_connection import ReplyCallback
 from cluster.api.http.minimal_http import (
+    MESSAGES_PATH,
     SubmissionHead,
     common_headers,
     empty_response,
@@ -72,21 +74,48 @@ class FastRoutes:
         self, head: SubmissionHead, body: bytes, reply: ReplyCallback, render_error: ErrorRenderer
     ) -> bool:
         """Starts a request of `PRINCIPAL`. Returns False if the ordinary server must handle it."""
-        services, handler = self.services, self.handlers[head.path]
+        handler = self.handlers[head.path]
         if not (
             handler.is_loaded
             and handler.fits(head.length)
             and PRINCIPAL.get().may(handler.endpoint.need)
-            and " " not in head.credential  # Otherwise a job acts for its tenant.
-            and services.raft.is_leader
-            and services.cells is None
+            and self._is_local(head)
             and EXPLICIT_SECRET not in body
             and 0 not in body[:4]  # UTF-16 or UTF-32
         ):
             return False
         call = self._calls[reply] = _Call(self, body)
-        call.task = asyncio.create_task(self._serve(handler, call, reply, render_error))
+        run = partial(_handle, handler, call)
+        call.task = asyncio.create_task(self._serve(run, head.path, reply, render_error))
         return True
+
+    def _is_local(self, head: SubmissionHead) -> bool:
+        return (
+            " " not in head.credential  # Otherwise a job acts for its tenant.
+            and self.services.raft.is_leader
+            and self.services.cells is None
+        )
+
+    def takes_message(self, head: SubmissionHead) -> bool:
+        """Returns whether the acceptor may submit a message like any single job. Its idempotency
+        key lets the ordinary server repeat the request if `finish_message` is interrupted."""
+        is_small = head.length <= self.services.settings.message_max_bytes
+        return bool(head.request_key) and is_small and self._is_local(head)
+
+    def finish_message(
+        self, principal: Principal, job_id: int, reply: ReplyCallback, render_error: ErrorRenderer
+    ) -> None:
+        """Does what the route of messages does after it has submitted the job."""
+        from cluster.api.broker.revocations import cancel_if_revoked
+
+        async def run() -> None:
+            PRINCIPAL.set(principal)
+            await cancel_if_revoked(call, job_id)
+
+        call = self._calls[reply] = _Call(self, b"")
+        context = Context()  # The current one may belong to any other submission.
+        serving = self._serve(run, MESSAGES_PATH, reply, render_error)
+        call.task = asyncio.create_task(serving, context=context)
 
     def on_disconnect(self, reply: ReplyCallback) -> None:
         if (call := self._calls.get(reply)) is not None:
@@ -101,21 +130,19 @@ class FastRoutes:
 
     async def _serve(
         self,
-        handler: EndpointHandler,
-        call: _Call,
+        run: Callable[[], Awaitable[object]],
+        path: str,
         reply: ReplyCallback,
         render_error: ErrorRenderer,
     ) -> None:
         response: bytes | None = None
         try:
-            call.body = handler.decode_json(call.raw)
-            run = partial(handler.endpoint.handler, call)
-            response = await self._render(await run_with_leader_proof(call.proof, run))
+            response = await self._render(await run())
             self.answered_total += 1
         except NotLeader:
             pass
         except Exception as error:
-            response = render_error(error, handler.endpoint.path)
+            response = render_error(error, path)
         del self._calls[reply]
         # If the cluster has become a cell meanwhile, the tenant may have moved.
         reply(response if self.services.cells is None else None)
@@ -131,6 +158,11 @@ class FastRoutes:
         else:
             body = decrypt_payload(services, body)
         return json_response(b"200 OK", headers, body)
+
+
+async def _handle(handler: EndpointHandler, call: _Call) -> object:
+    call.body = handler.decode_json(call.raw)
+    return await run_with_leader_proof(call.proof, partial(handler.endpoint.handler, call))
 
 
 FAST_ROUTES = web.AppKey("fast_routes", FastRoutes)

@@ -52,11 +52,13 @@ _IGNORED_HEADERS = frozenset(
 # With these headers, Content-Length does not tell where the request ends.
 _FRAMING_HEADERS = frozenset((b"transfer-encoding", b"upgrade", b"expect"))
 JOBS_PATH, BATCH_PATH = "/v1/jobs", "/v1/jobs/batch"
+MESSAGES_PATH = "/v1/broker/messages"  # Celery's countdowns
 # `fast_routes` serves these. Their heads are parsed like those of submissions.
 ROUTED_PATHS = frozenset(
     f"/v1/broker/{name}" for name in ("records", "records/read", "broadcasts", "broadcasts/read")
 )
-_PATHS = {f"POST {path} HTTP/1.1".encode(): path for path in (JOBS_PATH, BATCH_PATH, *ROUTED_PATHS)}
+SUBMISSION_PATHS = (JOBS_PATH, BATCH_PATH, MESSAGES_PATH)
+_PATHS = {f"POST {path} HTTP/1.1".encode(): path for path in (*SUBMISSION_PATHS, *ROUTED_PATHS)}
 # These differ from request to request. They are cut out, so that the rest of a client's heads is
 # always the same, and is parsed once.
 _cut_varying = re.compile(

@@ -21,7 +21,7 @@ from cluster.actors.proposals.quota_reservations import QuotaDemand
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import Principal
 from cluster.api.errors import enforce_rules
-from cluster.api.http.minimal_http import BATCH_PATH, SubmissionHead
+from cluster.api.http.minimal_http import BATCH_PATH, SUBMISSION_PATHS, SubmissionHead
 from cluster.api.jobs.admission import quotas_of
 from cluster.api.jobs.declared_task_defaults import (
     DeclaredVariants,
@@ -52,7 +52,7 @@ from quorate.wire.parsing.stored_secret_references import EXPLICIT_SECRET
 PLANS_MAX = 1_024
 OPTIONS_BYTES_MAX = 2_048  # With PLANS_MAX, it bounds the memory.
 
-_BATCH_FINGERPRINT = fingerprint_of(f"POST {BATCH_PATH}", b"")
+_FINGERPRINTS = {path: fingerprint_of(f"POST {path}", b"") for path in SUBMISSION_PATHS}
 _decode_batch = decoders.decoder(tuple[JobRequest]).decode
 _decode_job = decoders.decoder(JobRequest).decode
 _encode = msgspec.msgpack.Encoder().encode
@@ -121,7 +121,7 @@ class ValidatedOptionsCache:
             if (plan := self._derive(principal, request, shared)) is None:
                 return None
 
-        fingerprint = crc32(body, _BATCH_FINGERPRINT)  # Only batches have an idempotency key here.
+        fingerprint = crc32(body, _FINGERPRINTS[head.path])
         ttl_ms = min(head.key_ttl_s * 1000, self._key_ttl_max_ms) or self._key_ttl_max_ms
         job = SingleJob(
             payload, head.request_key, fingerprint, ttl_ms, unique_key or "", plan.keys, plan.notes

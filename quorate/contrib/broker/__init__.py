@@ -4,17 +4,20 @@
 
     app = Celery(broker="quorate://a,b,c", backend="quorate://a,b,c")
 
-    transport     Kombu's interface: decides whether a message is a job or a broadcast
-    messages      converts between messages and jobs
-    bindings      shares the bindings of queues, for routing through exchanges
-    deliveries    receives jobs, and ends each with the outcome of its task
-    broadcasts    sends and receives control messages and events
-    backend       stores and awaits results; `chords` counts the members of chords
-    beat          lets several `celery beat` processes send each run once
-    revocations   makes a revoke outlast the workers that heard it
-    worker_hooks  connects the transport to a Celery worker
-    unknown_tasks logs the waiting tasks that no worker has registered
-    cluster       the URL, the HTTP client and the errors
+    transport        Kombu's interface: decides whether a message is a job or a broadcast
+    messages         converts between messages and jobs
+    bindings         shares the bindings of queues, for routing through exchanges
+    deliveries       receives jobs, and ends each with the outcome of its task
+    broadcasts       sends and receives control messages and events
+    backend          stores and awaits results; `chords` counts the members of chords
+    chord_replays    lets a replayed member complete a chord that another backend counts
+    beat             lets several `celery beat` processes send each run once
+    revocations      makes a revoke outlast the workers that heard it
+    worker_hooks     connects the transport to a Celery worker
+    restricted_keys  lets a worker run with an API key for single queues
+    scheduled_tasks  adds the cluster's countdowns to `celery inspect scheduled`
+    unknown_tasks    logs the waiting tasks that no worker has registered
+    cluster          the URL, the HTTP client and the errors
 
 Invariants:
 

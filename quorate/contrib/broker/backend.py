@@ -389,10 +389,11 @@ class _Wait:
 
     def _report_announced(self, on_message: Callable[[Meta], object]) -> None:
         """Reports the intermediate states, which may have replaced each other in the record."""
-        prefix = next(iter(self.task_ids)) if len(self.task_ids) == 1 else ""
+        cluster = self._backend.cluster
+        prefix = next(iter(self.task_ids)) if len(self.task_ids) == 1 else cluster.prefix
         query = wire.BroadcastQuery({wire.ANNOUNCEMENTS: prefix}, self._cursor)
         while True:
-            found = decode_broadcasts(self._backend.cluster.request("POST", READ_PATH, query))
+            found = decode_broadcasts(cluster.request("POST", READ_PATH, query))
             self._cursor = query.cursor = found.cursor
             for item in found.items:
                 if item.routing_key in self.task_ids and (

@@ -6,6 +6,9 @@ needs a current schedule file, and nothing has to fail over.
 
 The job's unique key is derived from the previous run. It stops a duplicate if a process is killed
 before it has recorded its run, or is paused until its lock has expired.
+
+An API key for single queues cannot store the last run. The unique key is then derived from the
+clock, and is all that stops a duplicate.
 """
 
 from __future__ import annotations
@@ -17,10 +20,11 @@ import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 from urllib.parse import quote
 
-from celery import signals
+from celery import schedules, signals
 from kombu.exceptions import OperationalError
 
 from quorate.wire.broker import NewRecord
@@ -53,6 +57,8 @@ class SharedSchedule:
         return label(f"{self._cluster.prefix}celery-beat:{app}:{entry.name}:{entry.task}")
 
     def _last_run(self, name: str) -> Any:
+        if not self._cluster.covers_namespace:
+            return None
         last, own = self._cluster.read_json(name), self._unrecorded.get(name)
         return own if own and (last is None or last["at"] < own["at"]) else last
 
@@ -85,16 +91,19 @@ class SharedSchedule:
         self, entry: Any, producer: Any = None, advance: bool = True, **options: Any
     ) -> Any:
         name, schedule = self._name(entry), entry.schedule
+        send = partial(self._apply_async, entry, producer=producer, advance=advance, **options)
+        if not self._cluster.covers_namespace:
+            period, seconds = _current_period(entry)
+            with sent_once(f"{name} in {period}", seconds + UNIQUE_SECONDS):
+                return send()
         with self._locked(name):
             last = self._last_run(name)
             run = {"owner": self._owner, "at": _now(), "schedule": repr(schedule)}
-            # A one-off schedule stays due after its run, until its scheduler disables it.
-            stays_due = schedule.is_due(schedule.now())[0]
             is_repeated_one_off = (
                 last is not None
                 and last["owner"] != self._owner
                 and last["schedule"] == run["schedule"]
-                and stays_due
+                and _stays_due(schedule)
             )
             if is_repeated_one_off or self._seconds_until_due(entry, last) is not None:
                 logger.info("%s was already sent by another beat process", entry.name)
@@ -102,9 +111,9 @@ class SharedSchedule:
                     self._scheduler.reserve(entry)
                 return None
             with sent_once(f"{name} after {last and last['at']}", UNIQUE_SECONDS):
-                result = self._apply_async(entry, producer=producer, advance=advance, **options)
+                result = send()
             self._unrecorded[name] = run
-            self._cluster.write(_record_of(name, entry, run, stays_due=stays_due))
+            self._cluster.write(_record_of(name, entry, run))
             del self._unrecorded[name]
             return result
 
@@ -120,18 +129,43 @@ class SharedSchedule:
                 self._cluster.request("DELETE", path, params={"owner": self._owner})
 
 
-def _record_of(name: str, entry: Any, run: dict[str, str], *, stays_due: bool) -> NewRecord:
+def _stays_due(schedule: Any) -> bool:
+    """A one-off schedule stays due after its run, until its scheduler disables it."""
+    return bool(schedule.is_due(schedule.now())[0])
+
+
+def _seconds_to_next_run(entry: Any) -> float | None:
+    """Returns None if the entry has no further run. django-celery-beat's entries have a `model`."""
+    schedule = entry.schedule
+    if _stays_due(schedule) or getattr(getattr(entry, "model", None), "one_off", False):
+        return None
+    try:
+        remaining = schedule.remaining_estimate(schedule.now())
+    except NotImplementedError:  # Beat needs only `is_due`, so a custom schedule may lack this.
+        return RECORD_SECONDS_MAX
+    # RedBeat's schedules return None after their last run.
+    return None if remaining is None else max(float(remaining.total_seconds()), 0)
+
+
+def _record_of(name: str, entry: Any, run: dict[str, str]) -> NewRecord:
     """Returns the record of a run. It is pinned only until the entry is due again, so entries that
-    have finished or were deleted take no room. django-celery-beat's entries have a `model`."""
-    if stays_due or getattr(getattr(entry, "model", None), "one_off", False):
+    have finished or were deleted take no room."""
+    if (seconds := _seconds_to_next_run(entry)) is None:
         return NewRecord(name, as_json(run), LATE_SECONDS)
-    seconds = RECORD_SECONDS_MAX
-    with suppress(NotImplementedError):
-        remaining = entry.schedule.remaining_estimate(entry.schedule.now())
-        if remaining is None:  # RedBeat's schedule has no further run.
-            return NewRecord(name, as_json(run), LATE_SECONDS)
-        seconds = min(max(remaining.total_seconds(), 0) + LATE_SECONDS, seconds)
-    return NewRecord(name, as_json(run), seconds, pinned=True)
+    ttl_seconds = min(seconds + LATE_SECONDS, RECORD_SECONDS_MAX)
+    return NewRecord(name, as_json(run), ttl_seconds, pinned=True)
+
+
+def _current_period(entry: Any) -> tuple[str, float]:
+    """Returns a name for the run that is due, on which all processes agree, and for how many
+    seconds another process may still send that run."""
+    schedule, now = entry.schedule, time.time()
+    if isinstance(schedule, schedules.schedule) and schedule.seconds and not schedule.relative:
+        # Each process counts an interval from its own start.
+        return f"{now // schedule.seconds} of {schedule.seconds}", schedule.seconds
+    if (seconds := _seconds_to_next_run(entry)) is None:
+        return repr(schedule), LATE_SECONDS
+    return f"until {round(now + seconds)}", min(seconds, LATE_SECONDS)
 
 
 def _now() -> str:

@@ -5,14 +5,12 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import NamedTuple
 
 from quorate.wire import decoders
 from quorate.wire.broker import NewRecord
 
-from .cluster import Cluster, Refused, as_json, label
+from .cluster import Cluster, as_json, label, unless_forbidden
 
 CACHE_SECONDS = 1.0
 TEMPORARY_SECONDS = 30 * 86_400  # for the bindings of queues that a broker would delete by itself
@@ -35,17 +33,9 @@ class Binding(NamedTuple):
 FANOUT = Binding("#", ".*", "")
 
 
-@contextmanager
-def _unless_forbidden() -> Iterator[None]:
-    """A key for single queues cannot use records. It routes by its own declarations alone."""
-    try:
-        yield
-    except Refused as error:
-        if error.code != "forbidden":
-            raise
-
-
 class Bindings:
+    """A key for single queues cannot use records. It routes by its own declarations alone."""
+
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._cache: dict[str, tuple[float, list[Binding]]] = {}
@@ -54,12 +44,12 @@ class Bindings:
         if binding in self._of(exchange, CACHE_SECONDS) and not is_temporary:
             return
         name, ttl = self._name(exchange, binding), TEMPORARY_SECONDS if is_temporary else None
-        with _unless_forbidden():
+        with unless_forbidden():
             self._cluster.write(NewRecord(name, as_json(binding), ttl, pinned=True))
         self._cache.pop(exchange, None)
 
     def remove(self, exchange: str, binding: Binding) -> None:
-        with _unless_forbidden():
+        with unless_forbidden():
             self._cluster.write(delete=[self._name(exchange, binding)])
         self._cache.pop(exchange, None)
 
@@ -74,7 +64,7 @@ class Bindings:
         cached = self._cache.get(exchange)
         if cached is None or time.monotonic() - cached[0] >= age_max:
             bindings = []
-            with _unless_forbidden():
+            with unless_forbidden():
                 records = self._cluster.pinned(self._prefix(exchange))
                 bindings = [decoders.decode(each.payload, type=Binding) for each in records]
             cached = self._cache[exchange] = time.monotonic(), bindings

@@ -62,7 +62,8 @@ class Inbox:
         self._seen_tags: dict[str, None] = {}  # A repeated request sends its messages twice.
         self._wanted: asyncio.Event | None = None  # Exists while the listener pauses.
         self._bindings = {_topic(cluster, ""): [Binding(queue, None, queue)]}
-        self._cursor = decode_broadcasts(cluster.request("POST", READ_PATH, {})).cursor
+        query = wire.BroadcastQuery(dict.fromkeys(self._bindings, ""))
+        self._cursor = decode_broadcasts(cluster.request("POST", READ_PATH, query)).cursor
         self._listening = self._start()
         self.is_listening = True
 
@@ -143,11 +144,12 @@ class Inbox:
             if found.missed:
                 logger.warning("%s was read too slowly, and may have lost messages", self._queue)
             is_unread = bool(self._payloads) and not (self.is_bound or found.more)
-            self._payloads.extend([
+            payloads = [
                 bytes(item.payload)
                 for item in found.items
                 if any(each.matches(item.routing_key) for each in bindings[item.topic])
-            ])  # fmt: skip
+            ]
+            self._payloads.extend(payloads)
             if self._payloads and (wake := self.wake) is not None:
                 wake()
             while is_unread or len(self._payloads) >= MESSAGES_MAX:

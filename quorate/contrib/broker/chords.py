@@ -36,19 +36,6 @@ TTL_SECONDS_MIN = 7 * 86_400  # of an unfinished chord
 REDELIVERY_SECONDS = 86_400  # how long a finished chord is recognised
 
 
-def warn_of_replay(backend: Any, request: Any) -> None:
-    """Warns if a failed member of a chord runs again, and another result backend counts the
-    members. Such a backend has already counted the failure."""
-    is_member = request.chord or any(each["options"].get("chord") for each in request.chain or ())
-    if is_member and backend.get_task_meta(request.id, cache=False)["status"] == states.FAILURE:
-        logger.warning(
-            "Task %s is a replayed member of a chord. With this result backend, a chord that has "
-            "counted the failure does not send its body. Send the chord again, or use quorate:// "
-            "as the result backend.",
-            request.id,
-        )
-
-
 class Chord:
     def __init__(self, backend: Backend, group_id: str) -> None:
         self._backend, self._cluster, self._group_id = backend, backend.cluster, group_id

@@ -5,6 +5,8 @@ from __future__ import annotations
 import hashlib
 import os
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from functools import cached_property
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import parse_qsl, unquote
 
@@ -51,6 +53,16 @@ def kombu_error(error: QuorateError) -> Exception:
 def is_denied(error: Exception) -> bool:
     """Returns whether a request has failed for lack of a valid API key."""
     return getattr(error.__cause__, "status", 0) == 401
+
+
+@contextmanager
+def unless_forbidden() -> Iterator[None]:
+    """Skips the use of records if the API key is for single queues."""
+    try:
+        yield
+    except Refused as error:
+        if error.code != "forbidden":
+            raise
 
 
 def split_key(url: str) -> tuple[str, str | None]:
@@ -201,6 +213,17 @@ class Cluster:
         items = self.read(wire.RecordQuery({name: 0})).items
         return msgspec.json.decode(items[0].payload) if items else None
 
+    def require_namespace(self) -> None:
+        """Raises Refused if the API key may not use this namespace's records and broadcasts."""
+        self.read(wire.RecordQuery({self.prefix + wire.REVOKED: 0}))
+
+    @cached_property
+    def covers_namespace(self) -> bool:
+        with unless_forbidden():
+            self.require_namespace()
+            return True
+        return False
+
     def pinned(self, prefix: str) -> Iterator[wire.RecordView]:
         """Yields the pinned records with this prefix, in the order of their names."""
         query = wire.RecordQuery(prefix=prefix)
@@ -221,9 +244,13 @@ def _client(address: Address, default_seconds: float) -> Client:
     seconds = default_seconds if address.retry_seconds is None else address.retry_seconds
     try:
         return Client(
-            address.nodes or None, retry_seconds=seconds, key=address.key,
-            tls_ca=ca, tls_cert=cert, tls_key=key,
-        )  # fmt: skip
+            address.nodes or None,
+            retry_seconds=seconds,
+            key=address.key,
+            tls_ca=ca,
+            tls_cert=cert,
+            tls_key=key,
+        )
     except ValueError as error:
         raise ImproperlyConfigured(f"The Quorate URL cannot be used: {error}") from None
 

@@ -33,7 +33,7 @@ from quorate.wire.frames import Attempt
 from quorate.wire.frames.from_node import Assignment
 
 from .backend import Backend
-from .chords import warn_of_replay
+from .chord_replays import prepare_replay
 from .cluster import ConnectionFailed, label
 from .messages import PLAIN_MESSAGE, from_payload, wait_until_sent
 from .revocations import recently_revoked
@@ -128,7 +128,7 @@ class Delivery:
         for name in WATCHED:
             setattr(request, name, partial(getattr(self, f"_{name}"), getattr(request, name)))
         if self.job.attempt > 1 and not isinstance(request.task.backend, Backend):
-            warn_of_replay(request.task.backend, _context_of(self.message))
+            prepare_replay(request.task.backend, _context_of(self.message))
 
     def _start(self, method: Callable[..., Any], *args: Any, **options: Any) -> Any:
         """The last point at which the task can be held back. A task that must not run twice starts

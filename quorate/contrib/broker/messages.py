@@ -173,7 +173,7 @@ def submit(
     key = f"{tag}-{[*tag.options].index(queue)}"
     headers = {"Idempotency-Key": key, "X-Quorate-Key-TTL": KEY_TTL_SECONDS}
     job |= tag.options[queue]
-    # The slower route takes large messages, and cancels a countdown whose task is revoked.
+    # The broker's own route takes large messages, and cancels a countdown whose task is revoked.
     is_ordinary = len(payload) <= SMALL_BYTES and "delay_seconds" not in job
     with (lock := threading.Lock()):
         _sending[tag] = lock

@@ -23,7 +23,7 @@ from kombu.exceptions import KombuError
 from quorate.wire.broker import REVOKED, REVOKED_IDS_MAX, NewRecord, Revocation
 
 from . import messages
-from .cluster import Cluster, Refused, as_json, label
+from .cluster import Cluster, Refused, as_json, label, unless_forbidden
 from .messages import Message
 
 logger = logging.getLogger("quorate.broker")
@@ -72,8 +72,9 @@ def cancel_pending(cluster: Cluster, task_ids: list[str]) -> None:
 
 
 def recently_revoked(cluster: Cluster) -> Iterator[str]:
-    for record in cluster.pinned(cluster.prefix + REVOKED):
-        yield from msgspec.json.decode(record.payload)
+    with unless_forbidden():
+        for record in cluster.pinned(cluster.prefix + REVOKED):
+            yield from msgspec.json.decode(record.payload)
 
 
 def _in_parts(task_ids: list[str]) -> Iterator[list[str]]:

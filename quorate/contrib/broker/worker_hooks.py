@@ -39,7 +39,7 @@ def _is_true_of_this_transport(record: logging.LogRecord) -> bool:
 def _on_worker_init(sender: Any, **_: Any) -> None:
     from celery.worker.consumer import Gossip, Mingle
 
-    from . import scheduled_tasks  # noqa: F401 (it registers a control command)
+    from . import restricted_keys, scheduled_tasks  # noqa: F401 (they extend the worker)
 
     _controllers.add(sender)
     EVENT_EXCHANGES.add(sender.app.conf.event_exchange)

@@ -14,9 +14,12 @@ from cluster.api.http.fast_routes import FAST_ROUTES, FastRoutes
 from cluster.consensus import ProposalOutcome, ReadFailure
 
 RECORDS, BROADCASTS = "/v1/broker/records", "/v1/broker/broadcasts"
+MESSAGES, REVOCATIONS = "/v1/broker/messages", "/v1/broker/revocations"
 READ = f"{RECORDS}/read"
 PUT, GET = {"put": {"name": "a", "payload": [1], "final": True}}, {"versions": {"a": 0}}
 ORDINARY = "X-Nobody-Knows: this"
+
+bearer = "Authorization: Bearer {key}".format_map
 
 
 @pytest.fixture
@@ -66,7 +69,6 @@ async def test_only_a_confirmed_leader_answers(served: Served, routes: FastRoute
 
 
 async def test_keys_and_tenants_apply(served: Served, routes: FastRoutes) -> None:
-    bearer = "Authorization: Bearer {key}".format_map
     admin = bearer((await ask(served, "/v1/access/init", {"grace_seconds": 0}))[2])
 
     async def key(name: str, role: str = "submitter", **scope: Any) -> str:
@@ -80,6 +82,56 @@ async def test_keys_and_tenants_apply(served: Served, routes: FastRoutes) -> Non
     assert (await ask_both(served, RECORDS, PUT))[0] == 401
     for refused in (await key("v", "viewer"), await key("q", tenant="red", queues=["mail"])):
         assert (await ask_both(served, RECORDS, PUT, refused))[0] == 403
+
+
+@pytest.mark.parametrize(("tenant", "headers"), [(None, ()), ("red", ()), ("red", (ORDINARY,))])
+async def test_a_key_for_a_namespace_stays_inside_it(
+    served: Served, routes: FastRoutes, tenant: str | None, headers: tuple[str, ...]
+) -> None:
+    admin = bearer((await ask(served, "/v1/access/init", {"grace_seconds": 0}))[2])
+    request = {"name": "k", "role": "worker", "tenant": tenant, "queues": ["shop:*", "cel*", "a:b"]}
+    key = bearer((await ask(served, "/v1/keys", request, admin))[2])
+    for name in ("shop:a", "shop", "other:a", "celery-task-meta-1", "a:b"):
+        for path, body in (
+            (RECORDS, {"put": {"name": name, "payload": 1}}),
+            (RECORDS, {"delete": ["shop:b", name]}),
+            (RECORDS, {"delete_prefixes": [name]}),
+            (READ, {"versions": {"shop:b": 0, name: 0}}),
+            (READ, {"prefix": name}),
+            (READ, {"count": [name]}),
+            (BROADCASTS, {"items": [{"topic": name, "payload": 1}]}),
+            (f"{BROADCASTS}/read", {"topics": {name: "shop:"}}),
+            (f"{BROADCASTS}/read", {"topics": {"records": name}}),
+            (REVOCATIONS, {"task_ids": ["t"], "namespace": name}),
+        ):
+            status = (await ask(served, path, body, key, *headers))[0]
+            assert status in ((200, 204) if name == "shop:a" else (403,)), (path, body)
+    everything = {"topics": {"shop:a": "", "records": ""}}
+    assert (await ask(served, f"{BROADCASTS}/read", everything, key, *headers))[0] == 403
+
+
+@pytest.mark.parametrize("headers", [(), (ORDINARY,)])
+async def test_a_countdown_is_submitted_once_and_cancelled_if_it_is_revoked(
+    served: Served, headers: tuple[str, ...]
+) -> None:
+    async def send(key: str, task_id: str, *more: str) -> None:
+        envelope = {"headers": {"task": "t", "id": task_id}, "properties": {}}
+        job = {"name": "t", "payload": {"envelope": envelope, "body": []}, "delay_seconds": 60}
+        job["metadata"] = {"task_id": task_id}
+        assert (await ask(served, MESSAGES, job, f"Idempotency-Key: {key}", *more))[0] == 204
+
+    await send("first", "a", *headers)
+    for repeated in ((), (ORDINARY,)):
+        await send("first", "a", *repeated)
+    for task_id in "bc":
+        record = {"name": f"revoked/{task_id}", "payload": [task_id], "ttl_seconds": 60}
+        await ask(served, RECORDS, {"put": record | {"pinned": True}}, ORDINARY)
+        await ask(served, REVOCATIONS, {"task_ids": [task_id]})
+        await send(task_id, task_id, *headers)
+    assert served.acceptor.submitted_total == (1 if headers else 4)
+    jobs = served.node.services.raft.state.tables.jobs
+    # The jobs 2 and 4 are cancelled, and 3 and 5 are their notices.
+    assert [job_id for job_id in range(1, 9) if jobs.get(job_id) is not None] == [1, 3, 5]
 
 
 async def test_a_wait_ends_with_a_write_or_with_its_client(
