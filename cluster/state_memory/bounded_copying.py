@@ -46,6 +46,7 @@ class ForkBrake:
 
     def __init__(self, vitals: Vitals) -> None:
         self._vitals = vitals
+        self.has_fork = False  # Reading many rows at once would copy them before the brake acts.
         self.is_on = False  # Nothing should touch the state's rows now, not even to read them.
 
     async def watch(self, pause_applying: Callable[[asyncio.Future[None]], None]) -> None:
@@ -53,6 +54,7 @@ class ForkBrake:
         in many containers ends the node too."""
         vitals, budgets = self._vitals, self._vitals.budgets
         pause: asyncio.Future[None] | None = None
+        self.has_fork = True
         try:
             while vitals.memory.limit:
                 free = vitals.free_memory()
@@ -68,7 +70,7 @@ class ForkBrake:
                 wait_s = (free - budgets.fork_brake_bytes) / COPIED_BYTES_PER_S
                 await asyncio.sleep(min(max(wait_s, CHECK_S_MIN), CHECK_S_MAX))
         finally:
-            self.is_on = False
+            self.has_fork = self.is_on = False
             if pause is not None:
                 pause.cancel()
 

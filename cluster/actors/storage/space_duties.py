@@ -138,7 +138,8 @@ class GrowthThrottle(Actor):
         is_full = memory.is_exhausted or memory.is_critical
         if is_full:
             self._hold_new_jobs()
-        elif self._retries_per_queue and memory.is_warned:  # Holding again would scan the lanes.
+        elif self._retries_per_queue and (memory.is_warned or self._account.fork_brake.has_fork):
+            # The jobs stay held, because releasing and holding them would scan the lanes.
             self._retries_per_queue = UNLIMITED
             self._account.stopped_queues = set()
             self._wake_dispatcher()
@@ -152,7 +153,8 @@ class GrowthThrottle(Actor):
         failing = sum([queue.retrying > 0 for queue in queues])
         retries = self._memory.limit // RETRIES_DIVISOR // JOB_BYTES
         self._retries_per_queue = max(retries // max(failing, 1), 1)
-        self._ready.hold_new_jobs(self._window_of)
+        if not self._account.fork_brake.has_fork:  # Otherwise the brake limits the growth.
+            self._ready.hold_new_jobs(self._window_of)
         self._account.stopped_queues = self._ready.stopped_queues()
         self._wake_dispatcher()
 

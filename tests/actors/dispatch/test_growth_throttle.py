@@ -102,6 +102,18 @@ async def test_only_the_queue_whose_jobs_fail_stops_until_there_is_memory(share:
 
 
 @virtual
+async def test_no_lane_is_scanned_while_a_snapshot_would_copy_its_rows() -> None:
+    rig, counts = FullRig(), []
+    await rig.lead([rig.dispatcher, rig.throttle])
+    await rig.submit(50)
+    for share, has_fork in ((0.92, True), (0.92, False), (0.5, True), (0.5, False)):
+        rig.account.fork_brake.has_fork = has_fork
+        await rig.fill(share)
+        counts.append(len([*rig.ready.lanes()]))
+    assert counts == [1, 2, 2, 1]
+
+
+@virtual
 async def test_a_deposed_leader_holds_no_jobs() -> None:
     rig = FullRig()
     await rig.start("default")
