@@ -682,7 +682,7 @@ class Worker:
         tools.notify_shutdown()
         link.stop_taking()
         logger.info("the worker is shutting down, with %d jobs still running", len(runner.running))
-        if not await self._wait_for_running_jobs(runner):
+        if not await self._wait_for_running_jobs():
             logger.info("handing back %d unfinished jobs to the cluster", len(runner.running))
             runner.release_all()
             await finishes_within(runner.wait_idle(), HAND_BACK_SECONDS)
@@ -706,12 +706,12 @@ class Worker:
             return SHUTDOWN_SECONDS
         return max(self._shutdown_deadline - asyncio.get_running_loop().time(), LAST_SECONDS)
 
-    async def _wait_for_running_jobs(self, runner: Runner) -> bool:
+    async def _wait_for_running_jobs(self) -> bool:
         """Waits for the running jobs, and returns whether they ended in time. Only `stop` or a
         signal starts the grace period, and a drain does not."""
         loop = asyncio.get_running_loop()
         idle, grace_started = (
-            loop.create_task(runner.wait_idle()),
+            loop.create_task(self._wait_idle()),
             loop.create_task(self._grace_started.wait()),
         )
         try:
@@ -722,6 +722,12 @@ class Worker:
         finally:
             idle.cancel()
             grace_started.cancel()
+
+    async def _wait_idle(self) -> None:
+        """Also waits for the jobs of companions, because they are stopped when this worker ends."""
+        for worker in (self, *self.beside):
+            if worker._runner is not None:
+                await worker._runner.wait_idle()
 
 
 def _nothing() -> None:

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 import sys
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from observed_nodes import ObservedNode, StartWorker
 
-from quorate import Worker
+from quorate import Scheduler, Worker, WorkerRefused
 from quorate.executors import JobLimits
 from quorate.executors.command import require_limits
 from quorate.worker.served_tasks_and_queues import built_in_task_warnings
@@ -173,7 +175,6 @@ async def test_built_in_tasks_can_be_switched_off(
     assert link.offer["tasks"] == ["http", "simulate"]
 
 
-@pytest.mark.real
 @pytest.mark.parametrize(
     ("options", "said"),
     [
@@ -186,7 +187,19 @@ async def test_built_in_tasks_can_be_switched_off(
         ({"built_in_queues": {"http": "ops"}}, "a list of at least one queue name"),
         ({"built_in_queues": {"http": ["ops"]}, "without": ["http"]}, "is switched off"),
         ({"process_jobs_max": -1}, "must be 0 (never) or more"),
-        ({"limits": JobLimits(memory_bytes=1)}, "limits for jobs do not work on this system"),
+        ({"process_memory_max": -1}, "must be 0 (never) or more"),
+        ({"built_in_queues": {"http": []}}, "a list of at least one queue name"),
+        ({"slots": 0}, "at least one slot"),
+        ({"slots": 1, "processes": 0}, "processes must be at least 1"),
+        ({"protocol": "grpc"}, "use stream or poll"),
+        ({"resources": {"gpu": -1}}, "an amount from 0"),
+        ({"resources": {"gpu": 2_000_001}}, "an amount from 0"),
+        ({"resources": {"": 1}}, "a resource needs a name"),
+        pytest.param(
+            {"limits": JobLimits(memory_bytes=1)},
+            "limits for jobs do not work on this system",
+            marks=pytest.mark.real,
+        ),
     ],
 )
 def test_invalid_worker_options_are_refused_at_construction(
@@ -211,3 +224,50 @@ def test_a_worker_warns_that_commands_outside_a_sandbox_can_read_its_key(
     assert warns(worker)
     worker.sandbox = True
     assert not warns(worker)
+
+
+def test_a_worker_offers_its_resources_and_as_many_slots_as_processes() -> None:
+    worker = Worker(processes=3, resources={"gpu": 0, "cpu": 0.125, "memory": 2_000_000})
+    assert (worker.slots, Worker(processes=3, slots=5).slots, Worker().slots) == (3, 5, 16)
+    assert worker.labels == {
+        "resource.gpu": "0",
+        "resource.cpu": "0.125",
+        "resource.memory": "2000000",
+    }
+
+
+async def test_a_worker_ends_with_the_error_of_its_companion(observed: ObservedNode) -> None:
+    async def fail() -> None:
+        await worker.registered.wait()
+        raise WorkerRefused("the companion is refused")
+
+    worker = Worker(nodes=observed.urls, built_in_queues={"simulate": ["ops"]})
+    with patch.object(worker.beside[0], "run", fail), pytest.raises(WorkerRefused):
+        async with asyncio.timeout(30):
+            await worker.run()
+    assert observed.workers == []
+
+
+@pytest.mark.parametrize("protocol", ["stream", "poll"])
+async def test_a_companion_has_the_settings_of_its_worker_and_is_drained_with_it(
+    observed: ObservedNode, app: Scheduler, start_worker: StartWorker, protocol: str
+) -> None:
+    worker = await start_worker(
+        built_in_queues={"simulate": ["ops"]}, slots=3, grace=0.1, protocol=protocol
+    )
+    job_id = await observed.add("simulate", {"execution_time_ms": 5_000}, queue="ops")
+    await observed.until(lambda: observed.status(job_id) == "running")
+    views = await app.client.workers.list()
+    assert [(view.slots, view.protocol) for view in views] == [(3, protocol)] * 2
+    await app.client.workers.drain(worker.worker_id)
+    async with asyncio.timeout(30):
+        await worker.task
+    assert (observed.status(job_id), observed.workers) == ("completed", [])
+
+
+async def test_a_companion_connects_only_where_its_worker_may(
+    observed: ObservedNode, start_worker: StartWorker
+) -> None:
+    await start_worker(built_in_queues={"http": ["ops"]}, http_to="public")
+    job_id = await observed.add("http", {"url": f"{observed.urls[0]}/v1/stats"}, queue="ops")
+    assert (await observed.finished(job_id))["error_type"] == "HttpRefused"
