@@ -678,3 +678,46 @@ async def test_a_failover_fences_the_primary_and_lost_returns_its_jobs(
     with pytest.raises(NodeStartError, match="quorate cluster lost"):
         await Node(primary.settings).start()
     assert (await site.command(*lost))[1]["jobs"] == report["jobs"], "a repeat submits nothing new"
+
+
+async def test_a_standby_outwaits_the_lease_by_a_tenth_and_then_fences_the_primary(
+    site: Site,
+) -> None:
+    """The standby's clock may be that much faster than the primary's."""
+    primary, standby = await site.start("eu"), await site.start("us")
+    await primary.raft.consensus.set_lease(3_000, 30_000)
+    await primary.stop()
+    done = await fail_over(site.client, "us")
+    assert 3.3 <= done["silent_seconds"] < 4
+    await until(lambda: standby.raft.is_leader)
+    await start_and_be_fenced(site, primary)
+
+
+async def test_the_lease_needs_a_majority_of_the_standby_and_ends_on_time(site: Site) -> None:
+    primary, first, second, _ = [await site.start(each) for each in ("eu", "us", "us", "us")]
+    await first.stop()
+    await primary.raft.consensus.set_lease(1_000, 30_000)
+    await asyncio.sleep(1.5)
+    term = primary.raft.consensus.term
+    await second.stop()
+    await asyncio.sleep(0.5)
+    assert primary.raft.is_leader and not primary.raft.lacks_lease
+    await asyncio.sleep(0.6)
+    assert not primary.raft.is_leader or primary.raft.consensus.term > term
+
+
+async def test_a_standby_is_as_far_behind_as_its_majority(site: Site) -> None:
+    primary = await site.start("eu", standby_lag_warn_seconds=1)
+    _, stopped = await site.start("us"), await site.start("us")
+    await stopped.stop()
+    await site.client.submit("t")
+    await until(lambda: "in us is not connected" in warnings_of(primary))
+    await asyncio.sleep(1.1)
+    await site.client.submit("t")  # The oldest missing entry counts.
+    assert "in us is 1 s behind" in warnings_of(primary)
+    assert primary.services.region_watch is not None
+    assert primary.services.region_watch.standby_lags_s() == {"us": pytest.approx(1.1, abs=0.3)}
+    with pytest.raises(MembershipError, match="would expire at once"):
+        await primary.raft.consensus.set_lease(5_000, 30_000)
+    with pytest.raises(Conflict, match="is not connected"):
+        await switch_over(site.client, "us")

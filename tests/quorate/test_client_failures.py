@@ -28,6 +28,7 @@ from quorate import (
 )
 from quorate.clients import strict_mode, transport
 from quorate.clients.connection import sync_async_bridge
+from quorate.clients.connection.host_rotation import HostRotation
 from quorate.clients.resources import locks
 from quorate.testing import local_node
 from quorate.wire.compatibility import Mode
@@ -58,9 +59,11 @@ async def answering(*answers: tuple[int, str], **address: Any) -> AsyncIterator[
         yield server
 
 
-@pytest.mark.counts_work
-@pytest.mark.real
-@BOTH
+@pytest.mark.parametrize(
+    "is_blocking",
+    [False, pytest.param(True, marks=[pytest.mark.real, pytest.mark.counts_work])],
+    ids=["async", "blocking"],
+)
 @pytest.mark.parametrize(
     "refusal",
     [LOST, (503, "no_quorum"), (429, "queue_full"), (401, "unauthorized"), (422, "validation"),
@@ -308,3 +311,36 @@ async def test_an_unreadable_success_leaves_a_write_unknown(page: str) -> None:
                 await client.transport.json("POST", "/v1/jobs")
             with pytest.raises(OutcomeUnknown):
                 await client.templates.submit("t")
+
+
+@pytest.mark.parametrize(
+    "trouble", [FROZEN, LOST, (502, ""), (503, "no_quorum"), (504, "")], ids=str
+)
+async def test_a_failing_address_of_a_host_is_asked_only_once(
+    trouble: tuple[int, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first address would answer a second request with 404."""
+
+    async def resolve(host: str, port: int, **options: Any) -> list[Any]:
+        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (f"127.0.0.{n}", port)) for n in (1, 2)]
+
+    monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", resolve)
+    async with (
+        answering(trouble, (404, "not_found")) as first,
+        answering(CREATED, host="127.0.0.2", port=first.port),
+        Client(f"localhost:{first.port}", retry_seconds=30, follow_members=False) as client,
+    ):
+        for _ in range(3):
+            response = await client.transport.request("POST", "/v1/jobs/batch", b"[]")
+            assert response.status == 201
+
+
+def test_a_host_keeps_the_order_of_its_addresses_across_lookups() -> None:
+    rotation, host = HostRotation(), ("cluster", 80)
+    assert rotation.in_turn(host, "abc") == [*"abc"]
+    rotation.failed(host, "a")
+    assert rotation.in_turn(host, "abc") == [*"bca"]
+    rotation.connected(host, "c")
+    assert rotation.current(host) == "c"
+    assert rotation.in_turn(host, "bcd") == [*"dcb"]
+    assert (rotation.in_turn(host, "b"), rotation.current(host)) == (["b"], None)

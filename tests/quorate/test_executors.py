@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 from urllib.parse import quote, unquote
 
 import msgspec
@@ -17,7 +18,7 @@ from aiohttp import web
 
 from quorate import NonRetryable, PayloadInvalid
 from quorate.executors import BUILT_IN, Tools
-from quorate.executors.command import CommandFailed
+from quorate.executors.command import CommandFailed, ProcessGroup, Sink
 from quorate.executors.http import HttpFailed, HttpRefused
 from quorate.executors.simulate import SimulatedFailure
 from quorate.testing import ContextStub
@@ -253,14 +254,13 @@ async def test_command_payload_is_checked(tools: Tools, payload: Any, message: s
         await started(tools, "command", payload)
 
 
-@pytest.mark.real
 @pytest.mark.parametrize(
     "payload",
     [
-        {"command": ["/no/such/program"]},
+        pytest.param({"command": ["/no/such/program"]}, marks=pytest.mark.real),
         {"command": []},
         {"command": "true", "cwd": "/no/such/folder"},
-        {"command": ["echo", "nul\0byte"]},
+        pytest.param({"command": ["echo", "nul\0byte"]}, marks=pytest.mark.real),
     ],
 )
 async def test_a_command_that_cannot_start_is_final(tools: Tools, payload: Any) -> None:
@@ -407,7 +407,10 @@ async def test_http_reads_an_answer_in_the_encoding_that_it_names(
 
 @pytest.mark.parametrize(
     ("code", "final"),
-    [(404, True), (422, True), *((code, False) for code in (408, 409, 421, 423, 425, 429, 503))],
+    [
+        *((code, True) for code in (400, 404, 422, 499)),
+        *((code, False) for code in (300, 408, 409, 421, 423, 425, 429, 500, 503)),
+    ],
 )
 async def test_http_statuses_decide_about_retries(
     tools: Tools, site: str, code: int, final: bool
@@ -467,3 +470,116 @@ async def test_http_without_a_server_may_be_retried(tools: Tools) -> None:
         await started(tools, "http", {"url": "http://127.0.0.1:1/"})
     with pytest.raises(PayloadInvalid, match="must start with http"):
         await started(tools, "http", {"url": "file:///etc/passwd"})
+
+
+async def test_http_expects_only_the_status_that_the_job_names(tools: Tools, site: str) -> None:
+    assert (await started(tools, "http", {"url": f"{site}/status/299"}))["status"] == 299
+    missing = {"url": f"{site}/status/404", "expect_status": 404}
+    assert (await started(tools, "http", missing))["status"] == 404
+    with pytest.raises(HttpFailed, match="answered 200"):
+        await started(tools, "http", {"url": f"{site}/status/200", "expect_status": 201})
+
+
+async def test_http_names_the_job_and_lets_it_override_headers(tools: Tools, site: str) -> None:
+    asked = {"url": f"{site}/headers", "json": None, "headers": {"Idempotency-Key": "mine"}}
+    sent = (await started(tools, "http", asked))["body"]
+    assert (sent["X-Quorate-Job"], sent["X-Quorate-Attempt"]) == ("7", "2")
+    assert (sent["Content-Type"], sent["Idempotency-Key"]) == ("application/json", "mine")
+    with pytest.raises(PayloadInvalid, match="two bodies"):
+        await started(tools, "http", {**asked, "body": ""})
+
+
+async def test_http_gives_equal_jobs_different_keys(tools: Tools, site: str) -> None:
+    asked = {"url": f"{site}/echo"}
+    first, second = [await started(tools, "http", asked, ContextStub(each)) for each in "12"]
+    assert first["body"]["key"] != second["body"]["key"]
+
+
+async def test_http_parses_json_with_a_suffix_in_its_type(tools: Tools, site: str) -> None:
+    headers = {"Accept": "application/problem+json", "X-Encoding": "utf-8"}
+    output = await started(tools, "http", {"url": f"{site}/said", "headers": headers})
+    assert output == {"status": 200, "body": {"to": "Müller"}}
+
+
+@pytest.fixture
+def program(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """Stands in for the processes of a command. It writes the chunks `stdout` and `stderr`."""
+    process = Mock(ProcessGroup, group=0, stdout=[], stderr=[])
+    process.has_left_programs.return_value = False
+    process.end.return_value = 0
+
+    def spawn(argv: list[str], sinks: tuple[Sink, Sink], **options: Any) -> Mock:
+        process.started_with = {"argv": argv, **options}
+        for sink, chunks in zip(sinks, (process.stdout, process.stderr), strict=True):
+            for chunk in chunks:
+                sink(chunk)
+        return process
+
+    monkeypatch.setattr(ProcessGroup, "spawn", spawn)
+    return process
+
+
+async def test_a_command_gets_its_options_and_few_variables_of_the_worker(
+    tools: Tools, program: Mock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("SECRET", "TZ", "LANG", "HOME"):
+        monkeypatch.setenv(name, "of the worker")
+    payload = {"command": "df -h", "env": {"LANG": "C"}, "cwd": str(tmp_path), "stdin": "in"}
+    await started(tools, "command", payload)
+    options = program.started_with
+    assert options["argv"] == ["/bin/sh", "-c", "df -h"]
+    assert (options["cwd"], options["stdin"]) == (str(tmp_path), "in")
+    env = options["env"]
+    assert "SECRET" not in env
+    assert (env["TZ"], env["HOME"], env["LANG"]) == ("of the worker", "of the worker", "C")
+    assert (env["QUORATE_JOB_ID"], env["QUORATE_ATTEMPT"]) == ("7", "2")
+    assert env["QUORATE_QUEUE"] == "default"
+    assert tools.process_groups == set()
+
+
+async def test_a_command_logs_whole_lines_and_returns_the_end_of_its_output(
+    tools: Tools, program: Mock
+) -> None:
+    context = ContextStub()
+    program.stdout = [b"o", b"ne\ntw", b"o"]
+    program.stderr = [b"lost" + b"x" * 8191 + b"\n"]
+    output = await started(tools, "command", {"command": ["df"]}, context)
+    assert output["stdout"] == "one\ntwo"
+    assert output["stderr"] == "[4 bytes dropped]\n" + "x" * 8191 + "\n"
+    assert [line for line in context.lines if "xx" not in line] == ["one", "two"]
+
+
+@pytest.mark.parametrize(
+    ("exit_code", "message"),
+    [
+        (1, "ended with exit code 1: second$"),
+        (-9, "was killed by SIGKILL: second$"),
+        (None, "its exit code was taken"),
+    ],
+)
+async def test_a_command_fails_unless_its_exit_code_is_zero(
+    tools: Tools, program: Mock, exit_code: int | None, message: str
+) -> None:
+    program.end.return_value = exit_code
+    program.stderr = [b"first\nsecond\n"]
+    with pytest.raises(CommandFailed, match=message):
+        await started(tools, "command", {"command": "df"})
+
+
+@pytest.mark.parametrize(
+    ("is_named", "env", "waits"),
+    [
+        (True, {}, True),
+        (False, {}, False),
+        (True, {"QUORATE_BACKGROUND": "kill"}, False),
+        (False, {"QUORATE_BACKGROUND": "wait"}, True),
+    ],
+)
+async def test_the_rule_for_background_programs_decides_when_a_command_ends(
+    tools: Tools, program: Mock, is_named: bool, env: dict[str, str], waits: bool
+) -> None:
+    tools._mode, loop = Mode(named=is_named), asyncio.get_running_loop()
+    ends_at = loop.time() + 2
+    program.has_left_programs.side_effect = lambda: loop.time() < ends_at
+    await started(tools, "command", {"command": "df &", "env": env})
+    assert (loop.time() >= ends_at) == waits

@@ -5,15 +5,20 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncIterator
+from contextlib import nullcontext
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
 import fsspec
 import pytest
+from aiohttp import web
 from fsspec.implementations.memory import MemoryFileSystem
+from observed_nodes import ObservedNode
 
 from quorate import (
     Client,
+    Conflict,
     Context,
     EndedJob,
     JobRequest,
@@ -23,6 +28,8 @@ from quorate import (
     Worker,
 )
 from quorate.cli import main
+from quorate.clients.job_request_builder import job_request
+from quorate.clients.large_outputs import parse_file_name
 from quorate.node import Node, Settings
 from quorate.testing import free_port
 from quorate.worker import large_file_garbage_collection as store_sweep
@@ -253,3 +260,59 @@ async def test_files_that_cannot_be_removed_are_removed_by_the_next_sweep(
     assert await sweep(app) == SweepResult(6, 0)
     assert not list(app.client.large_outputs.names())
     await app.close()
+
+
+async def test_only_the_largest_fields_of_a_payload_go_to_the_store(
+    observed: ObservedNode, tmp_path: Path
+) -> None:
+    limit = observed.leader.services.settings.payload_max_bytes
+    large = {"small": 1, "medium": "m" * 5_000, "large": "x" * limit}
+    async with Client(observed.urls, large_outputs=f"file://{tmp_path}/store") as client:
+        payloads = [large, "x" * (limit - 2), "x" * (limit - 1)]
+        jobs = await client.submit_many([job_request("t", each, {}) for each in payloads])
+        fields, fitting, whole = (observed.job(job.id)["payload"] for job in jobs)
+        assert [name for name in large if fields[name] != large[name]] == ["large"]
+        assert (fitting, whole["bytes"]) == (payloads[1], limit + 1)
+        assert await client.large_outputs.load([fields, whole]) == [large, payloads[2]]
+        marks = sorted(name.partition("-")[0] for name in files(tmp_path) if name.endswith(".used"))
+        assert marks == [jobs[0].id, jobs[2].id]
+        await client.submit("t", on_failure=job_request("told", large, {}))
+        steps = [{"id": "a", "workflow": [{"id": "b", "name": "t", "payload": large}]}]
+        await client.workflows.submit("nested", steps)
+    assert all(len(request.body) < limit for request in observed.writes[1:])
+
+
+@pytest.mark.parametrize("is_complete", [True, False])
+async def test_a_sweep_removes_only_files_that_the_cluster_has_given_up(
+    observed: ObservedNode, tmp_path: Path, is_complete: bool
+) -> None:
+    async def forgotten_jobs(request: web.Request) -> web.Response:
+        return web.json_response({"forgotten": ["1", "3", "4"], "complete": is_complete})
+
+    async def used_files(request: web.Request) -> web.Response:
+        return web.json_response({"used": [parse_file_name(names["in use"]).file_id]})
+
+    observed.scripted = {"/v1/store/jobs": forgotten_jobs, "/v1/store/files": used_files}
+    async with Client(observed.urls, large_outputs=f"file://{tmp_path}/store") as client:
+        outputs, view = client.large_outputs, await client.transport.json("GET", "/v1/store")
+        now_s, mark = int(datetime.fromisoformat(view["now"]).timestamp()), view["mark"]
+        references = {
+            "forgotten": outputs.put(1, 1, b"1", mark),
+            "known": outputs.put(2, 1, b"2", mark),
+            "in use": outputs.put(3, 1, b"3", mark),
+            "passed on": outputs.put(4, 1, b"4", mark),
+            "of another cluster": outputs.put(1, 1, b"5", "ab" * 8),
+            "never submitted": outputs.put_payload(now_s - 86_401, b"6", mark),
+            "being submitted": outputs.put_payload(now_s - 86_399, b"7", mark),
+        }
+        outputs.mark_used(2, references["passed on"])
+        names = {
+            role: json.loads(reference)["$stored"].rpartition("/")[2]
+            for role, reference in references.items()
+        }
+        with nullcontext() if is_complete else pytest.raises(QuorateError, match="still fetching"):
+            assert await StoreSweeper(client.transport, outputs).sweep() == SweepResult(2, 0)
+        with pytest.raises(Conflict, match="another worker"):
+            await StoreSweeper(client.transport, outputs).sweep()
+    removed = [role for role, name in names.items() if name not in files(tmp_path)]
+    assert removed == (["forgotten", "never submitted"] if is_complete else [])

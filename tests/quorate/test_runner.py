@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import gc
 import json
+import time
 import weakref
 from collections.abc import Iterable
+from contextlib import suppress
 from contextvars import ContextVar
 from functools import wraps
 from typing import Any
@@ -15,8 +17,9 @@ import pytest
 from msgspec.msgpack import decode as unpack
 from msgspec.structs import replace
 
-from quorate import Batch, Context, Scheduler, current
+from quorate import Batch, Context, NonRetryable, RetryLater, Scheduler, current
 from quorate.executors import Tools, executors_for
+from quorate.executors.http import HttpFailed
 from quorate.wire.frames.from_node import Assignment, HomogeneousJobs
 from quorate.worker import job_asyncio_tasks
 from quorate.worker.report_queue import ReportQueue
@@ -30,8 +33,10 @@ class Slots:
 
     def __init__(self, app: Scheduler) -> None:
         self.outbox = ReportQueue()
-        self.executors = executors_for(app.tasks.values(), Tools(SLOTS))
+        tools = Tools(SLOTS)
+        self.executors = executors_for(app.tasks.values(), tools)
         self.runner = Runner(self.executors, self.outbox, SLOTS)
+        tools.release_slots = self.runner.release_slots
 
     def start(self, name: str, payloads: Iterable[int] = range(3)) -> None:
         jobs = [Assignment(n + 1, 1, name, payload=str(n).encode()) for n in payloads]
@@ -43,6 +48,11 @@ class Slots:
         said = [unpack(frame) for frame in self.outbox.take_frames()]
         ended = [frame for frame in said if frame[0] in ("done", "failed", "released")]
         return [(frame[0], *item[:1], *item[2:3]) for frame in ended for item in frame[2]]
+
+    def sent(self, kind: str) -> list[Any]:
+        """Returns the items of the new frames of this kind, and drops all other frames."""
+        frames = map(unpack, self.outbox.take_frames())
+        return [item for frame in frames if frame[0] == kind for item in frame[2]]
 
 
 @pytest.fixture
@@ -418,3 +428,199 @@ async def test_a_job_whose_payload_is_being_fetched_at_the_stop_never_starts(
     slots.runner.stop_accepting()
     fetched.set() if ends_in_time else slots.runner.release_all()
     assert await slots.results() == [("released", 1)]
+
+
+@pytest.mark.parametrize("timeouts", [(1, 2, 0, 3), (3, 0, 2, 1), (2, 1, 3, 0)], ids=str)
+async def test_each_job_is_stopped_at_its_own_timeout(
+    app: Scheduler, timeouts: tuple[int, ...]
+) -> None:
+    loop, ended_after = asyncio.get_running_loop(), {}
+
+    @app.task()
+    async def work(ctx: Context) -> None:
+        began_at = loop.time()
+        try:
+            await asyncio.sleep(4)
+        finally:
+            ended_after[ctx.job_number] = round(loop.time() - began_at), ctx.stop_reason
+
+    slots = Slots(app)
+    for number, seconds in enumerate(timeouts, 1):
+        slots.runner.start([Assignment(number, 1, "work", timeout_ms=seconds * 1000)])
+    await slots.runner.wait_idle()
+    expected = [(seconds, "timeout") if seconds else (4, None) for seconds in timeouts]
+    assert ended_after == dict(enumerate(expected, 1))
+    first = slots.sent("failed")[0]
+    assert first[2:5] == ["timeout", "ran longer than its timeout of 1 s", True]
+
+
+@pytest.mark.parametrize(
+    ("error", "reported"),
+    [
+        (ValueError("bad"), ["ValueError", "bad", True]),
+        (ValueError(), ["ValueError", "ValueError", True]),
+        (NonRetryable("never"), ["NonRetryable", "never", False]),
+        (LookupError("declared"), ["LookupError", "declared", False]),
+        (HttpFailed("busy", 30), ["HttpFailed", "busy", True, 30_000]),
+        (HttpFailed("busy", 0), ["HttpFailed", "busy", True, 0]),
+        (RetryLater(7, "not yet"), ["retry_later", "not yet", True, 7_000, True]),
+    ],
+    ids=repr,
+)
+async def test_a_failure_reports_whether_and_when_to_retry(
+    app: Scheduler, error: Exception, reported: list[Any]
+) -> None:
+    @app.task(non_retryable=(LookupError,))
+    async def work(number: int, ctx: Context) -> None:
+        ctx.log("before the error")
+        raise error
+
+    slots = Slots(app)
+    slots.start("work", [0])
+    await slots.runner.wait_idle()
+    ((_, _, error_type, message, retryable, log, *delay),) = slots.sent("failed")
+    assert [error_type, message, retryable, *delay] == reported
+    assert log.startswith("before the error")
+
+
+@pytest.mark.parametrize(
+    ("verbs", "reason", "reports"),
+    [
+        (["cancel"], "cancelled", []),
+        (["drop"], "lost", []),
+        (["stop"], "cancelled", [("failed", 1, "cancelled")]),
+        (["release_all"], "shutdown", [("released", 1)]),
+        (["stop", "release_all"], "cancelled", [("failed", 1, "cancelled")]),
+        (["release_all", "cancel"], "shutdown", []),
+        (["stop", "drop"], "cancelled", []),
+    ],
+    ids=str,
+)
+async def test_the_reason_for_a_stop_decides_what_is_reported(
+    app: Scheduler, verbs: list[str], reason: str, reports: list[Any]
+) -> None:
+    reasons = []
+
+    @app.task()
+    async def work(number: int, ctx: Context) -> None:
+        try:
+            await asyncio.sleep(60)
+        finally:
+            await asyncio.sleep(0.2)  # A further stop must not cut the clean-up short.
+            reasons.append(ctx.stop_reason)
+
+    slots = Slots(app)
+    slots.start("work", [0])
+    for verb in verbs:
+        await asyncio.sleep(0.1)
+        slots.runner.release_all() if verb == "release_all" else getattr(slots.runner, verb)(
+            [(1, 1)]
+        )
+    assert (await slots.results(), reasons) == (reports, [reason])
+    assert slots.runner.free_slots == SLOTS
+
+
+@pytest.mark.parametrize("interruption", ["timeout", "shutdown"])
+@pytest.mark.parametrize("repeated", ["timeout", "shutdown"])
+async def test_an_interrupted_job_runs_again_only_if_its_task_may_be_repeated(
+    app: Scheduler, interruption: str, repeated: str
+) -> None:
+    @app.task()
+    async def work() -> None:
+        await asyncio.sleep(60)
+
+    slots = Slots(app)
+    slots.executors["work"].repeats = (repeated,)
+    slots.runner.start([Assignment(1, 1, "work", timeout_ms=200)])
+    await asyncio.sleep(0.1)
+    if interruption == "shutdown":
+        slots.runner.release_all()
+    await slots.runner.wait_idle()
+    final = [item[2] for item in slots.sent("failed") if not item[4]]
+    error_type = "timeout" if interruption == "timeout" else "worker_stopped"
+    assert final == ([] if interruption == repeated else [error_type])
+
+
+@pytest.mark.parametrize(("may_finish", "ends_after"), [([], 2), ([(1, 1)], 4)])
+async def test_a_plain_function_is_interrupted_after_two_seconds_unless_it_may_finish(
+    app: Scheduler, may_finish: list[tuple[int, int]], ends_after: int
+) -> None:
+    @app.task()
+    def work(number: int) -> None:
+        for _ in range(16):
+            time.sleep(0.25)
+
+    slots, loop = Slots(app), asyncio.get_running_loop()
+    began_at = loop.time()
+    slots.start("work", [0])
+    await asyncio.sleep(0.01)
+    slots.runner.stop([(1, 1)], may_finish)
+    ((kind, *_),) = await slots.results()
+    assert kind == ("done" if may_finish else "failed")
+    assert round(loop.time() - began_at) == ends_after
+
+
+@pytest.mark.parametrize(
+    ("verb", "reports"),
+    [("timeout", [("failed", 1, "timeout")]), ("release", [("released", 1)]), ("stop", [])],
+)
+async def test_a_hanging_job_is_abandoned_unless_another_run_waits_for_its_end(
+    app: Scheduler, verb: str, reports: list[Any]
+) -> None:
+    gate, loop = asyncio.Event(), asyncio.get_running_loop()
+
+    @app.task()
+    async def deaf() -> None:
+        while not gate.is_set():
+            with suppress(asyncio.CancelledError):
+                await gate.wait()
+
+    slots, began_at = Slots(app), loop.time()
+    slots.runner.start([Assignment(1, 1, "deaf", timeout_ms=200)])
+    await asyncio.sleep(0.1)
+    if verb == "release":
+        slots.runner.release_all()
+    elif verb == "stop":
+        slots.runner.stop([(1, 1)])
+    try:
+        assert await slots.results() == reports
+        assert 30 <= loop.time() - began_at < 36
+        assert slots.runner.free_slots == SLOTS - 1
+    finally:
+        gate.set()
+    await slots.runner.wait_change()
+    assert await slots.results() == ([] if reports else [("done", 1, None)])
+
+
+async def test_a_duplicate_or_unknown_job_returns_its_credit(app: Scheduler) -> None:
+    @app.task()
+    async def work(number: int) -> None:
+        await asyncio.sleep(0.1)
+
+    slots = Slots(app)
+    slots.start("work", [0, 0, 0])
+    slots.start("unknown", [1, 2])
+    assert sum(unpack(frame)[-1] for frame in slots.outbox.take_frames()) == 4
+    assert await slots.results() == [("done", 1, None)]
+
+
+async def test_a_batch_waits_from_its_first_job_and_is_called_in_the_order_of_ids(
+    app: Scheduler,
+) -> None:
+    calls, loop = [], asyncio.get_running_loop()
+
+    @app.task(batch=Batch(size=3, wait=2))
+    async def together(numbers: list[int]) -> list[int]:
+        calls.append((round(loop.time() - began_at), numbers))
+        return numbers
+
+    slots, began_at = Slots(app), loop.time()
+    slots.start("together", [1])
+    await asyncio.sleep(1)
+    assert slots.runner.free_slots == SLOTS
+    slots.start("together", [0])
+    assert sorted(await slots.results()) == done(0, 1)
+    slots.start("together", range(2, 6))
+    await slots.results()
+    assert calls == [(2, [0, 1]), (2, [2, 3, 4]), (4, [5])]
+    assert slots.runner.free_slots == SLOTS

@@ -11,7 +11,8 @@ from msgspec.msgpack import encode as pack
 from observed_nodes import ObservedCluster, simulation
 
 from cluster.api.errors import ProblemError
-from quorate import QuorateError, Scheduler, WorkerRefused
+from quorate import Context, QuorateError, RetryLater, Scheduler, WorkerRefused
+from quorate.executors.http import HttpFailed
 from quorate.wire.frames import from_node
 from quorate.worker import frame_decoding
 from quorate.worker.report_queue import FRAME_BYTES_MAX, ReportQueue
@@ -228,3 +229,100 @@ async def test_a_program_with_a_worker_inside_ends_well_when_the_cluster_ends_fi
         "1 results could not be delivered before the worker stopped: their jobs run again"
         in caplog.text
     )
+
+
+async def test_reclaimed_slots_are_deducted_from_later_credit() -> None:
+    outbox = ReportQueue()
+    outbox.credit(-2)
+    assert outbox.take_frames() == []
+    outbox.credit(3)
+    assert [unpack(frame) for frame in outbox.take_frames()] == [["credit", 1]]
+
+
+async def test_checkpoints_are_sent_once_a_second_and_before_their_result() -> None:
+    def sent() -> list[list[object]]:
+        return [unpack(frame)[:2] for frame in outbox.take_frames()]
+
+    outbox = ReportQueue()
+    outbox.takes_checkpoints = True
+    outbox.checkpoint((1, 1), b"1")
+    assert sent() == [["checkpoint", [[1, 1, b"1"]]]]
+    for key, state in (((1, 1), b"2"), ((1, 1), b"3"), ((2, 1), b"4")):
+        outbox.checkpoint(key, state)
+    await asyncio.sleep(0.9)
+    outbox.released((2, 1))
+    assert sent() == [["checkpoint", [[2, 1, b"4"]]], ["released", 1]]
+    await asyncio.wait_for(outbox.wake.wait(), 0.2)
+    assert sent() == [["checkpoint", [[1, 1, b"3"]]]]
+    outbox.ack(1)
+    outbox.restart((), 0)
+    assert sent() == [["checkpoint", [[1, 1, b"3"]]]]
+
+
+async def test_measurements_of_an_attempt_add_up_and_are_resent_with_overruns() -> None:
+    outbox = ReportQueue(has_price=True)
+    outbox.measures.is_supported = True
+    for cpu_us, memory_bytes, seconds in ((10, 700, 1), (20, 300, 2)):
+        outbox.measures.put((1, 1), cpu_us, memory_bytes)
+        outbox.measures.put_slotless((1, 1), seconds, 5)
+    outbox.overrun((1, 1))
+    for _ in range(2):
+        assert [unpack(frame) for frame in outbox.take_frames()] == [
+            ["measured", [[1, 1, 30, 700, 3_000, 5_000]]],
+            ["over", [[1, 1]]],
+        ]
+        assert outbox.take_frames() == []
+        outbox.restart((), 0)
+
+
+async def test_no_report_shows_a_secret() -> None:
+    secret = "value-of-the-report-test"
+    outbox = ReportQueue()
+    outbox.takes_checkpoints = True
+    outbox.mask.add([secret])
+    outbox.add_success((1, 1), f'"output {secret}"'.encode(), f"success {secret}")
+    outbox.add_failure((2, 1), "Error", f"message {secret}", True, f"failure {secret}")
+    outbox.progress((3, 1), 0.5, f"progress {secret}")
+    outbox.checkpoint((3, 1), f'"state {secret}"'.encode())
+    outbox.log((3, 1), f"line {secret}")
+    outbox.resend_logs({(4, 1): f"resent {secret}"})
+    sent = b"".join(outbox.take_frames()).decode("latin-1")
+    words = "output", "success", "message", "failure", "progress", "state", "line", "resent"
+    assert all(f"{word} " in sent for word in words)
+    assert secret not in sent
+
+
+@pytest.mark.parametrize("protocol", ["stream", "poll"])
+@simulation()
+async def test_a_retry_has_the_requested_delay_and_the_context_of_its_job(
+    cluster: ObservedCluster, app: Scheduler, protocol: str
+) -> None:
+    attempts, times = [], []
+
+    @app.task(queue="mail", max_retries=4, timeout=0.5)
+    async def send(ctx: Context) -> None:
+        attempts.append((ctx.queue, ctx.attempt, ctx.failures, ctx.max_retries, ctx.stop_reason))
+        times.append(asyncio.get_running_loop().time())
+        if ctx.attempt == 1:
+            raise HttpFailed("busy", 7)
+        if ctx.attempt == 2:
+            raise RetryLater(3)
+        await asyncio.sleep(0.4)
+
+    await cluster.start_worker(protocol=protocol)
+    await (await send.submit()).result(60)
+    assert attempts == [("mail", 1, 0, 4, None), ("mail", 2, 1, 4, None), ("mail", 3, 1, 4, None)]
+    assert 7 <= times[1] - times[0] < 10
+    assert 3 <= times[2] - times[1] < 5
+
+
+@simulation()
+async def test_a_stopped_worker_gives_jobs_exactly_their_grace_period(
+    cluster: ObservedCluster, app: Scheduler
+) -> None:
+    worker = await cluster.start_worker(grace="2s")
+    jobs = [await app.submit("simulate", {"execution_time_ms": each}) for each in (1_900, 2_500)]
+    await cluster.until_running(*jobs)
+    worker.stop()
+    await worker.task
+    assert [cluster.status(job.id) for job in jobs] == ["completed", "pending"]

@@ -41,7 +41,10 @@ USUAL = Baseline(completed=990, failed=10, mean_ms=2_000, p99_ms=9_000)
         (USUAL, 50, 6_000, 3),
         (USUAL, 1, 8_000, 0),  # One job in a hundred is that slow anyway.
         (USUAL, 1, 20_000, 10),
+        (USUAL, 9, 9_000, 0),
+        (USUAL, 10, 6_000, 3),
         (USUAL, 0, 0, 0),
+        (USUAL._replace(completed=5), 50, 6_000, 3),
         (USUAL._replace(completed=4), 50, 6_000, 0),
         (Baseline(1_000, 0, 2, 5), 50, 20, 0.2),  # Milliseconds are noise.
     ],
@@ -59,6 +62,10 @@ def test_slowdown(usual: Baseline, jobs: int, each_ms: int, factor: float) -> No
         (Baseline(1_000, 0), 990, 10, 10),
         (Baseline(500, 500), 40, 60, 0),
         (Baseline(19, 0), 0, 100, 0),
+        (Baseline(19, 1), 0, 100, 20),
+        (USUAL, 5, 5, 50),
+        (USUAL, 981, 19, 0),
+        (USUAL, 980, 20, 2),  # Just beyond three standard deviations.
     ],
 )
 def test_failure_spike(usual: Baseline, completed: int, failed: int, factor: float) -> None:

@@ -250,3 +250,26 @@ def test_the_commands_need_their_feature_level() -> None:
     site = Site()
     site.state.level = LEVEL_12 - 1
     assert site.tell(SetEscalatingAlert("b", ALERT, 1, ("ops",))) == [Rejected.UNDECODABLE]
+
+
+async def test_the_quiet_period_begins_again_when_the_condition_returns() -> None:
+    site = Site()
+    site.tell(SetAlert("full", msgspec.structs.replace(ALERT, quiet_ms=1_000)))
+    await site.after(0)
+    site.tell(CancelJobs([1]))
+    await site.after(0)
+    (submitted,) = site.tell(SubmitJobs([JobGroup(JobSpec("work", "q0"), [b"1"])]))
+    assert await site.after(900) == []
+    site.tell(CancelJobs([submitted.first]))
+    assert await site.after(900) == []
+    assert await site.after(999) == []
+    assert await site.after(1) == [("over", "ops")]
+
+
+async def test_an_incident_reminds_once_a_day() -> None:
+    site = Site()
+    await site.after(0)
+    await site.after(DELAY_MS)
+    for delay_ms in (REMINDER_MS - DELAY_MS, REMINDER_MS):
+        assert await site.after(delay_ms - 1) == []
+        assert ("reminder", "ops") in await site.after(1)

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+from msgspec.structs import replace
+
 from cluster.actors.alerts.conditions_and_transitions import (
     REMINDER_MS,
     MetricReading,
+    covers_subject,
     is_threshold_reached,
     next_transition,
 )
@@ -76,3 +80,41 @@ def test_fewer_workers_than_the_limit() -> None:
         False,
         False,
     ]
+
+
+@pytest.mark.parametrize(
+    ("fired_ms", "notified_ms", "reached", "now_ms", "expected"),
+    [
+        (0, 0, True, 1_099, None),
+        (0, 0, True, 1_100, "firing"),
+        (0, 0, False, 101, "over"),  # An incident that has not fired has no quiet period.
+        (1_100, 1_100, True, 1_099 + REMINDER_MS, None),
+        (1_100, 1_100, True, 1_100 + REMINDER_MS, "reminder"),
+        (1_100, 2 * REMINDER_MS, True, 3 * REMINDER_MS - 1, None),
+        (1_100, 2 * REMINDER_MS, True, 3 * REMINDER_MS, "reminder"),
+    ],
+)
+def test_an_incident_fires_after_its_duration_and_reminds_once_a_day(
+    fired_ms: int, notified_ms: int, reached: bool, now_ms: int, expected: str | None
+) -> None:
+    alert = replace(ALERT, for_ms=1_000)
+    assert next_transition(alert, None, reached=True, clear_for_ms=0, now_ms=100) == "pending"
+    incident = Incident(1, "night", "report", "", 100, fired_ms, notified_ms)
+    found = next_transition(alert, incident, reached=reached, clear_for_ms=0, now_ms=now_ms)
+    assert found == expected
+
+
+@pytest.mark.parametrize(
+    ("pattern", "covered"),
+    [
+        ("*", ["red.a", "red.ab", "reddish"]),
+        ("red.*", ["red.a", "red.ab"]),
+        ("red.a", ["red.a"]),
+        ("red*", []),
+    ],
+)
+def test_the_subjects_that_an_alert_covers(pattern: str, covered: list[str]) -> None:
+    alert = replace(ALERT, subject=pattern)
+    assert [
+        each for each in ("red.a", "red.ab", "reddish") if covers_subject(alert, each)
+    ] == covered
