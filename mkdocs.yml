@@ -161,6 +161,7 @@ nav:
           - reference/python/extras.md
       - reference/cli.md
       - reference/settings.md
+      - reference/functions.md
       - reference/limits.md
       - reference/metrics.md
       - reference/errors.md

@@ -57,7 +57,8 @@ def _job(tail: Tail, job: Job, item: StoredJob | None, now_ms: int) -> Entry:
         "schedule_id": (job.extra and job.extra.schedule_id) or None,
         "steps": tail.steps[job.id],
     }
-    if job.id in tail.recreated and tail.steps[job.id]:
+    function = tables.functions.find(job.id) or tail.journals.get(job.id)
+    if job.id in tail.recreated and tail.steps[job.id] and not (function and function.key_seed):
         entry["reason"] = (
             "the job that replaces it repeats its completed steps with other step keys"
         )

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, cast
 from ..clients import current_job
 from ..clients.current_job import comes_first, waiting_for_others
 from ..errors import QuorateError
-from ..wire.compatibility import UNCHANGED, Mode
+from ..wire.compatibility import LAST_TIMEOUTS, UNCHANGED, Mode
 from ..wire.parsing.size_limits import PROGRESS_CHARS_MAX
 from ..wire.parsing.trace_ids import traceparent
 from .attempts.attempt_log_buffer import LOG_BYTES_MAX, BoundedLog, JobLogger
@@ -123,6 +123,7 @@ class Context(DurableMethods):
         "_waiters",
         "attempt",
         "failures",
+        "has_saved_step",
         "has_sent",
         "in_process",
         "is_cleaning_up",
@@ -174,6 +175,7 @@ class Context(DurableMethods):
         self.stop_reason: StopReason | None = None
         # The job was cancelled, but its function keeps the attempt to run its clean-up steps.
         self.is_cleaning_up = False
+        self.has_saved_step = False  # Whether the attempt saved a step before it was stopped.
         self.has_sent = False  # Whether the attempt may have sent stream chunks.
         self._earlier_checkpoint = checkpoint
         self._checkpoint_state: AttemptCheckpoint | None = None
@@ -309,7 +311,18 @@ class Context(DurableMethods):
         repeats_of = getattr(self._port, "repeats_of", None)
         if repeats_of is not None and reason not in repeats_of(self):
             return False
-        return reason == "shutdown" or self.failures < self.max_retries
+        return reason == "shutdown" or self.has_next_attempt
+
+    @property
+    def has_next_attempt(self) -> bool:
+        """Whether the job runs again if this attempt ends with an error that may be retried."""
+        return self.failures < self.max_retries or self.outlasts_timeout
+
+    @property
+    def outlasts_timeout(self) -> bool:
+        """Whether the attempt has timed out with no retry left, and its progress lets it resume."""
+        is_last = self.stop_reason == "timeout" and self.failures >= self.max_retries
+        return is_last and self.has_saved_step and LAST_TIMEOUTS.applies_to(self._mode)
 
     @property
     def main_task(self) -> asyncio.Task[Any] | None:

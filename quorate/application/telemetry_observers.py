@@ -117,7 +117,7 @@ def outcome_of(context: Context, error: BaseException | None, task: Task[Any]) -
 
 
 def _failure_outcome(context: Context, *, is_final: bool) -> Outcome:
-    return "failed" if is_final or context.failures >= context.max_retries else "retried"
+    return "failed" if is_final or not context.has_next_attempt else "retried"
 
 
 def notify_failed(

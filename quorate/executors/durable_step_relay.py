@@ -169,7 +169,10 @@ class ProcessStepRelay:
         await wait_for_acks(self._context)
         if move == OWNERSHIP_CHECK:
             return await confirm_ownership(store, store.send_move)
-        return await store.send_move(move)
+        answer = await store.send_move(move)
+        if move.kind == "completed" and not (answer.code or self._context.is_stopped):
+            self._context.has_saved_step = True
+        return answer
 
     def close(self) -> None:
         """Stops waiting for responses. Moves that were sent still reach the cluster."""

@@ -227,6 +227,7 @@ class Process:
                             escape_surrogates(format_thread_stack(threading.main_thread()))
                         )
                     )
+                self._context.has_saved_step = message.has_saved_step
                 self._context.request_stop(message.reason)
             elif isinstance(message, wire.StoreResponse | wire.CheckWaits | wire.ShutdownRequested):
                 self._port.handle(message)

@@ -163,7 +163,7 @@ class ProcessFunction(Executor):
 
     async def _forward_stop(self, process: PoolProcess, context: Context) -> None:
         await context.wait_cancelled()
-        process.send(wire.Stop(context.stop_reason or "cancelled"))
+        process.send(wire.Stop(context.stop_reason or "cancelled", context.has_saved_step))
 
 
 async def _forward_report(message: wire.ToWorker, context: Context) -> None:

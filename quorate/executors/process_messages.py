@@ -63,6 +63,7 @@ class Stop(msgspec.Struct, array_like=True, tag="stop"):
     """Stops the running job: `ctx.cancelled` becomes true."""
 
     reason: StopReason = "cancelled"
+    has_saved_step: bool = False  # The process and the worker must agree whether the job resumes.
 
 
 class ShutdownRequested(msgspec.Struct, array_like=True, tag="leaving"):

@@ -124,6 +124,12 @@ UNDECLARED_CHANGES = Behaviour(
     "The replay follows the new code.",
     "The job stays on its version, unless the code declares the change, as with `ctx.added`.",
 )
+LAST_TIMEOUTS = Behaviour(
+    "The `timeout` of an attempt that has completed a step, when the job has no retry left",
+    "named",
+    "The function runs its clean-up, and the job fails.",
+    "The function resumes, as it does with a retry left.",
+)
 TRUTH_OF_ANSWERS = Behaviour(
     "`if await ctx.ask(...)` when the answer is No",
     "strict",

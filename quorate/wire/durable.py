@@ -260,9 +260,12 @@ class StepsAnswer(Answer):
     `interrupted_at`.
 
     `key_round` replaces `restarts` in the idempotency keys of steps, because a plain retry keeps
-    them. Until the function is next suspended, a replay need not reach the work between the two
-    record numbers in `unchecked`. `is_accepted` is true if an operator has asked for that. `unread`
-    has the id of the oldest unread message of each topic."""
+    them. If there is a `key_seed`, it replaces the job's id and creation time in those keys,
+    because a failover between regions may change them.
+
+    Until the function is next suspended, a replay need not reach the work between the two record
+    numbers in `unchecked`. `is_accepted` is true if an operator has asked for that. `unread` has
+    the id of the oldest unread message of each topic."""
 
     items: list[StepView]
     next_cursor: str | None = None
@@ -285,3 +288,4 @@ class StepsAnswer(Answer):
     is_accepted: bool = False
     repeated: list[RepeatedStep] = []
     unread: dict[str, str] = {}
+    key_seed: str | None = None

@@ -153,7 +153,10 @@ class OutcomeReporter:
             run.context().keep_log(trace)
         retryable = "timeout" in run.definition.executor.repeats
         self._log(run, TIMEOUT, message, error, is_final=not retryable)
-        self._reports.add_failure(run.key, TIMEOUT, message, retryable, run.log_text())
+        resumes = retryable and run.context().outlasts_timeout
+        self._reports.add_failure(
+            run.key, TIMEOUT, message, retryable, run.log_text(), postpones=resumes
+        )
 
     def _log(
         self,
@@ -182,7 +185,7 @@ class OutcomeReporter:
             is_final = isinstance(error, (NonRetryable, *executor.non_retryable)) or (
                 run.stop_reason == TIMEOUT and "timeout" not in executor.repeats
             )
-            is_last_attempt = is_final or run.failures >= run.definition.max_retries
+            is_last_attempt = is_final or not run.context().has_next_attempt
             outcome = "failed" if is_last_attempt else "retried"
             if error is not None and is_retry_later(error):
                 outcome = "postponed"

@@ -34,7 +34,7 @@ FRAME_BYTES_MAX = 512 << 10
 EPOCH, MILLISECOND = datetime.fromtimestamp(0, UTC), timedelta(milliseconds=1)
 
 Opened = tuple[StepsAnswer | None, bool]
-Beginning = tuple[tuple[object, ...], asyncio.Future[Opened]]
+Beginning = tuple[tuple[int, int] | tuple[int, int, str, bool], asyncio.Future[Opened]]
 Item = tuple[int, int, int, bytes, bytes, int, int]
 
 
@@ -143,11 +143,12 @@ class StepOutbox:
             self._on_saved(frame)
             return
         announcements = self._unacked_begins.pop(frame.seq, [])
-        for (_, answer), created_ms, holds in zip(
+        for (item, answer), created_ms, holds in zip(
             announcements, frame.created_ms, frame.holds, strict=False
         ):
             if not answer.done():
-                journal = _empty_journal(created_ms, holds) if created_ms else None
+                key_seed = frame.key_seeds.get(item[0])
+                journal = _empty_journal(created_ms, holds, key_seed) if created_ms else None
                 answer.set_result((journal, frame.is_declared))
 
     def _on_saved(self, frame: Saved) -> None:
@@ -188,10 +189,9 @@ class StepOutbox:
             self.link.ask(store)
 
 
-def _empty_journal(created_ms: int, holds: bool) -> StepsAnswer:
-    return StepsAnswer(
-        [], created_at=EPOCH + created_ms * MILLISECOND, holds=holds, release_since=0
-    )
+def _empty_journal(created_ms: int, holds: bool, key_seed: str | None) -> StepsAnswer:
+    created_at = EPOCH + created_ms * MILLISECOND
+    return StepsAnswer([], created_at=created_at, holds=holds, release_since=0, key_seed=key_seed)
 
 
 # -- job lease -------------------------------------------------------------------------------------

@@ -142,7 +142,7 @@ STEPS = {
     "leader: submit and assign, one at a time": about(7272.0, 0.05),
     "worker: run a no-op, 1,000 at a time": about(326.0),
     "worker: run a no-op, one at a time": about(1169.1),
-    "worker: save a step, of 100 functions side by side": about(1854.2, 0.03),
+    "worker: save a step, of 100 functions side by side": about(1748.7, 0.03),
 }
 
 # Memory of one replica: the state, ready queues and metrics.

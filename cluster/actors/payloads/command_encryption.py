@@ -25,7 +25,7 @@ from cluster.actors.payloads.tenant_key_cache import DataKeys, TenantsMixed, ten
 from cluster.machine import commands as c
 from cluster.machine import views
 from cluster.machine.applications.resource_type import SwitchVersion
-from cluster.machine.base.feature_levels import LEVEL_12
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14
 from cluster.machine.durable.questions import AnswerQuestion, Question
 from cluster.machine.durable.step_journal import (
     AdvanceFunctions,
@@ -225,6 +225,8 @@ class PayloadSealer:
                 return replace(
                     move, wait=wait, question=self._encrypt_question(envelopes, move.question)
                 )
+            if envelopes is not None and self._raft.feature_level >= LEVEL_14:
+                wait = replace(wait, name_digest=envelopes.digest(move.wait.name.decode()))
             groups, undo = [*map(self.group, move.groups)], self._callback(move.undo)
             end = move.end and replace(
                 move.end, value=_seal_value(envelopes, bytes(move.end.value))

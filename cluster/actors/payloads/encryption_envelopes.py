@@ -140,6 +140,9 @@ class DiscardingCipher(TenantCipher):
     def text(self, text: str) -> str:
         return ""
 
+    def digest(self, text: str) -> str:
+        return ""
+
 
 def escape_plaintext(text: bytes) -> bytes:
     """Escape unencrypted JSON, so that nothing in it is mistaken for an envelope."""

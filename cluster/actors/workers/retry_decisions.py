@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.machine import views
+from cluster.machine.base.feature_levels import LEVEL_14
 from cluster.machine.commands import (
     Command,
     FailByOutage,
@@ -86,7 +87,7 @@ class FailurePolicy:
                     moves.append(move)
                     after_ms = 0  # Another version may try at once.
                 failures.append(self._failure(replace(error, retry_after_ms=after_ms), now_ms))
-            elif error.postpones and may_postpone:
+            elif error.postpones and may_postpone and not self._is_excused_timeout(error):
                 postponements.append(_postponement(error, now_ms))
             elif has_breakers and error.retryable and is_outage_error(error.error_type):
                 outages.append(self._failure(error, now_ms))
@@ -169,6 +170,14 @@ class FailurePolicy:
         is_declared = tables.functions.declarations.is_declared(error.job_id, error.attempt)
         is_stopped = error.error_type == REPLAY_DIVERGED and is_declared
         return tables.jobs.get(error.job_id) if is_stopped else None
+
+    def _is_excused_timeout(self, error: AttemptError) -> bool:
+        """A durable function that has made progress and has no retry left reports its timeout as a
+        postponement, which older nodes understand. The state machine counts no failure for it."""
+        if error.error_type != "timeout" or self._raft.feature_level < LEVEL_14:
+            return False
+        declarations = self._raft.state.tables.functions.declarations
+        return declarations.is_declared(error.job_id, error.attempt)
 
     def _has_breakers(self) -> bool:
         """Return whether any circuit breaker is configured."""

@@ -413,6 +413,7 @@ def _steps_answer(
         logical_time=None if logical is None else logical.request(),
         interrupted_at=None if interruption is None else time_field(interruption.ended_ms),
         key_round=repair.key_round,
+        key_seed=row.key_seed or None,
         unchecked=repair.unchecked,
         is_accepted=repair.is_accepted,
         repeated=[

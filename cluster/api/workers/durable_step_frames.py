@@ -56,7 +56,10 @@ def _begin(
             is_declared = isinstance(result, PerJobCodes) and not any(result.codes)
         starts = [_new_function_facts(services, worker_id, item) for item in frame.items]
         created_ms, holds = [each[0] for each in starts], [each[1] for each in starts]
-        send_frame(encode(Begun(frame.seq, created_ms, holds, is_declared)))
+        functions = services.raft.state.tables.functions.by_job
+        rows = [functions.get(item.job_id) for item in frame.items]
+        key_seeds = {row.job_id: row.key_seed for row in rows if row and row.key_seed}
+        send_frame(encode(Begun(frame.seq, created_ms, holds, is_declared, key_seeds)))
 
     moves = [
         Declare(item.job_id, item.attempt, 0, item.clean_up, item.release)

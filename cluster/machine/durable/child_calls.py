@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import LEVEL_12
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14
 from cluster.machine.base.yielding_generators import Yielding, as_yielding, run_to_end
 from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.durable.child_call_table import CALLERS, CALLS, UNDOS, Called, Caller
@@ -294,6 +294,8 @@ def close_cancelled_wait(state: State, row: Function, wait: Wait, effects: Effec
     """Close a wait that the function has cancelled, and cancel the call that it was for."""
     durable_functions(state).close(row, wait)
     caller, job_id = state.tables.callers.find(row.job_id), wait.awaited_job
+    if job_id and state.level >= LEVEL_14:  # The next call with this name is other work.
+        row.note_cancelled_call(wait.stable_name)
     if job_id and caller is not None and all(job_id != each.awaited_job for each in row.waits):
         _cancel(state, caller, job_id, "needs it no more", effects)
 
@@ -309,9 +311,7 @@ def undo(state: State, watcher: JobWatcher, finished: Finished, effects: Effects
         if not (has_failed and row.calls):
             callers.forget_calls(row.job_id)
         return
-    if callers.stopping_calls(
-        row.job_id
-    ):  # The undos start when the last abandoned call has ended.
+    if callers.stopping_calls(row.job_id):  # The undos start when the last of those has ended.
         for job_id in [i for i, each in row.calls.items() if each.outcome]:
             callers.abandon(row, job_id)
         callers.forget_calls(row.job_id)

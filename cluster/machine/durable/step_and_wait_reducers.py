@@ -221,7 +221,7 @@ def _apply_move(  # noqa: PLR0912  # Every step passes through here, so it makes
     table = state.tables.functions
     row = table.by_job.get(job.id) or table.new(job)
     if isinstance(move, Declare):
-        return _declare(state, row, move)
+        return _declare(state, job, row, move)
     if row.attempt == move.attempt and move.number <= row.move_number:
         return 0
     if job.id < state.first_id_after_restore and _may_be_ahead(state, job, row, move):
@@ -272,9 +272,14 @@ def _why_no_row(state: State, job_id: int) -> Rejected:
     return Rejected.FINISHED if 0 < job_id < state.next_job_id else Rejected.UNKNOWN_JOB
 
 
-def _declare(state: State, row: Function, move: Declare) -> Rejected | int:
+def _declare(state: State, job: Job, row: Function, move: Declare) -> Rejected | int:
     if state.level < LEVEL_13:
         return Rejected.NOT_READY
+    is_new = state.level >= LEVEL_14 and job.id not in state.tables.functions.by_job
+    if is_new and (watchers := state.tables.watched.of(job.id)):
+        from cluster.machine.durable.key_seeds import key_seed_of
+
+        row.key_seed = key_seed_of(state, job, watchers)
     state.tables.functions.by_job[row.job_id] = row
     declarations = state.tables.functions.declarations
     old = declarations.by_job.get(row.job_id)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from operator import attrgetter, indexOf
 from typing import TYPE_CHECKING, Annotated, Any
+from zlib import crc32
 
 from msgspec import Meta, Struct, json
 from msgspec.structs import replace
@@ -90,7 +91,8 @@ class Wait(Struct, array_like=True, frozen=True, gc=False):
     """An open wait of a function for an event, a job or an answer.
 
     The wait times out at `due_ms` (0: never). The worker chooses `number`. `question` is the id of
-    the question that the wait is for, and `weight` is the size of that question in bytes.
+    the question that the wait is for, and `weight` is the size of that question in bytes. If the
+    name of a call is encrypted, `name_digest` is its keyed hash, from feature level 14 on.
     """
 
     number: Id
@@ -102,6 +104,12 @@ class Wait(Struct, array_like=True, frozen=True, gc=False):
     awaited_job: Id = 0
     question: Id = 0
     weight: Count = 0
+    name_digest: Annotated[str, Meta(max_length=64)] = ""
+
+    @property
+    def stable_name(self) -> bytes:
+        """A text that is the same for each call with this name."""
+        return self.name_digest.encode() or self.name
 
     @property
     def size(self) -> int:
@@ -125,6 +133,8 @@ class Repair(Struct, array_like=True, frozen=True, gc=False):
       these numbers, because `is_accepted`, or because a retry has too many steps for `repeated`.
     * `repeated`: the steps that retries run again before later records.
     * `stopped_attempt`: the last attempt whose replay has stopped.
+    * `cancelled_calls`: how many calls the function has cancelled since its last restart, by the
+      checksum of their name.
     """
 
     key_round: int | None = None
@@ -132,6 +142,10 @@ class Repair(Struct, array_like=True, frozen=True, gc=False):
     is_accepted: bool = False
     stopped_attempt: int = 0
     repeated: tuple[Repeated, ...] = ()
+    cancelled_calls: dict[int, int] = {}
+
+    def times_cancelled(self, name: bytes) -> int:
+        return self.cancelled_calls.get(crc32(name), 0)
 
 
 class Function(Struct, array_like=True, gc=False):
@@ -143,6 +157,7 @@ class Function(Struct, array_like=True, gc=False):
     * `restarts`: how often the function was retried by hand or renewed.
     * `times_away`, `left_ms`: how often the function has suspended, and when it last did.
     * `tenant`, `size`: whose storage share the function uses, and how many bytes.
+    * `key_seed`: replaces the job's id in the idempotency keys of its steps; see `key_seeds.py`.
     """
 
     job_id: int
@@ -157,10 +172,16 @@ class Function(Struct, array_like=True, gc=False):
     left_ms: int = 0
     tenant: str = ""
     size: int = 0
-    repair: Repair | None = None  # From feature level 14 on.
+    repair: Repair | None = None  # This and the next field are set from feature level 14 on.
+    key_seed: str = ""
 
     def note_repair(self, **changes: Any) -> None:
         self.repair = replace(self.repair or Repair(), **changes)
+
+    def note_cancelled_call(self, name: bytes) -> None:
+        repair = self.repair or Repair()
+        count = repair.times_cancelled(name) + 1
+        self.note_repair(cancelled_calls={**repair.cancelled_calls, crc32(name): count})
 
     def wait(self, number: int) -> Wait | None:
         return next((wait for wait in self.waits if wait.number == number), None)

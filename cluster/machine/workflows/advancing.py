@@ -438,6 +438,9 @@ def create_item_jobs(
         watched.add_run(ids[0], count, JobWatcher(WORKFLOWS, flow.id, step_index))
         step.runs[ids[0]] = (count, count)
         step.open += count
+        if state.level >= LEVEL_14:
+            step.first_items[ids[0]] = step.created_jobs
+            step.created_jobs += count
         for job_id in ids if step.keeps_items else ():
             if step.retried:
                 step.indexes[job_id] = step.retried.pop()
@@ -465,8 +468,8 @@ def _item_ended(
     state: State, flow: Workflow, step_index: int, finished: Finished, effects: Effects
 ) -> Yielding[None]:
     step, job, watched = flow.steps[step_index], finished.job, state.tables.watched
-    if job.id not in step.bad:
-        count_end_in_range(state, step.runs, job.id)
+    if job.id not in step.bad and (ended_run := count_end_in_range(state, step.runs, job.id)):
+        step.first_items.pop(ended_run, None)
     step.open -= 1
     if job.state == COMPLETED:
         step.bad.pop(job.id, None)

@@ -21,15 +21,17 @@ OUTPUTS_BYTES_MAX = 64 << 20  # outcomes kept for the undo of one map step
 UNDO_BATCH_SIZE = 1_000
 
 
-def count_end_in_range(state: State, id_ranges: dict[int, tuple[int, int]], job_id: int) -> None:
+def count_end_in_range(state: State, id_ranges: dict[int, tuple[int, int]], job_id: int) -> int:
     """Count the end of a job in `id_ranges`, a map step's id ranges of jobs that were created
-    together. Stop watching the range when all its jobs have ended."""
+    together. When all its jobs have ended, stop watching the range and return its first id.
+    Otherwise return 0."""
     first = state.tables.watched.run_of(job_id)
     count, unfinished = id_ranges.pop(first)
     if unfinished > 1:
         id_ranges[first] = (count, unfinished - 1)
-    else:
-        state.tables.watched.drop_run(first)
+        return 0
+    state.tables.watched.drop_run(first)
+    return first
 
 
 def keep_for_undo(plan: StepPlan, step: Step, finished: Finished) -> None:

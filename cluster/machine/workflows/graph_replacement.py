@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
+from cluster.machine.base.feature_levels import LEVEL_14
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import RerunWithGraph, StepPlan
@@ -83,6 +84,8 @@ def replace_graph(
         table.unwatch_jobs(flow, old_index)
     moved = with_graph(flow, plans)
     flow.steps, flow.reruns = moved.steps, moved.reruns
+    if state.level >= LEVEL_14:
+        flow.replaced_graphs += 1
     table.usage.add(flow.owner, -1)
     flow.plans, table.graphs[flow.id] = plans, graph_of(plans)
     table.usage.add(flow.owner)

@@ -76,7 +76,10 @@ RESOURCE_TYPE = ResourceType(
             *(ItemResults, RerunWithGraph, EvictWorkflows, NameAwaitedEvent),
             *("StepPlan.handles_failure", "StepPlan.teardown_of"),
         ),
-        LEVEL_14: ("StepPlan.failure_rule", "Step.bare_items", "Header.stopped_at_level_13"),
+        LEVEL_14: (
+            *("StepPlan.failure_rule", "Step.bare_items", "Header.stopped_at_level_13"),
+            *("Step.created_jobs", "Step.first_items", "Workflow.replaced_graphs"),
+        ),
     },
     counts_as="workflows",
     tables=(WorkflowTable, ItemResults),

@@ -92,6 +92,9 @@ class Step(Struct, array_like=True, gc=False):
     owed_payload: bytes | None = None  # for a teardown that is owed; see `teardowns`
     # From level 14 on: the next items of a map step with a large frame, without that frame.
     bare_items: list[bytes] = []
+    # From level 14 on: how many jobs a map step has created, and how many before each of `runs`.
+    created_jobs: int = 0
+    first_items: dict[int, int] = {}
 
     @property
     def is_over(self) -> bool:
@@ -137,6 +140,7 @@ class Workflow(Struct, array_like=True, gc=False):
     is_superseded: bool = False  # A later run of its schedule has replaced it; from level 13 on.
     # From level 13 on: earlier runs of its date whose attempts were stopping when it was created.
     awaited_runs: tuple[int, ...] = ()
+    replaced_graphs: int = 0  # how many reruns have changed its graph; from level 14 on
 
     @property
     def owner(self) -> str:

@@ -182,9 +182,9 @@ def _new_set(items: Iterable[Any] = ()) -> set[Any]:
     if (branch := owner()) is None:
         return set(items)
     ordered = _OrderedSet(items)
-    joins = branch.scope.joins
-    branch.futures += tuple(each for each in ordered if asyncio.isfuture(each) and each not in joins
-                            and type(each) is not TaskScope.gathering)  # fmt: skip
+    futures = (each for each in ordered if asyncio.isfuture(each))
+    foreign = (each for each in futures if each not in branch.scope.joins)
+    branch.futures += tuple(each for each in foreign if type(each) is not TaskScope.gathering)
     return ordered
 
 

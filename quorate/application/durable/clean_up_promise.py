@@ -12,6 +12,7 @@ import asyncio
 import sys
 from contextlib import suppress
 from contextvars import Context as Variables
+from inspect import CO_COROUTINE
 from typing import TYPE_CHECKING, Any
 
 from ...wire.compatibility import CANCELLATION_WITHOUT_CLEAN_UP
@@ -37,6 +38,24 @@ class CleanUpPromise:
 
     def note_call(self, call: OpenCall) -> None:
         """Looks for clean-up around a call that is beginning."""
+        # The innermost four frames always belong to this package.
+        caller = sys._getframe(4) if call.thread is None else call.thread.frame
+        branch = call.branch
+        if branch is not None and branch.plain_frame is caller and not call.is_shielded:
+            return
+        self._note_surroundings(call)
+        frames = [*stack(caller)]
+        for frame, blocks in frames:
+            if blocks.has_clean_up or is_cleaning_up(frame):
+                self.note_found()
+            elif frame.f_lasti in blocks.managers:
+                self._note_pause(call.task.get_coro() if branch is None else branch.work)
+        # A coroutine keeps its callers, unlike a generator.
+        if branch and caller and not frames and caller.f_code.co_flags & CO_COROUTINE:
+            branch.plain_frame = caller
+
+    def _note_surroundings(self, call: OpenCall) -> None:
+        """Looks for clean-up in other tasks and threads."""
         scope, main_task, thread = self._function.scope, self._function.main_task, call.thread
         if not self._function.calls and main_task is not None:
             scope.on_pause = self._note_pause
@@ -47,12 +66,6 @@ class CleanUpPromise:
             self.note_found()  # The tasks between the two are not tracked.
         if call.is_shielded or not (thread is None or thread.is_own):
             self.note_found()
-        # The innermost four frames always belong to this package.
-        for frame, blocks in stack(sys._getframe(4) if thread is None else thread.frame):
-            if blocks.has_clean_up or is_cleaning_up(frame):
-                self.note_found()
-            elif frame.f_lasti in blocks.managers:
-                self._note_pause(call.task.get_coro() if call.branch is None else call.branch.work)
 
     def note_found(self) -> None:
         self._journal.has_clean_up, self._function.scope.on_pause = True, None
@@ -73,7 +86,7 @@ class CleanUpPromise:
     @property
     def is_outdated(self) -> bool:
         """Whether `update` has something to do."""
-        return bool(self._paused) or self._journal.promised is not self._journal.has_clean_up
+        return self._paused != [] or self._journal.promised is not self._journal.has_clean_up
 
     async def update(self, *, may_overlap: bool = True) -> None:
         """Returns when the cluster knows of the clean-up that was found. If the replay has found

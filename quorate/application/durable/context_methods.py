@@ -458,9 +458,11 @@ def _prepare_step(
     function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> tuple[Callable[[], Awaitable[Any]], Any]:
     """Returns a callable that runs the step, and the step's return type."""
-    if type(function) is not FunctionType:
+    if type(function) is FunctionType:
+        is_async, returns = _SIGNATURES.get(function) or _step_signature(function)
+    else:
         _require_callable(function)
-    is_async, returns = _step_signature(function)
+        is_async, returns = _step_signature(function)
     if is_async:
         return partial(function, *args, **kwargs) if args or kwargs else function, returns
     return partial(_call_plain, function, *args, **kwargs), returns

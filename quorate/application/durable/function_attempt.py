@@ -36,7 +36,7 @@ from .context_methods import SHIELDED
 from .expected_work import ExpectedWork
 from .job_cancellation import JobCancellation
 from .open_call import WAITS, OpenCall
-from .recorded_cancels_and_timeouts import Decisions, is_decision
+from .recorded_cancels_and_timeouts import Decisions, interruption_of, is_decision
 from .replay_order import Sequencer
 from .replay_rule import ReplayRule
 from .sleeps_and_waits import Event as Event  # noqa: PLC0414
@@ -75,6 +75,45 @@ VALUE = Options(kind="value")
 
 class Function:
     """Runs and replays the steps and waits of one attempt. It lives on the worker's event loop."""
+
+    # Without slots, Python slows down each access to an object that has more than 30 attributes.
+    __slots__ = (
+        "__dict__",
+        "_began_at",
+        "_buffered_log_lines",
+        "_deferred_closes",
+        "_in_flight",
+        "_name_counters",
+        "_patches",
+        "_tasks",
+        "background",
+        "calls",
+        "cancellation",
+        "cancelled_waits",
+        "context",
+        "decisions",
+        "expected",
+        "expects_past",
+        "final_errors",
+        "halted",
+        "has_read_journal",
+        "is_finishing",
+        "is_live",
+        "is_replayed",
+        "journal",
+        "open",
+        "promise",
+        "rule",
+        "scope",
+        "sequencer",
+        "sleeps",
+        "steps",
+        "store",
+        "unacknowledged",
+        "undos",
+        "used",
+        "waits",
+    )
 
     def __init__(self, context: Context, store: Store) -> None:
         self.context, self.store = context, store
@@ -140,7 +179,7 @@ class Function:
     @property
     def is_alone(self) -> bool:
         """Whether nothing can compete with the one open call, so that there is nothing to order."""
-        return len(self.open) == 1 >= len(self.scope.branches) and not self.sequencer.is_active
+        return len(self.open) == 1 and len(self.scope.branches) < 2 and not self.sequencer.is_active
 
     @property
     def is_lost(self) -> bool:
@@ -250,11 +289,16 @@ class Function:
             raise self.halted
 
     async def _has_run_without_parameter(self) -> bool:
-        """Asks the store, because the journal may be for a pool process to replay."""
+        """Returns whether this function has saved the steps. It asks the store, because the journal
+        may be for a pool process to replay."""
         after: str | None = "0"
+        own = None, self.rule.outline
         while after is not None:
             page = await self.store.read(int(after))
-            if any(is_decision(item, NO_PARAMETER) for item in page.items):
+            marks = (
+                interruption_of(item) for item in page.items if is_decision(item, NO_PARAMETER)
+            )
+            if any(mark is not None and mark.source in own for mark in marks):
                 return True
             after = page.next_cursor
         return False
@@ -721,8 +765,8 @@ class Function:
         return key not in journal.decisions and names.key_of(wait) not in journal.decisions
 
     def step_key(self) -> str:
-        """Returns the idempotency key of the running step; see `Context.step_key`. The key depends
-        on the job's creation time, because job ids can recur after a restore."""
+        """Returns the idempotency key of the running step; see `Context.step_key`. Without a seed,
+        the key depends on the job's creation time, because job ids can recur after a restore."""
         step, journal = STEP.get(), self.journal
         if step is None:
             raise LookupError(
@@ -730,8 +774,8 @@ class Function:
                 "pass to ctx.run()."
             )
         key_round = journal.restarts if journal.key_round is None else journal.key_round
-        job = f"{self.context.job_id} {journal.created_at} {key_round} "
-        identity = job.encode() + journal.first_name(step.key)
+        job = journal.key_seed or f"{self.context.job_id} {journal.created_at}"
+        identity = f"{job} {key_round} ".encode() + journal.first_name(step.key)
         if journal.key_round is not None and journal.times_undone:
             undo = step.key if step.key.endswith(UNDO_END) else decision_name(step.key, UNDO)
             identity += b" undone" * journal.times_undone.get(undo, 0)
@@ -747,10 +791,8 @@ class Function:
             mark_explicit_null(secret_reference.resolved_payload(payloads.encode_payload(payload)))
         )
         if task is not None:
-            large_payloads, given = (
-                task.app.client._large_payloads,
-                [JobRequest(name=task.name, payload=value)],
-            )
+            large_payloads = task.app.client._large_payloads
+            given = [JobRequest(name=task.name, payload=value)]
             sent = await large_payloads.offload(given)
             await large_payloads.mark_used(given, sent, [self.context.job_id])
             assert isinstance(sent[0].payload, Raw)
@@ -799,9 +841,8 @@ class Function:
             if error is None or isinstance(error, BeginAgain) or context.is_cleaning_up:
                 await self.cancelled_waits.give_back(begins_again=isinstance(error, BeginAgain))
             is_skipped = context.stop_reason == "cancelled" and context.is_stopped
-            if (
-                error is not None or context.is_cleaning_up or self.journal.undoing
-            ) and not is_skipped:
+            may_undo = error is not None or context.is_cleaning_up or self.journal.undoing
+            if may_undo and not is_skipped:
                 error = await self._compensate(error)
         except (asyncio.CancelledError, QuorateError) as failure:
             error = failure

@@ -12,7 +12,7 @@ from ...wire.compatibility import CANCELLED_FINALLY
 from ...wire.durable_values import JOB_CANCELLED
 from .calls_from_sync_functions import STOP_SECONDS
 from .clean_up_blocks import chain, is_cleaning_up, stack
-from .replay_order import ORDER_SECONDS, REACH_SECONDS, THREAD_SECONDS
+from .stalled_replay import ORDER_SECONDS, REACH_SECONDS, THREAD_SECONDS
 from .task_scope import START
 
 if TYPE_CHECKING:
@@ -61,8 +61,8 @@ class JobCancellation:
         else:
             is_early = all(call.key != key for call in calls)
         if is_early:  # A new release has added calls before the saved ones, or the code does I/O.
-            added = self._added_calls()
-            if calls and function.is_busy and has_time(self, ORDER_SECONDS):
+            added, stall = self._added_calls(), function.sequencer.stall
+            if calls and function.is_busy and stall.waits_briefly(self):
                 return {call for call in added if call.state != "held"}
             diverging = {call for call in added if self._skipped_by(call)}
             if added - diverging:
@@ -70,7 +70,7 @@ class JobCancellation:
             if diverging and (first := self._before_divergence(diverging)) is not None:
                 return first
             reason = self, function.calls
-            if function.is_busy and (not calls or has_time(reason, REACH_SECONDS)):
+            if function.is_busy and (not calls or stall.may_still_reach(reason)):
                 return ()
         if recorded is not None:
             return None
@@ -144,9 +144,9 @@ class JobCancellation:
                 return ()
             may_be_queued = function.is_busy
         else:
-            may_be_queued = function.sequencer.may_be_queued_behind(calls)
+            may_be_queued = function.sequencer.stall.may_be_queued_behind(calls)
             reason = self, function.calls
-            if function.is_busy and function.sequencer.may_still_reach(reason):
+            if function.is_busy and function.sequencer.stall.may_still_reach(reason):
                 return ()
         function.sequencer.checks_release = not may_be_queued
         return calls if may_be_queued else None

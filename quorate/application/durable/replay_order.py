@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import Context as Variables
 from heapq import heappop, heappush
@@ -20,7 +20,8 @@ from ...clients.strict_mode import warn_or_raise
 from ...errors import NonRetryable, ReplayDiverged
 from ...wire.compatibility import REMOVED_PATCHES
 from .asyncio_hooks import LoopHooks, hooks_of
-from .task_scope import TIMERS_MAX, Branch, Timer
+from .stalled_replay import REACH_SECONDS, THREAD_SECONDS, StalledReplay
+from .task_scope import TIMERS_MAX, Timer
 
 if TYPE_CHECKING:
     from .expected_work import Expected
@@ -29,10 +30,6 @@ if TYPE_CHECKING:
 
 ITERATIONS_MAX = 300  # Code that polls with `sleep(0)` never settles.
 UNTRACKED_ITERATIONS = 6  # For code whose callbacks are not tracked.
-# How long a replay waits for code that is busy outside steps to make a saved call.
-ORDER_SECONDS = 5.0  # Then it delivers later results first, as a release may have removed the call.
-REACH_SECONDS = 60.0  # Then the call counts as skipped.
-THREAD_SECONDS = 1.0  # The same for threads that a plain function may have started.
 
 Signal = asyncio.Future[None]
 
@@ -58,7 +55,7 @@ class Sequencer:
         self._deadlines: dict[object, float] = {}  # By what the replay waits for.
         self._alarm: asyncio.TimerHandle | None = None
         self._hooks: LoopHooks | None = None
-        self._awaited: dict[Branch, object] = {}  # See `may_be_queued_behind`.
+        self._stall: StalledReplay | None = None  # Only few attempts need it.
         self._sequence = 0
         self._last_replayed: OpenCall | None = None
         self._is_reordered = False  # A release has moved a saved call before earlier ones.
@@ -168,25 +165,11 @@ class Sequencer:
             self._alarm = loop.call_later(left, self.wake, context=Variables())
         return True
 
-    def may_still_reach(self, reason: object) -> bool:
-        """Like `has_time`, for busy code that may be on its way to work that must be reached. The
-        work of another release is more likely gone than behind a heartbeat."""
-        function = self._function
-        if self._is_out_of_time or not self.has_time(reason, REACH_SECONDS):
-            return False
-        busy = [each for each in self._scope.branches if each.is_busy]
-        if busy and all(each.is_heartbeat for each in busy) and function.rule.crosses_releases:
-            return self.has_time((reason, "heartbeats"), ORDER_SECONDS)
-        return True
-
     @property
-    def _is_out_of_time(self) -> bool:
-        """Whether the replay must be judged now. A stop passes the job to another version, whereas
-        a timeout would use a retry."""
-        function = self._function
-        if not function.rule.covers_all_releases:
-            return False
-        return not self.has_time("timeout", function.waits.seconds_to_stay)
+    def stall(self) -> StalledReplay:
+        if self._stall is None:
+            self._stall = StalledReplay(self._function)
+        return self._stall
 
     # -- the next action -------------------------------------------------------------------------
 
@@ -196,6 +179,8 @@ class Sequencer:
         held_from = min(self._holds, default=math.inf)
         if held_from == -math.inf:
             return False
+        if self._stall is not None:
+            self._stall.is_waiting = False
         while turns and turns[0].signal.done():
             heappop(turns)
         turn = turns[0] if turns and turns[0].place < held_from else None
@@ -255,25 +240,25 @@ class Sequencer:
                 return self._fire_due() or self._reprieve()
             if self._is_reordered and self._turns:
                 # The call may come after the saved results, so their timeouts must not expire.
-                if self.has_time(missing, ORDER_SECONDS) and not self._is_out_of_time:
+                if self.stall.waits_briefly(missing):
                     return False
             elif scope.root is not None and self._waits_for(missing):
-                return self._fire_due(only_busy=True)
+                return self._fire_due()
             self._keeps_order = False
         found = expected.moved_timer(scope, place if self._turns else missing.place) or found
         return found and self._fire_recorded(*found)
 
     def _waits_for(self, missing: Expected) -> bool:
         if self._function.rule.must_reach(missing):
-            return self.may_still_reach(missing)
-        return self.has_time(missing, ORDER_SECONDS) and not self._is_out_of_time
+            return self.stall.may_still_reach(missing)
+        return self.stall.waits_briefly(missing)
 
     def _deliver(self, turn: Turn) -> bool:
         if turn.place < self._expected.end:
             self._expected.position, self._last_replayed = turn.place, turn.call
         self.decisions.note_input(turn.place)
-        if self._awaited:
-            self._awaited.clear()
+        if self._stall is not None:
+            self._stall.note_result()
         turn.signal.set_result(None)
         return True
 
@@ -297,9 +282,9 @@ class Sequencer:
         scope = self._scope
         return len(scope.timers) == len(scope.branches) == 1 and not self._function.open
 
-    def _fire_due(self, *, only_busy: bool = False) -> bool:
-        timer = next((t for t in self._scope.due if not only_busy or t.branch.is_busy), None)
-        if timer is None:
+    def _fire_due(self) -> bool:
+        due = self._scope.due if self._stall is None else self._stall.timers_to_fire()
+        if (timer := next(iter(due), None)) is None:
             return False
         branch = self._scope.firing = timer.branch
         if not self._has_lone_timer:
@@ -350,6 +335,8 @@ class Sequencer:
                 function.halt(error)
                 return True
         self._expected.new_calls += 1
+        if self._stall is not None:
+            self._stall.restart_held_timers()
         for call in calls:
             if not (signal := self._new.pop(call)).done():
                 signal.set_result(None)
@@ -365,7 +352,8 @@ class Sequencer:
         if not problem or self._function.undos.interrupted_failure():
             return ""
         if added := [*filter(rule.is_added, self._function.open)]:  # Saved work may follow them.
-            return "" if all(each.state == "waiting" for each in added) else None
+            self.stall.is_waiting = any(each.state != "waiting" for each in added)
+            return None if self.stall.is_waiting else ""
         if not (in_any_release or rule.is_enforced):
             has_waited = scope.root is not None and not self._keeps_order
             if has_waited or not self._function.is_busy:
@@ -378,11 +366,11 @@ class Sequencer:
                 return None
             is_unknown = self._function.is_busy
         else:
-            may_be_queued = self.may_be_queued_behind((call,))
+            may_be_queued = self.stall.may_be_queued_behind((call,))
             is_moving = self._function.is_busy or self._cut_off or self._turns
-            if is_moving and self.may_still_reach(reason):
+            if is_moving and self.stall.may_still_reach(reason):
                 return None
-            if is_moving and self._is_out_of_time:
+            if is_moving and self.stall.is_out_of_time:
                 return problem
             # Saved work may be behind slow I/O, or in the queue of a lock that this call holds.
             others = scope.branches.keys() - (call.branch.lineage() if call.branch else ())
@@ -411,17 +399,6 @@ class Sequencer:
         )
         warn_or_raise(False, error, once_per=("unknown patch", context.name))
         return ""
-
-    def may_be_queued_behind(self, calls: Iterable[OpenCall]) -> bool:
-        """Whether I/O may have put another branch behind these held calls, as at a lock. A busy
-        branch that has moved since this was first asked, such as a heartbeat, is not queued."""
-        own = {each for call in calls if call.branch for each in call.branch.lineage()}
-        others = self._scope.branches.keys() - own
-        still = [b for b in others if self._awaited.setdefault(b, b.awaited) is b.awaited]
-        return self._scope.has_concurrent_io and (
-            any(each.primitive is not None for each in others)
-            or any(each.is_busy and not each.timers for each in still)
-        )
 
     def _reprieve(self) -> bool:
         function = self._function

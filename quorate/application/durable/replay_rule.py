@@ -10,8 +10,11 @@ Each method that judges a replay returns the reason to stop it, or "".
 from __future__ import annotations
 
 import asyncio
+import inspect
 from collections.abc import Iterator
+from types import CodeType
 from typing import TYPE_CHECKING
+from zlib import crc32
 
 from ...errors import BeginAgain, NonRetryable
 from ...wire.compatibility import SKIPPED_STEPS, UNDECLARED_CHANGES
@@ -164,15 +167,16 @@ class ReplayRule:
         return ""
 
     def lost_parameter(self) -> str:
-        """Judges a task without a `ctx` parameter, whose saved work is that of a function with one.
-        Its body is not made of steps, so it must not start."""
+        """Judges a task without a `ctx` parameter, whose saved work is that of another function.
+        Its body may not be made of steps, so it must not start."""
         record = next(self.unreached(), None) if self.covers_all_releases else None
         if record is None:
             return ""
         return (
-            f"The task has no `ctx` parameter, but an earlier attempt has saved "
-            f"{name_text(record.name)!r}, so its body could repeat effects. Keep the parameter and "
-            "the steps until such jobs have ended, and give the new code another task name."
+            "The task has changed and has no `ctx` parameter, but an earlier attempt has saved "
+            f"{name_text(record.name)!r}, so its body could repeat effects. Give it the parameter "
+            "and keep its steps until such jobs have ended. Code without those steps needs "
+            "another task name."
         )
 
     def early_end(self, error: BaseException | None) -> str:
@@ -197,7 +201,7 @@ class ReplayRule:
         function = self._function
         if not self.covers_all_releases or self._journal.undoing or function.undos.is_running:
             return ""
-        may_be_queued = function.sequencer.may_be_queued_behind(function.open)
+        may_be_queued = function.sequencer.stall.may_be_queued_behind(function.open)
         if may_be_queued or function.is_busy or function.scope.timers:
             return ""
         if not function.open or any(map(self.is_added, function.open)):
@@ -258,9 +262,20 @@ class ReplayRule:
 
     def record_no_parameter(self) -> None:
         """Tells the steps of a function that uses `current()` from those of a replaced function."""
-        if not self._journal.is_without_parameter and self.lacks_parameter:
-            self._journal.is_without_parameter = True
-            self._function.decisions.add(NO_PARAMETER, START)
+        if self.lacks_parameter and self.outline not in self._journal.outlines:
+            self._journal.outlines.add(self.outline)
+            self._function.decisions.add(NO_PARAMETER, START).source = self.outline
+
+    @property
+    def outline(self) -> int | None:
+        """A checksum of the names that the task's function uses. It is None for an extension, whose
+        steps are not replayed."""
+        task = self._function.context._task
+        if task is None or not self._function.is_replayed:
+            return None
+        code = getattr(inspect.unwrap(task.function), "__code__", None)
+        used = () if code is None else {*code.co_freevars, *_names_in(code)}
+        return crc32(" ".join(sorted(used)).encode())
 
     # -- repairs ---------------------------------------------------------------------------------
 
@@ -279,6 +294,13 @@ class ReplayRule:
             self._function.decisions.add(SKIPPED, START).source = left_out
             journal.skipped.update(map(names.read, left_out))
             journal.unchecked = []
+
+
+def _names_in(code: CodeType) -> Iterator[str]:
+    """Includes nested code, because Python 3.12 has merged comprehensions into their function."""
+    yield from code.co_names
+    for nested in filter(inspect.iscode, code.co_consts):
+        yield from _names_in(nested)
 
 
 def _raised(error: BaseException, record: StepView) -> str:

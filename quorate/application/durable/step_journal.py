@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import math
-from bisect import bisect_right
+from bisect import bisect_left
 from collections import deque
 from contextvars import Context as Variables
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import cached_property
 from typing import Any
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from ...wire.durable import (
@@ -45,72 +46,75 @@ from .step_store_interface import Store
 PATCHED = "patched"  # The part of a name that marks the record of `ctx.patched`.
 UNDO_END = b',"%b"]' % UNDO.encode()  # The end of the key of an undo.
 SLEEP_RESULT = b"true"  # The result of a sleep whose end was saved, because other calls were open.
+# A node rounds times to milliseconds, so work that follows a sleep may seem to end before it. This
+# must be less than `sleeps_and_waits.CLOCK_SECONDS`.
+ROUNDING = timedelta(milliseconds=2)
 
 # The first part of the name of a receive that only looks for an older message than a cancelled
 # receive has got. No call has that name, so its message is for whichever receive takes it over.
 OLDER_MESSAGE = "(older message)"
 
 
-class StepJournal:
+class StepJournal(Struct, eq=False, dict=True):
     """One attempt's view of the step journal. It reads all records once, and then only new ones. A
     result is kept until the code asks for it."""
 
-    def __init__(self, store: Store) -> None:  # noqa: PLR0915
-        self._store = store
-        self.saved: dict[bytes, StepView] = {}  # records that were not replayed yet
-        self.opened: dict[bytes, StepView] = {}  # open waits that were not reached yet
-        self.decisions: dict[
-            bytes, deque[SavedInterruption]
-        ] = {}  # by call, those not replayed yet
-        self.timers: list[SavedInterruption] = []
-        self.cancelled_at: SavedInterruption | None = None  # Where the code got the cancellation.
-        self.patches: list[StepView] = []  # Those that `ctx.patched` has answered with True.
-        self.not_patched: set[bytes] = set()
-        self.with_undo: set[bytes] = set()  # Steps that have begun with an undo.
-        self.in_handler: SavedInterruption | None = None  # Set if that call was the last to begin.
-        self.numbers: dict[bytes, dict[tuple[int, int], int]] = {}  # See `NUMBERED`.
-        self.undoing: StepView | None = None  # See `UNDOING`.
-        self.has_outside_error = False  # See `ERROR_OUTSIDE_STEPS`.
-        self.unclaimed: list[bytes] = []  # See `OLDER_MESSAGE` and `UNCLAIMED_EVENT`.
-        self.inherited = 0  # So many records are events from before `BeginAgain`.
-        self.origins: dict[int, int] = {}  # For an event that was taken over: its first number.
-        self.last_began = 0  # How many records existed when an earlier attempt last began a call.
-        self.release_since: int | None = None  # See `StepsAnswer`, also for the next field.
-        self.was_interrupted = False
-        self.seen_if_interrupted = 0  # The last record that an interrupted attempt may have seen.
-        self.key_round: int | None = None  # See `StepsAnswer`, also for the next fields.
-        self.unchecked: list[tuple[int, int]] = []
-        self._accepted: tuple[int, int] | None = None
-        self.repeated: dict[bytes, tuple[int, int]] = {}
-        self._last_skip = 0  # The number of the last SKIPPED decision.
-        self.unread: dict[str, str] = {}
-        self.skipped: set[bytes] = set()  # See `SKIPPED`.
-        self.added: set[bytes] = set()  # See `ADDED`.
-        self.is_without_parameter = False  # See `NO_PARAMETER`.
-        self.refused: set[bytes] = set()  # See `REFUSED`.
-        self.abandoned: dict[bytes, SavedInterruption] = {}  # The first decision for each wait.
-        self.later_names: dict[bytes, bytes] = {}  # See `RENAMED`.
-        self.times_undone: dict[bytes, int] = {}  # By the key of the undo.
-        self.has_calls = False  # A child job has ended.
-        self.cancellation = 0  # The number of the record that says that the job is cancelled.
-        self.last_step = 0  # The number of the last step that an earlier attempt has saved.
-        self._renamed: dict[bytes, bytes] = {}  # old names to new ones
-        self.first_names: dict[bytes, bytes] = {}  # the reverse
-        self._end_times: list[datetime] = []  # the end times of records other than sleeps
-        self._numbers: list[int] = []  # the numbers of those records
-        self._read_at = 0.0
-        self.read_seconds = 0.0  # By so much a sleep may be due earlier than `due_of` says.
-        self._read_task: asyncio.Task[None] | None = None
-        self.seen = 0  # the number of the last finished record that was read
-        self.own = 0  # how many records this attempt has saved since then
-        self.ended_waits = 0  # how many waits are known to have been ended from outside
-        self.created_at = ""
-        self.restarts = 0
-        self.holds = False
-        self.has_clean_up = True  # The function may have clean-up; see `CleanUpPromise`.
-        self.promised: bool | None = None  # What the cluster knows of that, if this is certain.
-        self.has_stopping_calls = False  # At the last `poll`, a cancelled call was still running.
-        self.room_pause_seconds = 0.0  # not 0: the cluster may be unable to save another step
+    _store: Store
+    saved: dict[bytes, StepView] = {}  # records that were not replayed yet
+    opened: dict[bytes, StepView] = {}  # open waits that were not reached yet
+    decisions: dict[bytes, deque[SavedInterruption]] = {}  # by call, until replayed
+    timers: list[SavedInterruption] = []
+    cancelled_at: SavedInterruption | None = None  # Where the code got the cancellation.
+    patches: list[StepView] = []  # Those that `ctx.patched` has answered with True.
+    not_patched: set[bytes] = set()
+    with_undo: set[bytes] = set()  # Steps that have begun with an undo.
+    in_handler: SavedInterruption | None = None  # Set if that call was the last to begin.
+    numbers: dict[bytes, dict[tuple[int, int], int]] = {}  # See `NUMBERED`.
+    undoing: StepView | None = None  # See `UNDOING`.
+    has_outside_error: bool = False  # See `ERROR_OUTSIDE_STEPS`.
+    unclaimed: list[bytes] = []  # See `OLDER_MESSAGE` and `UNCLAIMED_EVENT`.
+    inherited: int = 0  # So many records are events from before `BeginAgain`.
+    origins: dict[int, int] = {}  # For an event that was taken over: its first number.
+    last_began: int = 0  # How many records existed when an earlier attempt last began a call.
+    release_since: int | None = None  # See `StepsAnswer`, also for the next field.
+    was_interrupted: bool = False
+    seen_if_interrupted: int = 0  # The last record that an interrupted attempt may have seen.
+    key_round: int | None = None  # See `StepsAnswer`, also for the next fields.
+    unchecked: list[tuple[int, int]] = []
+    _accepted: tuple[int, int] | None = None
+    repeated: dict[bytes, tuple[int, int]] = {}
+    _last_skip: int = 0  # The number of the last SKIPPED decision.
+    unread: dict[str, str] = {}
+    skipped: set[bytes] = set()  # See `SKIPPED`.
+    added: set[bytes] = set()  # See `ADDED`.
+    outlines: set[int | None] = set()  # See `NO_PARAMETER`.
+    refused: set[bytes] = set()  # See `REFUSED`.
+    abandoned: dict[bytes, SavedInterruption] = {}  # The first decision for each wait.
+    later_names: dict[bytes, bytes] = {}  # See `RENAMED`.
+    times_undone: dict[bytes, int] = {}  # By the key of the undo.
+    has_calls: bool = False  # A child job has ended.
+    cancellation: int = 0  # The number of the record that says that the job is cancelled.
+    last_step: int = 0  # The number of the last step that an earlier attempt has saved.
+    _renamed: dict[bytes, bytes] = {}  # old names to new ones
+    first_names: dict[bytes, bytes] = {}  # the reverse
+    _end_times: list[datetime] = []  # the end times of records other than sleeps
+    _numbers: list[int] = []  # the numbers of those records
+    _read_at: float = 0.0
+    read_seconds: float = 0.0  # By so much a sleep may be due earlier than `due_of` says.
+    _read_task: asyncio.Task[None] | None = None
+    seen: int = 0  # the number of the last finished record that was read
+    own: int = 0  # how many records this attempt has saved since then
+    ended_waits: int = 0  # how many waits are known to have been ended from outside
+    created_at: str = ""
+    key_seed: str | None = None  # See `StepsAnswer`.
+    restarts: int = 0
+    holds: bool = False
+    has_clean_up: bool = True  # The function may have clean-up; see `CleanUpPromise`.
+    promised: bool | None = None  # What the cluster knows of that, if this is certain.
+    has_stopping_calls: bool = False  # At the last `poll`, a cancelled call was still running.
+    room_pause_seconds: float = 0.0  # not 0: the cluster may be unable to save another step
+
+    __repr__ = object.__repr__
 
     @cached_property
     def _poll_lock(self) -> asyncio.Lock:
@@ -153,7 +157,7 @@ class StepJournal:
                     self._numbers.append(item.number)
         self.created_at = "" if answer.created_at is None else answer.created_at.isoformat()
         self.release_since = answer.release_since
-        self.key_round = answer.key_round
+        self.key_round, self.key_seed = answer.key_round, answer.key_seed
         if self.seen or self.opened or answer.was_interrupted:
             self._note_history(answer)
         if (last := self.in_handler) is not None:
@@ -277,7 +281,7 @@ class StepJournal:
         elif decision.kind == ADDED:
             self.added.add(names.read(decision.of))
         elif decision.kind == NO_PARAMETER:
-            self.is_without_parameter = True
+            self.outlines.add(decision.source)
         elif decision.kind == REFUSED:
             self.refused.add(self.key_of(decision.of))
         elif decision.kind != TOOK_OVER:
@@ -333,10 +337,11 @@ class StepJournal:
 
     def place_of(self, record: StepView) -> float:
         """Returns the position in the journal at which a replay delivers this result. If only the
-        start of a sleep was saved, the position is derived from the time of its end."""
+        start of a sleep was saved, the position is derived from the time of its end. The sleep wins
+        a tie, because code builds on an earlier result only after it has saved the sleep's end."""
         if not _is_sleep_start(record) or record.ended_at is None:
             return record.number
-        index = bisect_right(self._end_times, record.ended_at)
+        index = bisect_left(self._end_times, record.ended_at - ROUNDING)
         after = max(self._numbers[index - 1] if index else 0, record.began)
         return after + record.ended_at.timestamp() / 1e10  # Sleeps come before decisions.
 

@@ -86,14 +86,13 @@ def key_of(name: Name) -> bytes:
 
 
 def _is_name(name: object) -> bool:
-    if isinstance(name, str):
-        return name != ""
     if not isinstance(name, tuple):
-        return type(name) is int
+        return name != "" if isinstance(name, str) else type(name) is int
     for part in name:
-        if type(part) is not int and not _is_name(part):
+        is_simple = type(part) is int or (type(part) is str and part)  # This saves a call.
+        if not (is_simple or _is_name(part)):
             return False
-    return bool(name)
+    return name != ()
 
 
 def format_key(key: bytes) -> str:

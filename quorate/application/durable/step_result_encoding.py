@@ -65,10 +65,8 @@ def decode_step_result(decode: payloads.Decoder, text: bytes, key: bytes) -> Any
     try:
         return decode(text)
     except PayloadInvalid as error:
-        name, message = (
-            names.format_key(key),
-            str(error).removeprefix("the payload does not match its declared type: "),
-        )
+        name = names.format_key(key)
+        message = str(error).removeprefix("the payload does not match its declared type: ")
         if isinstance(error.__cause__, AmbiguousMember):  # Earlier releases returned the JSON.
             task, mode = current_task()
             refusal = StepRefused(

@@ -37,11 +37,8 @@ class StepRunner:
 
     def __init__(self, function: Function) -> None:
         self._function = function
-        self._context, self._journal, self._store = (
-            function.context,
-            function.journal,
-            function.store,
-        )
+        self._context, self._journal = function.context, function.journal
+        self._store = function.store
         self._threads: set[StepThreads] = set()  # of cancelled steps
         self._cancelled_steps: set[bytes] = set()  # They may have sent stream chunks.
         self._capacity_checked_at = -math.inf
@@ -51,13 +48,14 @@ class StepRunner:
     ) -> bytes:
         """Returns the saved result, or raises the saved error. `record` has the earlier tries."""
         function, key, journal = self._function, step.key, self._journal
-        step.state, began = "running", journal.seen + journal.own
+        step.state = "running"
+        began = known = journal.seen + journal.own
         tries = StepRetries(self._context, key, options)
         if record is not None or key in journal.first_names or key in self._cancelled_steps:
             await self._resume_step(step, tries, record)
+            known = function.known
         while True:
-            is_near_limit = journal.room_pause_seconds or journal.seen + journal.own >= STEPS_MAX
-            if is_near_limit or not self._store.is_held():
+            if journal.room_pause_seconds or known >= STEPS_MAX or not self._store.is_held():
                 await self._await_ownership_and_capacity(step)
             threads, text = StepThreads(key), None
             token = STEP.set(threads)
@@ -76,6 +74,7 @@ class StepRunner:
                         raise
                     await threads.stop()  # Its time is up, but its thread may still run.
                     await self._save_failure(step, move, error)
+                    known = function.known
                     continue
                 try:
                     text = encode_step_result(value, key, step.codec)
@@ -88,15 +87,16 @@ class StepRunner:
                     if function.decisions.are_unsaved and not (
                         self._context.cancelled or function.is_refused
                     ):
-                        await (
-                            function.decisions.save()
-                        )  # A replay must not deliver the result first.
+                        # A replay must not deliver the result first.
+                        await function.decisions.save()
                     if function.unacknowledged:
                         function.unacknowledged.discard(key)
                     move = DurableRequest("completed", key, Raw(text), began, tries.seconds)
                     if options.is_undo:  # Only the HTTP route tells an undo from other steps.
                         move = replace(move, is_shown=True)
                     await function.send_move(move, step)
+                    if not self._context.has_saved_step:
+                        self._context.has_saved_step = not self._context.is_stopped
                 except StepRefused as refusal:
                     text = None
                     try:

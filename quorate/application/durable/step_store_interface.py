@@ -20,11 +20,8 @@ from ...wire.questions import Asked
 if TYPE_CHECKING:
     from ..context import Context
 
-JOB_LOST_CODES = (
-    "stale_attempt",
-    "unknown_job",
-    "not_cancellable",
-)  # The attempt no longer owns the job.
+# The attempt no longer owns the job.
+JOB_LOST_CODES = ("stale_attempt", "unknown_job", "not_cancellable")
 
 
 class DurableRequest(Struct, frozen=True):
@@ -43,9 +40,8 @@ class DurableRequest(Struct, frozen=True):
     is_shown: bool = False  # People can see the value, so secrets in it are masked.
 
 
-OWNERSHIP_CHECK = DurableRequest(
-    "close"
-)  # A no-op that checks ownership of the job: no wait has number 0.
+# A no-op that checks ownership of the job: no wait has number 0.
+OWNERSHIP_CHECK = DurableRequest("close")
 
 
 class SuspendTimeouts(NamedTuple):
@@ -176,7 +172,8 @@ class StepRecords:
             after = int(answer.next_cursor) if answer.next_cursor is not None else None
         self._count = len(saved)
         steps = [each for each in saved.values() if not is_decision(each, NO_PARAMETER)]
-        self._function.journal.is_without_parameter = len(steps) < len(saved)
+        if len(steps) < len(saved):
+            self._function.journal.outlines.add(None)
         return structs.replace(answer, items=steps)
 
     async def save(self, name: str | list[str | int], value: Any, *, mask: bool = False) -> None:

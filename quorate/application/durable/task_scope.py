@@ -155,6 +155,7 @@ class Branch(Struct, eq=False, dict=True):
     is_durable: bool = False  # It has made a durable call, or a task that it started has.
     primitive: object = None  # The function's own lock, queue, event or group that it waits for.
     handled: BaseException | None = None  # The exception in whose handler it was started.
+    plain_frame: object = None  # It has made a call, and has no clean-up in it or in its callers.
     awaited: Any = None
     futures: tuple[asyncio.Future[Any], ...] = ()  # Those that it has created since it last woke.
     unrecorded: deque[TimerId] | None = None  # Fired timers that have affected no other branch.
@@ -240,7 +241,7 @@ class Branch(Struct, eq=False, dict=True):
         if self.parent is not None and self.task is not None:
             self.scope.tasks.pop(self.task, None)
             del self.task.add_done_callback  # The hook refers to the task.
-        self.task = self.awaited = self.handled = None
+        self.task = self.awaited = self.handled = self.plain_frame = None
         self.futures = ()
 
     def record_timers(self) -> None:
@@ -284,7 +285,7 @@ class Branch(Struct, eq=False, dict=True):
         return self.awaited is None or self.awaited.done() or not self._awaits_own_future()
 
     @property
-    def is_heartbeat(self) -> bool:
+    def is_sleeper(self) -> bool:
         """Whether the branch sleeps, or has slept without making a durable call. A timer that has
         led to saved work is recorded, and a replay fires it at once."""
         return bool(self.unrecorded) or any(each.name == SLEEP_CALLBACK for each in self.timers)

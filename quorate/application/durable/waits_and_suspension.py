@@ -48,9 +48,7 @@ class OpenWaits:
         self._store = store
         self._by_key: dict[bytes, Waited] = {}
         self._due_times: dict[Waited, float] = {}
-        self._ended_while_suspending: list[
-            Waited
-        ] = []  # waits that ended while the function was leaving
+        self._ended_while_suspending: list[Waited] = []
         self._is_suspending = False
         self._timer: asyncio.TimerHandle | None = None
         self._waiting_since = 0.0  # when the latest wait began

@@ -98,12 +98,14 @@ class Ack(Struct, array_like=True, tag="ack", gc=False):
 class Begun(Struct, array_like=True, tag="begun", gc=False):
     """Answers `begin` for functions without saved steps: each job's creation time, and whether it
     holds something that others may wait for. For a time of 0, use GET /v1/jobs/{id}/steps.
-    `is_declared` says that the moves `begin` of the frame are committed."""
+    `is_declared` says that the moves `begin` of the frame are committed. `key_seeds` has the
+    `key_seed` of those jobs that have one, by job number."""
 
     seq: int
     created_ms: list[int]
     holds: list[bool]
     is_declared: bool = False
+    key_seeds: dict[int, str] = {}
 
 
 class Saved(Struct, array_like=True, tag="saved", gc=False):

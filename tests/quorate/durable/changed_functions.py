@@ -8,6 +8,7 @@ of the effects of its plain steps, which a rename does not change.
 from __future__ import annotations
 
 import asyncio
+from contextvars import Context as Variables
 from dataclasses import dataclass
 from random import Random
 from typing import Any, NamedTuple
@@ -66,7 +67,7 @@ def pair_of(seed: int) -> Pair:
     target = rng.choice(steps[:3] if change in ("type", "error", "reorder") else steps)
     is_in_head = target in steps[:3] or change in ("reword", "name", "topic", *AT_THE_START)
     if change == "rename with heartbeat":
-        old.insert(0, ["heartbeat", "heartbeat"])
+        old.insert(0, ["heartbeat", "heartbeat", rng.choice(("sleep", "io"))])
     new = _changed(old, target, change, steps)
     moved = _ledger(old if is_in_head else new)
     if change.startswith("added") and is_in_head:
@@ -119,9 +120,15 @@ def _ledger(nodes: list[Node]) -> list[str]:
     return ledger
 
 
-async def beat(seconds: float) -> None:
+async def beat(seconds: float, how: str = "sleep") -> None:
     for _ in range(1_000):
-        await asyncio.sleep(seconds)
+        await (do_io if how == "io" else asyncio.sleep)(seconds)
+
+
+async def do_io(seconds: float) -> None:
+    """Waits for something that the worker does not track, as for a thread or a socket."""
+    work = asyncio.get_running_loop().create_task(asyncio.sleep(seconds), context=Variables())
+    await work
 
 
 class ChangedRun(AsyncRun):
@@ -150,8 +157,8 @@ class ChangedRun(AsyncRun):
             for task in self.heartbeats:
                 task.cancel()
 
-    async def heartbeat(self, name: str) -> None:
-        self.heartbeats.append(asyncio.create_task(beat(2)))
+    async def heartbeat(self, name: str, how: str) -> None:
+        self.heartbeats.append(asyncio.create_task(beat(1, how)))
 
     async def plain(self, name: str, label: str, has_undo: bool, returns: Any = Receipt) -> None:
         async def effect() -> Any:
@@ -162,7 +169,12 @@ class ChangedRun(AsyncRun):
             self.ledger.append(f"undo {label}")
 
         effect.__annotations__["return"] = returns
-        await self.ctx.with_options(undo=undo if has_undo else None).run(name, effect)
+        try:
+            async with asyncio.timeout(3):
+                await self.ctx.with_options(undo=undo if has_undo else None).run(name, effect)
+        except TimeoutError:
+            self.ledger.append("timed out")
+            raise
 
     async def declare(self, verb: str, *names: str) -> None:
         getattr(self.ctx, verb)(*names)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import pytest
-from changed_functions import beat
+from changed_functions import beat, do_io
 from shop_releases import Shop, open_shop
 
 from quorate import (
@@ -201,6 +202,97 @@ async def test_a_background_task_does_not_hide_a_rename(
     assert (named.done, await named.job.status()) == (["charge", "ship"], "completed")
 
 
+async def within(how: str, work: Any) -> None:
+    """Gives the work three seconds."""
+    if how == "timeout":
+        async with asyncio.timeout(3):
+            await work
+    elif how == "sleep":
+        task, limit = asyncio.create_task(work), asyncio.create_task(asyncio.sleep(3))
+        await asyncio.wait([task, limit], return_when=asyncio.FIRST_COMPLETED)
+        if not limit.cancel():
+            raise TimeoutError
+    else:
+        await asyncio.wait_for(asyncio.shield(work) if how == "shield" else work, 3)
+
+
+@pytest.mark.parametrize("how", ["timeout", "wait_for", "shield", "sleep"])
+@pytest.mark.parametrize("change", ["rename", "remove", "rename and cancel"])
+async def test_no_timeout_expires_while_a_replay_is_judged(
+    named: Shop, how: str, change: str
+) -> None:
+    def release(*steps: str) -> Any:
+        async def function(ctx: Context) -> None:
+            heartbeat = asyncio.create_task(beat(0.5))
+            try:
+                await within(how, order_of(named, *steps)(ctx))
+                await order_of(named, "go", "ship")(ctx)
+            except TimeoutError:
+                named.done.append("handler")
+                raise
+            finally:
+                heartbeat.cancel()
+
+        return function
+
+    await named.begin(release("charge", "mail"))
+    await named.stop()
+    await (named.job.cancel() if "cancel" in change else named.send())
+    await named.deploy(release("mail") if change == "remove" else release("pay", "mail"))
+    await asyncio.sleep(130 if how == "shield" else 16)  # A shield looks like I/O.
+    assert named.done == ["charge", "mail"]
+    assert (await named.job.job()).error_type == "ReplayDiverged"
+
+
+async def test_a_step_that_waits_for_a_slow_replay_gets_its_whole_timeout(named: Shop) -> None:
+    async def charge() -> None:
+        await do_io(5 if named.done else 0)
+        await named.step("charge")
+
+    async def ship() -> None:
+        if current().attempt == 1:
+            await asyncio.sleep(0.5)
+            raise RetryLater(0)
+        await asyncio.sleep(1)
+        await named.effect("ship")
+
+    async def function(ctx: Context) -> None:
+        work = ship() if ctx.attempt == 1 else ctx.run("ship", ship)
+        await asyncio.gather(charge(), within("timeout", work))
+
+    named.options = {"max_retries": 0}
+    await named.begin(function)
+    await asyncio.sleep(6)
+    assert (named.done, await named.job.status()) == (["charge", "ship"], "completed")
+
+
+@pytest.mark.parametrize(("is_nested", "seconds"), [(False, 0.3), (True, 0.3), (False, 20)])
+async def test_a_heartbeat_with_io_delays_a_stop_only_briefly(
+    named: Shop, is_nested: bool, seconds: float
+) -> None:
+    async def ping() -> None:
+        for _ in range(1_000):
+            await do_io(seconds)
+
+    async def start_pinging() -> None:
+        await ping()
+
+    def release(step: str) -> Any:
+        async def function(ctx: Context) -> None:
+            heartbeat = asyncio.create_task(start_pinging() if is_nested else ping())
+            try:
+                await order_of(named, step, "go")(ctx)
+            finally:
+                heartbeat.cancel()
+
+        return function
+
+    await named.begin(release("charge"))
+    await named.deploy(release("pay"))
+    await asyncio.sleep(12 + seconds)
+    assert named.done == ["charge"] and "would start 'pay'" in await named.why()
+
+
 @pytest.mark.parametrize("end", ["return", "begin again", "plain"])
 async def test_a_check_stops_a_function_that_ends_at_once(named: Shop, end: str) -> None:
     async def function(ctx: Context) -> None:
@@ -253,6 +345,27 @@ async def test_a_function_may_get_its_context_from_current(shop: Shop, from_step
     assert await shop.job.status() == "completed"
 
 
+@pytest.mark.parametrize("way_out", ["rollback", "parameter"])
+async def test_a_plain_task_does_not_replace_a_function_that_uses_current(
+    named: Shop, way_out: str
+) -> None:
+    async def function() -> None:
+        await order_of(named, "charge", "go", "ship")(current())
+
+    async def plain() -> None:
+        named.done.append(current().name)
+
+    await named.begin(function)
+    assert (await named.check(plain)).verdict == "stops"
+    await named.deploy(plain)
+    await named.send()
+    assert "no `ctx` parameter" in await named.why()
+    await named.deploy(
+        function if way_out == "rollback" else order_of(named, "charge", "go", "ship")
+    )
+    assert (named.done, await named.job.status()) == (["charge", "ship"], "completed")
+
+
 apart = Scheduler(name="apart")
 
 
@@ -272,6 +385,16 @@ def uses_current() -> Any:
     return first
 
 
+@apart.task(kind="process", timeout=3, max_retries=0)
+def outlasts_its_timeout(ctx: SyncContext) -> Any:
+    try:
+        if ctx.run("first", str, ctx.attempt) == str(ctx.attempt):
+            ctx.run("long", time.sleep, 60)
+    finally:
+        cleaned_up_in = ctx.run("clean up", str, ctx.attempt)
+    return cleaned_up_in
+
+
 @pytest.mark.real
 async def test_a_function_in_a_process_follows_the_rule(tmp_path: Path) -> None:
     async with local_node() as url:
@@ -279,6 +402,7 @@ async def test_a_function_in_a_process_follows_the_rule(tmp_path: Path) -> None:
         async with Worker(apart, nodes=url), asyncio.timeout(60):
             job = await returns_early.submit(tmp_path / "flag")
             assert await (await uses_current.submit()).result() == "1"
+            assert await (await outlasts_its_timeout.submit()).result() == "2"
             while (view := await job.job()).error_type != "ReplayDiverged":
                 assert view.status != "completed"
                 await asyncio.sleep(0.05)

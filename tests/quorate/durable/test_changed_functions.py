@@ -2,17 +2,20 @@
 declared migration, or stops before an effect, as the plan of the deploy has predicted.
 
 `CHANGED_FUNCTIONS=3000 pytest -m nightly tests/quorate/durable/test_changed_functions.py` runs that
-many pairs. `CHANGED_FUNCTIONS_SEED` is the first seed, to repeat a world that has failed.
+many pairs. `CHANGED_FUNCTIONS_SEED` is the first seed, and a seed always gives the same run.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from random import Random
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import random_functions as functions
@@ -22,8 +25,13 @@ from shop_releases import Shop, open_shop
 
 from quorate import Context, Scheduler, Worker
 from quorate.testing.deploy_plan import plan_deploy
+from quorate.testing.simulation.global_patches import _seed_randomness
+from quorate.testing.simulation.node_clock import EPOCH_MS, WorldClock
+from tests.lanes import virtual_time
 
 PAIRS = 30  # in one world
+WORLDS = math.ceil(int(os.environ.get("CHANGED_FUNCTIONS", "3000")) / PAIRS)
+FIRST_SEED = int(os.environ.get("CHANGED_FUNCTIONS_SEED", "100"))
 WAYS = ("replace", "replace while down", "roll", "roll back")
 
 
@@ -146,29 +154,36 @@ class World:
             self.require(job, not faults, str(faults))
 
 
-async def run_world(seed: int, monkeypatch: pytest.MonkeyPatch) -> str:
+@pytest.fixture(autouse=True, scope="module")
+def fixed_start() -> Iterator[None]:
+    """Each world has its own event loop, whose clock starts at the same time."""
+    with patch.object(virtual_time, "WorldClock", lambda loop, _: WorldClock(loop, EPOCH_MS)):
+        yield
+
+
+async def check_world(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(functions, "outside", Outside())
-    async with open_shop("shop") as shop:
-        shop.options = {**functions.RETRY}
-        world = World(shop, seed)
-        await world.run()
-    return "".join(f"seed {seed}: {fault}\n" for fault in world.faults)
+    loop: Any = asyncio.get_running_loop()
+    with ExitStack() as stack:
+        _seed_randomness(stack, loop.turns, seed)
+        async with open_shop("shop") as shop:
+            shop.options = {**functions.RETRY}
+            world = World(shop, seed)
+            await world.run()
+    if world.faults:
+        pytest.fail("\n".join(world.faults), pytrace=False)
 
 
 @pytest.mark.matrix(1)
-@pytest.mark.parametrize("seed", [100, 1, 170, 3])  # one for each of the WAYS
+@pytest.mark.parametrize("seed", [100, 1, 170, 147])  # one for each of the WAYS
 async def test_functions_that_change(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    if report := await run_world(seed, monkeypatch):
-        pytest.fail(report, pytrace=False)
+    await check_world(seed, monkeypatch)
 
 
 @pytest.mark.nightly
-@pytest.mark.timeout(0)
+@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + WORLDS))
 async def test_many_functions_that_change(
-    monkeypatch: pytest.MonkeyPatch, record_property: Callable[[str, Any], None]
+    seed: int, monkeypatch: pytest.MonkeyPatch, record_property: Callable[[str, Any], None]
 ) -> None:
-    first = int(os.environ.get("CHANGED_FUNCTIONS_SEED", "100"))
-    seeds = range(first, first - (-int(os.environ.get("CHANGED_FUNCTIONS", "3000")) // PAIRS))
-    record_property("seeds", [*seeds])
-    if report := "".join([await run_world(seed, monkeypatch) for seed in seeds]):
-        pytest.fail(report, pytrace=False)
+    record_property("seeds", [seed])
+    await check_world(seed, monkeypatch)

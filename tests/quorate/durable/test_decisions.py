@@ -4,22 +4,26 @@ itself."""
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import msgspec
 import pytest
 from attempts import Attempts
 
 from quorate import Context, Scheduler, SyncContext
+from quorate.application.durable.step_journal import StepJournal
+from quorate.application.durable.step_store_interface import NullStepStorage
 from quorate.testing import run_task, simulated, survives_interruptions
 from quorate.testing.memory_step_store import MemoryStepStore
 from quorate.testing.simulation.time_and_fault_control import World
-from quorate.wire.durable import StepView
+from quorate.wire.durable import StepsAnswer, StepView
 
 Limit = Callable[[Awaitable[Any], float], Awaitable[Any]]
 AT_ONCE: Any = {"strategy": "fixed", "base_seconds": 0.01}
@@ -167,6 +171,20 @@ async def test_a_sleep_that_lost_because_of_a_stall_loses_again(cancels: bool) -
     async with simulated(app, nodes=1):
         await (await order.submit()).result()
     assert len(done) == 1
+
+
+@pytest.mark.parametrize("seconds", [0.0002, 0.0006, 0.01])
+async def test_a_sleep_precedes_a_step_that_ends_in_the_same_millisecond(seconds: float) -> None:
+    """The node rounds the sleep up, so the step may even have the earlier time."""
+    journal = StepJournal(store := NullStepStorage())
+    now = datetime.now(UTC)
+    due = now + timedelta(milliseconds=math.ceil(seconds * 1000))
+    step_end = now + timedelta(milliseconds=math.floor(seconds * 1000))
+    sleep = StepView("nap", "sleep", "completed", 1, ended_at=due)
+    step = StepView("charge", "step", "completed", 2, began=1, ended_at=step_end)
+    with patch.object(store, "read", return_value=StepsAnswer([sleep, step])):
+        await journal.ready()
+    assert journal.place_of(sleep) < journal.place_of(step)
 
 
 async def test_a_function_with_a_timeout_survives_interruptions() -> None:

@@ -241,21 +241,36 @@ async def test_a_function_whose_workers_keep_dying_runs_its_undos(
         assert (done, (await job.job()).error_type) == (["refund"], "worker_lost")
 
 
-async def test_a_timeout_after_a_saved_step_uses_no_retry(shop: Shop) -> None:
+@pytest.mark.parametrize("retries", [0, 1])
+async def test_a_timeout_after_a_saved_step_uses_no_retry(shop: Shop, retries: int) -> None:
     async def function(ctx: Context) -> None:
-        for number in range(6):
-            await ctx.run(number, asyncio.sleep, 1.4)
-        await ctx.run("hangs", asyncio.sleep, 99)
+        await shop.step("charge", "refund")
+        try:
+            for number in range(6):
+                await ctx.run(number, asyncio.sleep, 1.4)
+            await shop.step("ship")
+            await ctx.run("hangs", asyncio.sleep, 99)
+        finally:
+            await shop.step("clean up")
 
-    shop.options = {"max_retries": 1, "timeout": 2}
+    shop.options = {"max_retries": retries, "timeout": 2}
     await shop.begin(function)
     await asyncio.sleep(25)
     view = await shop.job.job()
-    assert (view.error_type, view.failures, len(await shop.jobs.steps(view.id))) == (
-        "timeout",
-        2,
-        6,
-    )
+    assert (view.status, view.error_type, view.failures) == ("failed", "timeout", retries + 1)
+    assert shop.done == ["charge", "ship", "clean up", "refund"]
+
+
+async def test_progress_does_not_outlast_the_total_timeout(shop: Shop) -> None:
+    async def function(ctx: Context) -> None:
+        await shop.step("charge", "refund")
+        for number in range(60):
+            await ctx.run(number, asyncio.sleep, 0.7)
+
+    shop.options = {"max_retries": 0, "timeout": 2, "total_timeout": 5}
+    await shop.begin(function)
+    await asyncio.sleep(6)
+    assert (shop.done, (await shop.job.job()).error_type) == (["charge", "refund"], "deadline")
 
 
 async def test_a_job_that_only_the_new_release_has_run_takes_the_patch(

@@ -1,0 +1,69 @@
+"""Derives the idempotency keys of a function's steps from the caller or workflow of its job.
+
+A failover between regions may lose such a job. Its parent then creates it again with another id, so
+the keys must not depend on that id. Every other repetition of the job gets another seed.
+
+Workers of earlier releases ignore the seed. So only the jobs of a named application get one, and
+only if no earlier release can have begun their first step.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+
+from msgspec import msgpack
+
+from cluster.machine.applications.tables import WorkerVersions, application_of
+from cluster.machine.durable.child_call_table import CALLS
+from cluster.machine.durable.step_journal import Repair
+from cluster.machine.jobs.links.notify_dependents_of_job_end import JobWatcher
+from cluster.machine.state import State
+from cluster.machine.tables import Job
+from cluster.machine.workflows.table import WORKFLOWS
+
+Origin = tuple[object, ...]
+
+
+def key_seed_of(state: State, job: Job, watchers: list[JobWatcher]) -> str:
+    """Return the seed for a running job that has no journal yet, or "" if its id has to do."""
+    if not _is_of_named_application(state, job):
+        return ""
+    for watcher in watchers:
+        origin = None
+        if watcher.kind == CALLS:
+            origin = _origin_of_call(state, job, watcher.id)
+        elif watcher.kind == WORKFLOWS:
+            origin = _origin_in_workflow(state, job, watcher)
+        if origin is not None:
+            return blake2b(msgpack.encode(origin), digest_size=16).hexdigest()
+    return ""
+
+
+def _is_of_named_application(state: State, job: Job) -> bool:
+    worker = state.tables[WorkerVersions].find(job.worker_id)
+    row = None if worker is None else state.tables.applications.find(application_of(worker.version))
+    return row is not None and any(each.at_ms <= job.created_ms for each in row.deploys)
+
+
+def _origin_of_call(state: State, job: Job, caller_id: int) -> Origin | None:
+    called = state.tables.callers.get(caller_id).calls[job.id]
+    caller, row = state.tables.jobs.get(caller_id), state.tables.functions.find(caller_id)
+    if caller is None or row is None or not called.is_own or called.is_abandoned:
+        return None
+    name = called.wait.stable_name
+    cancelled = (row.repair or Repair()).times_cancelled(name)
+    return CALLS, row.key_seed or (caller.id, caller.created_ms), row.restarts, name, cancelled
+
+
+def _origin_in_workflow(state: State, job: Job, watcher: JobWatcher) -> Origin | None:
+    """The undos of a map step have no origin, because their order depends on timing."""
+    flow, is_undo = state.tables.workflows.by_id[watcher.id], watcher.place < 0
+    step_index = ~watcher.place if is_undo else watcher.place
+    plan, step, item = flow.plans[step_index], flow.steps[step_index], 0
+    if plan.is_group:
+        first = None if is_undo or job.id in step.bad else state.tables.watched.run_of(job.id)
+        if first is None or first not in step.first_items:
+            return None
+        item = step.first_items[first] + job.id - first
+    rounds = flow.replaced_graphs, flow.reruns.get(step_index, 0)
+    return WORKFLOWS, flow.id, flow.created_ms, plan.id, rounds, is_undo, item
