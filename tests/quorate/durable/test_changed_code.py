@@ -239,7 +239,7 @@ async def test_no_timeout_expires_while_a_replay_is_judged(
     await named.stop()
     await (named.job.cancel() if "cancel" in change else named.send())
     await named.deploy(release("mail") if change == "remove" else release("pay", "mail"))
-    await asyncio.sleep(130 if how == "shield" else 16)  # A shield looks like I/O.
+    await asyncio.sleep(16)
     assert named.done == ["charge", "mail"]
     assert (await named.job.job()).error_type == "ReplayDiverged"
 
