@@ -12,6 +12,7 @@ import shutil
 import sys
 from collections import defaultdict
 from collections.abc import Sequence
+from itertools import product
 
 from bench.cost import recorded
 from bench.cost.conductor import ROLES, SCENARIOS, measure, total
@@ -46,19 +47,23 @@ def print_table(meters: Sequence[str], scenarios: Sequence[str], roles: Sequence
         print("|", " | ".join([*names, *(f"{figure:z,.1f}" for figure in figures)]), "|")
 
 
-def print_profiles(scenarios: Sequence[str], roles: Sequence[str], lines: int) -> None:
-    for scenario, costs, _ in measure("bytecodes", scenarios, roles):
-        for role, cost in costs.items():
-            bytecodes, calls = total(cost, "bytecodes"), total(cost, "calls")
-            print(
-                f"\n{role}, scenario {scenario}: {bytecodes:z,.0f} bytecodes, {calls:z,.1f} calls"
-            )
-            print(" share  bytecodes   calls  function")
-            names = [name for name in cost if name.startswith("bytecodes") and cost[name] > 0.5]
-            for name in sorted(names, key=cost.__getitem__, reverse=True)[:lines]:
-                function = name.partition(" ")[2]
-                share, own_calls = cost[name] / bytecodes, cost[f"calls {function}"]
-                print(f"{share:6.1%} {cost[name]:10.1f} {own_calls:7.2f}  {function}")
+def print_profile(cost: dict[str, float], kind: str, lines: int) -> None:
+    """List the largest items of one kind of cost. Python functions also show their calls."""
+    whole = total(cost, kind)
+    print(f"{whole:z,.1f} {kind}")
+    names = [name for name in cost if name.startswith(kind) and cost[name] > whole / 10_000]
+    for name in sorted(names, key=cost.__getitem__, reverse=True)[:lines]:
+        item = name.partition(" ")[2]
+        calls = f"{cost[f'calls {item}']:7.2f} calls" if kind == "bytecodes" else ""
+        print(f"{cost[name] / whole:6.1%} {cost[name]:10.1f}{calls}  {item}")
+
+
+def print_profiles(meter: str, scenarios: Sequence[str], roles: Sequence[str], lines: int) -> None:
+    kinds = ["bytecodes"] if meter == "calls" else [kind for _, kind, _ in COLUMNS[meter]]
+    for scenario, costs, _ in measure(kinds[0], scenarios, roles):
+        for (role, cost), kind in product(costs.items(), kinds):
+            print(f"\n{role}, scenario {scenario}:", end=" ")
+            print_profile(cost, kind, lines)
 
 
 def main() -> None:
@@ -77,7 +82,8 @@ def main() -> None:
         "--profile",
         type=int,
         metavar="LINES",
-        help="list the Python functions that execute the most bytecode instructions",
+        help="list the largest items instead of the table: C functions and system calls for the "
+        "meter `instructions`, and Python functions with their bytecodes for `calls`",
     )
     parser.add_argument(
         "--record", action="store_true", help="record the Python calls that CI compares with"
@@ -85,10 +91,13 @@ def main() -> None:
     options = parser.parse_args()
     if options.record:
         recorded.record()
-    elif options.profile:
-        print_profiles(options.scenario, options.role, options.profile)
     elif "instructions" in options.meter and shutil.which("valgrind") is None:
         sys.exit("valgrind is not installed: install it, or pass `--meter calls`")
+    elif options.profile and "cpu" in options.meter:
+        sys.exit("the meter `cpu` has no profile: pass `--meter calls` or `--meter instructions`")
+    elif options.profile:
+        for meter in options.meter:
+            print_profiles(meter, options.scenario, options.role, options.profile)
     else:
         print_table(options.meter, options.scenario, options.role)
 

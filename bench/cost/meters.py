@@ -25,6 +25,7 @@ VALGRIND = (
     "--cachegrind-out-file=cachegrind.%p",
 )
 SYSTEM_CALL = re.compile(rb"^SYSCALL\[\d+,\d+\]\(\d+\) (\w+)", re.MULTILINE)
+LINE_COUNT = re.compile(r"^\d+ (\d+)$", re.MULTILINE)
 
 
 class Meter:
@@ -104,10 +105,12 @@ class Instructions(Meter):
 
 def read_valgrind_reports(folder: Path, process: int, child: int) -> Counter[str]:
     """Return the totals of `process` at the moment when it forked `child`."""
-    summary = (folder / f"cachegrind.{child}").read_bytes().rpartition(b"summary:")[2]
     names = SYSTEM_CALL.findall((folder / f"valgrind.{process}").read_bytes())
     reading = Counter(f"syscalls {name.decode().removeprefix('sys_')}" for name in names)
-    reading["instructions"] = int(summary)
+    report = (folder / f"cachegrind.{child}").read_text(encoding="utf-8")
+    for section in report.split("\nfn=")[1:]:
+        function = section.partition("\n")[0]
+        reading[f"instructions {function}"] += sum(map(int, LINE_COUNT.findall(section)))
     return reading
 
 

@@ -24,6 +24,6 @@ def test_no_role_makes_more_python_calls_than_recorded() -> None:
         if calls > recorded[name] * RISE_MAX
     }
     assert risen == {}, (
-        "`python -m bench.cost --profile 100 --scenario 4` shows the calls. If the new work is "
-        "necessary, run `python -m bench.cost --record`."
+        "`python -m bench.cost --meter calls --scenario 4 --profile 500` lists the calls. If the "
+        "new work is necessary, run `python -m bench.cost --record`."
     )
