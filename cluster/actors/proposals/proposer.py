@@ -15,9 +15,10 @@ from collections.abc import Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Generic, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from cluster.actors.errors import DiskFull, LevelTooLow, NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.payloads.command_encryption import PayloadSealer
@@ -99,7 +100,7 @@ class LazyProposals(Protocol):
         """Report that the commands were dropped before they were built."""
 
 
-class QueuedCommands(NamedTuple):
+class QueuedCommands(msgspec.Struct, frozen=True):
     """A queued group of commands for one log entry. They are encoded as soon as they are final."""
 
     lazy: LazyProposals | None
@@ -215,7 +216,7 @@ class Proposer:
             self._enqueue(first)
             return queued
         encoded, callbacks = first.encoded + queued.encoded, first.callbacks + queued.callbacks
-        return queued._replace(encoded=encoded, callbacks=callbacks, size=first.size + queued.size)
+        return replace(queued, encoded=encoded, callbacks=callbacks, size=first.size + queued.size)
 
     def _require_leader_and_capacity(self) -> None:
         if not self._raft.is_leader:

@@ -11,7 +11,10 @@ import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, chain
-from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol, TypeVar
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from cluster.actors.errors import Overloaded
 from cluster.machine.command_results import PerJobCodes, Rejected, Result, Settled
@@ -44,7 +47,7 @@ class ReportCallback(Protocol):
         OutcomeUnknown it may be."""
 
 
-class CompletionReport(NamedTuple):
+class CompletionReport(Struct, frozen=True):
     """The successes that one worker reported, and the caller that waits for the answer."""
 
     worker_id: int
@@ -99,7 +102,7 @@ class CompletionBatcher:
         """Queue a report. Raises NotLeader or Overloaded at once if it cannot be queued."""
         if (report.outputs or report.logs) and self._proposer.sealer.is_on:
             sealed = self._proposer.sealer.columns(report.job_ids, report.outputs, report.logs)
-            report = report._replace(outputs=sealed[0], logs=sealed[1])
+            report = replace(report, outputs=sealed[0], logs=sealed[1])
         if self.failures:
             self.failures.pop(report.worker_id, None)
         merged = self._open_merged

@@ -9,7 +9,8 @@ import asyncio
 import logging
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from cluster.clock import Clock
 from cluster.history.hourly_and_daily_totals import DAY_MS, JobTotals, TotalsKey
@@ -31,7 +32,7 @@ ReadTotals = Callable[[int, int, str], Awaitable[Mapping[TotalsKey, JobTotals]]]
 Lane = tuple[str, str]
 
 
-class MovingAverage(NamedTuple):
+class MovingAverage(Struct, frozen=True, gc=False):
     weight: int
     mean_s: float
     ended_ms: int
@@ -82,7 +83,7 @@ class RunTimeEstimates:
     ) -> None:
         weight, mean_s = 0, 0.0
         if recent := self._moving_averages.get(key):
-            weight, mean_s, _ = recent
+            weight, mean_s = recent.weight, recent.mean_s
         elif history_mean_s:
             weight, mean_s = HISTORY_WEIGHT, history_mean_s
         weight = min(weight + 1, WEIGHT_MAX)

@@ -10,8 +10,10 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from typing import NamedTuple, Protocol
 
+from msgspec import Struct
 
-class GateInputs(NamedTuple):
+
+class GateInputs(Struct, frozen=True, gc=False):
     """The inputs of the gates for one job. `name` means the task name.
 
     `is_offered`: some worker serves both the queue and the task. `is_*_full`: that limit is
