@@ -19,7 +19,6 @@ from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
 from cluster.projections.lazy_prometheus_client import counter, gauge
-from cluster.projections.outcome_counts_for_alerts import ended_by_task
 
 if TYPE_CHECKING:
     from prometheus_client.core import Metric
@@ -54,8 +53,9 @@ class LeaderMetrics:
 
     def feed(self, effects: Effects) -> None:
         if effects.jobs_finished and self._leads():
-            for (task, state), count in ended_by_task(effects).items():
-                self._ended_counts[*self._bounded_labels(task), state] += count
+            for first, count in effects.jobs_finished.similar_runs():
+                queue, task = self._bounded_labels(first.job.spec_row.lane)
+                self._ended_counts[queue, task, first.job.state] += count
 
     def _bounded_labels(self, task: tuple[str, str]) -> tuple[str, str]:
         if task not in self._tasks:

@@ -5,7 +5,7 @@ Every node counts, so a new leader already has the data.
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict, deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator
 from operator import add
 
@@ -21,14 +21,6 @@ SUBJECTS_MAX = 10_000  # the least recently updated subjects are evicted
 
 AlertSubject = tuple[str, str]  # "queue" or "task" and its name; ("", "") means all jobs
 TENANT_TASK = "tenant's task"  # its name has a tenant prefix, like a queue's
-
-
-def ended_by_task(effects: Effects) -> Counter[tuple[tuple[str, str], int]]:
-    """Counts the finished jobs by (queue, task) and final state."""
-    counts = Counter[tuple[tuple[str, str], int]]()
-    for first, count in effects.jobs_finished.similar_runs():
-        counts[first.job.spec_row.lane, first.job.state] += count
-    return counts
 
 
 def subjects_of(queue: str, task: str) -> list[AlertSubject]:
