@@ -29,7 +29,12 @@ from cluster.machine.commands import Command
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.failed_attempts import is_stopping
 from cluster.machine.jobs.storage.rows import NO_TIMING
-from cluster.machine.jobs.storage.waiting_job_ranges import id_ranges, ids_of, rows_of
+from cluster.machine.jobs.storage.waiting_job_ranges import (
+    BULK_ASSIGN_MIN,
+    id_ranges,
+    ids_of,
+    rows_of,
+)
 from cluster.machine.tables import Job
 from cluster.machine.workers.capability_labels import LACKS_SECRETS, version_label
 from cluster.raft_state import RaftState
@@ -224,7 +229,7 @@ class AssignmentSender:
     def _still_assigned(self, session: Session, jobs: Sequence[Job]) -> Sequence[Job]:
         """Return those of the jobs that the state shows as running on this worker."""
         table, worker_id = self._raft.state.tables.jobs, session.worker_id
-        if len(jobs) > 1 and table.all_running_on(worker_id, jobs):  # The common case.
+        if len(jobs) >= BULK_ASSIGN_MIN and table.all_running_on(worker_id, jobs):
             return jobs
         return [
             job

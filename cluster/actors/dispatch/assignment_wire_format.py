@@ -168,7 +168,7 @@ def _row(job: Job, checkpoint: bytes, *, has_steps: bool) -> Assignment:
     if deadline_ms:
         left_ms = max(deadline_ms - job.started_ms, 1)
         timeout_ms = min(timeout_ms or left_ms, left_ms)
-    fields = (
+    return Assignment(
         job.id,
         job.attempt,
         spec.name,
@@ -178,5 +178,6 @@ def _row(job: Job, checkpoint: bytes, *, has_steps: bool) -> Assignment:
         deadline_ms,
         job.failures,
         spec.max_retries,
+        checkpoint,
+        has_steps,
     )
-    return Assignment(*fields, checkpoint, has_steps)
