@@ -234,8 +234,8 @@ class JobTable(Mapping[int, Job]):
         return rows
 
     def remove(self, job_id: int) -> None:
-        if not self.unordered.take(job_id):
-            self.rows.drop((job_id,))
+        if not (self.rows.take(job_id) or self.unordered.take(job_id)):
+            raise KeyError(job_id)
 
     def clear_slowly(self) -> None:
         """Empty the table gradually, because freeing a million jobs at once would block every
