@@ -32,7 +32,6 @@ SCALARS: frozenset[type] = frozenset((str, int, float, bool, NoneType))
 _STR = frozenset((str,))
 _CONTAINERS = frozenset((list, dict))
 _JSON_TYPES = SCALARS | _CONTAINERS
-_BULK_ITEMS_MIN = 8
 _BULK_LEVELS_MAX = 8
 _COLLECTIONS = (list, tuple, set, frozenset, deque)
 
@@ -55,16 +54,14 @@ def step_to(key: Any) -> str:
 def is_plain(value: Any) -> bool:
     """Returns whether the value has only JSON's own types. It must not contain itself."""
     kind = type(value)
-    if kind in _CONTAINERS and len(value) >= _BULK_ITEMS_MIN and _is_plain_in_bulk([value]):
+    if kind not in _CONTAINERS:
+        return kind in SCALARS or kind is Raw or kind is Secret
+    if kind is dict and not _STR.issuperset(map(type, value)):
+        return False
+    items = value.values() if kind is dict else value
+    if SCALARS.issuperset(map(type, items)):
         return True
-    if kind is dict:
-        items = value.values()
-        return _STR.issuperset(map(type, value)) and (
-            SCALARS.issuperset(map(type, items)) or all(map(is_plain, items))
-        )
-    if kind is list:
-        return SCALARS.issuperset(map(type, value)) or all(map(is_plain, value))
-    return kind in SCALARS or kind is Raw or kind is Secret
+    return _is_plain_in_bulk([value]) or all(map(is_plain, items))
 
 
 def _is_plain_in_bulk(containers: list[Any]) -> bool:
