@@ -113,16 +113,16 @@ class Signature(msgspec.Struct, frozen=True):
             return args[0], dict(given)  # most submissions
         if "payload" in given and "payload" not in self.names:
             return self._split_explicit_payload(args, given, owner)
-        named = {name: value for name, value in given.items() if name in self.names}
+        options = dict(given)
+        named = {name: options.pop(name) for name in given if name in self.names}
         if not args and not named:
-            return UNSET, dict(given)
+            return UNSET, options
         if self._is_whole_payload(args, named, owner):
             return args[0], dict(given)
         if len(args) > self.positional:
             raise TypeError(
                 f"{owner} takes {self.positional} arguments by position, but {len(args)} were given"
             )
-        options = {name: value for name, value in given.items() if name not in self.names}
         for name, value in zip(self.names, args, strict=False):
             if name in named:
                 if name not in OPTIONS:
