@@ -637,11 +637,7 @@ class SyncClient(_SyncView, _Calls):
 
 def warn_inside_loop(work: Coroutine[Any, Any, object]) -> None:
     """Logs a warning if the caller is about to block a running event loop to wait for `work`."""
-    if _warned:
-        return
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
+    if _warned or asyncio._get_running_loop() is None:
         return
     file, line = _caller()
     _warned.add(file)
