@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import os
 import random
 import re
@@ -24,7 +23,6 @@ from functools import lru_cache
 from typing import Any, Literal, NamedTuple
 
 import aiohttp
-import msgspec
 from yarl import URL
 
 from ..errors import (
@@ -51,7 +49,7 @@ from .connection.credentials import Credentials
 from .connection.default_retry_duration import default_seconds
 from .connection.event_loop_local import LoopLocal
 from .connection.host_rotation import UNAVAILABLE, RotatingConnector
-from .connection.http1 import NOT_SENT, Timeout, target_of
+from .connection.http1 import NOT_SENT, Response, Timeout, target_of
 from .connection.member_discovery import (
     LEADER_HEADER,
     DiscoveryTask,
@@ -102,7 +100,6 @@ NOT_APPLIED_CODES = frozenset(
     }
 )
 
-_decode_json = msgspec.json.Decoder().decode
 
 TLS_PROBE_SECONDS = 1.0
 POLL_MIN_SECONDS = 0.4
@@ -127,26 +124,6 @@ def parse_node_urls(nodes: str | Sequence[str] | None) -> list[str]:
     if not urls:
         raise ValueError("no node addresses: give at least one, e.g. http://127.0.0.1:8001")
     return list(dict.fromkeys(urls))
-
-
-class Response(NamedTuple):
-    """A complete response. `is_repeated` is true if an earlier try may have been applied."""
-
-    status: int
-    headers: Mapping[str, str]
-    body: bytes
-    is_repeated: bool = False
-
-    def json(self) -> Any:
-        """Parses the body as JSON. Raises QuorateError if it is not JSON."""
-        if not self.body:
-            return None
-        try:
-            return _decode_json(self.body)
-        except msgspec.DecodeError as error:
-            with contextlib.suppress(ValueError, RecursionError):
-                return json.loads(self.body)  # knows numbers beyond a double, e.g. 1e999
-            raise QuorateError(f"the node's answer is not JSON: {error}") from error
 
 
 class _Failure(NamedTuple):
@@ -527,13 +504,12 @@ class Transport:
             head = {**head, COMPARE_HEADER: "1"}
         try:
             if not is_blocking():
-                raw_response = await self._loop_connections().ask(
+                response = await self._loop_connections().ask(
                     method, node, path, body=body, query=query, head=head, timeout=timeout
                 )
             else:
                 target = target_of(path, query)
-                raw_response = self._open_sockets().ask(method, node, target, body, head, timeout)
-            response = Response(*raw_response)
+                response = self._open_sockets().ask(method, node, target, body, head, timeout)
             if response.headers.get(PAYLOADS_HEADER) == "hidden":
                 self.hides_payloads = True
             if WARNINGS_HEADER in response.headers:

@@ -32,12 +32,13 @@ from ..application.find_scheduler_in_app import FrameworkScheduler
 from ..application.lifecycle_hooks import HookFailed
 from ..clients import payloads, secret_reference
 from ..clients.client import Client
+from ..clients.connection.http1 import Response
 from ..clients.connection.url_paths import path_of
 from ..clients.durations import Duration, to_seconds
 from ..clients.response_types import FINISHED, EndedJob
 from ..clients.submission_batching import submit_all
 from ..clients.texts.secret_masking import SecretMask
-from ..clients.transport import Response, error_from_response
+from ..clients.transport import error_from_response
 from ..errors import BatchRefused, NonRetryable, QuorateError
 from ..wire.bulk_operations import TAKES_HEADER
 from ..wire.locks import TTL_SECONDS_MAX

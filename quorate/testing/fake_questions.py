@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ..clients.transport import Response
+from ..clients.connection.http1 import Response
 from ..errors import ValidationError
 from ..wire import decoders
 from ..wire.question_answer_validation import find_schema_violation

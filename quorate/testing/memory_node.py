@@ -47,7 +47,7 @@ from cluster.machine.workflows import views as workflow_views
 from cluster.machine.workflows.table import RUNNING, WAIT_TIMER_PREFIX, wait_timer_key
 from cluster.settings import Settings
 
-from ..clients.transport import Response
+from ..clients.connection.http1 import Response
 from ..wire.frames.from_node import Assignment
 from .hidden_mocks import mocks_hidden, wall_time
 from .node_without_raft import SingleNode

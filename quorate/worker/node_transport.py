@@ -10,7 +10,8 @@ import asyncio
 from typing import Any
 
 from ..clients.connection.host_rotation import UNAVAILABLE
-from ..clients.transport import Response, Transport
+from ..clients.connection.http1 import Response
+from ..clients.transport import Transport
 from ..errors import PayloadTooLarge, Unavailable
 
 PROBLEM_TYPE_PREFIX = b'"urn:quorate:problem:'

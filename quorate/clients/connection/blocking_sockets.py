@@ -27,10 +27,10 @@ from .host_rotation import UNAVAILABLE, HostRotation
 from .http1 import (
     IDLE_SECONDS,
     REDIRECTS,
-    Answer,
     AnswerLostError,
     NotConnectedError,
     Origin,
+    Response,
     ResponseParser,
     Timeout,
     origin_of,
@@ -69,7 +69,7 @@ class Connection:
             return not select.select([self.socket], [], [], 0)[0]
         return not self._poll.poll(0)
 
-    def exchange(self, request: bytes, seconds: float, deadline: float, bytes_max: int) -> Answer:
+    def exchange(self, request: bytes, seconds: float, deadline: float, bytes_max: int) -> Response:
         """Sends a request and reads its response. Raises OSError and ValueError."""
         if abs(seconds - self._timeout_seconds) > SLACK_SECONDS:
             self._set_timeout(seconds)
@@ -118,7 +118,7 @@ class SocketPool:
         body: bytes | None,
         head: Mapping[str, str],
         timeout: Timeout,
-    ) -> Answer:
+    ) -> Response:
         """Sends a request and follows redirects. Raises NotConnectedError if nothing was sent,
         ClosedMeanwhile, and otherwise an `aiohttp.ClientError`."""
         key = self._credentials.key()
@@ -143,7 +143,7 @@ class SocketPool:
             "node's address and any proxy"
         )
 
-    def _exchange(self, node: str, origin: Origin, request: bytes, timeout: Timeout) -> Answer:
+    def _exchange(self, node: str, origin: Origin, request: bytes, timeout: Timeout) -> Response:
         if self._pid != os.getpid():  # Servers such as uWSGI fork without Python's fork hooks.
             self._forget_parent()
         now, seconds = monotonic(), timeout.total

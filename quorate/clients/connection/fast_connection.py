@@ -15,7 +15,7 @@ from typing import cast
 
 from .credentials import Credentials
 from .host_rotation import UNAVAILABLE, HostRotation
-from .http1 import IDLE_SECONDS, REDIRECTS, Answer, AnswerLostError, ResponseParser, origin_of
+from .http1 import IDLE_SECONDS, REDIRECTS, AnswerLostError, Response, ResponseParser, origin_of
 
 BODY_BYTES_MAX = 256 << 10  # The limit of a node's fast connections.
 CONNECTIONS_MAX = 8  # Further concurrent requests use the aiohttp session.
@@ -33,7 +33,7 @@ class FastClientConnection(asyncio.Protocol):
     def __init__(self) -> None:
         self._transport: asyncio.Transport | None = None
         self._parser = ResponseParser()
-        self._response_future: asyncio.Future[Answer] | None = None  # to the request under way
+        self._response_future: asyncio.Future[Response] | None = None  # to the request under way
         self.used_at = 0.0
         self.address: str | None = None  # Set if the host name has several addresses.
         self._deadline = 0.0
@@ -44,12 +44,12 @@ class FastClientConnection(asyncio.Protocol):
     def is_open(self) -> bool:
         return self._transport is not None and not self._transport.is_closing()
 
-    async def ask(self, request: bytes, seconds: float) -> Answer:
+    async def ask(self, request: bytes, seconds: float) -> Response:
         """Sends a request and returns the response. On AnswerLostError or TimeoutError, the
         connection is closed."""
         assert self._transport is not None
         loop = asyncio.get_running_loop()
-        response: asyncio.Future[Answer] = loop.create_future()
+        response: asyncio.Future[Response] = loop.create_future()
         self._response_future, self._deadline = response, loop.time() + seconds
         if self._timer is None or self._timer.when() > self._deadline:
             self._set_timer(self._deadline)
@@ -157,7 +157,7 @@ class FastConnectionPool:
         body: bytes | None,
         head: Mapping[str, str],
         seconds: float,
-    ) -> Answer | None:
+    ) -> Response | None:
         """Sends a request. Returns None, without sending, if the caller must use aiohttp instead.
         Raises AnswerLostError and TimeoutError."""
         is_full = len(self._busy) >= CONNECTIONS_MAX

@@ -7,6 +7,8 @@ reverse proxies send, and raises ValueError for anything else.
 from __future__ import annotations
 
 import base64
+import contextlib
+import json
 import re
 import zlib
 from collections.abc import Mapping
@@ -15,6 +17,7 @@ from typing import Any, NamedTuple
 from urllib.parse import quote, urlencode
 
 import aiohttp
+import msgspec
 from aiohttp.http import SERVER_SOFTWARE
 from multidict import CIMultiDict
 from yarl import URL
@@ -27,6 +30,7 @@ HEAD_END = b"\r\n\r\n"
 IDLE_SECONDS = 15.0  # A firewall or a load balancer may forget a connection that is idle longer.
 REDIRECTS = frozenset({301, 302, 303, 307, 308})
 
+_decode_json = msgspec.json.Decoder().decode
 _fields_in = re.compile(r"\r\n([^:\r]+):[ \t]*([^\r]*)").findall
 _status_line = re.compile(r"HTTP/1\.([01]) ([1-5][0-9][0-9])").match
 _needs_quoting = re.compile(r"[^A-Za-z0-9/%?&=:@+,._~-]").search
@@ -45,19 +49,31 @@ class NotConnectedError(aiohttp.ClientError):
 NOT_SENT = (NotConnectedError, aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
 
 
-class Timeout(NamedTuple):
+class Timeout(msgspec.Struct, frozen=True):
     """The timeouts, in seconds, for a whole request and for opening its connection."""
 
     total: float
     connect: float
 
 
-class Answer(NamedTuple):
-    """A complete response."""
+class Response(NamedTuple):
+    """A complete response. `is_repeated` is true if an earlier try may have been applied."""
 
     status: int
     headers: Mapping[str, str]
     body: bytes
+    is_repeated: bool = False
+
+    def json(self) -> Any:
+        """Parses the body as JSON. Raises QuorateError if it is not JSON."""
+        if not self.body:
+            return None
+        try:
+            return _decode_json(self.body)
+        except msgspec.DecodeError as error:
+            with contextlib.suppress(ValueError, RecursionError):
+                return json.loads(self.body)  # knows numbers beyond a double, e.g. 1e999
+            raise QuorateError(f"the node's answer is not JSON: {error}") from error
 
 
 class Origin:
@@ -152,7 +168,7 @@ class ResponseParser:
         self._length: int | None = None  # None: the body is chunked, or ends with the connection.
         self._chunks: list[bytearray] | None = None
 
-    def feed(self, data: bytes) -> Answer | None:
+    def feed(self, data: bytes) -> Response | None:
         """Returns the response once it is complete. Empty `data` means the end of the connection.
 
         Raises ValueError for a response that is malformed or cut off."""
@@ -201,7 +217,7 @@ class ResponseParser:
         else:
             self._length = None
 
-    def _read_chunks(self, chunks: list[bytearray]) -> Answer | None:
+    def _read_chunks(self, chunks: list[bytearray]) -> Response | None:
         buffer = self._buffer
         while (end := buffer.find(b"\r\n", 0, HEAD_BYTES_MAX)) >= 0:
             digits = buffer[:end].partition(b";")[0].strip()
@@ -220,14 +236,14 @@ class ResponseParser:
             raise ValueError("the response has an HTTP chunk header that is too long")
         return None
 
-    def _finish(self, consumed_bytes: int, body: bytes) -> Answer:
+    def _finish(self, consumed_bytes: int, body: bytes) -> Response:
         if len(self._buffer) > consumed_bytes:
             self.is_reusable = False  # Nothing was asked for that could follow.
         self._buffer.clear()
         status, self._status, self._chunks = self._status, 0, None
         if "Content-Encoding" in self._headers and body:
             body = _decompressed(body, self._headers["Content-Encoding"].strip().lower())
-        return Answer(status, self._headers, body)
+        return Response(status, self._headers, body)
 
 
 def _decompressed(body: bytes, encoding: str) -> bytes:

@@ -26,7 +26,7 @@ from ...wire.cluster import MembersAnswer
 from .addresses import NodeAddresses, NodeReport, TwoClustersError
 from .blocking_sockets import SocketPool
 from .credentials import Credentials
-from .http1 import NOT_SENT, Answer, Timeout, target_of
+from .http1 import NOT_SENT, Response, Timeout, target_of
 
 FIRST_SECONDS = 1.0  # The initial delay. Short scripts need no discovery.
 HOLD_FIRST_SECONDS = 2.0  # The first long poll after a change is short.
@@ -38,7 +38,7 @@ CONNECT_SECONDS = 3.0
 VIEW_BYTES_MAX = 1 << 20
 LEADER_HEADER = "X-Quorate-Leader"
 
-Get = Callable[[str, str, Timeout], Awaitable[Answer]]  # Takes a node, and a path with its query.
+Get = Callable[[str, str, Timeout], Awaitable[Response]]  # Takes a node, and a path with its query.
 _FAILURES = (aiohttp.ClientError, TimeoutError, OSError, ValueError, TwoClustersError)
 MEMBERS_PATH = "/v1/cluster/members"
 COMPARE_TIMEOUT = Timeout(2.0, 1.0)
@@ -95,16 +95,16 @@ async def compare_clusters(
 
 
 def session_get(session: aiohttp.ClientSession) -> Get:
-    async def get(node: str, target: str, timeout: Timeout) -> Answer:
+    async def get(node: str, target: str, timeout: Timeout) -> Response:
         client_timeout = aiohttp.ClientTimeout(total=timeout.total, sock_connect=timeout.connect)
         async with session.get(node + target, timeout=client_timeout) as response:
-            return Answer(response.status, response.headers, await read_cluster_body(response))
+            return Response(response.status, response.headers, await read_cluster_body(response))
 
     return get
 
 
 def socket_get(sockets: SocketPool) -> Get:
-    async def get(node: str, target: str, timeout: Timeout) -> Answer:
+    async def get(node: str, target: str, timeout: Timeout) -> Response:
         return sockets.ask("GET", node, target, None, {}, timeout)
 
     return get

@@ -11,7 +11,7 @@ from ...errors import QuorateError
 from .credentials import Credentials
 from .fast_connection import FastConnectionPool
 from .host_rotation import HostRotation
-from .http1 import REDIRECTS, Answer, AnswerLostError, Timeout, require_same_method
+from .http1 import REDIRECTS, AnswerLostError, Response, Timeout, require_same_method
 from .member_discovery import DiscoveryTask
 
 SUBMIT_PATH = "/v1/jobs/batch"
@@ -45,7 +45,7 @@ class LoopConnections:
         query: Mapping[str, str],
         head: Mapping[str, str],
         timeout: Timeout,
-    ) -> Answer:
+    ) -> Response:
         """Sends one request and returns the whole response. Raises aiohttp's exceptions."""
         is_submission = method == "POST" and path == SUBMIT_PATH and not query
         if is_submission:
@@ -56,7 +56,7 @@ class LoopConnections:
         async with self.session.request(
             method, node + path, data=body, params=query, headers=head, timeout=client_timeout
         ) as http_response:
-            response = Answer(
+            response = Response(
                 http_response.status, http_response.headers, await http_response.read()
             )
         if is_submission and http_response.ok:

@@ -17,11 +17,11 @@ from ...errors import QuorateError, Unavailable
 from ...utils.atomic_files import AtomicFile
 from ...wire.archived_log_format import LogStreamParser
 from ...wire.self_cleaning_temp_folders import LockedTempFolder
+from ..connection.http1 import Response
 from ..connection.sync_async_bridge import switch_to_loop
 from ..transport import (
     CONNECT_TIMEOUT_SECONDS,
     Consistency,
-    Response,
     Transport,
     error_from_response,
 )

@@ -13,9 +13,10 @@ import msgspec
 from ...errors import Unavailable
 from ...wire import decoders
 from ...wire.parsing.log_tail_diff import appended_text
+from ..connection.http1 import Response
 from ..job_tenant import tenant_headers
 from ..response_types import JobView, Progress
-from ..transport import CONNECT_TIMEOUT_SECONDS, Response, Transport, error_from_response
+from ..transport import CONNECT_TIMEOUT_SECONDS, Transport, error_from_response
 
 SILENT_SECONDS = 40.0  # Nodes send keepalives more often than this.
 PAUSE_SECONDS = 0.2

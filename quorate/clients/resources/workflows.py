@@ -41,6 +41,7 @@ from ...wire.workflows import (
 from .. import payloads
 from ..child_jobs import UNSUCCESSFUL, as_awaited_child, is_retry_attempt, track_children
 from ..connection import sync_async_bridge
+from ..connection.http1 import Response
 from ..connection.own_retry_conflicts import ignore_own_conflict
 from ..current_job import (
     CURRENT,
@@ -58,7 +59,7 @@ from ..pagination import paginate
 from ..response_types import read
 from ..submission_batching import is_traceparent_error
 from ..submission_telemetry_hooks import current_traceparent, submission_telemetry
-from ..transport import Consistency, Response, Transport
+from ..transport import Consistency, Transport
 from ..wait_reports_for_deadlocks import detecting_deadlock
 from .base import Resource
 
