@@ -24,7 +24,8 @@ VALGRIND = (
     "--log-file=valgrind.%p",
     "--cachegrind-out-file=cachegrind.%p",
 )
-SYSTEM_CALL = re.compile(rb"^SYSCALL\[\d+,\d+\]\(\d+\) (\w+)", re.MULTILINE)
+# Reading the clock is a system call only under valgrind.
+SYSTEM_CALL = re.compile(rb"^SYSCALL\[\d+,\d+\]\(\d+\) (?!sys_clock_gettime)(\w+)", re.MULTILINE)
 LINE_COUNT = re.compile(r"^\d+ (\d+)$", re.MULTILINE)
 
 
