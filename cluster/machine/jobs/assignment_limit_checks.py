@@ -124,11 +124,18 @@ class _Admission:
         self._skips_zero_cost = state.level >= LEVEL_10
         self._has_pauses = tables.controls.has_pauses
         self._key_rows = tables.job_keys.jobs
-        self._is_limited = len(tables.limits) > 0 or len(tables.breakers.open) > 0
+        limits = tables.limits
+        self._has_lane_limits = bool(
+            limits.queues
+            or limits.tasks
+            or limits.tenants
+            or limits.tenant_tasks
+            or tables.breakers.open
+        )
         self._gated_lanes: dict[tuple[str, str], bool] = {}
         # Fast path: key limits restrict only concurrency, so comparing counters suffices.
         self._only_concurrency_limits = (
-            not tables.breakers.open and not tables.limits.keys_with_rate_or_pause
+            not tables.breakers.open and not limits.keys_with_rate_or_pause
         )
 
     def admits(self, job: Job, worker_id: int) -> bool:
@@ -136,7 +143,7 @@ class _Admission:
         lane, row = job.spec_row.lane, self._key_rows.get(job.id)
         is_gated = self._gated_lanes.get(lane)
         if is_gated is None:
-            has_limit = self._is_limited and bool(limit_checks(self._tables, lane))
+            has_limit = self._has_lane_limits and bool(limit_checks(self._tables, lane))
             is_gated = self._gated_lanes[lane] = has_limit or self._has_pauses
         if is_gated:
             return bool(self(job.spec_row, (job.id,), (worker_id,)))
@@ -161,7 +168,7 @@ class _Admission:
             or (self._can_stop_all and controls.is_globally_paused(spec_row.lane))
         ):
             return ()
-        limit_demands = limit_checks(tables, spec_row.lane) if self._is_limited else []
+        limit_demands = limit_checks(tables, spec_row.lane) if self._has_lane_limits else []
         if limit_demands and self._is_resuming(ids):
             limit_demands = [demand.without_rate_cost() for demand in limit_demands]
         admitted, headroom = ids, len(ids)
