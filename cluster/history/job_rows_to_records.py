@@ -421,8 +421,8 @@ def _collapse(values: list[Any]) -> list[Any]:
     return values[:1] if values.count(values[0]) == len(values) else values
 
 
-def _all_none(extras: list[Any]) -> bool:
-    return extras.count(None) == len(extras)
+def _all_none(values: list[Any]) -> bool:
+    return values.count(None) == len(values)
 
 
 def _have_rare_fields(finished: list[Finished]) -> bool:
@@ -447,7 +447,7 @@ def _rare_columns(finished: list[Finished]) -> ColumnValues:
         "repeats": [int(each.is_repeat) for each in finished],
     }
     spent = [each.spent for each in finished]
-    if any(each is not None for each in spent):
+    if not _all_none(spent):
         for name in Spent.__struct_fields__:
             values[name] = [getattr(each or UNKNOWN_COST, name) for each in spent]
     return values
@@ -460,7 +460,7 @@ def _values_of_extras(extras: list[JobExtra]) -> ColumnValues:
         "unique_key": [extra.unique_key for extra in extras],
         "expires_at_ms": [extra.expires_at_ms for extra in extras],
         "deadline_ms": [extra.deadline_ms for extra in extras],
-        "attempts": [_past_attempts(extra) for extra in extras],
+        "attempts": [_past_attempts(extra) if extra.attempts else () for extra in extras],
     }
 
 
