@@ -25,7 +25,7 @@ def is_computed(options: Values) -> bool:
 def require_mapping(options: Values, name: str) -> Values:
     """Returns the option `keys` or `costs`. Raises TypeError if it is not a mapping."""
     values = options.get(name) or {}
-    if not isinstance(values, Mapping):
+    if not isinstance(values, (dict, Mapping)):
         raise TypeError(f"the option {name} must be a mapping: write {name}={{'customer': ...}}")
     return values
 

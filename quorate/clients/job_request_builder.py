@@ -240,7 +240,7 @@ def encoded_size(texts: Sequence[bytes]) -> int:
 
 def encode_requests(requests: Iterable[JobRequest]) -> Sequence[bytes]:
     """Encodes job requests for sending, with the caller's trace context and priority."""
-    if isinstance(requests, HomogeneousBatch):
+    if type(requests) is HomogeneousBatch:
         return requests.texts()
     requests = [*requests]
     _reject_trailing_json(requests)
@@ -320,7 +320,7 @@ def option_fields(options: Mapping[str, Any]) -> dict[str, Any]:
         if value is None or (name == "release" and value in (ANY, SAME)):
             continue
         if name in _PASS_THROUGH_OPTIONS:
-            fields[name] = dict(value) if isinstance(value, Mapping) else value
+            fields[name] = dict(value) if isinstance(value, (dict, Mapping)) else value
         elif name in DURATION_FIELDS:
             fields[DURATION_FIELDS[name]] = to_seconds(value)
         elif name in _TIMESTAMP_OPTIONS:

@@ -84,9 +84,7 @@ async def post_batch(
 async def _post(transport: Transport, jobs: Sequence[bytes], waited_seconds: float) -> IdsAndErrors:
     """Sends one request. The leader usually receives it in `Acceptor.try_submit`."""
     compact_body = (
-        jobs.together()
-        if isinstance(jobs, EncodedBatch) and transport.accepts_compact_batch
-        else None
+        jobs.together() if type(jobs) is EncodedBatch and transport.accepts_compact_batch else None
     )
     body = compact_body or b"[" + b",".join(jobs) + b"]"
     try:
