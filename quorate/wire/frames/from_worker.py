@@ -93,12 +93,12 @@ class Completed(Struct, array_like=True, tag="completed"):
     credit: CreditCount = 0
 
     def __post_init__(self) -> None:
-        columns = (self.attempts, self.outputs, self.logs)
-        if any(column is not None and len(column) != len(self.job_ids) for column in columns):
-            raise ValueError(
-                "the worker's `completed` frame is malformed: its lists must all have the same "
-                "length"
-            )
+        for column in (self.attempts, self.outputs, self.logs):
+            if column is not None and len(column) != len(self.job_ids):
+                raise ValueError(
+                    "the worker's `completed` frame is malformed: its lists must all have the same "
+                    "length"
+                )
 
     @property
     def ids(self) -> list[int]:
