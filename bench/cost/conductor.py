@@ -32,7 +32,7 @@ IDLE_S = 6  # a multiple of the periods of most timers
 EMPTY_STEPS = 50
 STEPS_MAX = 2_000
 REPLY_S = 600
-REAL_ROUNDS = 1_500  # The CPU time needs a longer run than the counts.
+REAL_ROUNDS = 1_000  # The CPU time needs a longer run than the counts.
 
 Costs = dict[str, dict[str, float]]  # by role, and then by the names in the meter's readings
 
@@ -105,6 +105,7 @@ class Conductor:
         self._submitted = 0
         self._has_key = False
         self._holds_slow_timers = False
+        self._reading_costs: Costs = {name: {} for name in measured}
         self._step_costs: Costs = {name: {} for name in measured}
 
     def start(self, leader: str) -> None:
@@ -118,8 +119,13 @@ class Conductor:
         self._ask("client", "connect", key)
 
     def _calibrate(self) -> None:
-        """Measure the instrument's own work in one step, which `_metered` subtracts."""
-        self._empty_steps()
+        """Measure the instrument's own work for a reading and for a step, which `_metered`
+        subtracts."""
+        with self._metered(1):  # warms up
+            self._empty_steps()
+        with self._metered(1) as costs:
+            pass
+        self._reading_costs = costs
         with self._metered(EMPTY_STEPS) as costs:
             self._empty_steps()
         self._step_costs = costs
@@ -171,11 +177,11 @@ class Conductor:
             self._ask(name, "start_meter")
         yield costs
         for name in self._measured:
-            role, step_cost = self._roles[name], self._step_costs[name]
-            costs[name] = {
-                what: (total - before[name][what] - role.steps * step_cost.get(what, 0)) / divisor
-                for what, total in role.read_meter(self._now_ns).items()
-            }
+            role, costs[name] = self._roles[name], {}
+            for what, total in role.read_meter(self._now_ns).items():
+                own = self._reading_costs[name].get(what, 0)
+                own += role.steps * self._step_costs[name].get(what, 0)
+                costs[name][what] = (total - before[name][what] - own) / divisor
 
     def _round(self, scenario: Scenario) -> None:
         self._pass_time(ROUND_NS)
