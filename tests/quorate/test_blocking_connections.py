@@ -13,16 +13,26 @@ import threading
 import urllib.request
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import timedelta
 from importlib.util import find_spec
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
-from quorate import ClientClosed, OutcomeUnknown, PayloadTooLarge, SyncClient, Unavailable
+from quorate import (
+    ClientClosed,
+    OutcomeUnknown,
+    PayloadTooLarge,
+    QuorateError,
+    SyncClient,
+    Unavailable,
+)
+from quorate.clients import transport
 from quorate.clients import wait_for_many as waiting
-from quorate.clients.connection import http1
+from quorate.clients.connection import blocking_sockets, http1
 from quorate.testing import local_node
 
 ROOT = Path(__file__).parents[2]
@@ -376,3 +386,87 @@ def test_django_under_gevent(quorate_node: str, tmp_path: Path, flags: list[str]
     finally:
         web.terminate()
         assert web.wait(60) == 0
+
+
+class ScriptedSockets:
+    """Replaces the sockets of the blocking client. Every host has two addresses. They send
+    `answers` in order, then PLAIN. `sent` lists (connection number, address, request)."""
+
+    def __init__(self) -> None:
+        self.answers: list[bytes] = []
+        self.sent: list[tuple[int, str, str]] = []
+        self.connections = 0
+
+    def resolve(self, host: str, port: int, **options: object) -> list[tuple[object, ...]]:
+        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (f"127.0.0.{n}", port)) for n in (1, 2)]
+
+    def open(self, *kind: object) -> Mock:
+        self.connections += 1
+        opened, number = Mock(), self.connections
+
+        def send(request: bytes) -> None:
+            address, _ = opened.connect.call_args.args[0]
+            self.sent.append((number, address, request.decode()))
+
+        opened.sendall = send
+        opened.recv = lambda size: self.answers.pop(0) if self.answers else PLAIN
+        return opened
+
+
+@pytest.fixture
+def sockets(monkeypatch: pytest.MonkeyPatch) -> ScriptedSockets:
+    made = ScriptedSockets()
+    module = SimpleNamespace(**vars(socket) | {"socket": made.open, "getaddrinfo": made.resolve})
+    monkeypatch.setattr(blocking_sockets, "socket", module)
+    monkeypatch.setattr(blocking_sockets, "select", SimpleNamespace(select=lambda *_: [[]]))
+    monkeypatch.setattr(transport, "_pause_seconds", lambda *_: 0)
+    return made
+
+
+@pytest.mark.parametrize(
+    ("answer", "used"),
+    [
+        (PLAIN, [(1, "1"), (1, "1")]),
+        (sized(BODY, CREATED + b"Connection: close\r\n"), [(1, "1"), (2, "1")]),
+        (PLAIN + b"unasked", [(1, "1"), (2, "1")]),
+        (b"", [(1, "1"), (2, "2"), (2, "2")]),
+        (sized(b"", b"HTTP/1.1 503 Unavailable\r\n"), [(1, "1"), (2, "2"), (2, "2")]),
+    ],
+    ids=["kept", "closed", "surplus", "lost", "unavailable"],
+)
+def test_the_answer_decides_which_connection_and_address_come_next(
+    sockets: ScriptedSockets, answer: bytes, used: list[tuple[int, str]]
+) -> None:
+    sockets.answers = [PLAIN, answer]
+    with client_of("http://localhost:1") as client:
+        assert [client.submit("t").id for _ in range(3)] == ["1"] * 3
+    assert [(number, address[-1]) for number, address, _ in sockets.sent[1:]] == used
+    keys = {re.findall(r"Idempotency-Key: (\w+)", request)[0] for *_, request in sockets.sent}
+    assert len(keys) == 3
+
+
+@pytest.mark.parametrize(
+    ("status", "location", "refusal"),
+    [
+        (307, "/moved?a=b", ""),
+        (302, "/moved", "would turn POST into GET"),
+        (307, "http://127.0.0.3:1/", "another host"),
+    ],
+)
+def test_a_redirect_is_followed_only_with_the_same_method_and_host(
+    sockets: ScriptedSockets, status: int, location: str, refusal: str
+) -> None:
+    redirect = sized(b"", f"HTTP/1.1 {status} Moved\r\nLocation: {location}\r\n".encode())
+    sockets.answers = [PLAIN, redirect]
+    url = "http://ann:word@localhost:1/prefix"
+    with SyncClient(url, follow_members=False, retry_seconds=0, key="qrt_0_0") as client:
+        client.submit("t")
+        with pytest.raises(QuorateError, match=refusal) if refusal else nullcontext():
+            client.submit("t")
+    requests = [request for *_, request in sockets.sent]
+    targets = [request.split()[1] for request in requests]
+    assert targets[0].startswith("/prefix/v1/jobs")
+    assert targets[2:] == ([] if refusal else [location])
+    for request in requests:
+        assert "Authorization: Basic YW5uOndvcmQ=\r\n" in request
+        assert "X-Quorate-Key: qrt_0_0\r\n" in request

@@ -350,3 +350,50 @@ async def test_an_invalid_progress_fraction_is_dropped(fraction: float) -> None:
     worker_id, _, job_id = await running(rig)
     rig.registry.progress(worker_id, [(job_id, 1, fraction, "half")])
     assert rig.live.progress(job_id) == (None, "half")
+
+
+@pytest.mark.parametrize(
+    ("error_type", "timeout_ms", "retry_after_ms", "is_retried"),
+    [
+        ("Boom", 0, 9_000, True),
+        ("Boom", 0, 10_000, False),
+        ("timeout", 9_000, 0, True),
+        ("timeout", 10_000, 0, False),
+        ("timeout", 0, 0, False),
+    ],
+)
+@virtual
+async def test_a_job_is_not_retried_at_or_after_its_deadline(
+    error_type: str, timeout_ms: int, retry_after_ms: int, is_retried: bool
+) -> None:
+    rig = await leading()
+    worker_id, _ = await rig.worker(1)
+    spec = JobSpec("work", timeout_ms=timeout_ms)
+    job_id = await rig.submit(1, spec, deadline_ms=rig.clock.now_ms() + 10_000)
+    await asyncio.sleep(0.05)
+    error = AttemptError(job_id, 1, error_type, "", retry_after_ms=retry_after_ms)
+    await rig.registry.fail(worker_id, [error])
+    assert (job_id not in rig.raft.state.tables.dead) == is_retried
+
+
+@pytest.mark.parametrize(("asked_ms", "delay_ms"), [(None, 100), (0, 100), (5_000, 5_000)])
+@virtual
+async def test_a_postponement_has_a_minimum_delay_and_uses_no_retry(
+    asked_ms: int | None, delay_ms: int
+) -> None:
+    rig = await leading()
+    worker_id, _, job_id = await running(rig, 1, JobSpec("work", max_retries=0))
+    error = AttemptError(job_id, 1, "retry_later", "", retry_after_ms=asked_ms, postpones=True)
+    await rig.registry.fail(worker_id, [error])
+    job = rig.raft.state.tables.jobs[job_id]
+    assert (job.run_at_ms - rig.raft.state.now_ms, job.failures) == (delay_ms, 0)
+
+
+@virtual
+async def test_the_end_of_a_job_is_estimated_from_its_first_report_on() -> None:
+    live, estimates = Rig().live, []
+    for fraction, at_ms in ((0.5, 1_000), (0.6, 2_000), (0.75, 3_000), (1, 4_000), (0, 5_000)):
+        live.set_progress(1, fraction, None, at_ms)
+        estimates.append(live.ends_ms(1))
+        assert live.progress(1) == (fraction, None)
+    assert estimates == [0, 6_000, 5_000, 4_000, 0]
