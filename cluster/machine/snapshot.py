@@ -50,6 +50,7 @@ from cluster.machine.time.replicated_timers import (
     BACKFILL,
     SCHEDULE,
 )
+from cluster.machine.workflows.commands import ItemAllowance
 from cluster.utils.dict_cursor import ValuePositions
 from cluster.utils.fast_zlib import compress, decompress
 
@@ -101,6 +102,7 @@ class Header(Struct, array_like=True, gc=False):
     first_id_of_level_13: int = 0
     stopped_at_level_13: bool = False  # from level 14 on
     public_id_secret: str = ""  # from level 14 on
+    item_allowance: ItemAllowance | None = None  # from level 14 on
 
 
 HEADER_FIELDS_BEFORE_ISOLATION = Header.__struct_fields__.index("attempts_from")
@@ -244,7 +246,7 @@ def _header(state: State) -> tuple[object, ...]:
         state.level, state.awaits_incarnation, state.versions_from, state.first_id_after_restore,
         state.setbacks, state.forward_jumps, state.max_deleted_version, state.attempts_from,
         state.tokens_from, state.next_token, state.first_id_of_level_13, state.stopped_at_level_13,
-        state.public_id_secret,
+        state.public_id_secret, state.item_allowance,
     )  # fmt: skip
     fields = msgspec.structs.astuple(header)
     while len(fields) > HEADER_FIELDS_OF_LEVEL_12 and not fields[-1]:
@@ -421,6 +423,7 @@ class SnapshotLoader:
         state.first_id_of_level_13 = header.first_id_of_level_13
         state.stopped_at_level_13 = header.stopped_at_level_13
         state.public_id_secret = header.public_id_secret
+        state.item_allowance = header.item_allowance
         state.timers.wheel.advance(state.now_ms)  # still empty, and costly to recreate
 
     def _queues(self, names: list[str]) -> None:

@@ -25,6 +25,7 @@ from cluster.machine.limits.circuit_breakers import end_probe
 from cluster.machine.tables import Job, Tables, Totals, copy_row
 from cluster.machine.time.forward_jump_records import ForwardJump
 from cluster.machine.time.replicated_timers import Timers
+from cluster.machine.workflows.commands import ItemAllowance
 
 FIRST_ID = 1
 NO_JOBS = range(0)
@@ -71,6 +72,7 @@ class State:
         self.first_id_of_level_13 = 0  # 0 if no job or workflow is older than that level
         self.stopped_at_level_13 = False  # set when the cluster leaves that level
         self.public_id_secret = ""  # see `quorate.wire.public_ids`; empty below level 14
+        self.item_allowance: ItemAllowance | None = None  # from level 14 on
         self.max_deleted_version = 0  # the highest version of any deleted resource
         self.library_releases = (
             ""  # the library releases with which schedules' next runs were computed

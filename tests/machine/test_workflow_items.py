@@ -22,6 +22,7 @@ from cluster.machine.workflows.commands import (
     MAP_ITEM_REF,
     CancelWorkflow,
     Edge,
+    LimitFanOuts,
     RetryWorkflow,
     StepPlan,
     SubmitWorkflow,
@@ -269,3 +270,49 @@ def test_a_step_with_large_frames_stops_when_many_items_fail_and_a_retry_continu
     assert len(state.tables.dead) == 12 and "18 of them have not started" in step.reason
     tell(state, RetryWorkflow(1, True))
     assert sorted(complete_items(state)) == [*range(30)]
+
+
+def fanned_out(flows: int, allowance: LimitFanOuts) -> State:
+    """Return a state in which the first step of each workflow has just returned 100 items."""
+    state = State()
+    each = StepPlan("each", JobSpec("item"), (b"", b""), (MAP_ITEM_REF,), (Edge(0),), each=0)
+    tell(state, c.RaiseLevel(LEVEL_14), c.RegisterWorker(WorkerSpec("w", 999, ("*",), ())))
+    tell(state, allowance, *[SubmitWorkflow("flow", (FIND, each))] * flows)
+    complete(state, ready(state), msgspec.json.encode([*range(100)]))
+    return state
+
+
+def open_items(state: State) -> list[int]:
+    invariants.check_invariants(state)
+    return [flow.steps[1].open for flow in state.tables.workflows.by_id.values()]
+
+
+def test_map_steps_share_the_allowance_and_get_the_next_one() -> None:
+    state = fanned_out(4, LimitFanOuts(150))
+    assert open_items(state) == [100, 50, 10, 10]
+    state = snapshot.load(snapshot.dump(state))
+    tell(state, LimitFanOuts(70))
+    assert open_items(state) == [100, 100, 30, 10]
+    tell(state, LimitFanOuts(None))
+    assert open_items(state) == [100] * 4
+
+
+def test_a_map_step_completes_on_a_full_node() -> None:
+    state = fanned_out(1, LimitFanOuts(0, is_full=True))
+    for _ in range(10):
+        assert open_items(state) == [10]
+        complete(state, ready(state))
+    assert [flow.state for flow in state.tables.workflows.by_id.values()] == [lifecycle.COMPLETED]
+
+
+def test_a_map_step_whose_items_fail_stops_on_a_full_node_until_it_is_retried() -> None:
+    state = fanned_out(1, LimitFanOuts(0, is_full=True))
+    (flow,) = state.tables.workflows.by_id.values()
+    for _ in range(2):
+        failures = [c.JobFailure(each, 1, "E", "no", 0) for each in ready(state)]
+        tell(state, c.AssignJobs(1, ready(state)), c.FailJobs(1, failures))
+    assert (flow.state, len(state.tables.dead)) == (lifecycle.FAILED, 19)
+    assert "81 of them have not started, because the memory" in flow.steps[1].reason
+    tell(state, LimitFanOuts(1_000), RetryWorkflow(flow.id))
+    complete(state, ready(state))
+    assert (flow.state, flow.steps[1].completed) == (lifecycle.COMPLETED, 100)

@@ -116,6 +116,7 @@ GROWTH: dict[str, Growth | str] = {
     "JoinCells": UPKEEP,
     "KeyColumns": ATTACHMENT,
     "KeyJobs": ATTACHMENT,
+    "LimitFanOuts": PROGRESS,
     "MakeRoomForEvent": Growth("events"),
     "MarkStep": PROGRESS,
     "MeasureJobs": PROGRESS,

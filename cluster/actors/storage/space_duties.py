@@ -12,9 +12,10 @@ from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals.proposer import Proposer
 from cluster.clock import Clock
+from cluster.machine.base.feature_levels import LEVEL_14
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage.memory_per_queue import JOB_BYTES
-from cluster.machine.workflows.commands import EvictWorkflows
+from cluster.machine.workflows.commands import EvictWorkflows, LimitFanOuts
 from cluster.machine.workflows.table import WorkflowTable
 from cluster.raft_state import RaftState
 from cluster.vitals import Vitals
@@ -32,6 +33,8 @@ RETAINED_BYTES_MAX = 1 << 30  # Every snapshot has to write them.
 THROTTLE_SECONDS, SHORT_THROTTLE_SECONDS = 1.0, 0.2  # The second applies while the memory is short.
 RETRIES_DIVISOR = 32  # Jobs that wait for a retry may always take this part of the memory limit.
 NEW_JOBS_WINDOW = 1_000  # The length up to which a lane gets new jobs on a full node.
+FAN_OUT_SHARE = 0.85  # The items of map steps may fill the memory up to this part.
+ALLOWANCE_MIN = 100  # A smaller allowance is not worth a log entry.
 
 
 def runs_to_evict(table: WorkflowTable, budget: int, now_ms: int) -> list[int]:
@@ -104,6 +107,9 @@ class GrowthThrottle(Actor):
     A job that waits for its retry takes up to fifty times the memory of a job in a block. So on a
     full node, retries go before new jobs, and a queue starts no new jobs while too many of its jobs
     wait for a retry. Each retry ends as a success or as a dead letter, which frees the memory.
+
+    Every replica creates the jobs of map steps by itself. The state therefore has an allowance of
+    items, which this duty renews from the free memory.
     """
 
     name = "growth_throttle"
@@ -145,6 +151,9 @@ class GrowthThrottle(Actor):
             self._wake_dispatcher()
         elif self._retries_per_queue:
             self._release_new_jobs()
+        if (command := self._next_allowance(is_full=is_full)) is not None:
+            with suppress(NotLeader, OutcomeUnknown, Overloaded):
+                await self._proposer.propose(command)
         pause_s = SHORT_THROTTLE_SECONDS if memory.is_warned else THROTTLE_SECONDS
         self._call_in(pause_s if memory.limit else CHECK_SECONDS, self.tell, None)
 
@@ -170,3 +179,14 @@ class GrowthThrottle(Actor):
         # Suspended functions count as retrying too, but they may be waiting for the new jobs.
         retries = 0 if queue is None else queue.retrying - len(tables.functions.by_job)
         return NEW_JOBS_WINDOW if retries < self._retries_per_queue else 0
+
+    def _next_allowance(self, *, is_full: bool) -> LimitFanOuts | None:
+        """Return the command that corrects the allowance, unless that is still about right."""
+        memory, current = self._memory, self._raft.state.item_allowance
+        if not memory.limit or self._raft.feature_level < LEVEL_14:
+            return None if current is None else LimitFanOuts(None)
+        room = int(FAN_OUT_SHARE * memory.limit - memory.demand) // JOB_BYTES
+        items = room // 2 if room // 2 >= ALLOWANCE_MIN and not is_full else 0
+        if current is None or current.is_full != is_full:
+            return LimitFanOuts(items, is_full)
+        return None if items // 2 <= current.items <= 2 * items else LimitFanOuts(items, is_full)

@@ -10,6 +10,7 @@ from cluster.machine.jobs.storage.memory_per_queue import JOB_BYTES, JobCounts, 
 from cluster.machine.resource_types import RESOURCE_TYPES
 from cluster.machine.snapshot import is_read_in_parts
 from cluster.machine.state import State
+from cluster.machine.workflows.commands import ITEMS_WITHOUT_ALLOWANCE
 from cluster.machine.workflows.table import WAITING, Workflow
 
 from .object_sizes import Size, SizeEstimator, sample_of
@@ -87,11 +88,17 @@ def measure_charges(state: State) -> Yielding[JobCharges]:
     future_jobs = 0
     for each in sample_of(workflows, count):
         if isinstance(each, Workflow) and not each.ended_ms:  # The sample has the ids too.
-            future_jobs += _future_jobs(each)
+            future_jobs += _future_jobs(each, has_allowance=state.item_allowance is not None)
             yield
     return JobCharges(sampled_bytes, counts, future_jobs / max(count, 1))
 
 
-def _future_jobs(flow: Workflow) -> int:
-    """Count the steps and the known items of a workflow that have no job yet."""
-    return sum([(step.state == WAITING) + step.unstarted_items for step in flow.steps])
+def _future_jobs(flow: Workflow, *, has_allowance: bool) -> int:
+    """Count the jobs that a running workflow may yet create, however full the node is."""
+    count, items_max = 0, 2 * ITEMS_WITHOUT_ALLOWANCE  # open ones and failed ones
+    for plan, step in zip(flow.plans, flow.steps, strict=True):
+        if step.state == WAITING:
+            count += items_max if plan.is_group else 1
+        else:
+            count += min(step.unstarted_items, items_max) if has_allowance else step.unstarted_items
+    return count

@@ -39,7 +39,7 @@ from cluster.machine.jobs.storage.submit_commands import JobGroup
 from cluster.machine.schedules.lineage import on_step_reset, on_workflow_restarted
 from cluster.machine.schedules.run_outcome_tracking import on_workflow_ended, on_workflow_reopened
 from cluster.machine.state import State
-from cluster.machine.workflows.commands import MAP_ITEM_REF, StepPlan
+from cluster.machine.workflows.commands import ITEMS_WITHOUT_ALLOWANCE, MAP_ITEM_REF, StepPlan
 from cluster.machine.workflows.compensation import (
     compensate_items,
     count_end_in_range,
@@ -433,6 +433,8 @@ def create_item_jobs(
         count = min(limit - step.open, step.unstarted_items, CREATE_BATCH_SIZE)
         if count < min(step.unstarted_items, CREATE_BATCH_SIZE, max(limit // 10, 1)):
             return
+        if not (count := _take_allowance(state, step, count)):
+            return
         payloads = take_payloads(state, flow, step_index, count)
         ids = _create_jobs(state, flow, plan, payloads, effects)
         watched.add_run(ids[0], count, JobWatcher(WORKFLOWS, flow.id, step_index))
@@ -448,6 +450,21 @@ def create_item_jobs(
                 step.indexes[job_id] = step.next_index
                 step.next_index += 1
         yield
+
+
+def _take_allowance(state: State, step: Step, wanted: int) -> int:
+    """Return how many of the wanted jobs the step may create: see `ItemAllowance`."""
+    if (allowance := state.item_allowance) is None:
+        return wanted
+    count = min(wanted, max(allowance.items, ITEMS_WITHOUT_ALLOWANCE - step.open))
+    allowance.items = max(allowance.items - count, 0)
+    allowance.is_awaited |= count < wanted
+    return count
+
+
+def _fails_on_full_node(state: State, step: Step) -> bool:
+    is_full = state.item_allowance is not None and state.item_allowance.is_full
+    return is_full and len(step.bad) >= ITEMS_WITHOUT_ALLOWANCE
 
 
 def _keep_result(state: State, flow: Workflow, step_index: int, finished: Finished) -> None:
@@ -486,6 +503,7 @@ def _item_ended(
     is_stopping = flow.cancelled is not None or (
         state.level >= LEVEL_9 and _deadline_forbids(flow, flow.plans[step_index], state.now_ms)
     )
+    is_stopping = is_stopping or _fails_on_full_node(state, step)
     if not is_stopping:
         yield from create_item_jobs(state, flow, step_index, effects)
     is_stopping = is_stopping or _has_too_many_failures(step)
@@ -510,6 +528,11 @@ def _end_map_step(state: State, flow: Workflow, step_index: int) -> None:
             reason += (
                 f"; {step.unstarted_items} of them have not started, because the failed items "
                 f"hold {ITEMS_BYTES_MAX >> 20} MiB"
+            )
+        elif step.unstarted_items and _fails_on_full_node(state, step):
+            reason += (
+                f"; {step.unstarted_items} of them have not started, because the memory of the "
+                "leader was full: make room, and retry the workflow"
             )
     if is_outcome_read(state, flow, step_index):
         output = map_step_output(state.level, flow, step_index, failed)

@@ -15,6 +15,7 @@ from quorate.wire.schedule_logical_time import LogicalTime
 from quorate.wire.workflow_graphs import FailureRule
 
 MAP_ITEM_REF = -1  # in `StepPlan.inputs`: the current item of a map step
+ITEMS_WITHOUT_ALLOWANCE = 10
 
 
 def outcome_ref(step: int) -> int:
@@ -219,6 +220,25 @@ class EvictWorkflows(Struct, array_like=True, frozen=True, gc=False, tag=273):
     """Forget those of these workflows that have finished and have no dead letter."""
 
     workflow_ids: tuple[int, ...]
+
+
+class LimitFanOuts(Struct, array_like=True, frozen=True, gc=False, tag=381):
+    """Replace the state's `ItemAllowance`. If `items` is None, map steps have no common limit."""
+
+    items: Count | None
+    is_full: bool = False
+
+
+class ItemAllowance(Struct, array_like=True, gc=False):
+    """How many more jobs all map steps together may create, as the leader has memory for them.
+
+    Without an allowance, a step still keeps ITEMS_WITHOUT_ALLOWANCE jobs open. On a full node, a
+    step starts no further items once so many have failed, because each keeps its memory.
+    """
+
+    items: Count
+    is_full: bool
+    is_awaited: bool = False  # A step has created fewer jobs than it wanted.
 
 
 class NameAwaitedEvent(Struct, array_like=True, frozen=True, gc=False, tag=274):

@@ -14,6 +14,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.workflows.commands import (
     CancelWorkflow,
     EvictWorkflows,
+    LimitFanOuts,
     MarkStep,
     NameAwaitedEvent,
     PauseWorkflow,
@@ -77,13 +78,14 @@ RESOURCE_TYPE = ResourceType(
             *("StepPlan.handles_failure", "StepPlan.teardown_of"),
         ),
         LEVEL_14: (
+            *(LimitFanOuts, "Header.item_allowance"),
             *("StepPlan.failure_rule", "Step.bare_items", "Header.stopped_at_level_13"),
             *("Step.created_jobs", "Step.first_items", "Workflow.replaced_graphs"),
         ),
     },
     counts_as="workflows",
     tables=(WorkflowTable, ItemResults),
-    commands=(SubmitWorkflow, SubmitDatedWorkflow, EvictWorkflows, NameAwaitedEvent),
+    commands=(SubmitWorkflow, SubmitDatedWorkflow, EvictWorkflows, NameAwaitedEvent, LimitFanOuts),
     audited={
         CancelWorkflow: "cancel",
         RetryWorkflow: "retry",

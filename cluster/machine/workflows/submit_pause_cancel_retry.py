@@ -34,6 +34,8 @@ from cluster.machine.workflows.advancing import (
 from cluster.machine.workflows.commands import (
     CancelWorkflow,
     EvictWorkflows,
+    ItemAllowance,
+    LimitFanOuts,
     PauseWorkflow,
     RetryWorkflow,
     SubmitDatedWorkflow,
@@ -229,6 +231,29 @@ def evict_workflows(state: State, command: EvictWorkflows, effects: Effects) -> 
     return DONE
 
 
+@reduces(LimitFanOuts)
+def limit_fan_outs(state: State, command: LimitFanOuts, effects: Effects) -> Yielding[Result]:
+    """Set the allowance, and give it to the steps that wait for it, oldest workflow first."""
+    is_awaited = state.item_allowance is not None and state.item_allowance.is_awaited
+    allowance = None if command.items is None else ItemAllowance(command.items, command.is_full)
+    state.item_allowance, by_id = allowance, state.tables.workflows.by_id
+    for workflow_id in sorted(by_id) if is_awaited else ():
+        if allowance is not None and not allowance.items:
+            allowance.is_awaited = True
+            break
+        flow = by_id[workflow_id]
+        if flow.state == RUNNING and flow.cancelled is None and not flow.undoes:
+            yield from _create_held_items(state, flow, effects)
+        yield
+    return DONE
+
+
+def _create_held_items(state: State, flow: Workflow, effects: Effects) -> Yielding[None]:
+    for step_index, step in enumerate(flow.steps):
+        if step.state == RUNNING and flow.plans[step_index].is_group:
+            yield from create_item_jobs(state, flow, step_index, effects)
+
+
 # -- pausing ---------------------------------------------------------------------------------------
 # Pauses and resumes workflows. A paused workflow submits no jobs until it is resumed or reaches
 # its deadline.
@@ -256,9 +281,7 @@ def start_held_steps(state: State, flow: Workflow, effects: Effects) -> Yielding
     ran."""
     if flow.state != RUNNING:
         return
-    for step_index, step in enumerate(flow.steps):
-        if step.state == RUNNING and flow.plans[step_index].is_group:
-            yield from create_item_jobs(state, flow, step_index, effects)
+    yield from _create_held_items(state, flow, effects)
     yield from advance(state, flow, effects)
 
 

@@ -122,3 +122,19 @@ async def test_a_deposed_leader_holds_no_jobs() -> None:
     assert sorted(map(len, rig.ready.lanes())) == [WINDOW, 50 - WINDOW]
     await rig.resign()
     assert [*map(len, rig.ready.lanes())] == [50]
+
+
+@virtual
+async def test_the_allowance_of_items_follows_the_free_memory() -> None:
+    rig, found = FullRig(), []
+    rig.memory.limit = 100_000 * JOB_BYTES
+    await rig.lead([rig.throttle])
+    for share in (0.25, 0.3, 0.75, 0.87, 0.92):
+        await rig.fill(share)
+        allowance = rig.raft.state.item_allowance
+        assert allowance is not None
+        found.append((allowance.items, allowance.is_full))
+    assert found == [(42_500, False), (42_500, False), (5_000, False), (0, False), (0, True)]
+    rig.memory.limit = 0
+    await rig.fill(0)
+    assert rig.raft.state.item_allowance is None
