@@ -6,6 +6,7 @@ from __future__ import annotations
 import asyncio
 import queue
 import random
+import sys
 import threading
 import time
 import unittest
@@ -270,3 +271,20 @@ async def test_endless_waits_raise_stuck_with_the_cause(monkeypatch: pytest.Monk
         with pytest.raises(Stuck, match=why):
             async with simulated(app, nodes=1, workers=1):
                 await work()
+
+
+async def test_a_sleeping_function_is_interrupted_under_coverage_or_a_debugger() -> None:
+    app, previous = Scheduler(), sys.gettrace()
+
+    @app.task(timeout=1, max_retries=0)
+    def endless() -> None:
+        while True:
+            time.sleep(1)
+
+    async with simulated(app, nodes=1, workers=1):
+        job = await endless.submit()
+        sys.settrace(lambda *event: None)
+        try:
+            assert (await job.wait()).error_type == "timeout"
+        finally:
+            sys.settrace(previous)

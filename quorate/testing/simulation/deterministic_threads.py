@@ -67,6 +67,8 @@ class ThreadScheduler:
         self._loop_turn = threading.Lock()
         self._loop_turn.acquire()
         self._paused: dict[TurnLock, None] = {}
+        # For each resting thread, the exception that it raises at its next turn, if any.
+        self.interrupts: dict[int, type[BaseException] | None] = {}
 
     def is_simulated_thread(self) -> bool:
         """Returns whether the calling thread belongs to the simulation. Other threads, such as a
@@ -110,12 +112,15 @@ class ThreadScheduler:
         self._paused[baton] = None
         if process is not None:
             process.on_kill[baton.pass_on] = None
+        self.interrupts[threading.get_ident()] = None
         self._yield_to_loop()
         baton.take()
         self.running = threading.get_ident()
         self._paused.pop(baton, None)
         if process is not None:
             process.on_kill.pop(baton.pass_on, None)
+        if interrupt := self.interrupts.pop(threading.get_ident()):
+            raise interrupt
         self._raise_if_stopped(process)
 
     def _raise_if_stopped(self, process: SimulatedProcess | None) -> None:

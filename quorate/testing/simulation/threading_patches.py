@@ -17,6 +17,7 @@ from types import MethodType
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
+from ...application.durable import interruptible_thread_call as calls
 from ...application.durable.interruptible_thread_call import ThreadStopped
 from ...utils.minimal_thread_pool import JobThread
 from .deterministic_threads import TurnLock
@@ -41,6 +42,21 @@ def patch_threading(stack: ExitStack, turns: ThreadScheduler) -> None:
     patch_attribute(stack, Pool, "shutdown", _stepped_shutdown(turns, Pool.shutdown, pools))
     selector_class = selectors.DefaultSelector
     patch_attribute(stack, selector_class, "select", _stepped_select(turns, selector_class.select))
+    patch_attribute(stack, calls, "_raise_in", _stepped_raise(turns, calls._raise_in))
+
+
+def _stepped_raise(scheduler: ThreadScheduler, real: Callable[..., bool]) -> Callable[..., bool]:
+    """Lets a resting thread raise its interrupt itself. While the interpreter has an exception
+    pending, Python 3.11 makes no progress in traced threads, so coverage or a debugger would hang
+    the loop."""
+
+    def raise_in(thread_id: int, exception_class: type[BaseException]) -> bool:
+        if thread_id == threading.get_ident() or thread_id not in scheduler.interrupts:
+            return real(thread_id, exception_class)
+        scheduler.interrupts[thread_id] = exception_class
+        return True
+
+    return raise_in
 
 
 def _stepped_wait(scheduler: ThreadScheduler, real: Callable[..., bool]) -> Callable[..., bool]:
