@@ -349,3 +349,29 @@ def test_a_worker_has_one_retry_time_for_clients_old_and_new(monkeypatch: Any) -
     cluster.Cluster.outlast_outages()
     made.append(cluster.Cluster.at(cluster.Address.parse(urls[2])))
     assert [each.client.transport.retry_seconds for each in made] == [300, 2, 300]
+
+
+@pytest.mark.parametrize(
+    ("process", "seconds"),
+    [("sender", 1), ("starting worker", 5), ("connected worker", 300), ("pool process", 300)],
+)
+def test_the_first_message_of_a_task_gets_the_whole_retry_time(
+    monkeypatch: Any, process: str, seconds: int
+) -> None:
+    def connect() -> None:
+        with Connection("quorate://127.0.0.1:1") as connection:
+            connection.connect()
+
+    request = Mock()
+    monkeypatch.setattr(cluster, "_clusters", {})
+    monkeypatch.setattr(cluster.Cluster, "default_retry_seconds", cluster.RETRY_SECONDS)
+    monkeypatch.setattr(cluster.Cluster, "request", request)
+    if process != "sender":
+        cluster.Cluster.outlast_outages()
+    if process == "connected worker":
+        connect()
+    if process == "pool process":
+        monkeypatch.setattr(cluster, "os", SimpleNamespace(getpid=lambda: -1))
+    connect()
+    skipped = request.call_args.kwargs["waited_seconds"]
+    assert cluster.Cluster.default_retry_seconds - skipped == seconds

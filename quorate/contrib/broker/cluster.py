@@ -125,6 +125,7 @@ class Cluster:
     """The client for one address. All connections and threads of a process share it."""
 
     default_retry_seconds = RETRY_SECONDS  # Pool processes inherit it.
+    _starting_pid = 0  # The main process of a worker or beat, until it has connected.
 
     def __init__(self, address: Address) -> None:
         self.prefix, self.address = address.prefix, address
@@ -141,6 +142,7 @@ class Cluster:
     def outlast_outages(cls) -> None:
         """Gives all clients of this process, which is a worker or beat, the long retry time."""
         cls.default_retry_seconds = WORKER_RETRY_SECONDS
+        cls._starting_pid = os.getpid()
         for cluster in [*_clusters.values()]:
             if cluster.address.retry_seconds is None:
                 cluster.client.transport.retry_seconds = WORKER_RETRY_SECONDS
@@ -174,12 +176,10 @@ class Cluster:
             raise kombu_error(error) from error
 
     def check_connection(self) -> None:
-        """Raises ConnectionFailed. It gives up early, because Kombu repeats it several times."""
+        """Raises ConnectionFailed if no node answers, or if the API key is not valid."""
         key = self.address.key
         is_default = self.address.retry_seconds is None
-        # A short retry time has a longer first attempt, for a slow node. A long one does not.
-        seconds = CONNECT_SECONDS if self.default_retry_seconds == RETRY_SECONDS else RETRY_SECONDS
-        skipped = self.default_retry_seconds - seconds if is_default else 0
+        skipped = self.default_retry_seconds - self._seconds_to_connect() if is_default else 0
         try:
             self.request("GET", "/v1/queues", params={"limit": 1}, waited_seconds=skipped)
         except OperationalError as error:
@@ -187,6 +187,14 @@ class Cluster:
                 text = "Quorate: the URL's password is not an API key, which starts with qrt_"
                 raise ConnectionFailed(text) from None
             raise ConnectionFailed(str(error)) from error
+        Cluster._starting_pid = 0
+
+    def _seconds_to_connect(self) -> float:
+        """A sender and a starting worker give up early, because Celery reports that and tries
+        again. A running worker must not, or a task would fail because of its first message."""
+        if self.default_retry_seconds == RETRY_SECONDS:
+            return CONNECT_SECONDS  # Its first attempt is longer, for a slow node.
+        return RETRY_SECONDS if self._starting_pid == os.getpid() else self.default_retry_seconds
 
     def get(self, path: str, **params: Any) -> Any:
         return msgspec.json.decode(self.request("GET", path, params=params))
