@@ -26,6 +26,7 @@ from ..application.durable.stream_chunks import wait_for_acks
 from ..errors import QuorateError, RetryLater
 from ..wire import decoders
 from ..wire.durable import MoveAnswer, StepsAnswer
+from ..wire.durable_values import DECISION_ENDS
 from . import process_messages as wire
 from .pool_process_handle import PoolProcess
 
@@ -170,7 +171,8 @@ class ProcessStepRelay:
         if move == OWNERSHIP_CHECK:
             return await confirm_ownership(store, store.send_move)
         answer = await store.send_move(move)
-        if move.kind == "completed" and not (answer.code or self._context.is_stopped):
+        is_step = move.kind == "completed" and not move.name.endswith(DECISION_ENDS)
+        if is_step and not (answer.code or self._context.is_stopped):
             self._context.has_saved_step = True
         return answer
 

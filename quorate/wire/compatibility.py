@@ -142,6 +142,12 @@ CANCELLED_FINALLY = Behaviour(
     "The block runs to its end, and the worker warns once.",
     "The cancellation interrupts the block, except under `ctx.uninterrupted()`.",
 )
+DEADLINE_IN_FINALLY = Behaviour(
+    "A `total_timeout` that passes during such a `finally` block, with `strict`",
+    "named",
+    "It interrupts the block, like a cancellation.",
+    "The block runs to its end.",
+)
 CANCELLATION_WITHOUT_CLEAN_UP = Behaviour(
     "The cancellation or `total_timeout` of a function without clean-up",
     "strict",

@@ -93,6 +93,9 @@ class Move(Request):
 
     The undo of a step is a step whose name has the further part `(undo)`. Before the undos, the
     job's error is saved as the failed step `(undoing)`.
+
+    An attempt whose code does not match the saved steps fails with the error type `ReplayDiverged`,
+    as a postponement. The job then stops without using a retry, and keeps its waits and calls.
     """
 
     job_id: JobId
@@ -205,7 +208,8 @@ class MovesAnswer(Answer):
 class StepView(Answer):
     """A step, sleep or wait of a durable function. `number` is its position in order of completion,
     from 1, and `began` is how many had completed when it started. While it is `waiting`, `number`
-    is the one that its worker assigned. `cancelled` marks a sleep that outlasted its job."""
+    is the one that its worker assigned. `cancelled` marks a sleep that outlasted its job. If a
+    failure has caused a `cancellation`, `event` is its error type, such as `expired`."""
 
     COMPONENT: ClassVar[str] = "FunctionStepAnswer"
 
@@ -249,6 +253,14 @@ class RepeatedStep(Answer):
     until: int = 0
 
 
+class RenewedStep(Answer):
+    """A step or undo whose idempotency key is based on this `key_round` instead of its job's. A
+    step and its undo share the highest round that either has."""
+
+    name: JsonValue
+    key_round: int = 0
+
+
 class StepsAnswer(Answer):
     """A page of a durable function's steps. `restarts` counts manual retries that repeated
     steps. `holds` is true if the job holds locks, limits or resources while it is on a worker.
@@ -265,7 +277,8 @@ class StepsAnswer(Answer):
 
     Until the function is next suspended, a replay need not reach the work between the two record
     numbers in `unchecked`. `is_accepted` is true if an operator has asked for that. `unread` has
-    the id of the oldest unread message of each topic."""
+    the id of the oldest unread message of each topic. `awaited` has the events that recently ended
+    waits were open for, by `event_number`. Only the last page has `renewed` and `awaited`."""
 
     items: list[StepView]
     next_cursor: str | None = None
@@ -289,3 +302,5 @@ class StepsAnswer(Answer):
     repeated: list[RepeatedStep] = []
     unread: dict[str, str] = {}
     key_seed: str | None = None
+    renewed: list[RenewedStep] = []
+    awaited: dict[str, list[str]] = {}

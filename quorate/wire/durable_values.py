@@ -25,7 +25,7 @@ RENAMED = "(renamed)"  # The call begins under a new name.
 SKIPPED = "(skipped)"  # After a repair, the function has gone on without this saved work.
 REFUSED = "(refused)"  # The call's result did not fit its type, and the code got that error.
 ADDED = "(added)"  # The call begins before saved work, so a replay need not reach it.
-NO_PARAMETER = "(no parameter)"  # The function gets its context from `current()`.
+NO_PARAMETER = "(no parameter)"  # Only helpers of the function get its context.
 # Only earlier releases save these two, in place of TIMERS.
 TIMED_OUT = "(still waiting)"  # A timer expired, but the call went on.
 BEGAN_AFTER_TIMER = "(began after a timer)"  # An unknown timer or I/O has caused the call.
@@ -34,6 +34,7 @@ DECISIONS = (
     TOOK_OVER, ABANDONED, RENAMED, SKIPPED, REFUSED, ADDED, NO_PARAMETER, TIMED_OUT,
     BEGAN_AFTER_TIMER,
 )  # fmt: skip
+DECISION_ENDS = tuple(b',"%b"]' % kind.encode() for kind in DECISIONS)  # Of their names, as JSON.
 
 
 class SavedError(msgspec.Struct, omit_defaults=True):
@@ -75,6 +76,7 @@ class CallOutcome(msgspec.Struct):
     output: Annotated[Raw, Meta(description="Any JSON value.")] = msgspec.field(
         default_factory=lambda: Raw(b"null")
     )
+    name: Annotated[str, Meta(description="The name of the job's task.")] = ""
 
 
 class FunctionDecision(msgspec.Struct):

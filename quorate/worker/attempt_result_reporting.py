@@ -12,7 +12,9 @@ from collections.abc import Iterable
 
 from ..application.attempts.exception_reports import (
     MESSAGE_CHARS_MAX,
+    AttemptTimedOut,
     ReportedRemoteError,
+    UndoPostponed,
     exception_message,
     is_retry_later,
     log_failure,
@@ -62,6 +64,8 @@ class OutcomeReporter:
                 error,
             )
             self._reports.released(run.key)
+        elif error is not None and type_name(error) == UndoPostponed.__name__:
+            self._postpone(run, error)
         elif reason == TIMEOUT:
             self._fail_timeout(run, error)
         elif error is None:
@@ -92,6 +96,9 @@ class OutcomeReporter:
         error = cause_of(run.created_context, error)
         if is_retry_later(error) and not run.is_failed_step(error):
             self._postpone(run, error)
+            return
+        if type_name(error) == AttemptTimedOut.__name__:
+            self._fail_timeout(run, error)
             return
         if type_name(error) == REPLAY_DIVERGED:
             self._report_divergence(run, error)
@@ -151,7 +158,8 @@ class OutcomeReporter:
             trace := traceback_for_log(cause)
         ):  # where the function was interrupted
             run.context().keep_log(trace)
-        retryable = "timeout" in run.definition.executor.repeats
+        is_undone = error is not None and type_name(error) == AttemptTimedOut.__name__
+        retryable = "timeout" in run.definition.executor.repeats and not is_undone
         self._log(run, TIMEOUT, message, error, is_final=not retryable)
         resumes = retryable and run.context().outlasts_timeout
         self._reports.add_failure(

@@ -6,11 +6,12 @@ import pytest
 from msgspec import json
 
 from cluster.api.openapi import build_document
+from cluster.machine.jobs.ending.outcome_json_for_dependents import JobEnd
 from quorate.application.durable.function_attempt import CAPACITY_CODES
 from quorate.application.durable.recorded_cancels_and_timeouts import SavedInterruption
 from quorate.application.durable.saved_errors import encode_error
 from quorate.application.durable.step_store_interface import JOB_LOST_CODES
-from quorate.wire.durable import MOVE_CODES
+from quorate.wire.durable import MOVE_CODES, REPLAY_DIVERGED, Move
 from quorate.wire.durable_values import CUT_OFF, CallOutcome, RetryState
 
 jsonschema = pytest.importorskip("jsonschema")
@@ -33,3 +34,11 @@ def test_the_values_of_the_sdk_fit_their_schemas() -> None:
 
 def test_the_codes_on_which_the_sdk_acts_are_listed() -> None:
     assert {*CAPACITY_CODES, *JOB_LOST_CODES, "news", "again"} <= {*MOVE_CODES}
+
+
+def test_the_outcome_of_a_call_has_every_field_that_nodes_write() -> None:
+    assert {*JobEnd.__struct_fields__} == {*CallOutcome.__struct_fields__}
+
+
+def test_the_error_type_that_stops_a_job_is_described() -> None:
+    assert REPLAY_DIVERGED in str(Move.__doc__)

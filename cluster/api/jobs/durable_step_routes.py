@@ -32,7 +32,11 @@ from cluster.api.jobs.job_options import to_ms
 from cluster.api.jobs.lookup_and_listing import find_job, parse_job_id, parse_worker_id
 from cluster.api.jobs.request_to_job_groups import payload_of
 from cluster.api.jobs.secret_reference_escaping import with_data_quoted
-from cluster.api.jobs.step_journal_queries import find_step_journal, records_before_step
+from cluster.api.jobs.step_journal_queries import (
+    decode_step_name,
+    find_step_journal,
+    records_before_step,
+)
 from cluster.api.jobs.worker_mailbox_operations import MAILBOX_KINDS, mailbox_operation
 from cluster.api.jobs.write_route_helpers import CAPACITY_ERRORS, propose
 from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13, LEVEL_14
@@ -310,12 +314,14 @@ def _operation_of(
         pause_ms = _pause_ms(retry, move.known) if move.pause is None else to_ms(move.pause)
     record = Record(name, KINDS[move.kind], value, move.began, now_ms + pause_ms, took_ms)
     if services.raft.feature_level >= LEVEL_14:
-        record = replace(record, event_number=_mark_of(move.name))
+        record = replace(record, event_number=mark_of(name))
     return Save(*move_identity, record), pause_ms
 
 
-def _mark_of(name: Raw) -> int:
-    parts = json.decode(name)
+def mark_of(name: bytes) -> int:
+    if b')"' not in name:  # Every reserved name is in parentheses.
+        return 0
+    parts = decode_step_name(name)
     last = parts[-1] if isinstance(parts, list) and parts else parts
     return MARKS.get(last, 0) if isinstance(last, str) else 0
 
@@ -420,6 +426,15 @@ def _steps_answer(
             wire.RepeatedStep(Raw(each.name), each.after, each.until) for each in repair.repeated
         ],
         unread={} if query.news else _oldest_unread(services, view.id),
+        renewed=[
+            wire.RenewedStep(Raw(each.name), each.key_round)
+            for each in (repair.renewed if is_last and not query.news else ())
+        ],
+        awaited={
+            str(number): [*map(_event_name, events)]
+            for number, events in (row.awaited or {}).items()
+            if is_last and not query.news
+        },
     )
 
 
@@ -458,7 +473,7 @@ def _record_view(record: Record, number: int, now_ms: int, *, is_over: bool) -> 
     return wire.StepView(
         Raw(record.name), "message" if is_message else kind, status, number,
         record.began, Raw(value if value not in (b"", NO_PAYLOAD) else b"null"),
-        _event_name(record.event) if record.kind == records.RECEIVED else None, record.attempt,
+        _event_of(record), record.attempt,
         record.took_ms / 1000,
         None if is_in_future else time_field(record.at_ms),
         time_field(record.at_ms) if is_in_future else None,
@@ -467,6 +482,12 @@ def _record_view(record: Record, number: int, now_ms: int, *, is_over: bool) -> 
         message_id=str(record.event_number) if is_message else None,
         event_number=record.event_number if record.kind == records.RECEIVED else 0,
     )  # fmt: skip
+
+
+def _event_of(record: Record) -> str | None:
+    if record.kind == records.CANCELLED:
+        return record.event or ("deadline" if record.event_number else None)
+    return _event_name(record.event) if record.kind == records.RECEIVED else None
 
 
 def _wait_views(waits: Sequence[Wait], now_ms: int) -> Iterator[wire.StepView]:

@@ -39,7 +39,7 @@ WAITS_REPORTED_MAX = 10
 NO_ROOM_MESSAGE = f"the cluster is short of room for step results. {ADVICE}"
 
 
-def _decode_step_name(name: bytes) -> Any:
+def decode_step_name(name: bytes) -> Any:
     """Decodes the name of a step. Earlier releases saved names such as 1e999, which are shown as
     text."""
     try:
@@ -63,7 +63,7 @@ def records_before_step(services: Services, row: Function | None, wanted: Any) -
     """Returns how many records had been saved when the step `wanted` began. The step is given by
     its name or its display text. Raises ProblemError, listing the existing names, if not found."""
     records = row.records if row is not None else ()
-    names = [_decode_step_name(decrypt_payload(services, record.name)) for record in records]
+    names = [decode_step_name(decrypt_payload(services, record.name)) for record in records]
     texts = [name_text(name) for name in names]
     matches = [n for n, name in enumerate(names) if name == wanted and type(name) is type(wanted)]
     matches = matches or [n for n, text in enumerate(texts) if text == wanted]
@@ -196,7 +196,7 @@ def describe_waits(services: Services, view: JobView) -> Iterator[tuple[str, int
 def _step_display_name(services: Services, name: bytes) -> str:
     """Returns a step's display name. It is hidden like a payload, as it may have personal data."""
     return (
-        name_text(_decode_step_name(decrypt_payload(services, name)))
+        name_text(decode_step_name(decrypt_payload(services, name)))
         if PRINCIPAL.get().sees_payloads
         else "a step"
     )

@@ -14,9 +14,10 @@ from cluster.api.jobs.durable_step_routes import (
     AFTER_LAST_RECORD,
     holds_lock_or_limit,
     last_own_record,
+    mark_of,
 )
 from cluster.machine import views
-from cluster.machine.base.feature_levels import LEVEL_13
+from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14
 from cluster.machine.command_results import PerJobCodes, Result
 from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Declare, Record, Save
 from cluster.machine.feature_level_support import LEVEL_10
@@ -93,17 +94,13 @@ def _new_function_facts(services: Services, worker_id: int, item: BeginItem) -> 
 def _save(
     services: Services, worker_id: int, frame: Steps, send_frame: Callable[[bytes], None]
 ) -> None:
-    now_ms = services.raft.now_ms
-    moves = [
-        Save(
-            item.job_id, item.attempt, item.number,
-            Record(
-                output_as_json(item.name), COMPLETED, output_as_json(item.result), item.began,
-                now_ms, item.took_ms,
-            ),
-        )
-        for item in frame.items
-    ]  # fmt: skip
+    now_ms, has_marks = services.raft.now_ms, services.raft.feature_level >= LEVEL_14
+    moves = []
+    for item in frame.items:
+        name, result = output_as_json(item.name), output_as_json(item.result)
+        mark = mark_of(name) if has_marks else 0
+        record = Record(name, COMPLETED, result, item.began, now_ms, item.took_ms, 0, "", mark)
+        moves.append(Save(item.job_id, item.attempt, item.number, record))
 
     def answer(proposal: Future[Result]) -> None:
         result = None if proposal.cancelled() or proposal.exception() else proposal.result()

@@ -41,7 +41,13 @@ RESOURCE_TYPE = ResourceType(
     later={
         LEVEL_12: (Backlogs, AwaitedTopics),
         LEVEL_13: (Declarations,),
-        LEVEL_14: (AcceptChanges, "Function.repair", "Function.key_seed", "Wait.name_digest"),
+        LEVEL_14: (
+            AcceptChanges,
+            "Function.repair",
+            "Function.key_seed",
+            "Function.awaited",
+            "Wait.name_digest",
+        ),
     },
     counts_as="steps",
     counted_apart={PastEvents: "events", Backlogs: "events", AwaitedTopics: "events"},

@@ -120,7 +120,7 @@ def continue_as_new(
     delivery.reset_for_restart(state, job)
     row.restarts, row.away = row.restarts + 1, 0
     if state.level >= LEVEL_14:
-        row.repair = Repair(row.restarts)
+        row.repair, row.awaited = Repair(row.restarts), None
     job.payload, job.failures = payload, 0
     suspend_attempt(state, job, state.now_ms, effects)
 
@@ -277,9 +277,11 @@ def _declare(state: State, job: Job, row: Function, move: Declare) -> Rejected |
         return Rejected.NOT_READY
     is_new = state.level >= LEVEL_14 and job.id not in state.tables.functions.by_job
     if is_new and (watchers := state.tables.watched.of(job.id)):
+        from cluster.machine.durable.inherited_keys import inherit_keys
         from cluster.machine.durable.key_seeds import key_seed_of
 
         row.key_seed = key_seed_of(state, job, watchers)
+        inherit_keys(state, row)
     state.tables.functions.by_job[row.job_id] = row
     declarations = state.tables.functions.declarations
     old = declarations.by_job.get(row.job_id)
@@ -339,6 +341,7 @@ def _apply_control_move(
         if row.job_id in table.by_job and has_journal:
             row.away, row.left_ms = job.attempt, state.now_ms
             row.times_away += 1
+            row.awaited = None
             if row.repair is not None:  # The worker has recorded what its replay has left out.
                 row.note_repair(unchecked=None, is_accepted=False)
         else:

@@ -55,6 +55,7 @@ UNDO_MARK, ENDING_MARK = 3, 4
 EVENTS_MAX = 20  # event names per wait
 LARGE_VALUE_BYTES = 256  # From this length on, a node keeps the value of a record on disk.
 ROW_BYTES = 200  # overhead of a record or wait, in addition to its texts
+KEYS_BYTES_MAX = 1 << 19  # for what a `Repair` remembers of idempotency keys
 
 StepValueBytes = Annotated[bytes, Meta(max_length=100 << 20)]
 EventName = Annotated[str, Meta(min_length=1, max_length=250)]
@@ -125,6 +126,33 @@ class Repeated(Struct, array_like=True, frozen=True, gc=False):
     until: int
 
 
+class Renewed(Struct, array_like=True, frozen=True, gc=False):
+    """A step or undo whose idempotency key is based on a later round than that of its function."""
+
+    name: bytes
+    key_round: int
+
+
+def _size_of(steps: tuple[Renewed, ...]) -> int:
+    return sum([len(each.name) + 20 for each in steps])
+
+
+class CallKeys(Struct, array_like=True, frozen=True, gc=False):
+    """The idempotency keys of the last job of a call, for the job that a retry puts in its place.
+
+    `name` is the call's name, and `caller_restarts` was the caller's count when the job was given
+    up. `seed` is empty while that job may still undo steps. The other fields are as in the job's
+    `Function` and `Repair`.
+    """
+
+    job_id: int
+    name: bytes
+    caller_restarts: int
+    seed: str = ""
+    restarts: int = 0
+    renewed: tuple[Renewed, ...] = ()
+
+
 class Repair(Struct, array_like=True, frozen=True, gc=False):
     """What restarts, stopped replays and operators have done to a function.
 
@@ -135,6 +163,8 @@ class Repair(Struct, array_like=True, frozen=True, gc=False):
     * `stopped_attempt`: the last attempt whose replay has stopped.
     * `cancelled_calls`: how many calls the function has cancelled since its last restart, by the
       checksum of their name.
+    * `renewed`: the steps that have a newer key than `key_round` says.
+    * `call_keys`: by the path of a call that has not completed; see `inherited_keys.py`.
     """
 
     key_round: int | None = None
@@ -143,6 +173,15 @@ class Repair(Struct, array_like=True, frozen=True, gc=False):
     stopped_attempt: int = 0
     repeated: tuple[Repeated, ...] = ()
     cancelled_calls: dict[int, int] = {}
+    renewed: tuple[Renewed, ...] = ()
+    call_keys: dict[str, CallKeys] = {}
+
+    @property
+    def keys_size(self) -> int:
+        return _size_of(self.renewed) + sum(
+            ROW_BYTES + len(path) + len(each.name) + _size_of(each.renewed)
+            for path, each in self.call_keys.items()
+        )
 
     def times_cancelled(self, name: bytes) -> int:
         return self.cancelled_calls.get(crc32(name), 0)
@@ -158,6 +197,8 @@ class Function(Struct, array_like=True, gc=False):
     * `times_away`, `left_ms`: how often the function has suspended, and when it last did.
     * `tenant`, `size`: whose storage share the function uses, and how many bytes.
     * `key_seed`: replaces the job's id in the idempotency keys of its steps; see `key_seeds.py`.
+    * `awaited`: by the number of each event that has arrived since the function was last suspended,
+      the events that its wait was open for.
     """
 
     job_id: int
@@ -172,8 +213,9 @@ class Function(Struct, array_like=True, gc=False):
     left_ms: int = 0
     tenant: str = ""
     size: int = 0
-    repair: Repair | None = None  # This and the next field are set from feature level 14 on.
+    repair: Repair | None = None  # This and the next fields are set from feature level 14 on.
     key_seed: str = ""
+    awaited: dict[int, tuple[str, ...]] | None = None
 
     def note_repair(self, **changes: Any) -> None:
         self.repair = replace(self.repair or Repair(), **changes)

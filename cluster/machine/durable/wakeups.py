@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cluster.machine.base.cold_values import ColdBytes
-from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12
+from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12, LEVEL_14
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.durable import event_retention as retention
 from cluster.machine.durable.step_journal import RECEIVED, Function, Record, Wait
@@ -109,6 +109,9 @@ def next_event(state: State, row: Function, name: str) -> PastEvent | None:
 
 def take_event(state: State, row: Function, wait: Wait, event: PastEvent, effects: Effects) -> None:
     row.event_positions = {**(row.event_positions or {}), event.name: event.number}
+    if state.level >= LEVEL_14:
+        row.awaited = row.awaited or {}
+        row.awaited[event.number] = wait.events
     retention.record_read(state, row.job_id, event.name, event.number)
     name = next(name for name in wait.events if name == event.name)  # Share one string object.
     end_wait(state, row, wait, RECEIVED, event.payload, effects, name, event.number)

@@ -20,7 +20,7 @@ from ...aliases import stored_name
 from ...clients.durations import retry_delay_seconds
 from ...clients.texts import escape_surrogates
 from ...clients.texts.secret_masking import SecretMask, mask_urls
-from ...errors import PayloadInvalid, RetryLater
+from ...errors import NonRetryable, PayloadInvalid, RetryLater
 from ..context import LOG_BYTES_MAX
 
 TRACEBACK_FRAMES = 6
@@ -44,6 +44,14 @@ class ReportedRemoteError(Exception):
     error_type = ""
     traceback_text = ""
     postpones = False
+
+
+class UndoPostponed(RetryLater):
+    """An undo is tried again later, and the attempt cannot wait because it has timed out."""
+
+
+class AttemptTimedOut(NonRetryable):
+    """The saved error of a job whose undos outlast the attempt that has timed out."""
 
 
 def exception_message(error: BaseException) -> str:

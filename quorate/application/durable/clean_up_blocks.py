@@ -1,8 +1,9 @@
 """Finds `finally` blocks and other clean-up in compiled code, as release 0.2.0 promised.
 
-A strict application does not use this module: it is resumed for every cancellation, and marks its
-blocks with `ctx.uninterrupted()`. Only the exception table and the instructions of a code object
-are read, so the answer depends neither on source files nor on where they are installed.
+A strict application uses this module only when a limit or failure ends a job: it is resumed for
+every cancellation, and marks its blocks with `ctx.uninterrupted()`. Only the exception table and
+the instructions of a code object are read, so the answer depends neither on source files nor on
+where they are installed.
 
 Whatever is not certain counts as clean-up. A wrong "yes" costs one replay when the job is
 cancelled, whereas a wrong "no" skips a compensation.

@@ -22,7 +22,7 @@ from ...clients.job_request_builder import JobRequest
 from ...clients.strict_mode import warn_once, warn_or_raise
 from ...errors import BeginAgain, NonRetryable, QuorateError, ReplayDiverged
 from ...wire.compatibility import UNDECLARED_CHANGES, UNUSABLE_RESULT_TYPES
-from ...wire.durable import UNDO, MoveAnswer, StepView, decision_name
+from ...wire.durable import MoveAnswer, StepView
 from ...wire.durable_values import CUT_OFF, NO_PARAMETER, NOT_PATCHED, NUMBERED, REFUSED, RENAMED
 from ...wire.parsing.encoded_attributes import mark_explicit_null
 from . import saved_errors
@@ -36,13 +36,13 @@ from .context_methods import SHIELDED
 from .expected_work import ExpectedWork
 from .job_cancellation import JobCancellation
 from .open_call import WAITS, OpenCall
-from .recorded_cancels_and_timeouts import Decisions, interruption_of, is_decision
+from .recorded_cancels_and_timeouts import Decisions, is_decision
 from .replay_order import Sequencer
 from .replay_rule import ReplayRule
 from .sleeps_and_waits import Event as Event  # noqa: PLC0414
 from .sleeps_and_waits import SleepsAndWaits
 from .sleeps_and_waits import wait_timeout_seconds as wait_timeout_seconds  # noqa: PLC0414
-from .step_journal import PATCHED, UNDO_END, StepJournal
+from .step_journal import PATCHED, UNDO_END, StepJournal, undo_key
 from .step_names import Name, StepNameError
 from .step_result_encoding import StepRefused, decode_step_result, result_decoder
 from .step_retries import NO_OPTIONS, Options
@@ -289,16 +289,12 @@ class Function:
             raise self.halted
 
     async def _has_run_without_parameter(self) -> bool:
-        """Returns whether this function has saved the steps. It asks the store, because the journal
-        may be for a pool process to replay."""
+        """Returns whether such a function has saved the steps. It asks the store, because the
+        journal may be for a pool process to replay."""
         after: str | None = "0"
-        own = None, self.rule.outline
         while after is not None:
             page = await self.store.read(int(after))
-            marks = (
-                interruption_of(item) for item in page.items if is_decision(item, NO_PARAMETER)
-            )
-            if any(mark is not None and mark.source in own for mark in marks):
+            if any(is_decision(item, NO_PARAMETER) for item in page.items):
                 return True
             after = page.next_cursor
         return False
@@ -774,11 +770,13 @@ class Function:
                 "pass to ctx.run()."
             )
         key_round = journal.restarts if journal.key_round is None else journal.key_round
+        if journal.renewed:
+            keys = step.key, *journal.earlier_names(step.key)
+            key_round = max(key_round, *(journal.renewed.get(undo_key(key), 0) for key in keys))
         job = journal.key_seed or f"{self.context.job_id} {journal.created_at}"
         identity = f"{job} {key_round} ".encode() + journal.first_name(step.key)
         if journal.key_round is not None and journal.times_undone:
-            undo = step.key if step.key.endswith(UNDO_END) else decision_name(step.key, UNDO)
-            identity += b" undone" * journal.times_undone.get(undo, 0)
+            identity += b" undone" * journal.times_undone.get(undo_key(step.key), 0)
         return blake2b(identity, digest_size=16).hexdigest()
 
     async def begin_again(self, payload: Any) -> MoveAnswer:

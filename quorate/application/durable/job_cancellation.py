@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from ...clients.strict_mode import warn_once
 from ...errors import ReplayDiverged
-from ...wire.compatibility import CANCELLED_FINALLY
+from ...wire.compatibility import CANCELLED_FINALLY, DEADLINE_IN_FINALLY
 from ...wire.durable_values import JOB_CANCELLED
 from .calls_from_sync_functions import STOP_SECONDS
 from .clean_up_blocks import chain, is_cleaning_up, stack
@@ -84,9 +84,17 @@ class JobCancellation:
         seconds = self._grace_seconds()
         return () if seconds and has_time(grace, seconds) else None
 
+    @property
+    def _interrupts_finally(self) -> bool:
+        """A failure, such as an expiry, lets a `finally` block run to its end."""
+        mode, cause = self._context._mode, self._journal.cancelled_by
+        if cause is None or (cause == "deadline" and not DEADLINE_IN_FINALLY.applies_to(mode)):
+            return CANCELLED_FINALLY.applies_to(mode)
+        return False
+
     def _defers(self, call: OpenCall) -> bool:
         """Returns whether the cancellation has to wait for this call."""
-        if call.defers_cancellation or CANCELLED_FINALLY.applies_to(self._context._mode):
+        if call.defers_cancellation or self._interrupts_finally:
             return call.defers_cancellation
         if call.thread is not None:
             is_clean_up = any(is_cleaning_up(frame) for frame, _ in stack(call.thread.frame))
@@ -95,7 +103,7 @@ class JobCancellation:
         else:
             awaiting = (each for each in call.branch.lineage() if each.call in (None, call))
             is_clean_up = any(map(_is_cleaning_up, awaiting))
-        if is_clean_up and not self._context.cancelled:
+        if is_clean_up and not (self._context.cancelled or self._journal.cancelled_by):
             warn_once(
                 f"Task {self._context.name} was cancelled during a clean-up block, which runs to "
                 "its end first. Scheduler(strict=True) would interrupt the block, so put its calls "
@@ -106,7 +114,7 @@ class JobCancellation:
 
     def _is_between_clean_up_calls(self) -> bool:
         """Returns whether a clean-up block does I/O or sleeps outside steps."""
-        if CANCELLED_FINALLY.applies_to(self._context._mode):
+        if self._interrupts_finally:
             return False
         branches = self._function.scope.branches
         return any(each.is_durable and each.is_busy and _is_cleaning_up(each) for each in branches)

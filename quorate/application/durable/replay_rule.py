@@ -14,7 +14,6 @@ import inspect
 from collections.abc import Iterator
 from types import CodeType
 from typing import TYPE_CHECKING
-from zlib import crc32
 
 from ...errors import BeginAgain, NonRetryable
 from ...wire.compatibility import SKIPPED_STEPS, UNDECLARED_CHANGES
@@ -77,12 +76,15 @@ class ReplayRule:
 
     @property
     def lacks_parameter(self) -> bool:
-        """Whether this is a task of a named application that has no `ctx` parameter. It is either
-        no durable function, or gets its context from `current()`."""
+        """Whether this is a task of a named application that neither has a `ctx` parameter nor
+        names `current`. It is either no durable function, or only its helpers get the context."""
         task = self._function.context._task
         if task is None or task.kind in ENGINE_KINDS:
             return False
-        return UNDECLARED_CHANGES.applies_to(task.app._mode) and task.signature().context is None
+        if not UNDECLARED_CHANGES.applies_to(task.app._mode) or task.signature().context:
+            return False
+        code = getattr(inspect.unwrap(task.function), "__code__", None)
+        return code is None or "current" not in _names_in(code)
 
     def is_added(self, call: OpenCall) -> bool:
         """A step that a retry repeats may start before saved work too."""
@@ -167,16 +169,16 @@ class ReplayRule:
         return ""
 
     def lost_parameter(self) -> str:
-        """Judges a task without a `ctx` parameter, whose saved work is that of another function.
-        Its body may not be made of steps, so it must not start."""
+        """Judges a task that `lacks_parameter`, although the function that has saved its work did
+        not. Its body may not be made of steps, so it must not start."""
         record = next(self.unreached(), None) if self.covers_all_releases else None
         if record is None:
             return ""
         return (
-            "The task has changed and has no `ctx` parameter, but an earlier attempt has saved "
-            f"{name_text(record.name)!r}, so its body could repeat effects. Give it the parameter "
-            "and keep its steps until such jobs have ended. Code without those steps needs "
-            "another task name."
+            "The task has no `ctx` parameter and does not call current(), but an earlier attempt "
+            f"has saved {name_text(record.name)!r}, so its body could repeat effects. Give it the "
+            "parameter and keep its steps until such jobs have ended. Code without those steps "
+            "needs another task name."
         )
 
     def early_end(self, error: BaseException | None) -> str:
@@ -261,21 +263,10 @@ class ReplayRule:
             self._function.decisions.add(ADDED, call.key)
 
     def record_no_parameter(self) -> None:
-        """Tells the steps of a function that uses `current()` from those of a replaced function."""
-        if self.lacks_parameter and self.outline not in self._journal.outlines:
-            self._journal.outlines.add(self.outline)
-            self._function.decisions.add(NO_PARAMETER, START).source = self.outline
-
-    @property
-    def outline(self) -> int | None:
-        """A checksum of the names that the task's function uses. It is None for an extension, whose
-        steps are not replayed."""
-        task = self._function.context._task
-        if task is None or not self._function.is_replayed:
-            return None
-        code = getattr(inspect.unwrap(task.function), "__code__", None)
-        used = () if code is None else {*code.co_freevars, *_names_in(code)}
-        return crc32(" ".join(sorted(used)).encode())
+        """Tells a function whose helpers get the context from a task that has lost its steps."""
+        if not self._journal.has_no_parameter and self.lacks_parameter:
+            self._journal.has_no_parameter = True
+            self._function.decisions.add(NO_PARAMETER, START)
 
     # -- repairs ---------------------------------------------------------------------------------
 
@@ -297,8 +288,9 @@ class ReplayRule:
 
 
 def _names_in(code: CodeType) -> Iterator[str]:
-    """Includes nested code, because Python 3.12 has merged comprehensions into their function."""
+    """Yields the names that the code and the functions inside it take from outside."""
     yield from code.co_names
+    yield from code.co_freevars
     for nested in filter(inspect.iscode, code.co_consts):
         yield from _names_in(nested)
 

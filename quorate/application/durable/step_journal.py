@@ -85,15 +85,18 @@ class StepJournal(Struct, eq=False, dict=True):
     repeated: dict[bytes, tuple[int, int]] = {}
     _last_skip: int = 0  # The number of the last SKIPPED decision.
     unread: dict[str, str] = {}
+    awaited: dict[str, list[str]] = {}
+    renewed: dict[bytes, int] = {}  # By the key of the step's undo.
     skipped: set[bytes] = set()  # See `SKIPPED`.
     added: set[bytes] = set()  # See `ADDED`.
-    outlines: set[int | None] = set()  # See `NO_PARAMETER`.
+    has_no_parameter: bool = False  # See `NO_PARAMETER`.
     refused: set[bytes] = set()  # See `REFUSED`.
     abandoned: dict[bytes, SavedInterruption] = {}  # The first decision for each wait.
     later_names: dict[bytes, bytes] = {}  # See `RENAMED`.
     times_undone: dict[bytes, int] = {}  # By the key of the undo.
     has_calls: bool = False  # A child job has ended.
     cancellation: int = 0  # The number of the record that says that the job is cancelled.
+    cancelled_by: str | None = None  # The error type, if a failure has caused that.
     last_step: int = 0  # The number of the last step that an earlier attempt has saved.
     _renamed: dict[bytes, bytes] = {}  # old names to new ones
     first_names: dict[bytes, bytes] = {}  # the reverse
@@ -167,6 +170,9 @@ class StepJournal(Struct, eq=False, dict=True):
                 self.in_handler = None
         if answer.restarts:
             self._drop_undone_steps()
+            for step in answer.renewed:
+                key = undo_key(self.key_of(step.name))
+                self.renewed[key] = max(step.key_round, self.renewed.get(key, 0))
         self.restarts, self.holds = answer.restarts, answer.holds
         self.room_pause_seconds = answer.room_pause_seconds
 
@@ -180,6 +186,7 @@ class StepJournal(Struct, eq=False, dict=True):
             if record and record.status == "completed" and record.number > self._last_skip:
                 self.note_completed(key)
         self.was_interrupted, self.unread = answer.was_interrupted, answer.unread
+        self.awaited = answer.awaited
         if answer.was_interrupted:
             ends, at = zip(self._numbers, self._end_times, strict=True), answer.interrupted_at
             unseen = (number for number, ended_at in ends if at is not None and ended_at > at)
@@ -281,7 +288,7 @@ class StepJournal(Struct, eq=False, dict=True):
         elif decision.kind == ADDED:
             self.added.add(names.read(decision.of))
         elif decision.kind == NO_PARAMETER:
-            self.outlines.add(decision.source)
+            self.has_no_parameter = True
         elif decision.kind == REFUSED:
             self.refused.add(self.key_of(decision.of))
         elif decision.kind != TOOK_OVER:
@@ -328,7 +335,7 @@ class StepJournal(Struct, eq=False, dict=True):
         self.seen = max(self.seen, item.number)
         self.ended_waits += _is_external(item)
         if item.kind == "cancellation":
-            self.cancellation = item.number
+            self.cancellation, self.cancelled_by = item.number, item.event
 
     def due_of(self, item: StepView) -> float:
         """Returns when a sleep, wait or retry delay ends, on the store's clock, or else
@@ -365,6 +372,7 @@ class StepJournal(Struct, eq=False, dict=True):
             self.decisions,
             self.abandoned,
             self.times_undone,
+            self.renewed,
             self.repeated,
         ]
         undos = decision_name(source, UNDO), decision_name(target, UNDO)
@@ -390,6 +398,11 @@ class StepJournal(Struct, eq=False, dict=True):
     def first_name(self, key: bytes) -> bytes:
         """Returns the key that this step had before `ctx.renamed`, or the key itself."""
         return self.first_names.get(key, key)
+
+
+def undo_key(key: bytes) -> bytes:
+    """Returns the key of a step's undo. For an undo, that is its own key."""
+    return key if key.endswith(UNDO_END) else decision_name(key, UNDO)
 
 
 def _is_between(record: StepView, after: int, until: int) -> bool:

@@ -190,6 +190,7 @@ class StepRunner:
     async def _wait_before_retry(self, step: OpenCall, until: float) -> None:
         if self._function.is_finishing:
             await self._function.refuse()
+        self._function.undos.postpone_if_timed_out(step.key, until - self._store.time())
         await self._function.waits.until(step, until)
 
     # -- what goes on after a step is cancelled --------------------------------------------------

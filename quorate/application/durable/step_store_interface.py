@@ -173,7 +173,7 @@ class StepRecords:
         self._count = len(saved)
         steps = [each for each in saved.values() if not is_decision(each, NO_PARAMETER)]
         if len(steps) < len(saved):
-            self._function.journal.outlines.add(None)
+            self._function.journal.has_no_parameter = True
         return structs.replace(answer, items=steps)
 
     async def save(self, name: str | list[str | int], value: Any, *, mask: bool = False) -> None:

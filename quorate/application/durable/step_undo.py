@@ -14,7 +14,12 @@ from ...errors import BeginAgain, NonRetryable, ReplayDiverged
 from ...wire.compatibility import STEPS_IN_HANDLERS
 from ...wire.durable import ERROR_OUTSIDE_STEPS, UNDO, UNDOING, decision_name
 from ...wire.durable_values import CLEANED_UP, HAS_UNDO, IN_HANDLER
-from ..attempts.exception_reports import exception_message, is_retry_later
+from ..attempts.exception_reports import (
+    AttemptTimedOut,
+    UndoPostponed,
+    exception_message,
+    is_retry_later,
+)
 from . import saved_errors
 from . import step_names as names
 from .step_result_encoding import decode_step_result
@@ -183,9 +188,13 @@ class Undos:
         the first undo that has failed, if any has."""
         function, failures = self._function, list[BaseException]()
         if function.journal.undoing is not None:
-            error = self.interrupted_failure()
+            saved = self.interrupted_failure()
+            # If the timeout was the job's deadline, the cluster has cancelled the function since.
+            if not (isinstance(saved, AttemptTimedOut) and function.context.is_cleaning_up):
+                error = saved
         elif error is not None and not function.context.is_cleaning_up:
-            await self._save_error(UNDOING, error)
+            timeout = AttemptTimedOut("the last attempt has timed out")
+            await self._save_error(UNDOING, timeout if self._has_timed_out else error)
         if error is not None:
             function.final_errors.append(error)
         self.is_running = True
@@ -200,13 +209,25 @@ class Undos:
                     await function.run(
                         (*parts, UNDO), _without_result(undo), None, self._options(options)
                     )
+            except UndoPostponed as postponed:
+                return postponed
             except Exception as failure:
                 failures.append(failure)
         return failures[0] if failures else error
 
+    @property
+    def _has_timed_out(self) -> bool:
+        return self._function.context.stop_reason == "timeout"
+
+    def postpone_if_timed_out(self, key: bytes, seconds: float) -> None:
+        """Leaves the next try of an undo to a later attempt, if this one cannot wait for it."""
+        if self.is_running and self._has_timed_out and seconds > 0:
+            raise UndoPostponed(seconds, f"{names.format_key(key)} has failed, and is tried again")
+
     def _options(self, step_options: Options) -> Options:
-        """An attempt that is past its timeout cannot wait long, so it uses the job's retries."""
-        if self._function.context.is_stopped:
+        """An attempt that its worker ends for good cannot wait long, so it uses the job's
+        retries."""
+        if self._function.context.is_stopped and not self._has_timed_out:
             return Options(is_undo=True)
         retries = step_options.undo_retries
         return Options(UNDO_RETRIES if retries is None else retries, is_undo=True)

@@ -309,7 +309,7 @@ async def test_a_check_stops_a_function_that_ends_at_once(named: Shop, end: str)
 @pytest.mark.parametrize("is_plain", [False, True])
 async def test_a_task_without_a_context_does_not_start(named: Shop, is_plain: bool) -> None:
     def plain() -> None:
-        named.done.append(current().name)
+        named.done.append("order")
 
     async def function() -> None:
         plain()
@@ -345,6 +345,36 @@ async def test_a_function_may_get_its_context_from_current(shop: Shop, from_step
     assert await shop.job.status() == "completed"
 
 
+@pytest.mark.parametrize("old", ["parameter", "current", "helper"])
+async def test_a_function_that_uses_current_may_change(named: Shop, old: str) -> None:
+    async def with_helper() -> None:
+        await named.step("charge")
+        await named.wait()
+
+    async def with_current() -> None:
+        await order_of(named, "charge", "go")(current())
+
+    async def new() -> None:
+        current().added("audit")
+        await with_helper()
+        await named.step("ship")
+
+    async def new_with_helper() -> None:
+        await with_helper()
+        await named.step("ship")
+
+    releases = {
+        "parameter": (order_of(named, "charge", "go"), new),
+        "current": (with_current, new),
+        "helper": (with_helper, new_with_helper),
+    }
+    await named.begin(releases[old][0])
+    assert (await named.check(releases[old][1])).verdict == "resumes"
+    await named.deploy(releases[old][1])
+    await named.send()
+    assert (named.done, await named.job.status()) == (["charge", "ship"], "completed")
+
+
 @pytest.mark.parametrize("way_out", ["rollback", "parameter"])
 async def test_a_plain_task_does_not_replace_a_function_that_uses_current(
     named: Shop, way_out: str
@@ -353,7 +383,7 @@ async def test_a_plain_task_does_not_replace_a_function_that_uses_current(
         await order_of(named, "charge", "go", "ship")(current())
 
     async def plain() -> None:
-        named.done.append(current().name)
+        named.done.append("order")
 
     await named.begin(function)
     assert (await named.check(plain)).verdict == "stops"
@@ -572,8 +602,6 @@ async def test_a_removed_topic_is_not_received(shop: Shop) -> None:
         await shop.send(topic, topic)
     await shop.deploy(listening(shop, "ship"))
     await shop.deploy(listening(shop, "ship", "old"))
-    if not shop.name:  # Only a named application's deploy causes a replay.
-        await shop.send("other", "other")
     assert shop.done == ["ship", "old"]
 
 
@@ -606,33 +634,69 @@ async def test_an_event_wait_becomes_a_receive(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("is_up", [True, False])
-async def test_a_wait_gets_an_added_event_first(named: Shop, is_up: bool) -> None:
+async def test_a_wait_gets_an_added_event_first(shop: Shop, is_up: bool) -> None:
     def release(*events: str) -> Any:
         async def function(ctx: Context) -> None:
             for turn in range(2):
                 event = await ctx.event(turn, *events, timeout="1d")
-                await named.step(event and event.name)
+                await shop.step(event and event.name)
 
         return function
 
-    await named.begin(release("paid"))
-    await (named.deploy(release("paid", "failed")) if is_up else named.stop())
+    await shop.begin(release("paid"))
+    await (shop.deploy(release("paid", "failed")) if is_up else shop.stop())
     for name in ("failed", "paid"):
-        await named.site.client.events.send(name)
-    await named.deploy(release("paid", "failed"))
-    assert named.done == ["failed", "paid"]
+        await shop.site.client.events.send(name)
+    await shop.deploy(release("paid", "failed"))
+    assert shop.done == ["failed", "paid"]
+
+
+async def test_a_wait_follows_a_replaced_event(shop: Shop) -> None:
+    def release(name: str) -> Any:
+        async def function(ctx: Context) -> None:
+            event = await ctx.event("go", name, timeout="1d")
+            await shop.step(event and event.name)
+
+        return function
+
+    await shop.begin(release("old"))
+    await shop.deploy(release("new"))
+    await shop.site.client.events.send("new")
+    await asyncio.sleep(1)
+    assert shop.done == ["new"]
+
+
+async def test_an_unchanged_wait_is_not_opened_again(shop: Shop) -> None:
+    async def function(ctx: Context) -> None:
+        await ctx.event("go", "paid", "failed", timeout="1d")
+        await shop.wait("end")
+
+    await shop.begin(function)
+    await shop.stop()
+    await shop.site.client.events.send("paid")
+    await shop.deploy(function)
+    assert [each.name for each in await shop.jobs.steps(shop.job.id)] == ["go", "end"]
+
+
+async def test_a_restart_of_the_same_release_causes_no_replay(shop: Shop) -> None:
+    function = listening(shop, "default")
+    await shop.begin(function)
+    await shop.stop()
+    await shop.site.start(shop.app(function), release="1")
+    await asyncio.sleep(2)
+    assert (await shop.job.job()).attempt == 1
 
 
 @pytest.mark.parametrize(("old", "new"), [("1d", 30), (15, 30)])
-async def test_a_changed_timeout_counts_from_the_start(named: Shop, old: Any, new: int) -> None:
-    await named.begin(listening(named, "default", timeout=old))
+async def test_a_changed_timeout_counts_from_the_start(shop: Shop, old: Any, new: int) -> None:
+    await shop.begin(listening(shop, "default", timeout=old))
     for _ in range(2):
         await asyncio.sleep(7)
-        await named.deploy(listening(named, "default", timeout=new))
+        await shop.deploy(listening(shop, "default", timeout=new))
     await asyncio.sleep(7)
-    assert named.done == []
+    assert shop.done == []
     await asyncio.sleep(5)
-    assert named.done == [None]
+    assert shop.done == [None]
 
 
 async def test_a_timeout_from_the_clock_keeps_its_deadline(named: Shop) -> None:

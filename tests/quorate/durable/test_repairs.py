@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -11,7 +12,7 @@ from typing import Any
 import pytest
 from shop_releases import Shop, open_shop
 
-from quorate import BeginAgain, Context, NonRetryable, Scheduler, StepRefused, Worker
+from quorate import BeginAgain, Context, NonRetryable, Scheduler, StepRefused, SyncContext, Worker
 from quorate.clients.large_payloads import LargePayloads
 from quorate.errors import OutcomeUnknown, Unavailable
 from quorate.testing import local_node, simulated
@@ -46,6 +47,88 @@ async def test_a_step_keeps_its_key_unless_it_is_undone_or_repeated(shop: Shop) 
     await shop.retry(from_step="charge")
     assert shop.done == ["reserve", "charge", "release"] * 4
     assert [len({*shop.keys[name]}) for name in ("reserve", "release", "charge")] == [4, 4, 2]
+
+
+async def test_a_retry_from_a_step_renews_only_the_keys_that_it_lists(shop: Shop) -> None:
+    async def charge() -> None:
+        await shop.effect("charge")
+        await asyncio.sleep(99)
+
+    async def function(ctx: Context) -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(ctx.run("charge", charge))
+            await shop.step("render")
+            await ctx.run("mail", divmod, 1, 0)
+
+    await shop.begin(function)
+    for _ in range(2):
+        listed = await shop.jobs.steps(shop.job.id, from_step="render")
+        assert [each.name for each in listed] == ["render", "mail"]
+        await shop.retry(from_step="render")
+    assert shop.done.count("charge") == 3
+    assert [len({*shop.keys[name]}) for name in ("charge", "render")] == [1, 3]
+
+
+@pytest.mark.parametrize("name", ["shop", None])
+@pytest.mark.parametrize(
+    ("kind", "how", "counts"),
+    [
+        ("plain", {}, [1, 1]),
+        ("plain", {"from_step": "pay"}, [3, 3]),
+        ("nested", {}, [1, 1]),
+        ("undo", {}, [3, 1]),
+        ("handler", {}, [3, 1]),
+        ("sibling", {}, [1, 1]),
+        ("sibling with undo", {}, [3, 1]),
+        ("begins again", {}, [3, 3]),
+    ],
+)
+async def test_a_repeated_call_keeps_the_keys_of_steps_that_were_not_undone(
+    name: str | None, kind: str, how: Any, counts: list[int]
+) -> None:
+    app, keys = Scheduler(name=name), {"reserve": list[str](), "charge": list[str]()}
+
+    @app.task(max_retries=0)
+    async def pay(ctx: Context, is_first: bool = True) -> None:
+        async def note(step: str) -> None:
+            keys[step].append(ctx.step_key)
+            if step == "charge":
+                await asyncio.sleep(99 if "sibling" in kind else 0)
+                raise TimeoutError
+
+        if kind == "begins again" and is_first:
+            raise BeginAgain({"is_first": False})
+        options: Any = {"undo": lambda _: asyncio.sleep(0)} if "undo" in kind else {}
+        await ctx.with_options(**options).run("reserve", note, "reserve")
+        try:
+            await ctx.run("charge", note, "charge")
+        except TimeoutError:
+            if kind == "handler":
+                await ctx.run("release", asyncio.sleep, 0)
+            raise
+
+    @app.task(max_retries=0)
+    async def checkout(ctx: Context) -> None:
+        await ctx.call("pay", pay)
+
+    @app.task(max_retries=0)
+    async def mail() -> None:
+        await asyncio.sleep(1)
+        raise ConnectionError
+
+    @app.task(max_retries=0)
+    async def order(ctx: Context) -> None:
+        paying = ctx.call("pay", checkout if kind == "nested" else pay)
+        await asyncio.gather(paying, *([ctx.call("mail", mail)] if "sibling" in kind else []))
+
+    async with simulated(app, nodes=1, workers=1) as world:
+        job = await order.submit()
+        for _ in range(2):
+            await world.run("10s")
+            await app.client.jobs.retry(job.id, **how)
+        await world.run("10s")
+    assert [len(each) for each in keys.values()] == [3, 3]
+    assert [len({*each}) for each in keys.values()] == counts
 
 
 async def test_a_dead_letter_is_checked_up_to_its_failure(shop: Shop) -> None:
@@ -156,6 +239,42 @@ async def test_an_undo_keeps_trying_for_a_day() -> None:
         assert await job.status() == "failed" and len(tries) == 36
 
 
+@pytest.mark.parametrize("limit", ["timeout", "total_timeout"])
+@pytest.mark.parametrize("hangs_in_step", [True, False])
+@pytest.mark.parametrize("name", ["shop", None])
+async def test_an_undo_keeps_trying_after_the_last_timeout(
+    name: str | None, hangs_in_step: bool, limit: str
+) -> None:
+    app, done = Scheduler(name=name), list[str]()
+
+    async def refund(_: None) -> None:
+        done.append("refund")
+        if len(done) < 9:
+            raise ConnectionError
+
+    async def release(_: None) -> None:
+        done.append("release")
+
+    options: Any = {limit: 5}
+
+    @app.task(max_retries=0, **options)
+    async def order(ctx: Context) -> None:
+        await ctx.with_options(undo=release).run("reserve", asyncio.sleep, 0)
+        await ctx.with_options(undo=refund).run("charge", asyncio.sleep, 0)
+        await (ctx.run("ship", asyncio.sleep, 999) if hangs_in_step else asyncio.sleep(999))
+
+    async with simulated(app, nodes=1, workers=1) as world:
+        job = await order.submit()
+        await world.run("10m")
+        view = await job.job()
+    assert done == [*["refund"] * 9, "release"]
+    assert (view.status, view.error_type) == (
+        "failed",
+        "timeout" if limit == "timeout" else "deadline",
+    )
+    assert view.attempt < 15
+
+
 async def test_undos_are_exempt_from_the_limit(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.application.durable.step_runner.STEPS_MAX", 10)
     monkeypatch.setattr("cluster.machine.durable.step_and_wait_reducers.STEPS_MAX", 10)
@@ -221,6 +340,37 @@ async def test_an_expired_function_cleans_up(shop: Shop) -> None:
     )
 
 
+@pytest.mark.parametrize("is_plain", [False, True])
+@pytest.mark.parametrize(
+    ("limit", "error"), [("queue_timeout", "expired"), ("total_timeout", "deadline")]
+)
+async def test_a_limit_does_not_interrupt_a_finally_block(
+    shop: Shop, limit: str, error: str, is_plain: bool
+) -> None:
+    async def function(ctx: Context) -> None:
+        try:
+            await shop.wait()
+        finally:
+            await shop.step("release")
+            await shop.step("mail")
+        await shop.step("ship")
+
+    def plain(ctx: SyncContext) -> None:
+        try:
+            ctx.receive("go", timeout="1d")
+        finally:
+            ctx.run("release", shop.effect, "release")
+            ctx.run("mail", shop.effect, "mail")
+        ctx.run("ship", shop.effect, "ship")
+
+    await shop.begin(plain if is_plain else function, **{limit: 8})
+    await shop.stop()
+    await shop.send()
+    await asyncio.sleep(10)
+    await shop.deploy(plain if is_plain else function)
+    assert (shop.done, (await shop.job.job()).error_type) == (["release", "mail"], error)
+
+
 async def test_a_function_whose_workers_keep_dying_runs_its_undos(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -259,6 +409,20 @@ async def test_a_timeout_after_a_saved_step_uses_no_retry(shop: Shop, retries: i
     view = await shop.job.job()
     assert (view.status, view.error_type, view.failures) == ("failed", "timeout", retries + 1)
     assert shop.done == ["charge", "ship", "clean up", "refund"]
+
+
+@pytest.mark.parametrize("retries", [0, 1])
+async def test_a_saved_decision_is_no_progress(shop: Shop, retries: int) -> None:
+    async def function(ctx: Context) -> None:
+        for _ in range(100):
+            with suppress(TimeoutError):
+                await asyncio.wait_for(ctx.run("poll", asyncio.sleep, 99), 0.8)
+
+    shop.options = {"max_retries": retries, "timeout": 2}
+    await shop.begin(function)
+    await asyncio.sleep(10)
+    view = await shop.job.job()
+    assert (view.status, view.error_type, view.attempt) == ("failed", "timeout", retries + 1)
 
 
 async def test_progress_does_not_outlast_the_total_timeout(shop: Shop) -> None:

@@ -14,7 +14,7 @@ from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import NONE_REFUSED, Result, Settled
 from cluster.machine.commands import FailByOutage, FailJobs, JobFailure, PostponeJobs, ReleaseJobs
-from cluster.machine.durable.step_journal import COMPLETED
+from cluster.machine.durable.step_journal import COMPLETED, ENDING_MARK
 from cluster.machine.effects import Effects, Finished, note_returning
 from cluster.machine.feature_level_support import LEVEL_5, LEVEL_7, LEVEL_10
 from cluster.machine.jobs import lifecycle
@@ -170,7 +170,7 @@ def _has_saved_step(state: State, job: Job) -> bool:
     own = takewhile(
         lambda each: each.attempt == job.attempt, reversed(table.by_job[job.id].records)
     )
-    return any(each.kind == COMPLETED for each in own)
+    return any(each.kind == COMPLETED and each.event_number != ENDING_MARK for each in own)
 
 
 def clean_up_before(state: State, job: Job, error_type: str, message: str) -> bool:
