@@ -54,7 +54,9 @@ class JobCancellation:
         must be raised now."""
         function, recorded = self._function, self._journal.cancelled_at
         calls, has_time = function.open, function.sequencer.has_time
-        if recorded is None:
+        if recorded is None and self._journal.undoing and not calls:
+            is_early = bool(function.rule.skipped_undo())  # No code leads to the saved undos.
+        elif recorded is None:
             is_early = function.expected.has_calls_ahead and not self._journal.has_outside_error
         elif (key := self._journal.key_of(recorded.of)) == START:
             return () if not calls and has_time(self, recorded.seconds) else None

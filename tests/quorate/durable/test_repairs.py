@@ -268,10 +268,8 @@ async def test_an_undo_keeps_trying_after_the_last_timeout(
         await world.run("10m")
         view = await job.job()
     assert done == [*["refund"] * 9, "release"]
-    assert (view.status, view.error_type) == (
-        "failed",
-        "timeout" if limit == "timeout" else "deadline",
-    )
+    error = "timeout" if limit == "timeout" else "deadline"
+    assert (view.status, view.error_type) == ("failed", error)
     assert view.attempt < 15
 
 
