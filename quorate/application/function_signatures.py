@@ -109,38 +109,36 @@ class Signature(msgspec.Struct, frozen=True):
     ) -> tuple[Any, dict[str, Any]]:
         """Splits the arguments of `submit` into the payload and the job options. Raises TypeError
         if they do not fit the function."""
-        if len(args) == 1 and not self.is_named and not (given and given.keys() & self.names):
-            return args[0], dict(given)  # most submissions
+        keywords, options = [*filter(given.__contains__, self.names)], dict(given)
+        if len(args) == 1 and not self.is_named and not keywords:
+            return args[0], options  # most submissions
         if "payload" in given and "payload" not in self.names:
             return self._split_explicit_payload(args, given, owner)
-        options = dict(given)
-        named = {name: options.pop(name) for name in given if name in self.names}
-        if not args and not named:
+        if not args and not keywords:
             return UNSET, options
-        if self._is_whole_payload(args, named, owner):
-            return args[0], dict(given)
+        if len(args) == 1 and self._is_whole_payload(args[0], keywords, owner):
+            return args[0], options
         if len(args) > self.positional:
             raise TypeError(
                 f"{owner} takes {self.positional} arguments by position, but {len(args)} were given"
             )
-        for name, value in zip(self.names, args, strict=False):
-            if name in named:
-                if name not in OPTIONS:
+        arguments = dict(zip(self.names, args, strict=False))
+        for name in keywords:
+            if name not in OPTIONS:
+                if name in arguments:
                     raise TypeError(f"{owner} got two values for {name}")
-                options[name] = named[name]  # The argument came by position, so this is the option.
-            named[name] = value
-        for name in named:
-            if name in OPTIONS and name not in self.names[: len(args)]:
+                arguments[name] = options.pop(name)
+            elif name not in arguments:  # If the argument came by position, this is the option.
                 how = f"in payload={{{name!r}: ...}}" if self.is_named else "by position"
                 raise TypeError(
                     f"{owner}: {name} is both an argument and an option of the job: give "
                     f"the argument {how}, and the option as with_options({name}=...)"
                 )
         if not self.is_named:
-            return named[self.names[0]], options
+            return arguments[self.names[0]], options
         if self.is_ambiguous_alone and self.might_be_all(args):
             _warn_of_ambiguous_mapping(owner, self.names[0])
-        return {name: named[name] for name in self.names if name in named}, options
+        return arguments, options
 
     def _split_explicit_payload(
         self, args: Sequence[Any], kwargs: Mapping[str, Any], owner: str
@@ -154,9 +152,8 @@ class Signature(msgspec.Struct, frozen=True):
             )
         return kwargs["payload"], options
 
-    def _is_whole_payload(self, args: Sequence[Any], named: Mapping[str, Any], owner: str) -> bool:
-        is_alone = self.needs_names and len(args) == 1 and named.keys() <= OPTIONS
-        is_payload = is_alone and _is_object(args[0])
+    def _is_whole_payload(self, value: Any, keywords: Sequence[str], owner: str) -> bool:
+        is_payload = self.needs_names and OPTIONS.issuperset(keywords) and _is_object(value)
         if is_payload and self.does_with_one:
             _warn_of_positional_payload(owner, self.names[0])
         return is_payload
