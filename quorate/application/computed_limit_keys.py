@@ -15,11 +15,10 @@ Values = Mapping[str, Any]
 def is_computed(options: Values) -> bool:
     """Returns whether any key or cost is a function. Raises TypeError if either option is not a
     mapping."""
-    if "keys" not in options and "costs" not in options:
-        return False  # most tasks
-    return any(
-        callable(value) for name in COMPUTED for value in require_mapping(options, name).values()
-    )
+    for name in COMPUTED:
+        if name in options and any(map(callable, require_mapping(options, name).values())):
+            return True
+    return False
 
 
 def require_mapping(options: Values, name: str) -> Values:
