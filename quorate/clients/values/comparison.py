@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import gc
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from datetime import datetime
 from enum import Enum
 from types import NoneType
@@ -61,25 +61,25 @@ def is_plain(value: Any) -> bool:
     items = value.values() if kind is dict else value
     if SCALARS.issuperset(map(type, items)):
         return True
-    return _is_plain_in_bulk([value]) or all(map(is_plain, items))
+    return _are_plain_in_bulk(items) or all(map(is_plain, items))
 
 
-def _is_plain_in_bulk(containers: list[Any]) -> bool:
+def _are_plain_in_bulk(items: Collection[Any]) -> bool:
     """Checks a whole level of nesting at a time, with loops that run in C. False means unknown.
 
     `gc.get_referents` returns the items of lists and the values of dicts. It adds the keys of a
     dict unless all are exactly `str`, so the count reveals other keys.
     """
     for _ in range(_BULK_LEVELS_MAX):
-        items = gc.get_referents(*containers)
-        if len(items) != sum(map(len, containers)):
-            return False
-        if SCALARS.issuperset(map(type, items)):
-            return True
         kinds = {*map(type, items)}
+        if kinds <= SCALARS:
+            return True
         if not kinds <= _JSON_TYPES:
             return False
         containers = items if kinds <= _CONTAINERS else [x for x in items if type(x) in _CONTAINERS]
+        items = gc.get_referents(*containers)
+        if len(items) != sum(map(len, containers)):
+            return False
     return False
 
 
