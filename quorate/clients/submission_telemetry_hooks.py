@@ -30,6 +30,7 @@ class SubmissionWatcher:
 
 # Invariant: every entry is a `Watcher`. The list is changed in place, never rebound.
 WATCHERS: list[Any] = []
+_UNWATCHED = nullcontext()
 
 
 def current_traceparent() -> str:
@@ -44,7 +45,7 @@ def current_traceparent() -> str:
 def submission_telemetry(requests: Sequence[JobRequest]) -> AbstractContextManager[Any]:
     """Returns a context manager that enters every watcher's `submitting` hook."""
     if not WATCHERS:
-        return nullcontext()
+        return _UNWATCHED
     return enter_all_watchers(lambda watcher: watcher.submitting(requests))
 
 
