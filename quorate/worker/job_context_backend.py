@@ -10,6 +10,7 @@ import threading
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextvars import Context as Variables
+from functools import partial
 from typing import Any
 
 from ..application.attempts.exception_reports import exception_message
@@ -98,7 +99,7 @@ class JobPort:
 
     def report_log(self, context: Context, text: str) -> None:
         """Queues a live log line; from any thread."""
-        self._on_loop(lambda: self._reports.log(context.key, text))
+        self._on_loop(partial(self._reports.log, context.key, text))
 
     def send_chunk(self, context: Context, step: bytes, text: bytes | None) -> Awaitable[None]:
         """Queues a stream chunk. If the buffer is full, a thread blocks here, and a caller on the

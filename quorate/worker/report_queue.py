@@ -90,7 +90,7 @@ class ReportQueue:
         self._progress: dict[AttemptKey, Progress] = {}
         self._log: list[Item] = []  # job_id, attempt, text, and True if it is the whole log
         self._log_chars = 0
-        self._report_timer: asyncio.TimerHandle | None = None
+        self._has_report_timer = False
         self.checkpoints = CheckpointOutbox(self.wake)
         self.takes_checkpoints = False  # whether the node supports checkpoints
         self.stream_chunks = ChunkOutbox(self.wake)
@@ -229,9 +229,15 @@ class ReportQueue:
             self._arm_reports()
 
     def _arm_reports(self) -> None:
-        if self._report_timer is None:
-            loop = asyncio.get_running_loop()
-            self._report_timer = loop.call_later(REPORT_INTERVAL_SECONDS, self.wake.set)
+        """Wakes the link within the report interval. An earlier round does not cancel the timer,
+        because a busy worker would then create one for each round."""
+        if not self._has_report_timer:
+            self._has_report_timer = True
+            asyncio.get_running_loop().call_later(REPORT_INTERVAL_SECONDS, self._on_report_timer)
+
+    def _on_report_timer(self) -> None:
+        self._has_report_timer = False
+        self.wake.set()
 
     # -- emptying: the stream ------------------------------------------------------------------
 
@@ -255,8 +261,9 @@ class ReportQueue:
         if not self._overruns_reported:
             self._overruns_reported = True
             frames.append(encode(("over", list(self.overrunning))))
-        if self._report_timer is not None:
+        if self._progress or self._log:
             frames += self._report_frames()
+        self._log_chars = 0
         return frames
 
     def _add_results(self, frames: list[bytes]) -> None:
@@ -320,10 +327,6 @@ class ReportQueue:
                 end += 1
             frames.append(encode(("log", self._log[:end])))
             self._log = self._log[end:]
-        self._log_chars = 0
-        assert self._report_timer is not None
-        self._report_timer.cancel()
-        self._report_timer = None
         return frames
 
     def ack(self, seq: int) -> None:
@@ -395,9 +398,6 @@ class ReportQueue:
             else:
                 lines[job_id, attempt] = {"text": text, **({"is_all": True} if is_all else {})}
         self._log, self._log_chars = [], 0
-        if self._report_timer is not None:
-            self._report_timer.cancel()
-            self._report_timer = None
         return results, progress, lines
 
     def release_acknowledged(self, key: AttemptKey) -> None:

@@ -15,7 +15,7 @@ from quorate import Context, QuorateError, RetryLater, Scheduler, WorkerRefused
 from quorate.executors.http import HttpFailed
 from quorate.wire.frames import from_node
 from quorate.worker import frame_decoding
-from quorate.worker.report_queue import FRAME_BYTES_MAX, ReportQueue
+from quorate.worker.report_queue import FRAME_BYTES_MAX, REPORT_INTERVAL_SECONDS, ReportQueue
 
 
 @pytest.fixture
@@ -121,6 +121,18 @@ async def test_log_lines_that_a_result_carries_are_not_also_sent_live() -> None:
     outbox.add_success((1, 1), None, "finished")
     sent = b"".join(outbox.take_frames())
     assert (sent.count(b"finished"), sent.count(b"running")) == (1, 1)
+
+
+@pytest.mark.parametrize("pause_seconds", [0, REPORT_INTERVAL_SECONDS * 2])
+async def test_a_log_line_after_an_earlier_round_wakes_the_link(pause_seconds: float) -> None:
+    outbox = ReportQueue()
+    outbox.log((1, 1), "first")
+    outbox.take_frames()
+    await asyncio.sleep(pause_seconds)
+    assert outbox.take_frames() == []
+    outbox.log((1, 1), "second")
+    await asyncio.wait_for(outbox.wake.wait(), REPORT_INTERVAL_SECONDS * 2)
+    assert [unpack(frame) for frame in outbox.take_frames()] == [["log", [[1, 1, "second"]]]]
 
 
 async def test_a_flood_of_live_log_is_cut() -> None:
