@@ -131,6 +131,7 @@ class Runner(AttemptTasks):
 
     def start(self, jobs: Sequence[Assignment]) -> None:
         """Starts these jobs. A duplicate is ignored, and its credit is returned."""
+        has_references = _have_references([job.payload for job in jobs])
         for job in jobs:
             key = job.job_id, job.attempt
             self._queue_attempts(
@@ -138,6 +139,7 @@ class Runner(AttemptTasks):
                 (key,),
                 (job.payload,),
                 (job.failures,),
+                has_references,
                 job.checkpoint,
                 job.has_steps,
                 job.logical,
@@ -147,7 +149,8 @@ class Runner(AttemptTasks):
     def start_homogeneous(self, jobs: HomogeneousJobs) -> None:
         """Starts a homogeneous batch: jobs with the same task and options."""
         keys = zip(jobs.job_ids, jobs.attempts, strict=True)
-        self._queue_attempts(jobs, keys, jobs.payloads, jobs.failures or repeat(0))
+        failures = jobs.failures or repeat(0)
+        self._queue_attempts(jobs, keys, jobs.payloads, failures, _have_references(jobs.payloads))
         self._start_task_and_timer()
 
     def _queue_attempts(
@@ -156,6 +159,7 @@ class Runner(AttemptTasks):
         keys: Iterable[AttemptKey],
         payloads: Sequence[bytes],
         failures: Iterable[int],
+        has_references: bool,
         checkpoint: bytes = b"",
         has_steps: bool = False,
         logical: LogicalTime | None = None,
@@ -172,9 +176,9 @@ class Runner(AttemptTasks):
         if executor.fallback_timeout_ms and timeout_ms >= NO_TIMEOUT_SECONDS * 1000:
             timeout_ms = executor.fallback_timeout_ms
         stop_at = self._loop.time() + timeout_ms / 1000 if timeout_ms else 0.0
-        self._next_stop_at = min(self._next_stop_at, stop_at or math.inf)
+        if 0 < stop_at < self._next_stop_at:
+            self._next_stop_at = stop_at
         self.extend_deadline(stop_at or math.inf)
-        has_references = any_contains(filter(None, payloads), *MARKS)
         definition = JobDefinition(
             options.name,
             options.queue,
@@ -409,6 +413,11 @@ class Runner(AttemptTasks):
             if text := run.created_context.log_text():
                 texts[key] = text
         self._reports.resend_logs(texts)
+
+
+def _have_references(payloads: Iterable[bytes]) -> bool:
+    """Returns whether any payload may refer to a secret, a large output or a trace."""
+    return any_contains(filter(None, payloads), *MARKS)
 
 
 def _stop_processes(run: RunningAttempt) -> None:
