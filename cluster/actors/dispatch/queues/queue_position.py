@@ -15,6 +15,7 @@ from cluster.machine.tables import Job
 SCANNED_MAX = 2_000  # Entries examined per level. The rest is extrapolated.
 SCANNED_TOTAL_MAX = 6_000  # Entries examined in all levels together.
 HALF_LIFE_MS = 60_000
+DECAY_STEP_MS = 50  # A shorter time would change a rate by less than a thousandth.
 TOTAL_WEIGHT_MS = HALF_LIFE_MS / 0.693  # The total weight of all past time under exponential decay.
 START_RATES_MAX = 10_000  # Bounds the table, because users choose queue and task names.
 WAIT_THRESHOLD_MS = 100  # A job that starts sooner than this did not have to wait.
@@ -88,7 +89,7 @@ class StartRate:
     def add(self, started: int, at_ms: int, due_ms: int) -> None:
         """Record that `started` jobs started at `at_ms`. The first of them was due at `due_ms`."""
         has_waited = at_ms - due_ms >= WAIT_THRESHOLD_MS
-        if at_ms > self._at_ms:
+        if at_ms > self._at_ms + (0 if has_waited else DECAY_STEP_MS):
             if has_waited or self._waited_ms:
                 self._waited_ms = self._waited(at_ms, due_ms if has_waited else at_ms)
             decay = self._decay_factor(at_ms)
