@@ -88,7 +88,7 @@ class ValidatedOptionsCache:
         """Validates a request for one job. The job's idempotency key and unique key are not yet in
         their stored form. Returns None or raises if the request is invalid, has several jobs, or
         has a job with links to other jobs or requirements of workers."""
-        if head.length > self._body_bytes_max or EXPLICIT_SECRET in body:
+        if head.length > self._body_bytes_max or body.find(EXPLICIT_SECRET) >= 0:
             return None
         try:
             request = _decode_batch(body)[0] if head.path == BATCH_PATH else _decode_job(body)
