@@ -146,11 +146,18 @@ class RaftState:
 
     # -- subscriptions ---------------------------------------------------------------------------
 
-    def on_effects(self, listener: EffectsListener, *kinds: str, in_parts: bool = False) -> None:
+    def on_effects(
+        self,
+        listener: EffectsListener,
+        *kinds: str,
+        in_parts: bool = False,
+        leader_only: bool = False,
+    ) -> None:
         """Call `listener(effects, index)` after every batch that has effects of the given kinds (of
-        any kind if none is given), on every node and also during replay. With `in_parts`, large
-        effects are delivered a few thousand jobs at a time."""
-        self._listeners.add(listener, kinds, in_parts=in_parts)
+        any kind if none is given). Unless `leader_only` is set, that happens on every node and also
+        during replay. With `in_parts`, large effects are delivered a few thousand jobs at a
+        time."""
+        self._listeners.add(listener, kinds, in_parts=in_parts, leader_only=leader_only)
 
     def on_entry(self, listener: EntryListener) -> None:
         """Call `listener(index, digest, entry)` after every applied batch, also during replay."""
@@ -233,7 +240,8 @@ class RaftState:
             return None
         self.spiller.after_entry(self.state, len(entry))
         self._applied_index = index
-        for delivery in self._listeners.deliveries(effects, at_once=self._entry_boundary.is_set()):
+        at_once, is_leader = self._entry_boundary.is_set(), self.is_leader
+        for delivery in self._listeners.deliveries(effects, at_once=at_once, is_leader=is_leader):
             if delivery is None:
                 yield
             else:
@@ -248,7 +256,8 @@ class RaftState:
         """Call listeners that have registered with `on_effects`. For example, `HistoryRecorder`
         stores finished jobs, and `ResultWaiters` wakes the requests that wait for them."""
         is_strict = Strictness.raise_bugs
-        for listener, kinds, _ in subscriptions:
+        for subscription in subscriptions:
+            listener, kinds = subscription.listener, subscription.kinds
             reported: Any = SubscribedEffects(effects, kinds) if is_strict and kinds else effects
             try:
                 listener(reported, index)

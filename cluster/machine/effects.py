@@ -195,10 +195,11 @@ JOBS_PER_DELIVERY = 5_000  # jobs per call, for a listener that accepts chunks
 EffectsListener = Callable[[Effects, int], None]
 
 
-class Subscription(NamedTuple):
+class Subscription(Struct, frozen=True):
     listener: EffectsListener
     kinds: frozenset[str]
     in_parts: bool
+    leader_only: bool
 
 
 Subscriptions = list[Subscription]
@@ -209,23 +210,28 @@ class EffectSubscribers:
 
     def __init__(self) -> None:
         self._listeners: Subscriptions = []
-        # Caches the listeners for each combination of effect kinds. Few combinations occur.
-        self._by_kinds: dict[tuple[bool, ...], Subscriptions] = {}
+        # Caches the listeners for each role and combination of effect kinds. Few of those occur.
+        self._by_kinds: dict[tuple[bool, tuple[bool, ...]], Subscriptions] = {}
 
     def add(
-        self, listener: EffectsListener, kinds: Collection[str], *, in_parts: bool = False
+        self,
+        listener: EffectsListener,
+        kinds: Collection[str],
+        *,
+        in_parts: bool = False,
+        leader_only: bool = False,
     ) -> None:
         assert set(kinds) <= set(EFFECT_KINDS), f"no such effects: {kinds}"
-        self._listeners.append(Subscription(listener, frozenset(kinds), in_parts))
+        self._listeners.append(Subscription(listener, frozenset(kinds), in_parts, leader_only))
         self._by_kinds.clear()
 
     def deliveries(
-        self, effects: Effects, *, at_once: bool
+        self, effects: Effects, *, at_once: bool, is_leader: bool = True
     ) -> Iterator[tuple[Subscriptions, Effects] | None]:
         """Yield pairs of listeners and the effects to deliver to them. None means that the caller
         should yield to the event loop. With `at_once`, small effects are delivered in a single
         pair."""
-        subscriptions, is_large = self._subscriptions_for(effects), _is_large(effects)
+        subscriptions, is_large = self._subscriptions_for(effects, is_leader), _is_large(effects)
         if at_once and not is_large:
             yield subscriptions, effects
             return
@@ -234,17 +240,18 @@ class EffectSubscribers:
                 yield None
                 yield [subscription], part
 
-    def _subscriptions_for(self, effects: Effects) -> Subscriptions:
+    def _subscriptions_for(self, effects: Effects, is_leader: bool) -> Subscriptions:
         present_kinds = tuple(map(bool, _columns(effects)))
-        subscriptions = self._by_kinds.get(present_kinds)
-        return self._find(present_kinds) if subscriptions is None else subscriptions
+        subscriptions = self._by_kinds.get((is_leader, present_kinds))
+        return self._find(is_leader, present_kinds) if subscriptions is None else subscriptions
 
-    def _find(self, present_kinds: tuple[bool, ...]) -> Subscriptions:
+    def _find(self, is_leader: bool, present_kinds: tuple[bool, ...]) -> Subscriptions:
         if len(self._by_kinds) >= CACHED_COMBINATIONS_MAX:
             self._by_kinds.clear()
         kinds = set(compress(EFFECT_KINDS, present_kinds))
-        found = [e for e in self._listeners if not e.kinds or not e.kinds.isdisjoint(kinds)]
-        self._by_kinds[present_kinds] = found
+        of_role = [each for each in self._listeners if is_leader or not each.leader_only]
+        found = [each for each in of_role if not each.kinds or not each.kinds.isdisjoint(kinds)]
+        self._by_kinds[is_leader, present_kinds] = found
         return found
 
 

@@ -142,6 +142,17 @@ def test_thousands_of_finished_jobs_reach_listeners_in_parts_with_yields() -> No
     assert [job for _, part in others for job in part.jobs_withdrawn] == effects.jobs_withdrawn
 
 
+def test_a_listener_for_leaders_is_skipped_while_the_node_follows() -> None:
+    listeners = EffectSubscribers()
+    listeners.add(print, (), leader_only=True)
+    listeners.add(repr, ())
+    _, effects = apply(State(), c.Batch(1, 1_000, []))
+    for is_leader, expected in (False, [repr]), (True, [print, repr]), (False, [repr]):
+        deliveries = listeners.deliveries(effects, at_once=True, is_leader=is_leader)
+        ((subscriptions, _),) = filter(None, deliveries)
+        assert [each.listener for each in subscriptions] == expected
+
+
 def test_firing_thousands_of_timers_within_one_second_yields() -> None:
     """The timers have different due times, but start out in the same slot of the timer wheel."""
     state, count = State(), 2 * CASCADED_PER_YIELD

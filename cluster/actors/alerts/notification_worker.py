@@ -143,7 +143,7 @@ class Notifier(Actor):
         self._polls = polls
         self._sender = sender
         self._dashboard_url = dashboard_url
-        raft.on_effects(self._on_effects, "jobs_ready", "controls_changed")
+        raft.on_effects(self._on_effects, "jobs_ready", "controls_changed", leader_only=True)
 
     async def on_start(self) -> None:
         for worker_id, row in list(self._raft.state.tables.workers.items()):

@@ -85,7 +85,7 @@ class Dispatcher(Actor):
         raft.on_effects(
             self._on_effects, "jobs_ready", "workers_changed", "controls_changed",
             "limits_changed", "places_freed", "jobs_finished", "jobs_retrying",
-            "workers_left",
+            "workers_left", leader_only=True,
         )  # fmt: skip
         registry.on_capacity(self.wake)
 

@@ -56,7 +56,7 @@ class DeadLetterPruner(Actor):
         self._failed_seen = 0
         self._unlogged: Counter[str] = Counter()
         self._log_timer: asyncio.TimerHandle | None = None
-        raft.on_effects(self._on_effects, "jobs_finished")
+        raft.on_effects(self._on_effects, "jobs_finished", leader_only=True)
 
     async def on_start(self) -> None:
         self._next_oldest.clear()
@@ -240,7 +240,7 @@ class DeadStepPruner(Actor):
         self._proposer = proposer
         self._step_capacity = step_capacity
         self._checked_ms = 0
-        raft.on_effects(self._on_effects, "jobs_assigned")
+        raft.on_effects(self._on_effects, "jobs_assigned", leader_only=True)
 
     def _on_effects(self, effects: Effects, index: int) -> None:
         state = self._raft.state

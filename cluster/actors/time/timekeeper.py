@@ -39,7 +39,7 @@ class Timekeeper(Actor):
         self._proposer = proposer
         self._clock = clock
         self._planned_ms = 0
-        raft.on_effects(self._on_effects)
+        raft.on_effects(self._on_effects, leader_only=True)
 
     async def on_start(self) -> None:
         self._schedule_wakeup()
