@@ -11,7 +11,8 @@ import pytest
 
 from cluster.machine import snapshot
 from cluster.machine.invariants import check_invariants
-from quorate import Client, Context, Scheduler, sensors
+from cluster.machine.schedules import ledger
+from quorate import Client, Context, QuorateError, Scheduler, sensors
 from quorate.cli import main
 from quorate.testing import local_node, simulated
 
@@ -303,6 +304,144 @@ async def test_a_sensor_does_not_take_a_trimmed_date_that_was_skipped_for_a_succ
         await world.run("1h")
         assert sorted(shop.log[2:]) == ["report 04 00", "report 06 00"]
         assert await shop.dates("report", "running") == [DAY_2]
+
+
+@pytest.mark.parametrize("name", ["shop", None])
+@pytest.mark.parametrize("days", [1, 3, 7], ids=["kept", "trimmed", "merged"])
+async def test_a_skip_releases_the_dates_that_wait_in_order(
+    name: str | None, days: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ledger, "UNSETTLED_MAX", 3)
+    shop = Shop(name)
+    shop.add("balances", "0 0 * * *", depends_on_past=True, keep_runs=2)
+    shop.broken = {"balances 04 00", "balances 05 00"}
+    async with shop.running() as world:
+        await world.run(timedelta(days, hours=2))
+        shop.log.clear()
+        await shop.schedules.skip("balances", DAY_1, DAY_1)
+        await world.run("1d")
+        assert shop.log == ["balances_extract 05 00"]
+        await shop.schedules.skip("balances", DAY_2, DAY_2)
+        await world.run("1h")
+        assert shop.log[2::2] == [f"balances {6 + day:02} 00" for day in range(days)]
+        assert await shop.dates("balances", "late") == []
+
+
+@pytest.mark.parametrize("keep_runs", [1, 3, 9])
+@pytest.mark.parametrize("verb", ["rerun_stale", "backfill", "rerun"])
+async def test_a_repair_in_order_stops_at_a_date_that_fails(verb: str, keep_runs: int) -> None:
+    shop = Shop()
+    shop.add("balances", "0 0 * * *", depends_on_past=True, keep_runs=keep_runs)
+    runs = []
+    async with shop.running() as world:
+        await world.run("2h")
+        for _ in range(4):
+            await world.run("1d")
+            runs.append((await shop.schedules.dates("balances")).items[0].workflow_id)
+        await shop.schedules.backfill("balances", DAY_1, DAY_1)
+        await world.run("5m")
+        shop.broken, shop.log = {"balances 05 00"}, []
+        if verb == "rerun":
+            for workflow_id in runs:
+                await shop.app.client.workflows.rerun(workflow_id, "extract")
+        else:
+            await getattr(shop.schedules, verb)("balances", DAY_2, DAY_2 + timedelta(3))
+        await world.run("1h")
+        assert shop.log == ["balances_extract 05 00"]
+        shop.broken = set()
+        await shop.app.client.dlq.replay()
+        await world.run("1h")
+        assert shop.log[1::2] == [f"balances 0{day} 00" for day in (5, 6, 7, 8)]
+        assert await shop.dates("balances", "late") == []
+
+
+@pytest.mark.parametrize("keep_runs", [1, 9])
+async def test_a_retry_is_refused_while_the_previous_date_has_failed(keep_runs: int) -> None:
+    shop = Shop()
+    shop.add("balances", "0 0 * * *", depends_on_past=True, keep_runs=keep_runs)
+    async with shop.running() as world:
+        await world.run("2d2h")
+        for day in (DAY_2, DAY_1):
+            shop.broken.add(f"balances {day:%d} 00")
+            await shop.schedules.backfill("balances", day, day)
+            await world.run("5m")
+        (second,) = (await shop.schedules.dates("balances", DAY_2, DAY_2)).items
+        with pytest.raises(QuorateError, match="depends_on_past"):
+            await shop.app.client.workflows.retry(second.workflow_id)
+
+
+@pytest.mark.parametrize("keep_runs", [1, 9])
+@pytest.mark.parametrize("start", ["orders", "sales"])
+async def test_a_repair_includes_the_users_of_queued_dates(start: str, keep_runs: int) -> None:
+    shop = Shop()
+    shop.add("orders", "0 0 * * *", keep_runs=keep_runs)
+    shop.add("sales", "0 0 * * *", shop.after("orders"), keep_runs=keep_runs)
+    shop.add("report", "0 0 * * *", shop.after("sales"), keep_runs=keep_runs)
+    days = [str(day) for day in (DAY_1, DAY_2, DAY_3)]
+    async with shop.running() as world:
+        await world.run("3d3h")
+        shop.slow = {"orders 04 00"}
+        await shop.schedules.backfill("orders", DAY_1, DAY_3, max_parallel=1)
+        await world.run("1m")
+        one = await shop.schedules.rerun_stale(start, DAY_2, DAY_2, dry_run=True)
+        assert [each.dates for each in one.schedules] == [[str(DAY_2)]] * 2
+        assert not (await shop.schedules.rerun_stale("orders", downstream=False)).schedules
+        shop.log.clear()
+        repair = await shop.schedules.rerun_stale(start)
+        assert [each.dates for each in repair.schedules] == [days, days]
+        await world.run("5h")
+        assert len([name for name in shop.log if "_" not in name]) == 9
+        assert not await shop.dates("sales", "late") + await shop.dates("report", "late")
+
+
+@pytest.mark.parametrize("repair", ["none", "when_stale", "before_stale"])
+async def test_a_backfill_does_not_skip_a_stale_date_as_succeeded(repair: str) -> None:
+    shop = Shop()
+    shop.add("orders", "0 0 * * *")
+    shop.add("report", "0 0 * * *", shop.after("orders"))
+    shop.broken = {"report 04 00", "report 05 00"}
+    async with shop.running() as world:
+        await world.run("2d3h")
+        (second,) = (await shop.schedules.dates("report", DAY_2, DAY_2)).items
+        shop.broken, shop.slow = set(), {"report 04 00"}
+        await shop.schedules.backfill("report", DAY_1, DAY_2, max_parallel=1, skip_succeeded=True)
+        await shop.app.client.workflows.retry(second.workflow_id)
+        await world.run("5m")
+        shop.log.clear()
+        if repair == "before_stale":  # The input waits until the report's backfill has ended.
+            shop.slow = {"orders_extract 06 00", "orders 06 00"}
+        last = DAY_3 if repair == "before_stale" else DAY_2
+        await shop.schedules.backfill("orders", DAY_2, last, max_parallel=1, order="newest_first")
+        await world.run("1m")
+        if repair != "none":
+            await shop.schedules.rerun_stale("orders")
+        await world.run("6h")
+        assert shop.log.count("report 05 00") == 1
+        assert await shop.dates("report", "late") == []
+
+
+@pytest.mark.parametrize(
+    "options", [{"max_parallel": 1}, {"overlap": "skip", "per_minute": 1}], ids=["running", "rate"]
+)
+async def test_a_repair_does_not_rely_on_a_backfill_that_may_drop_the_date(
+    options: dict[str, Any],
+) -> None:
+    shop = Shop()
+    shop.add("orders", "0 0 * * *")
+    shop.add("report", "0 0 * * *", shop.after("orders"))
+    async with shop.running() as world:
+        await world.run("27h")
+        shop.slow = {"report 04 00"}
+        if "max_parallel" in options:
+            shop.slow |= {"report_extract 05 00", "report 05 00"}
+            await shop.schedules.backfill("report", DAY_2, DAY_2)
+        await shop.schedules.backfill("report", DAY_1, DAY_2, **options)
+        await world.run("10s")
+        await shop.schedules.backfill("orders", DAY_2, DAY_2)
+        await world.run("10s")
+        await shop.schedules.rerun_stale("orders")
+        await world.run("10h")
+        assert await shop.dates("report", "late") == []
 
 
 def add_producer_and_consumer(

@@ -25,7 +25,7 @@ from cluster.api.schedules.runs_by_date import (
     date_of_run,
     period_of,
 )
-from cluster.api.schedules.stale_date_search import StaleDateSearch, queued_times
+from cluster.api.schedules.stale_date_search import StaleDateSearch
 from cluster.machine import views
 from cluster.machine.base.feature_levels import LEVEL_14
 from cluster.machine.command_results import Rejected
@@ -37,7 +37,9 @@ from cluster.machine.schedules.commands import (
 )
 from cluster.machine.schedules.ledger import INPUTS_MAX, TRIGGERED, Interval, Ledger, by_time
 from cluster.machine.schedules.ledger_updates import ledger_of
+from cluster.machine.schedules.overlap import assured_times
 from cluster.machine.schedules.start_and_stop_backfills import OPEN_MAX
+from cluster.machine.schedules.views import unstarted_runs
 from cluster.machine.state import State
 from quorate.wire import schedules as wire
 
@@ -103,7 +105,7 @@ async def skip_dates(call: ApiRequest[wire.SkipDatesRequest, Query]) -> wire.Ski
     listed = await reader.oldest_first(period, now_ms + 1)
     if len(listed) > BACKFILL_NOMINALS_MAX:
         raise validation_error("/to", "the range has too many intervals: split it")
-    queued = queued_times(state, view.id)
+    queued = {each.nominal_ms for each in unstarted_runs(state, view.id)}
     chosen = {
         whole.nominal_ms: whole
         for whole in (_as_recorded(reader.ledger, period, each) for each in listed)
@@ -159,8 +161,8 @@ async def rerun_stale(call: ApiRequest[wire.RerunStaleRequest, Query]) -> wire.S
     found = await TimeSlicer(services.clock).run(search.run(ledger, period))
     commands, schedules = list[StartDatedBackfill](), []
     for schedule_id, stale in found.items():
-        queued = queued_times(state, schedule_id)
-        if chosen := [each for each in stale if each.nominal_ms not in queued]:
+        coming = assured_times(state, schedule_id)
+        if chosen := [each for each in stale if each.nominal_ms not in coming]:
             commands.append(
                 _backfill(state, _schedule(state, schedule_id), chosen, request.max_parallel)
             )

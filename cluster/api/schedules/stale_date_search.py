@@ -22,15 +22,29 @@ from cluster.machine.schedules.ledger import (
     without,
 )
 from cluster.machine.schedules.lineage import Date, users_of
-from cluster.machine.schedules.views import unstarted_runs
+from cluster.machine.schedules.overlap import assured_times
 from cluster.machine.state import State
 
 WARNINGS_MAX = 20
 
 
-def queued_times(state: State, schedule_id: str) -> set[int]:
-    """Returns the nominal times for which a new run waits to start."""
-    return {each.nominal_ms for each in unstarted_runs(state, schedule_id)}
+def _queued_spans(state: State, schedule_id: str) -> list[Date]:
+    """Returns the intervals that wait in a schedule's backfills. Adjacent ones are joined."""
+    row, ledger = (
+        state.tables.schedules.get(schedule_id),
+        state.tables.ledgers.by_id.get(schedule_id),
+    )
+    if row is None or row.waiting is None or ledger is None:
+        return []
+    spans = list[Interval]()
+    for backfill in row.waiting.backfills.values():
+        starts = backfill.runs.starts if backfill.runs is not None else {}
+        for nominal_ms in sorted((*backfill.waiting, *backfill.buffer)):
+            start_ms = starts.get(nominal_ms, 0)
+            if spans and spans[-1].nominal_ms == start_ms:
+                start_ms = spans.pop().begin_ms
+            spans.append(Interval(nominal_ms, start_ms, row.plan.timezone))
+    return [(ledger, each) for each in spans]
 
 
 class _Visited:
@@ -52,6 +66,17 @@ class _Visited:
             return []
         self._dates.add(key)
         return [(ledger, interval)]
+
+    def reached(self, ledger: Ledger, interval: Interval) -> list[Date]:
+        """Returns what has been added of a date or a range."""
+        if not interval.is_trimmed_range:
+            is_added = (ledger.schedule_id, interval.nominal_ms) in self._dates
+            return [(ledger, interval)] if is_added else []
+        return [
+            (ledger, interval.part(each.begin_ms, each.nominal_ms))
+            for each in self._ranges[ledger.schedule_id]
+            if interval.overlaps(each.begin_ms, each.nominal_ms)
+        ]
 
 
 class StaleDateSearch:
@@ -101,8 +126,10 @@ class StaleDateSearch:
         return IntervalPlanner(self._state, row, counting_backwards(row.plan))
 
     def _stale_dates(self, ledger: Ledger, period: RunPeriod) -> Yielding[list[Date]]:
-        """Returns the stale dates in a period, or downstream of it."""
+        """Returns the stale dates in a period, or downstream of it. A date also counts if one of
+        its inputs waits in a backfill, because the start of that run makes it stale."""
         pending, visited, stale = deque[Date](), _Visited(), list[Date]()
+        sources = set[str]()
         if (planner := self._planner(ledger)) is not None:
             parts = yield from planner.trimmed_parts(period.from_ms, period.until_ms)
             pending += ((ledger, part) for part in parts)
@@ -114,9 +141,16 @@ class StaleDateSearch:
             for date in visited.add(*pending.popleft()):
                 if date[1].is_stale:
                     stale.append(date)
+                sources.update(_sources_of(*date))
                 if self._downstream:
                     pending += users_of(self._state, date)
             yield
+        for schedule_id in sorted(sources):
+            for span in _queued_spans(self._state, schedule_id):
+                for reader, user in users_of(self._state, span):
+                    if user.may_have_data or user.was_passed_over:
+                        stale += visited.reached(reader, user)
+                yield
         return stale
 
     def _widened(self, ledger: Ledger, interval: Interval) -> Yielding[Interval]:
@@ -189,7 +223,7 @@ class StaleDateSearch:
         recorded = upstream.overlapping(used.from_ms, used.until_ms)
         parts = upstream.trimmed_parts(used.from_ms, used.until_ms)
         is_known, needed = False, list[Date]()
-        coming = queued_times(self._state, used.schedule_id)
+        coming = assured_times(self._state, used.schedule_id)
         for each in (*parts, *(e for e in recorded if not e.is_trimmed_range)):
             whole = yield from self._widened(upstream, each)
             for sender in (yield from self._dates_of(upstream, whole)):
@@ -199,6 +233,12 @@ class StaleDateSearch:
                 if not (is_kept or is_coming or sender.state == RUNNING):
                     needed.append((upstream, whole))
         return needed if is_known else None
+
+
+def _sources_of(ledger: Ledger, interval: Interval) -> list[str]:
+    """Returns the ids of the schedules that a date may have used, including its own."""
+    inputs = ledger.assumed_inputs(interval) if interval.is_range else interval.facts.inputs
+    return [ledger.schedule_id, *(each.schedule_id for each in inputs)]
 
 
 def _expiry_text(ledger: Ledger, interval: Interval, used: Input) -> str:

@@ -33,6 +33,7 @@ def skip_intervals(state: State, command: SkipIntervals, effects: Effects) -> Re
             interval.note(is_skipped=True)
     for gap in command.bounds:
         _skip_trimmed(ledger, min(gap.bounds, default=0), max(gap.bounds, default=0))
+    ledger.recount_failures()
     state.schedules_freed[row.id] = None  # With `depends_on_past`, the next date may start.
     return DONE
 

@@ -11,6 +11,7 @@ from array import array
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from cluster.machine.base.feature_levels import LEVEL_14
 from cluster.machine.schedules.ledger import Interval
 from cluster.machine.state import State
 from cluster.machine.tables import Backfill, ScheduleRow
@@ -69,8 +70,20 @@ def _line(state: State, row: ScheduleRow) -> Iterator[tuple[Turn, Interval | Non
     ]
     ledger = state.tables.ledgers.by_id[row.id]
     for turn in sorted((*reruns, *_occurrences(row)), key=lambda each: each.nominal_ms):
-        interval = ledger.find(turn.nominal_ms) or Interval(turn.nominal_ms, 0, row.plan.timezone)
+        if (interval := ledger.find(turn.nominal_ms)) is None:
+            is_trimmed = state.level >= LEVEL_14 and turn.nominal_ms <= ledger.forgotten_ms
+            start_ms = _start_ms(row, turn) if is_trimmed else 0
+            interval = Interval(turn.nominal_ms, start_ms, row.plan.timezone)
         yield turn, ledger.unfinished_before(interval)
+
+
+def _start_ms(row: ScheduleRow, turn: Turn) -> int:
+    """Return the start of a waiting run's interval, or 0 if it is unknown."""
+    if turn.rerun is not None and turn.rerun.logical is not None:
+        return turn.rerun.logical.start_ms
+    runs = turn.backfill.runs if turn.backfill is not None else None
+    starts = row.starts if runs is None else runs.starts
+    return starts.get(turn.nominal_ms, 0) if starts else 0
 
 
 def _occurrences(row: ScheduleRow) -> Iterator[Turn]:

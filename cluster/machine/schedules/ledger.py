@@ -365,7 +365,13 @@ class Ledger(Struct, array_like=True, gc=False):
         """Return the previous interval unless it has succeeded or was skipped. A hole counts as
         missing."""
         at = self.position(interval.nominal_ms)
-        if not at:
+        if not at or self.intervals[at - 1].nominal_ms < interval.start_ms:
+            start_ms = interval.start_ms
+            for each in (*self.unsettled, *self.settled):
+                if each.overlaps(start_ms - 1, start_ms):
+                    is_finished = each.state == COMPLETED or each in self.settled
+                    return None if is_finished else each.part(0, start_ms)
+        if not at:  # Only the summary knows the intervals that were trimmed below level 14.
             failure = self.last_failure
             return failure if failure and failure.nominal_ms < interval.nominal_ms else None
         previous = self.intervals[at - 1]
@@ -386,7 +392,7 @@ class Ledger(Struct, array_like=True, gc=False):
     def forget(self, interval: Interval) -> None:
         """Add an interval that the ledger does not keep to the summary."""
         nominal_ms, failure = interval.nominal_ms, self.last_failure
-        if nominal_ms <= self.success_ms:
+        if nominal_ms <= self.success_ms or interval.was_passed_over:
             return
         if interval.state == COMPLETED:
             if not self.keep or interval.kind != TRIGGERED:
@@ -398,6 +404,17 @@ class Ledger(Struct, array_like=True, gc=False):
             # With `depends_on_past`, the oldest one matters, because it holds back all others.
             if failure is None or (nominal_ms <= failure.nominal_ms) == self.depends_on_past:
                 self.last_failure = interval
+
+    def recount_failures(self) -> None:
+        """Remove the skipped intervals from the summary, unless only the summary knows its
+        failure."""
+        if (failure := self.last_failure) is None:
+            return
+        trimmed = (*self.settled, *self.unsettled)
+        if any(each.overlaps(failure.begin_ms, failure.nominal_ms) for each in trimmed):
+            self.failures, self.last_failure = 0, None
+            for each in self.unsettled:
+                self.forget(replace(each))
 
     def take_trimmed(self, cut: Interval) -> list[Interval]:
         """Remove the time of an interval from the trimmed ones, and return what was there."""
@@ -463,7 +480,9 @@ class Ledger(Struct, array_like=True, gc=False):
             self.unsettled = tuple(sorted((*self.unsettled, new), key=by_time))
         idle = [each for each in self.unsettled if each.state != RUNNING]
         if new.is_skippable and len(idle) > UNSETTLED_MAX:  # A repair must not merge its own dates.
-            oldest = idle[: len(idle) - UNSETTLED_MAX + 1]
+            # The date that holds back the others stays apart, so that it can be skipped alone.
+            first = 1 if self.depends_on_past and not idle[0].is_range else 0
+            oldest = idle[first : first + len(idle) - UNSETTLED_MAX + 1]
             merged = _merged(oldest)
             merged.note(
                 merged=sum(each.facts.merged or 1 for each in oldest),

@@ -275,7 +275,7 @@ def _refusal(state: State, schedule_id: str, run_id: int, nominal_ms: int) -> Re
     ledger = ledger_of(state, row)
     if ledger.is_superseded(run_id, nominal_ms):
         return Rejected.SUPERSEDED
-    interval = ledger.find(nominal_ms) if ledger.depends_on_past else None
+    interval = ledger.find_date(nominal_ms) if ledger.depends_on_past else None
     if interval is not None and ledger.unfinished_before(interval) is not None:
         return Rejected.PAST_UNFINISHED
     return None

@@ -28,7 +28,7 @@ from cluster.machine.jobs.ending.cancel_while_running import release_schedule_ru
 from cluster.machine.jobs.ending.failed_attempts import cancellation_reason
 from cluster.machine.schedules.depends_on_past import next_turn
 from cluster.machine.schedules.launching import MAX_EXECUTIONS, UNCHANGED, drop_planned, launch
-from cluster.machine.schedules.ledger_updates import stored_ledger
+from cluster.machine.schedules.ledger_updates import ledger_of, stored_ledger
 from cluster.machine.schedules.lineage import awaits_running_dates
 from cluster.machine.schedules.recent_history import record_event
 from cluster.machine.schedules.run_outcome_tracking import (
@@ -432,17 +432,45 @@ def next_backfill_position(
 
 def _skip_reason(state: State, offer: Offer, active: Container[int]) -> str:
     """Return why a backfill skips this occurrence, or an empty string. The leader leaves out the
-    occurrences that have succeeded, but more may succeed while the backfill waits."""
+    occurrences that have succeeded, but more may succeed while the backfill waits. A success
+    that has become stale since does not count."""
     runs = offer.backfill.runs if offer.backfill is not None else None
     if offer.nominal_ms in active:
         return "already_running"
     if runs is not None and runs.skip_succeeded:
         ledger, at_ms = stored_ledger(state, offer.row), offer.nominal_ms
+        if ledger and (date := ledger.find(at_ms)) and date.is_stale:
+            return ""
         latest = ledger.find(at_ms) if ledger else state.tables.run_index.find(offer.row.id, at_ms)
         start_ms = runs.starts.get(offer.nominal_ms)  # An earlier plan may have had another.
         if latest and latest.state == lifecycle.COMPLETED and latest.start_ms == start_ms:
             return "already_succeeded"
     return ""
+
+
+def assured_times(state: State, schedule_id: str) -> set[int]:
+    """Return the nominal times that wait for a new run, except where a backfill may skip them."""
+    row = state.tables.schedules.get(schedule_id)
+    if row is None or row.waiting is None:
+        return set()
+    ledger, times = ledger_of(state, row), {*row.waiting.late, *row.waiting.buffer}
+    dates = (*ledger.unsettled, *ledger.intervals)
+    running = {each.nominal_ms for each in dates if each.state == lifecycle.RUNNING}
+    succeeding = {
+        each.nominal_ms
+        for each in dates
+        if each.state in (lifecycle.RUNNING, lifecycle.COMPLETED) and not each.is_stale
+    }
+    for backfill in row.waiting.backfills.values():
+        queued = {*backfill.waiting, *backfill.buffer}
+        if backfill.runs is not None and backfill.runs.skip_succeeded:
+            queued -= succeeding
+        if not (ledger.depends_on_past or awaits_running_dates(state, backfill)):
+            queued -= running
+        is_offered = backfill.per_minute and not (backfill.max_parallel or ledger.depends_on_past)
+        if not is_offered or backfill.overlap in ("buffer_all", "allow_all"):
+            times |= queued
+    return times
 
 
 # -- backfills with a rate -----------------------------------------------------------------------
