@@ -8,6 +8,7 @@ from __future__ import annotations
 import random
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack
+from datetime import UTC, datetime, timedelta
 from typing import Annotated
 
 from msgspec import UNSET, DecodeError, Meta, Raw, json
@@ -419,7 +420,7 @@ def _steps_answer(
         logical_time=None if logical is None else logical.request(),
         interrupted_at=None if interruption is None else time_field(interruption.ended_ms),
         key_round=repair.key_round,
-        key_seed=row.key_seed or None,
+        key_seed=row.key_seed or _inherited_seed(repair),
         unchecked=repair.unchecked,
         is_accepted=repair.is_accepted,
         repeated=[
@@ -436,6 +437,15 @@ def _steps_answer(
             if is_last and not query.news
         },
     )
+
+
+def _inherited_seed(repair: Repair) -> str | None:
+    """Returns the text from which workers have derived the keys of the first job of this call."""
+    if repair.first_job is None:
+        return None
+    job_id, created_ms = repair.first_job
+    created_at = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=created_ms)
+    return f"{job_id} {created_at.isoformat()}"
 
 
 def _oldest_unread(services: Services, job_id: int) -> dict[str, str]:

@@ -10,7 +10,6 @@ name. The unfinished calls of the called job follow after a slash.
 
 from __future__ import annotations
 
-from datetime import UTC, datetime, timedelta
 from hashlib import blake2b
 from itertools import pairwise
 
@@ -34,8 +33,6 @@ from cluster.machine.durable.step_journal import (
 from cluster.machine.durable.steps_kept_on_retry import is_completed_undo, renewed_with
 from cluster.machine.state import State
 from cluster.machine.tables import Job
-
-EPOCH = datetime.fromtimestamp(0, UTC)
 
 
 def _path_of(wait: Wait) -> str:
@@ -72,17 +69,21 @@ def keep_keys(caller: Function, wait: Wait, job: Job, row: Function, error_type:
     if row.restarts and repair.key_round != 0:  # They belong to another payload.
         forget_keys(caller, wait)
         return
-    created_at = EPOCH + timedelta(milliseconds=job.created_ms)
-    seed = row.key_seed or f"{job.id} {created_at.isoformat()}"  # As `Function.step_key` has it.
     if _has_run_clean_up(row, job, error_type):
         undone = [each for each in row.records if each.kind == COMPLETED]
     else:
         undone = [*filter(is_completed_undo, row.records)]
     path = _path_of(wait)
     own = CallKeys(
-        job.id, wait.name, caller.restarts, seed, row.restarts, renewed_with(row, undone)
+        job.id,
+        wait.name,
+        caller.restarts,
+        first_job=repair.first_job or (job.id, job.created_ms),
+        seed=row.key_seed,
+        restarts=row.restarts,
+        renewed=renewed_with(row, undone),
     )
-    nested = {f"{path}/{key}": each for key, each in repair.call_keys.items() if each.seed}
+    nested = {f"{path}/{key}": each for key, each in repair.call_keys.items() if each.first_job}
     _put(caller, wait, {path: own, **nested})
 
 
@@ -115,10 +116,10 @@ def inherit_keys(state: State, row: Function) -> None:
             continue
         path, held = _path_of(called.wait), caller.repair.call_keys
         keys = held.get(path)
-        if keys is None or not keys.seed or keys.caller_restarts == caller.restarts:
+        if keys is None or not keys.first_job or keys.caller_restarts == caller.restarts:
             continue
         prefix = f"{path}/"
         nested = {key.removeprefix(prefix): held[key] for key in held if key.startswith(prefix)}
         row.key_seed, row.restarts = keys.seed, keys.restarts + 1
-        row.repair = Repair(0, renewed=keys.renewed, call_keys=nested)
+        row.repair = Repair(0, renewed=keys.renewed, call_keys=nested, first_job=keys.first_job)
         expect_keys(caller, called.wait, row.job_id)

@@ -141,13 +141,14 @@ class CallKeys(Struct, array_like=True, frozen=True, gc=False):
     """The idempotency keys of the last job of a call, for the job that a retry puts in its place.
 
     `name` is the call's name, and `caller_restarts` was the caller's count when the job was given
-    up. `seed` is empty while that job may still undo steps. The other fields are as in the job's
-    `Function` and `Repair`.
+    up. `first_job` is None while that job may still undo steps. It and the later fields are as in
+    the job's `Function` and `Repair`.
     """
 
     job_id: int
     name: bytes
     caller_restarts: int
+    first_job: tuple[int, int] | None = None
     seed: str = ""
     restarts: int = 0
     renewed: tuple[Renewed, ...] = ()
@@ -165,6 +166,7 @@ class Repair(Struct, array_like=True, frozen=True, gc=False):
       checksum of their name.
     * `renewed`: the steps that have a newer key than `key_round` says.
     * `call_keys`: by the path of a call that has not completed; see `inherited_keys.py`.
+    * `first_job`: the id and creation time of the job whose keys this function has inherited.
     """
 
     key_round: int | None = None
@@ -175,6 +177,7 @@ class Repair(Struct, array_like=True, frozen=True, gc=False):
     cancelled_calls: dict[int, int] = {}
     renewed: tuple[Renewed, ...] = ()
     call_keys: dict[str, CallKeys] = {}
+    first_job: tuple[int, int] | None = None
 
     @property
     def keys_size(self) -> int:

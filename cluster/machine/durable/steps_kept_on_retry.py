@@ -180,6 +180,7 @@ def _keys_after_retry(row: Function, keep_count: int | None) -> Repair:
     }
     keys = Repair(
         row.restarts if old.key_round is None else old.key_round,
+        first_job=old.first_job,
         renewed=renewed_with(row, steps),
         call_keys={
             path: each
