@@ -265,6 +265,34 @@ async def test_a_returning_worker_drops_an_attempt_whose_job_has_moved_on(
     assert (len(starts), cluster.job(handle.id)["attempt"]) == (2, 2)
 
 
+@pytest.mark.parametrize("delay", [1, 30], ids=["due again", "in its backoff"])
+@pytest.mark.parametrize("kind", ["plain", "locked", "edited"])
+@simulation()
+async def test_a_job_that_has_lost_a_worker_outlasts_the_silence_of_the_next(
+    cluster: ObservedCluster, delay: int, kind: str
+) -> None:
+    cluster.app = Scheduler(cluster.urls, name="shop")
+    retry = {"strategy": "fixed", "base_seconds": delay, "jitter": False}
+    work, starts = define_work(cluster, max_retries=5, retry=retry)
+    worker = await cluster.start_worker()
+    handle = await work.submit("old", 150, locks=["db"] if kind == "locked" else [])
+    await cluster.until(lambda: starts)
+    cluster.kill_worker(worker)
+    worker = await cluster.start_worker()
+    await cluster.until(lambda: len(starts) == 2)
+    await asyncio.sleep(100)  # Otherwise the two losses count as one outage.
+    with cut_off(cluster, worker):
+        await asyncio.sleep(20)
+        if kind == "edited":
+            await cluster.app.client.jobs.change(handle.id, payload={"name": "new", "seconds": 1})
+    await asyncio.sleep(20)
+    check_invariants(cluster.leader.raft.state)
+    await handle.result(timeout=100)
+    assert starts[2:] == (["new"] if kind == "edited" else [])
+    assert cluster.job(handle.id)["failures"] == len(starts) - 1
+    await cluster.app.close()
+
+
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 @pytest.mark.parametrize("step_seconds", [5, 13, 40])
 @simulation()

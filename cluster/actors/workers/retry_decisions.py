@@ -118,10 +118,14 @@ class FailurePolicy:
         jobs = tables.jobs.rows_of(sorted(loss.held))
         # Celery's transport marks a started task without `acks_late` with a checkpoint.
         marked = tables.checkpoints.states if CELERY_LABEL in worker.spec.labels else ()
-        if not any(job.id in marked or _has_no_retry(job) for job in jobs):
+        # During a backoff, a job is in no wait queue, so nothing shows that its locks stay free.
+        locking = (job for job in jobs if tables.lock_queues.get(job.id) is not None)
+        kept = {job.id for job in locking if was_lost_before(job)}
+        kept.update(job.id for job in jobs if job.id in marked)
+        if not kept and not any(map(_has_no_retry, jobs)):
             return None
         failures = self._lost_attempts(loss, jobs, lists_all=True)
-        others = [each for each in failures if each.retry_at_ms and each.job_id not in marked]
+        others = [each for each in failures if each.retry_at_ms and each.job_id not in kept]
         if len(others) == len(failures):
             return None
         return [

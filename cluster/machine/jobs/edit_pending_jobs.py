@@ -95,9 +95,9 @@ def set_due_time(state: State, job: Job, run_at_ms: int) -> None:
 
 
 def forget_last_worker(state: State, job: Job) -> None:
-    """Keep a returning worker from continuing its attempt of an edited job that waits for locks.
-    Other edited jobs show the edit in their due time."""
-    if state.level >= LEVEL_14 and state.tables.lock_queues.get(job.id) is not None:
+    """Keep a returning worker from continuing its lost attempt of an edited job."""
+    attempts = job.extra.attempts if job.extra is not None else None
+    if state.level >= LEVEL_14 and attempts and attempts[-1].outcome == "lost":
         job.worker_id = 0
 
 
@@ -185,6 +185,7 @@ def hold_jobs(state: State, command: HoldJobs, effects: Effects) -> Yielding[Res
                 else mutable_job
             )
             set_due_time(state, mutable_job, command.until_ms)
+            forget_last_worker(state, mutable_job)
         codes.append(0 if mutable_job is not None else int(Rejected.NOT_READY))
     return PerJobCodes(codes)
 

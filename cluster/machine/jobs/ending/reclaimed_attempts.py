@@ -18,6 +18,7 @@ from cluster.machine.jobs.ending.failed_attempts import (
     ATTEMPTS_PER_YIELD,
     cancellation_reason,
     made_progress,
+    make_due_now,
 )
 from cluster.machine.jobs.lock_queues import Turn
 from cluster.machine.jobs.storage.attempt_start import start_attempts
@@ -60,17 +61,21 @@ def reclaimable_job(state: State, former_id: int, job_id: int, attempt: int) -> 
     was_restored = job_id < state.first_id_after_restore and attempt <= state.attempts_from
     if was_restored or cancellation_reason(state, job) is not None:
         return None
+    if job.worker_id != former_id:  # It was edited, held or replayed. See `forget_last_worker`.
+        return None
+    turn = state.tables.lock_queues.get(job_id)
+    is_blocked = job.run_at_ms == lifecycle.BLOCKED_DUE_MS
+    if turn is None:  # A job that has lost a worker before has a backoff.
+        return (
+            job if job.state in (lifecycle.READY, lifecycle.RETRYING) and not is_blocked else None
+        )
     if _is_ready_since(job, lost.ended_ms):
         return job
-    turn = state.tables.lock_queues.get(job_id)
-    if turn is None or not turn.place or job.run_at_ms != lifecycle.BLOCKED_DUE_MS:
-        return None
-    was_edited = job.worker_id != former_id  # See `forget_last_worker`.
-    return None if was_edited or not _stayed_free(state, turn, lost.ended_ms) else job
+    return job if turn.place and is_blocked and _stayed_free(state, turn, lost.ended_ms) else None
 
 
 def _is_ready_since(job: Job, since_ms: int) -> bool:
-    """An edit, a replay or a wait for a lock gives a job a later due time."""
+    """A wait for a lock gives a job a later due time."""
     return job.state == lifecycle.READY and job.run_at_ms <= since_ms
 
 
@@ -95,8 +100,10 @@ def _reclaim(state: State, job: Job, worker: WorkerRow, effects: Effects) -> boo
     turn = state.tables.lock_queues.get(job.id)
     if turn is not None and not lock_handover.locks_are_free(state, turn):
         return False
-    if job.state != lifecycle.READY:
+    if job.run_at_ms == lifecycle.BLOCKED_DUE_MS:
         lock_handover.wake(state, job, effects)  # If the start is refused, it is parked again.
+    elif job.state != lifecycle.READY:
+        make_due_now(state, job, effects)
     job.attempt -= 1
     if start_attempts(state, [job.id], [worker.id], effects):
         job.attempt += 1
