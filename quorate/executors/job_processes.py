@@ -7,6 +7,7 @@ with a session of its own is not the job's, as for a command.
 In an application without a name, a process may be a helper that later jobs use. So a stopped job
 ends only the processes that it is waiting for. In any application, the same goes for a daemon of
 `multiprocessing`. The workers of a pool are the job's only if the pool is (see `job_pools`).
+In any other pool, a failed attempt waits for its calls.
 """
 
 from __future__ import annotations
@@ -18,7 +19,6 @@ import sys
 import threading
 from asyncio.subprocess import Process
 from collections.abc import Iterator
-from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from contextvars import Context as Variables
 from contextvars import copy_context
@@ -52,8 +52,12 @@ class Start:
     thread: int = field(default_factory=threading.get_ident)
     is_awaited: bool = False  # The job waits for its end, or did so when the job was stopped.
 
+    def interrupt(self) -> None:
+        if self.call is not None and not self.call._stopped:
+            self.call.interrupt()
 
-class CreatedPool(NamedTuple):
+
+class UsedPool(NamedTuple):
     pool: JobPool
     start: Start
     variables: Variables  # With those, `process_hooks` follows the workers that the pool kills.
@@ -67,8 +71,8 @@ class JobProcesses:
         self._owns_all = LEFT_PROCESSES.applies_to(context._mode)
         self._is_abandoned = False
         self._children: dict[Child, Start] = {}
-        self._pools: dict[int, CreatedPool] = {}  # by the `id` of the pool
-        self._calls: dict[Future[Any], int] = {}  # the unfinished ones, with the `id` of the pool
+        self._pools: dict[int, UsedPool] = {}  # by the `id` of the pool
+        self._has_woken_waiters = False
         # The next two have start times by process id. Once its parent has ended, a descendant
         # cannot be found otherwise.
         self._signalled: dict[int, int] = {}  # the processes that were told to end
@@ -80,27 +84,29 @@ class JobProcesses:
         running = {each: start for each, start in self._children.items() if is_running(each)}
         self._children = {**running, child: Start(call, is_daemon)}
 
-    def add_pool(self, pool: JobPool, call: ThreadCall | None) -> None:
-        """Records a pool that the job has created. Call it in the job's context."""
-        self._pools[pool.key] = CreatedPool(pool, Start(call, is_awaited=True), copy_context())
+    def use_pool(self, pool: object, call: ThreadCall | None) -> JobPool:
+        """Records that the job creates a pool or gives it work. Call it in the job's context."""
+        if (used := self._pools.get(id(pool))) is None:
+            from .job_pools import JobPool
 
-    def enter_pool(self, pool: object) -> None:
-        if (created := self._pools.get(id(pool))) is not None:
-            created.pool.is_entered = True
+            used = UsedPool(JobPool(pool), Start(call, is_awaited=True), copy_context())
+            self._pools[id(pool)] = used
+        used.start.call = call
+        return used.pool
 
     def close_pool(self, pool: object) -> None:
         """Precedes a call that closes a pool. If the job is being interrupted, the pool is ended
         first, because that call may wait for the pool's work and block the event loop."""
-        if (created := self._pools.get(id(pool))) is not None:
-            created.pool.is_closed = True
-            if self._is_interruption(sys.exception()):
-                created.pool.end()
+        if (used := self._pools.get(id(pool))) is not None and used.pool.is_created:
+            used.pool.is_own = True
+            if self._has_woken_waiters or self._is_interruption(sys.exception()):
+                used.pool.end()
 
-    def add_call(self, pool: object, future: Future[Any]) -> None:
-        """Records a call in a pool. A failed attempt waits for its calls in a shared pool, whose
-        workers it must not kill."""
-        self._calls[future] = id(pool)
-        future.add_done_callback(self._calls.pop)
+    def stop_with_shared_pools(self) -> asyncio.Task[None]:
+        """Also ends the shared pools that run calls of the job, because the program exits."""
+        for pool, _, _ in [*self._pools.values()]:
+            pool.is_own = pool.is_own or pool.is_busy()
+        return self.stop()
 
     @contextmanager
     def waiting_for(self, child: Child) -> Iterator[None]:
@@ -132,12 +138,12 @@ class JobProcesses:
         """Returns whether this exception unwinds the function because its job was stopped."""
         return error is not None and not isinstance(error, Exception) and self._is_stopped()
 
-    def _own_pools(self) -> list[CreatedPool]:
+    def _own_pools(self) -> list[UsedPool]:
         return [each for each in [*self._pools.values()] if each.pool.is_own]
 
     def _running_children(self) -> dict[int, Start]:
         """Returns the running children, including the workers of the job's pools, by process id."""
-        pooled = {each: start for pool, start, _ in self._own_pools() for each in pool.workers()}
+        pooled = {each: start for pool, start, _ in self._own_pools() for each in pool.processes()}
         children = self._children | pooled
         return {child.pid: start for child, start in children.items() if is_running(child)}
 
@@ -156,8 +162,16 @@ class JobProcesses:
     def _interrupt_starters(self) -> None:
         """Otherwise a step could take the death of its process for a result, and be saved."""
         for start in self._to_end().values():
-            if start.call is not None and not start.call._stopped:
-                start.call.interrupt()
+            start.interrupt()
+
+    def _wake_pool_waiters(self) -> None:
+        """Lets a stopped function unwind, which shows whether it closes the pools that it has
+        created. No exception reaches a thread while it waits for a result."""
+        for pool, start, _ in [*self._pools.values()]:
+            if self._is_stopped() and pool.is_created and pool.open_calls():
+                self._has_woken_waiters = True
+                start.interrupt()
+                pool.wake_waiters()
 
     def _end_pools(self) -> list[threading.Thread]:
         """Starts to end the job's pools. That can block, so each pool gets a thread."""
@@ -199,6 +213,7 @@ class JobProcesses:
         loop = asyncio.get_running_loop()
         kill_at = loop.time() + TERM_SECONDS
         self._interrupt_starters()
+        self._wake_pool_waiters()
         for thread in self._end_pools():  # A signal could kill a worker that holds a pool's lock.
             while thread.is_alive() and loop.time() < kill_at:  # noqa: ASYNC110
                 await asyncio.sleep(POLL_SECONDS)
@@ -210,31 +225,36 @@ class JobProcesses:
     async def finish(self, error: BaseException | None) -> BaseException | None:
         """Waits for the processes or ends them, after the function has returned or has raised
         `error`. Returns the attempt's error."""
-        self._pools = {key: each for key, each in self._pools.items() if each.pool.is_closed}
-        shared_calls = [each for each, key in [*self._calls.items()] if key not in self._pools]
         if self._owns_all:
             is_complete = error is None and await self._wait()
         else:
             is_complete = not self._to_end() and not self._signalled
             if self._running() - self._to_end().keys():
                 self._warn_of_left_process()
+        if error is not None or not is_complete:
+            await self._wait_for_calls()
         if self._to_end() or self._signalled or self._orphans:
             ending = self.stop()
             while not ending.done():
                 with suppress(asyncio.CancelledError):  # No retry may start beside these processes.
                     await asyncio.wait((ending,))
-        if error is not None or not is_complete:
-            await self._wait_for_calls(shared_calls)
+        self._pools.clear()  # A pool that nobody has closed ends with its last reference.
         if error is None and not is_complete:
             return asyncio.CancelledError("its processes were still running")
         return error
 
-    async def _wait_for_calls(self, calls: list[Future[Any]]) -> None:
-        """Cancels the calls that have not started, and waits for the others."""
-        for call in [each for each in calls if not each.cancel()]:
-            while not call.done() and not self._is_abandoned:
-                with suppress(asyncio.CancelledError):  # No retry may start beside this call.
-                    await asyncio.sleep(WAIT_POLL_SECONDS)
+    async def _wait_for_calls(self) -> None:
+        """Waits for the job's calls in pools, and meanwhile ends the processes that they start."""
+        pools = [each.pool for each in [*self._pools.values()]]
+        if self._owns_all:
+            for pool in pools:
+                pool.cancel_calls()
+        while any(pool.is_busy(only_awaited=not self._owns_all) for pool in pools):
+            if self._is_abandoned:
+                return
+            self.stop()
+            with suppress(asyncio.CancelledError):  # No retry may start beside these calls.
+                await asyncio.sleep(WAIT_POLL_SECONDS)
 
     def _warn_of_left_process(self) -> None:
         context = self._context

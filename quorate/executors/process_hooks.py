@@ -144,25 +144,22 @@ def _recording_fork(construct: Method) -> Method:
     return construct_and_record
 
 
+def _user_of(pool: Any) -> Owner | None:
+    return _owner_of_threads() if _is_thread_pool(pool) else _owner()
+
+
+def _is_thread_pool(pool: Any) -> bool:
+    return getattr(pool, "_wrap_exception", True) is False
+
+
 def _recording_pool(construct: Method) -> Method:
     def construct_and_record(pool: Any, /, *args: Any, **options: Any) -> None:
         construct(pool, *args, **options)
-        is_thread_pool = getattr(pool, "_wrap_exception", True) is False
-        if not is_thread_pool and (owner := _owner()) is not None:
-            from .job_pools import JobPool
-
-            _processes_of(owner).add_pool(JobPool(pool), owner.call)
+        if (owner := _user_of(pool)) is not None:
+            with _lock:
+                _processes_of(owner).use_pool(pool, owner.call).is_created = True
 
     return construct_and_record
-
-
-def _entering(method: Method) -> Method:
-    def enter(pool: Any) -> Any:
-        if (processes := _processes()) is not None:
-            processes.enter_pool(pool)
-        return method(pool)
-
-    return enter
 
 
 def _closing(method: Method) -> Method:
@@ -174,14 +171,27 @@ def _closing(method: Method) -> Method:
     return close
 
 
-def _recording_call(method: Method) -> Method:
+def _record_call(pool: Any, call: Any) -> None:
+    if (owner := _user_of(pool)) is not None:
+        with _lock:
+            _processes_of(owner).use_pool(pool, owner.call).add_call(call)
+
+
+def _recording_future(method: Method) -> Method:
     def submit(pool: Any, /, *args: Any, **options: Any) -> Any:
         future = method(pool, *args, **options)
-        if (owner := _owner_of_threads()) is not None:
-            _processes_of(owner).add_call(pool, future)
+        _record_call(pool, future)
         return future
 
     return submit
+
+
+def _recording_result(construct: Method) -> Method:
+    def construct_and_record(result: Any, pool: Any, /, *args: Any, **options: Any) -> None:
+        construct(result, pool, *args, **options)
+        _record_call(pool, result)
+
+    return construct_and_record
 
 
 def _hook_forks(module: ModuleType) -> None:
@@ -191,11 +201,18 @@ def _hook_forks(module: ModuleType) -> None:
     _hook(module.Popen, "kill terminate", _killing)
 
 
-def _hook_pool(kind: type) -> None:
-    _hook(kind, "__init__", _recording_pool)
-    _hook(kind, "__enter__", _entering)
-    _hook(kind, "close terminate shutdown", _closing)
-    _hook(kind, "submit", _recording_call)
+def _hook_pools(module: ModuleType) -> None:
+    _hook(module.Pool, "__init__", _recording_pool)
+    _hook(module.Pool, "close terminate", _closing)
+    _hook(module.ApplyResult, "__init__", _recording_result)  # also the base class for maps
+    _hook(module.IMapIterator, "__init__", _recording_result)
+    _hook(module.ThreadPool, "apply_async _map_async imap imap_unordered", _applying)
+
+
+def _hook_executors(module: ModuleType) -> None:
+    _hook(module.ProcessPoolExecutor, "__init__", _recording_pool)
+    _hook(module.ProcessPoolExecutor, "shutdown", _closing)
+    _hook(module.ProcessPoolExecutor, "submit", _recording_future)
 
 
 def report_forks(listener: Callable[[int], None]) -> None:
@@ -226,6 +243,15 @@ def _submitting(method: Method) -> Method:
         return method(pool, function, *args, **options)
 
     return submit
+
+
+def _applying(method: Method) -> Method:
+    submit = _submitting(method)
+
+    def apply(pool: Any, func: Method, *args: Any, **options: Any) -> Any:  # `func` may be named.
+        return submit(pool, func, *args, **options)
+
+    return apply
 
 
 def _joining(method: Method) -> Method:
@@ -278,5 +304,5 @@ def track_processes() -> None:
     _hook(ThreadPoolExecutor, "submit", _submitting)
     _hook(threading.Thread, "join", _joining)
     when_imported("multiprocessing.popen_fork", _hook_forks)
-    when_imported("multiprocessing.pool", lambda module: _hook_pool(module.Pool))
-    when_imported("concurrent.futures.process", lambda each: _hook_pool(each.ProcessPoolExecutor))
+    when_imported("multiprocessing.pool", _hook_pools)
+    when_imported("concurrent.futures.process", _hook_executors)

@@ -95,6 +95,7 @@ DEFAULT_SLOTS = 16
 DEFAULT_GRACE_SECONDS = 5.0
 SHUTDOWN_SECONDS = 3.5  # for all steps after the grace period
 HAND_BACK_SECONDS = 2.5  # a command may take 2 s from SIGTERM to SIGKILL
+POOL_END_SECONDS = 0.25  # Processes that are left then get SIGKILL.
 DELIVER_SECONDS = 60.0  # for delivering the last results, if that much time is left
 LAST_SECONDS = 0.5  # the minimum for each final step
 # The modules of `application.durable` that a job's Context imports on first use.
@@ -181,6 +182,7 @@ class Worker:
     _start_variables: StartVariables  # Only a worker with an application has them.
     _mode = UNCHANGED  # that of the application; companions share it
     _announcer: VersionAnnouncer | None = None  # Companions share that of their worker.
+    _owns_pools = False  # The process pools of jobs end with this worker.
 
     def __init__(
         self,
@@ -457,6 +459,7 @@ class Worker:
         watchdog.start()
         if not (watchdog.mark and self.restarts and LEFT_PROCESSES.applies_to(self._mode)):
             return _nothing
+        self._owns_pools = True
         name, _, value = watchdog.mark.partition("=")
         os.environ[name] = value
         from ..executors.process_hooks import report_forks
@@ -630,7 +633,7 @@ class Worker:
             )
 
     def _on_drain(self) -> None:
-        """Handles a drain by the cluster: lets jobs finish without a time limit, and then exits."""
+        """Lets jobs finish without a grace period, and then exits. It also precedes a restart."""
         self._stop.set()
         for companion in self.beside:
             companion._on_drain()
@@ -672,7 +675,8 @@ class Worker:
         if not self._stop.is_set():
             self.needs_restart = True
             logger.error("the worker is shutting down to restart, %s", reason)
-            self.stop()
+            self._close_admission()
+            self._on_drain()
 
     async def _shut_down_on_stop(
         self, link: Link, runner: Runner, outbox: ReportQueue, tools: Tools
@@ -686,6 +690,8 @@ class Worker:
             logger.info("handing back %d unfinished jobs to the cluster", len(runner.running))
             runner.release_all()
             await finishes_within(runner.wait_idle(), HAND_BACK_SECONDS)
+        if self._owns_pools:
+            await _end_shared_pools(runner)
         runner.abandon_all()
         deliver_seconds = max(self.left_seconds() - LAST_SECONDS, LAST_SECONDS)
         delivered = await finishes_within(
@@ -728,6 +734,14 @@ class Worker:
         for worker in (self, *self.beside):
             if worker._runner is not None:
                 await worker._runner.wait_idle()
+
+
+async def _end_shared_pools(runner: Runner) -> None:
+    """Ends the calls of unfinished jobs, which would otherwise run beside their next attempts."""
+    contexts = [run.created_context for run in runner.running.values()]
+    processes = [each.processes for each in contexts if each and each.processes]
+    if endings := [each.stop_with_shared_pools() for each in processes]:
+        await asyncio.wait(endings, timeout=POOL_END_SECONDS)
 
 
 def _nothing() -> None:

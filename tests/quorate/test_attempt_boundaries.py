@@ -289,7 +289,7 @@ def test_a_job_that_blocks_the_loop_of_eager_can_still_submit() -> None:
 # -- processes -----------------------------------------------------------------------------------
 
 APP = """
-import asyncio, contextvars, os, subprocess, threading, time
+import asyncio, contextlib, contextvars, os, subprocess, threading, time
 from concurrent import futures
 from concurrent.futures import ThreadPoolExecutor
 from quorate import Context, Scheduler
@@ -335,9 +335,27 @@ def start(how: str, line: str) -> None:
         pool.apply_async(os.system, (line,))
         pool.close()
         pool.join()
+    elif how == "finally":
+        import multiprocessing
+        pool = multiprocessing.Pool(2)
+        try:
+            pool.map(os.system, [line])
+        finally:
+            pool.close()
+            pool.join()
+    elif how == "thread pool":
+        from multiprocessing.pool import ThreadPool
+        with ThreadPool(2) as pool:
+            pool.map(func=os.system, iterable=[line])
     elif how == "process pool":
         with futures.ProcessPoolExecutor(2) as pool:
             pool.submit(os.system, line).result()
+    elif how == "as completed":
+        pool = futures.ProcessPoolExecutor(2)
+        try:
+            list(futures.as_completed([pool.submit(os.system, line)]))
+        finally:
+            pool.shutdown()
     else:
         subprocess.Popen(line, shell=True, start_new_session=how == "detach")
     if how == "raise":
@@ -353,6 +371,8 @@ async def start_async(how: str, line: str) -> None:
     elif how == "process pool":
         with futures.ProcessPoolExecutor(2) as pool:
             await asyncio.get_running_loop().run_in_executor(pool, os.system, line)
+    elif how == "map":
+        await asyncio.to_thread(start, how, line)
     elif how == "to_thread":
         await asyncio.to_thread(start, "run", line)
     else:
@@ -384,6 +404,25 @@ async def share_pools(line: str) -> list[int]:
         pools.update(executor=futures.ProcessPoolExecutor(1), pool=multiprocessing.Pool(1))
     await asyncio.wrap_future(pools["executor"].submit(os.system, line))
     return [pools["executor"].submit(os.getpid).result(), pools["pool"].apply(os.getpid)]
+
+stack = contextlib.ExitStack()
+
+@app.task()
+def use_pool(how: str, line: str) -> int:
+    import multiprocessing
+    if how not in pools:
+        pools[how] = stack.enter_context(multiprocessing.Pool(1))
+    result = pools[how].apply_async(os.system, (line,))
+    if how == "raise" and line != "true":
+        raise KeyError(how)
+    while how == "poll" and not result.ready():
+        result.wait(0.05)
+    return result.get()
+
+@app.task()
+def use_executor(how: str, line: str) -> int:
+    pools[how] = futures.ProcessPoolExecutor(1)
+    return pools[how].submit(os.system, line).result()
 
 @app.task("step")
 async def start_in_step(how: str, line: str, ctx: Context) -> None:
@@ -424,13 +463,20 @@ INDIRECT = [
     ("thread", "give up"),
     ("async", "executor"),
     ("step", "pool"),
+    ("thread", "thread pool"),
     ("process", "run"),
     ("process", "give up"),
     ("command", ""),
 ]
-POOLS = [("thread", how) for how in ("map", "imap", "close", "process pool")]
+POOL_USES = ("map", "imap", "close", "finally", "process pool", "as completed")
+POOLS = [("thread", how) for how in POOL_USES]
 JOINED = [("thread", "fork"), ("thread", "daemon"), ("step", "map"), ("async", "process pool")]
-STARTED = [("thread", "spawn"), ("thread", "forkserver"), ("thread", "fork and leave")]
+STARTED = [
+    ("thread", "spawn"),
+    ("thread", "forkserver"),
+    ("thread", "fork and leave"),
+    ("async", "map"),
+]
 
 
 @pytest.mark.real
@@ -503,6 +549,47 @@ async def test_a_shared_pool_outlives_a_stopped_job_but_not_the_worker(
     async with asyncio.timeout(60):
         while any(map(is_alive, pids)):  # noqa: ASYNC110
             await asyncio.sleep(0.05)
+
+
+@pytest.mark.real
+@pytest.mark.counts_work
+@pytest.mark.parametrize(("name", "uses"), [("shop", ["get", "poll", "raise"]), (None, ["get"])])
+async def test_a_failed_job_waits_for_its_calls_in_a_pool_that_it_leaves_open(
+    observed: ObservedNode,
+    start_process: StartProcess,
+    tmp_path: Path,
+    name: str | None,
+    uses: list[str],
+) -> None:
+    await start_process(APP.replace("NAME", repr(name)))
+
+    async def check(how: str) -> None:
+        payload = {"how": how, "line": f"sleep 2; touch {tmp_path / how}"}
+        job_id = await observed.add("use_pool", payload, timeout_seconds=1, max_retries=0)
+        assert (await observed.finished(job_id))["status"] == "failed"
+        assert (tmp_path / how).exists()
+        job_id = await observed.add("use_pool", {"how": how, "line": "true"}, max_retries=0)
+        assert (await observed.finished(job_id))["status"] == "completed"
+
+    await asyncio.gather(*map(check, uses))
+
+
+@pytest.mark.real
+@pytest.mark.counts_work
+async def test_a_worker_that_exits_ends_the_calls_of_a_job_before_it_returns_the_job(
+    observed: ObservedNode, start_process: StartProcess, tmp_path: Path
+) -> None:
+    worker = await start_process(APP.replace("NAME", "'shop'"), "--grace-seconds", "0")
+    jobs = {}
+    for task in ("use_pool", "use_executor"):
+        payload = {"how": task, "line": f"echo $$ > {tmp_path / task}; exec sleep 100"}
+        job_id = await observed.add(task, payload)
+        jobs[job_id] = await pid_in(tmp_path / task)
+    worker.terminate()
+    for job_id, pid in jobs.items():
+        await observed.until(lambda job_id=job_id: observed.job(job_id)["status"] == "pending")
+        assert not is_alive(pid)
+    await ended(worker)
 
 
 @pytest.mark.real

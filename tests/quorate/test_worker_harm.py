@@ -192,6 +192,17 @@ async def test_a_function_that_hangs_ends_with_its_process_and_the_worker_goes_o
     assert process.returncode == 0
 
 
+async def test_a_worker_finishes_its_other_jobs_before_it_restarts(
+    observed: ObservedNode, start: StartProcess, tmp_path: Path
+) -> None:
+    healthy = await observed.add("simulate", {"execution_time_ms": 2_500})
+    hung = await observed.add("hangs", str(tmp_path / "pids"), timeout_seconds=0.1, max_retries=0)
+    await start("--slots", "2", "--grace-seconds", "0")
+    assert (await observed.finished(hung))["error_type"] == "timeout"
+    job = await observed.finished(healthy)
+    assert (job["status"], job["attempt"]) == ("completed", 1)
+
+
 async def test_a_worker_that_a_task_has_killed_is_started_again(
     observed: ObservedNode, start: StartProcess
 ) -> None:
