@@ -22,6 +22,7 @@ from cluster.machine.incoming_webhooks import PutHook
 from cluster.machine.jobs.description_and_metadata import NoteJobs
 from cluster.machine.task_declarations import PutDeclaration
 from cluster.machine.templates import StoreTemplate
+from cluster.machine.workflows.commands import LimitFanOuts
 
 SAYING = {
     "payload", "payloads", "output", "outputs", "log", "logs", "error_message", "states", "texts",
@@ -31,6 +32,7 @@ SAYING = {
 OF_THE_CLUSTER = {MoveIncident, AcknowledgeIncident, EscalateIncident, TellQuestion}
 ALREADY_SEALED = {ImportLost, ImportSignals}
 SEARCHED = {NoteJobs}  # lists find jobs by these texts
+COUNTED = {LimitFanOuts}  # Its `items` is a number.
 # These call their results `value`, or their template data `content`.
 OTHERS = {AdvanceFunctions, AnswerQuestion, StoreTemplate}
 # These carry definitions of jobs, secrets and messages.
@@ -57,7 +59,8 @@ def test_every_command_with_job_data_has_a_seal_method() -> None:
         for command in get_args(Command)
         if SAYING.intersection(fields(msgspec.inspect.type_info(command), set()))
     }
-    assert saying - OF_THE_CLUSTER - ALREADY_SEALED - SEARCHED | OTHERS == set(_SEAL_METHODS)
+    unsealed = OF_THE_CLUSTER | ALREADY_SEALED | SEARCHED | COUNTED
+    assert saying - unsealed | OTHERS == set(_SEAL_METHODS)
 
 
 def test_concatenated_envelopes_are_valid_json_before_and_after_decryption() -> None:

@@ -13,6 +13,7 @@ from msgspec import Struct
 from msgspec.structs import astuple
 
 from cluster.machine.base.cold_values import encode_with_values
+from cluster.machine.durable import step_journal
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
 from cluster.machine.jobs.links.commands import Callback, Needs
 from cluster.machine.published_event_table import Event, PublishEvent
@@ -39,6 +40,7 @@ ALWAYS_ENCODED: dict[type[Struct], str] = {
     Callback: "spec opening queue_timeout_ms total_timeout_ms on_success on_failure needs",
     Edge: "step on at_least when",
     Wait: "event limit_ms until_ms takes",
+    step_journal.Wait: "number name due_ms events began opened_ms awaited_job question weight",
     StepPlan: "id spec texts inputs after join each items max_parallel awaited_counts "
     "queue_timeout_ms total_timeout_ms undo needs wait is_whole on_success on_failure",
     ResumeSchedule: "schedule_id next_fire_ms next_nominal_ms missed expected_version",

@@ -56,13 +56,13 @@ async def test_functions_without_saved_steps_begin_by_a_frame(api: Api) -> None:
         assert await link.next() == ["saved", 1, [1]]
         others = [[ids[0], 2], [ids[2], 1], [999, 1]]
         await link.send("begin", 2, [[ids[0], 1], [ids[1], 1], *others])
-        kind, seq, created_ms, holds, is_declared = await link.next()
-    assert not is_declared
+        kind, seq, created_ms, holds, is_declared, key_seeds = await link.next()
+    assert not is_declared and not key_seeds
     assert (kind, seq, created_ms[2:]) == ("begun", 2, [0, 0, 0])
     assert holds == [False, True, False, False, False]
     for job_id, at_ms, has in zip(ids, created_ms, holds[:2], strict=False):
         told = read((await api("GET", f"/v1/jobs/{job_id}/steps")).raw, StepsAnswer)
-        assert (told.created_at, told.holds) == (_empty_journal(at_ms, has).created_at, has)
+        assert (told.created_at, told.holds) == (_empty_journal(at_ms, has, "").created_at, has)
 
 
 def _refuse(command: object) -> asyncio.Future[object]:

@@ -65,8 +65,8 @@ class JobCounts(NamedTuple):
 
     @classmethod
     def of(cls, tables: Tables) -> JobCounts:
-        side_tables = tables.job_keys.jobs, tables.job_notes.by_job, tables.lock_queues.by_job
-        with_side_data = sum(map(len, side_tables)) + tables.watched.job_count
+        with_side_data = len(tables.job_keys.jobs) + len(tables.job_notes.by_job)
+        with_side_data += len(tables.lock_queues.by_job) + tables.watched.job_count
         in_blocks = tables.jobs.in_blocks
         return cls(in_blocks, len(tables.jobs) - in_blocks, with_side_data)
 
