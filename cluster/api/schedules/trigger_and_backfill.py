@@ -11,7 +11,7 @@ from aiohttp import web
 from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
-from cluster.actors.schedules.interval_planning import counting_backwards
+from cluster.actors.schedules.interval_planning import IntervalPlanner, counting_backwards, gaps_of
 from cluster.actors.schedules.reason_texts import REASONS
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
@@ -52,6 +52,7 @@ from cluster.api.schedules.runs_by_date import (
 )
 from cluster.machine import views
 from cluster.machine.base.feature_levels import LEVEL_14
+from cluster.machine.base.schedule_timing_types import Gap
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import BackfillStarted, ScheduleFired
 from cluster.machine.commands import JobChanges, StartBackfill, StopBackfill, TriggerSchedule
@@ -229,6 +230,7 @@ async def backfill_schedule(call: ApiRequest[wire.BackfillRequest, Query]) -> we
         command = StartDatedBackfill(
             **asdict(command), starts=starts, max_parallel=max_parallel,
             newest_first=request.order == "newest_first", skip_succeeded=request.skip_succeeded,
+            gaps=await _unrecorded_gaps(services, view),
         )  # fmt: skip
     # With a rate, `allow_all` starts each run however many earlier ones are unfinished.
     overlapping = len(nominals) if request.per_minute else CATCHUP_RUNS_MAX
@@ -241,6 +243,16 @@ async def backfill_schedule(call: ApiRequest[wire.BackfillRequest, Query]) -> we
     answer = replace(answer, backfill_id=result.backfill_id)
     location = f"/v1/schedules/{without_tenant(schedule_id)}/backfills/{result.backfill_id}"
     return respond(answer, 201, {"Location": location, **headers})
+
+
+async def _unrecorded_gaps(services: Services, view: ScheduleView) -> tuple[Gap, ...]:
+    """Returns the missing intervals of a pipeline that its ledger lacks, as during a pause."""
+    state = services.raft.state
+    row = state.tables.schedules.get(view.id)
+    if row is None or not view.keep_runs or services.raft.feature_level < LEVEL_14:
+        return ()
+    work = IntervalPlanner(state, row).not_yet_recorded(services.planner.now_ms)
+    return gaps_of(await TimeSlicer(services.clock).run(work))
 
 
 def _match_to_recorded(current: list[Interval], recorded: list[Interval]) -> Yielding[bool]:

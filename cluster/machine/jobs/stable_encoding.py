@@ -21,6 +21,7 @@ from cluster.machine.schedules.commands import (
     FireDatedSchedule,
     PutPipelineSchedule,
     ResumeSchedule,
+    StartDatedBackfill,
     TriggerDatedSchedule,
 )
 from cluster.machine.schedules.ledger import Interval, Ledger
@@ -50,6 +51,8 @@ ALWAYS_ENCODED: dict[type[Struct], str] = {
     "queue_timeout_ms total_timeout_ms plan overlap max_executions "
     "next_nominal_ms paused note expected_version reason on_success "
     "on_failure needs omissions expected_omissions workflow keep_runs",
+    StartDatedBackfill: "schedule_id nominals overlap per_minute note starts max_parallel "
+    "newest_first skip_succeeded",
     TriggerDatedSchedule: "schedule_id changes overlap expected_version start_ms",
     Interval: "nominal_ms start_ms timezone state run_id kind started_ms count is_workflow "
     "backfill_id ended_ms reason superseded was_reopened had_failed is_range",

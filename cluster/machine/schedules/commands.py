@@ -219,6 +219,7 @@ class StartDatedBackfill(StartBackfill, array_like=True, frozen=True, gc=False, 
     max_parallel: Count = 0
     newest_first: bool = False
     skip_succeeded: bool = False
+    gaps: tuple[Gap, ...] = ()  # recorded first, so that the ledger trims no hole
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -97,7 +97,7 @@ RESOURCE_TYPE = ResourceType(
             *(OutdatedRuns, UpdateRuns, NoteInput, SkipIntervals),
             *("Interval.extra", "Ledger.max_active_runs", "PutPipelineSchedule.max_active_runs"),
             *("TriggerDatedSchedule.overwrites_ms", "Ledger.unsettled"),
-            *("Ledger.settled", "Ledger.uses"),
+            *("Ledger.settled", "Ledger.uses", "StartDatedBackfill.gaps"),
         ),
     },
     counts_as="schedules",

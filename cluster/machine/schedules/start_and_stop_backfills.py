@@ -8,7 +8,7 @@ from cluster.machine.commands import StartBackfill, StopBackfill
 from cluster.machine.effects import Effects
 from cluster.machine.schedules.commands import CancelBackfill, StartDatedBackfill
 from cluster.machine.schedules.ledger import IN_BACKFILL, Interval
-from cluster.machine.schedules.ledger_updates import record_missing, stored_ledger
+from cluster.machine.schedules.ledger_updates import record_gaps, record_missing, stored_ledger
 from cluster.machine.schedules.lineage import withdraw_events
 from cluster.machine.schedules.overlap import advance_backfill, cancel_run, ensure_waiting
 from cluster.machine.schedules.recent_history import record_event
@@ -44,6 +44,8 @@ def start_backfill(state: State, command: StartBackfill, effects: Effects) -> Re
             command.max_parallel, command.newest_first, command.skip_succeeded,
             timezone=row.plan.timezone,
         )  # fmt: skip
+        if command.gaps:
+            record_gaps(state, row, command.gaps)
         _reserve_intervals(state, row, command)
     for nominal_ms in command.nominals:  # A date may wait in the backfill for a long time.
         withdraw_events(state, row.id, nominal_ms)

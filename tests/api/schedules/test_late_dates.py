@@ -1,5 +1,6 @@
 """Alerts and the overview count late dates, and no repair or manual run costs another date."""
 
+from datetime import date, timedelta
 from unittest.mock import Mock
 
 import pytest
@@ -330,6 +331,19 @@ async def test_a_skip_covers_the_dates_that_its_own_record_drops(api, worker):
     later(api, 50)
     await api("POST", f"{X}/skip", {"from": day(first), "to": "2999-01-01"})
     assert not failures(api).value
+
+
+async def test_a_backfill_during_a_pause_hides_no_earlier_date(api, worker):
+    await store(api, ONE_STEP, keep_runs=2)
+    own(api)
+    await night(api, worker)
+    await api("POST", f"{X}/pause")
+    later(api, 5 * 24 + 1)
+    last = date.fromisoformat((await items(api))[-1]["date"])
+    for days_before in (2, 1, 0):
+        chosen = str(last - timedelta(days_before))
+        await backfill(api, worker, {"from": chosen, "to": chosen})
+    assert [each["reason"] for each in await items(api, "&status=late")] == ["paused"]
 
 
 async def test_too_many_dropped_failures_become_a_range(api, worker, monkeypatch):
