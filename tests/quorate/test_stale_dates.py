@@ -287,6 +287,9 @@ async def test_a_trimmed_date_is_skipped_alone_and_a_rerun_outdates_it_again() -
         assert planned.schedules[0].dates == [str(DAY_2)]
         await shop.schedules.skip("report", DAY_1, DAY_2)
         assert await shop.dates("report", "late") == [DAY_3]
+        listed = (await shop.schedules.dates("report", DAY_1, DAY_3)).items
+        assert [each.is_skipped for each in listed] == [False, True, True]
+        assert all("of orders" in each.text for each in listed)
         await shop.app.client.workflows.rerun(first.workflow_id, "load")
         assert await shop.dates("report", "late") == [DAY_1, DAY_3]
 

@@ -313,7 +313,9 @@ def revive_dead_letter(
         if job.extra.unique_key:
             reacquire_unique(state, job.extra.unique_key, job.id)
         if job.extra.schedule_id:
-            record_reopening(state, job.extra.schedule_id, job.id, job.extra.nominal_ms)
+            record_reopening(
+                state, job.extra.schedule_id, job.id, job.extra.nominal_ms, job.extra.logical
+            )
     tables.jobs.add_restored(job)
     key = job.extra.unique_key if job.extra is not None and state.level >= LEVEL_10 else ""
     stopping_id = tables.stopping.last_of_key(key, state.next_job_id) if key else 0

@@ -233,7 +233,7 @@ def _joined(intervals: Iterable[Interval], new: Interval) -> list[Interval]:
     """Return the intervals with a new range, which absorbs adjacent ranges of the same status."""
 
     def status(each: Interval) -> tuple[object, ...]:
-        return each.is_range, each.state, each.reason, each.is_stale
+        return each.is_range, each.state, each.reason, each.is_stale, each.facts.is_skipped
 
     kept = []
     for each in intervals:
@@ -497,7 +497,9 @@ class Ledger(Struct, array_like=True, gc=False):
             new.state, new.reason, new.ended_ms = COMPLETED, "", interval.ended_ms
         elif interval.reason != FORGOTTEN:
             new.reason = SKIPPED_OLD_DATE
-            new.note(is_skipped=True)
+        if interval.facts.is_skipped and new.reason != FORGOTTEN:
+            facts = interval.facts
+            new.note(is_skipped=True, stale_by=facts.stale_by, is_partial=facts.is_partial)
         settled = _joined(self.settled, new)
         if len(settled) > SETTLED_MAX:
             # Invariant: no range contains an unsettled interval.

@@ -214,7 +214,7 @@ def _is_current(row: ScheduleRow, interval: Interval, now_ms: int) -> bool:
 
 
 def record_reopening(
-    state: State, schedule_id: str, run_id: int, nominal_ms: int, logical: LogicalTime | None = None
+    state: State, schedule_id: str, run_id: int, nominal_ms: int, logical: LogicalTime | None
 ) -> None:
     """Count a run that had ended as active again."""
     state.tables.add_run(schedule_id, run_id)

@@ -172,7 +172,7 @@ def _mark_stale(state: State, dates: list[Date], cause: LogicalTime) -> None:
             continue
         seen.add(key)
         if interval.is_trimmed_range:
-            interval.note(stale_by=cause)
+            interval.note(stale_by=cause, is_skipped=False)
             ledger.record_trimmed(interval)
         elif not passes_on:
             interval.note(stale_by=cause, is_skipped=False)
