@@ -294,6 +294,30 @@ async def test_a_trimmed_date_is_skipped_alone_and_a_rerun_outdates_it_again() -
         assert await shop.dates("report", "late") == [DAY_1, DAY_3]
 
 
+@pytest.mark.parametrize("keep_runs", [1, 9])
+@pytest.mark.parametrize("skips_first", [False, True])
+async def test_a_replay_of_a_skipped_date_knows_its_changed_input(
+    keep_runs: int, skips_first: bool
+) -> None:
+    shop = Shop()
+    shop.add("orders", "0 0 * * *")
+    shop.add("report", "0 0 * * *", shop.after("orders"), keep_runs=keep_runs)
+    shop.broken = {"report 04 00"}
+    async with shop.running() as world:
+        await world.run("2d2h")
+        actions = [("backfill", "orders"), ("skip", "report")]
+        if skips_first:
+            actions.reverse()
+        for verb, name in actions:
+            await getattr(shop.schedules, verb)(name, DAY_1, DAY_1)
+            await world.run("5m")
+        assert await shop.dates("report", "late") == []
+        shop.broken = set()
+        await shop.app.client.dlq.replay()
+        await world.run("5m")
+        assert await shop.dates("report", "stale") == [DAY_1]
+
+
 async def test_a_sensor_does_not_take_a_trimmed_date_that_was_skipped_for_a_success() -> None:
     shop = Shop()
     shop.add("orders", "0 0 * * *", keep_runs=1)

@@ -233,7 +233,8 @@ def _joined(intervals: Iterable[Interval], new: Interval) -> list[Interval]:
     """Return the intervals with a new range, which absorbs adjacent ranges of the same status."""
 
     def status(each: Interval) -> tuple[object, ...]:
-        return each.is_range, each.state, each.reason, each.is_stale, each.facts.is_skipped
+        marks = each.facts.stale_by is not None, each.facts.is_partial, each.facts.is_skipped
+        return each.is_range, each.state, each.reason, marks
 
     kept = []
     for each in intervals:

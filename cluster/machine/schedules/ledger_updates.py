@@ -240,7 +240,8 @@ def _recall(state: State, ledger: Ledger, run_id: int, logical: LogicalTime) -> 
     run.count, run.is_workflow = 1, run_id in state.tables.workflows.by_id
     run.note(
         inputs=ledger.assumed_inputs(run),
-        stale_by=next((each.facts.stale_by for each in parts if each.is_stale), None),
+        stale_by=next((each.facts.stale_by for each in parts if each.facts.stale_by), None),
+        is_partial=any(each.facts.is_partial for each in parts),
     )
     ledger.record_trimmed(run)
     recalled = ledger.find_run(run_id, run.nominal_ms)

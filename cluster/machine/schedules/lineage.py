@@ -146,6 +146,9 @@ def users_of(state: State, date: Date, step_id: str | None = None) -> Iterator[D
                 from_ms, until_ms = max(from_ms, interval.nominal_ms), use.until_ms
             for part in reader.trimmed_parts(from_ms, until_ms):
                 yield reader, part
+            for each in reader.settled:
+                if each.was_passed_over and each.overlaps(from_ms, until_ms):
+                    yield reader, each
 
 
 def _next_interval(ledger: Ledger, interval: Interval) -> Interval | None:
@@ -171,10 +174,12 @@ def _mark_stale(state: State, dates: list[Date], cause: LogicalTime) -> None:
         if interval.is_stale or key in seen or not (interval.may_have_data or passes_on):
             continue
         seen.add(key)
-        if interval.is_trimmed_range:
+        if passes_on:
+            interval.note(stale_by=cause)  # This counts if a retry ends the skip.
+        elif interval.is_trimmed_range:
             interval.note(stale_by=cause, is_skipped=False)
             ledger.record_trimmed(interval)
-        elif not passes_on:
+        else:
             interval.note(stale_by=cause, is_skipped=False)
             cause = _time_of(ledger, interval)
         pending += ((user, cause) for user in users_of(state, (ledger, interval)))
