@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from machine_failover import copy_of, entry_of, lose_batches, random_batch
+from msgspec.structs import replace
 
 from cluster.machine import commands as c
 from cluster.machine.apply import apply
@@ -143,3 +144,20 @@ def test_a_job_that_runs_again_under_another_id_is_reported(has_started: bool) -
     charge = list_losses(tail, stored_items(tail, with_finished=False), 0)["jobs"][-1]
     assert (charge["name"], charge["action"]) == ("charge", "recreated")
     assert ("reason" in charge) == has_started
+
+
+def test_a_failed_job_that_is_imported_twice_has_one_dead_letter() -> None:
+    state = new_state()
+    tail = Tail(copy_of(state))
+    spec = WorkerSpec("w", 1, ("default",), ("t",), {})
+    jobs = c.SubmitJobs([c.JobGroup(JobSpec("t", max_retries=0), [b"1"])])
+    failure = c.FailJobs(1, [c.JobFailure(1, 1, "E", "", 0)])
+    tail.apply(
+        c.Batch(1, state.now_ms, [c.RegisterWorker(spec), jobs, c.AssignJobs(1, [1]), failure])
+    )
+    tell(state, failover_command(state, 0))
+    (item,) = stored_items(tail, with_finished=False)
+    assert isinstance(item, StoredJob)
+    for each in (item, replace(item, is_rerun=True)):
+        assert import_all(state, tail, [each]) == [1]
+    assert [*state.tables.dead] == [1]

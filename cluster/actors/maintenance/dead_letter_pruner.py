@@ -80,9 +80,13 @@ class DeadLetterPruner(Actor):
 
     async def receive(self, message: Any) -> None:
         while surplus := self._surplus():
+            found = {name: await self._oldest(name, count) for name, count in surplus.items()}
+            surplus = self._surplus()  # Letters may have been retried during the search.
             oldest, names = list[int](), list[str]()
-            for name, count in surplus.items():
-                oldest += await self._oldest(name, count)
+            for name, ids in found.items():
+                if len(ids) > surplus.get(name, 0):
+                    self._next_oldest.pop(name, None)  # It lacks the letters that now stay.
+                oldest += ids[: surplus.get(name, 0)]
                 names += [name] * (len(oldest) - len(names))
             for start in range(0, len(oldest), PURGE_JOBS_MAX):
                 part = oldest[start : start + PURGE_JOBS_MAX]

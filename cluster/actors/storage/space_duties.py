@@ -20,6 +20,7 @@ from cluster.machine.workflows.table import WorkflowTable
 from cluster.raft_state import RaftState
 from cluster.vitals import Vitals
 from cluster.vitals.budgets import UNLIMITED
+from cluster.vitals.vitals import REFUSE_SHARE
 
 from .account import StorageAccount
 
@@ -33,6 +34,7 @@ RETAINED_BYTES_MAX = 1 << 30  # Every snapshot has to write them.
 THROTTLE_SECONDS, SHORT_THROTTLE_SECONDS = 1.0, 0.2  # The second applies while the memory is short.
 RETRIES_DIVISOR = 32  # Jobs that wait for a retry may always take this part of the memory limit.
 NEW_JOBS_WINDOW = 1_000  # The length up to which a lane gets new jobs on a full node.
+TRICKLE_SECONDS = 10.0  # So often, each lane of a stopped queue gets one new job.
 FAN_OUT_SHARE = 0.85  # The items of map steps may fill the memory up to this part.
 ALLOWANCE_MIN = 100  # A smaller allowance is not worth a log entry.
 
@@ -107,6 +109,7 @@ class GrowthThrottle(Actor):
     A job that waits for its retry takes up to fifty times the memory of a job in a block. So on a
     full node, retries go before new jobs, and a queue starts no new jobs while too many of its jobs
     wait for a retry. Each retry ends as a success or as a dead letter, which frees the memory.
+    Postponed jobs may be waiting for the new ones, so a few of those start while they still fit.
 
     Every replica creates the jobs of map steps by itself. The state therefore has an allowance of
     items, which this duty renews from the free memory.
@@ -131,6 +134,7 @@ class GrowthThrottle(Actor):
         self._memory = vitals.memory
         self._account = account
         self._retries_per_queue = 0  # 0 while no jobs are held
+        self._trickled_ms = 0
 
     async def on_start(self) -> None:
         self.tell(None)
@@ -151,7 +155,7 @@ class GrowthThrottle(Actor):
             self._wake_dispatcher()
         elif self._retries_per_queue:
             self._release_new_jobs()
-        if (command := self._next_allowance(is_full=is_full)) is not None:
+        if (command := self._next_allowance()) is not None:
             with suppress(NotLeader, OutcomeUnknown, Overloaded):
                 await self._proposer.propose(command)
         pause_s = SHORT_THROTTLE_SECONDS if memory.is_warned else THROTTLE_SECONDS
@@ -165,7 +169,16 @@ class GrowthThrottle(Actor):
         if not self._account.fork_brake.has_fork:  # Otherwise the brake limits the growth.
             self._ready.hold_new_jobs(self._window_of)
         self._account.stopped_queues = self._ready.stopped_queues()
+        self._trickle()
         self._wake_dispatcher()
+
+    def _trickle(self) -> None:
+        now_ms = self._raft.now_ms
+        if not self._account.stopped_queues or self._memory.is_critical:
+            self._trickled_ms = now_ms
+        elif abs(now_ms - self._trickled_ms) >= TRICKLE_SECONDS * 1000:
+            self._trickled_ms = now_ms
+            self._ready.admit_held(lambda queue: 1)
 
     def _release_new_jobs(self) -> None:
         self._retries_per_queue = 0
@@ -180,11 +193,15 @@ class GrowthThrottle(Actor):
         retries = 0 if queue is None else queue.retrying - len(tables.functions.by_job)
         return NEW_JOBS_WINDOW if retries < self._retries_per_queue else 0
 
-    def _next_allowance(self, *, is_full: bool) -> LimitFanOuts | None:
+    def _next_allowance(self) -> LimitFanOuts | None:
         """Return the command that corrects the allowance, unless that is still about right."""
         memory, current = self._memory, self._raft.state.item_allowance
         if not memory.limit or self._raft.feature_level < LEVEL_14:
             return None if current is None else LimitFanOuts(None)
+        # Steps can fail because of `is_full`, so it ignores the estimate of what jobs may need.
+        is_full = (
+            memory.is_critical or memory.demand - memory.charged >= REFUSE_SHARE * memory.limit
+        )
         room = int(FAN_OUT_SHARE * memory.limit - memory.demand) // JOB_BYTES
         items = room // 2 if room // 2 >= ALLOWANCE_MIN and not is_full else 0
         if current is None or current.is_full != is_full:

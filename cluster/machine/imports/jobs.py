@@ -288,6 +288,7 @@ def _add_finished(
     state.totals.submitted += 1
     setattr(state.totals, status, getattr(state.totals, status) + 1)
     if job.state == lifecycle.FAILED:
+        tables.dead.drop(job.id)  # A rerun replaces the job's earlier failure.
         tables.dead.add(letter)
         _add_side_data(state, item)
         if (flow := tables.workflows.by_id.get(item.origin.parent_id)) is not None:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from cluster.actors.storage import space_duties
 from cluster.actors.storage.account import StorageAccount
-from cluster.actors.storage.space_duties import RETRIES_DIVISOR, GrowthThrottle
+from cluster.actors.storage.space_duties import RETRIES_DIVISOR, TRICKLE_SECONDS, GrowthThrottle
 from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.commands import CancelJobs, FailJobs, JobFailure
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
@@ -138,3 +138,30 @@ async def test_the_allowance_of_items_follows_the_free_memory() -> None:
     rig.memory.limit = 0
     await rig.fill(0)
     assert rig.raft.state.item_allowance is None
+
+
+@pytest.mark.parametrize(("share", "starts"), [(0.92, True), (0.99, False)])
+@virtual
+async def test_a_stopped_queue_starts_a_few_jobs_while_they_fit(share: float, starts: bool) -> None:
+    """The jobs that wait for their retry may be sensors, which wait for the new jobs."""
+    rig = FullRig()
+    worker_id, sink = await rig.start("default")
+    await rig.submit(100)
+    await asyncio.sleep(1)
+    await rig.work(worker_id, sink, retry_in_ms=3_600_000)
+    await rig.fill(share)
+    before = len(sink.jobs)
+    await asyncio.sleep(3 * TRICKLE_SECONDS + 1)
+    assert len(sink.jobs) - before == 3 * starts
+
+
+@virtual
+async def test_reserved_memory_alone_fails_no_fan_out() -> None:
+    rig = FullRig()
+    rig.account.update_charge = lambda: None  # type: ignore[method-assign]
+    rig.memory.charged = round(0.7 * rig.memory.limit)
+    await rig.lead([rig.throttle])
+    await rig.fill(0.25)
+    allowance = rig.raft.state.item_allowance
+    assert rig.memory.is_exhausted and allowance is not None
+    assert (allowance.items, allowance.is_full) == (0, False)

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from typing import Any
 
 import pytest
 from actor_rig import Rig, virtual
 
+from cluster.actors.maintenance import dead_letter_pruner
 from cluster.actors.maintenance.dead_letter_pruner import (
     LOG_INTERVAL_SECONDS,
     TOTAL_LIMIT_FACTOR,
@@ -15,6 +17,7 @@ from cluster.actors.maintenance.dead_letter_pruner import (
     purge_counts_by_tenant,
 )
 from cluster.actors.workers.connection_types import AttemptError
+from cluster.machine.commands import PurgeDead
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 
 
@@ -125,3 +128,25 @@ def test_a_tenant_with_many_queues_takes_no_dead_letters_from_another() -> None:
     given = purge_counts_by_tenant(queues, {"red", "blue"}, 100, 1_000)
     assert "blue.q" not in given
     assert sum(given.values()) == 50_100 - 990
+
+
+@virtual
+async def test_letters_that_leave_during_the_search_reduce_the_purge(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def find_slowly(*arguments: Any) -> list[tuple[int, int]]:
+        found = await find_oldest(*arguments)
+        await asyncio.sleep(1)
+        return found
+
+    find_oldest = dead_letter_pruner._find_oldest
+    monkeypatch.setattr(dead_letter_pruner, "_find_oldest", find_slowly)
+    rig = Rig()
+    await rig.lead([rig.dispatcher, DeadLetterPruner(rig.raft, rig.proposer, 20)])
+    ids = await bury(rig, "ours", 30)
+    await rig.proposer.propose(PurgeDead(ids[-8:]))
+    await asyncio.sleep(5)
+    assert letters(rig, "ours") == ids[2:-8]
+    more = await bury(rig, "ours", 1)
+    await asyncio.sleep(5)
+    assert letters(rig, "ours") == ids[3:-8] + more

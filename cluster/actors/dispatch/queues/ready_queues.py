@@ -288,7 +288,7 @@ class ReadyQueues:
         """
         self._add_arrivals()
         if self._held:
-            self._admit_held()
+            self.admit_held(self._window_of)
         if (
             self._blocked_jobs.headroom is not None
             and self._blocked_jobs.headroom.refresh_tenants()
@@ -318,11 +318,12 @@ class ReadyQueues:
         queues = {held.queue for held in self._held.values() if held.head()}
         return {queue for queue in queues if not self._window_of(queue)}
 
-    def _admit_held(self) -> None:
+    def admit_held(self, window_of: Callable[[str], int]) -> None:
+        """Fill each lane with its held jobs, up to the length `window_of(queue)`."""
         for key, held in self._held.items():
             while (head := held.head()) is not None:
                 lane = self._lane(key)
-                if (room := self._window_of(lane.queue) - len(lane)) <= 0:
+                if (room := window_of(lane.queue) - len(lane)) <= 0:
                     break
                 lane.add(held.move_first(head[0], head[2] + room))
 
