@@ -253,14 +253,6 @@ class RepeatedStep(Answer):
     until: int = 0
 
 
-class RenewedStep(Answer):
-    """A step or undo whose idempotency key is based on this `key_round` instead of its job's. A
-    step and its undo share the highest round that either has."""
-
-    name: JsonValue
-    key_round: int = 0
-
-
 class StepsAnswer(Answer):
     """A page of a durable function's steps. `restarts` counts manual retries that repeated
     steps. `holds` is true if the job holds locks, limits or resources while it is on a worker.
@@ -278,7 +270,7 @@ class StepsAnswer(Answer):
     Until the function is next suspended, a replay need not reach the work between the two record
     numbers in `unchecked`. `is_accepted` is true if an operator has asked for that. `unread` has
     the id of the oldest unread message of each topic. `awaited` has the events that recently ended
-    waits were open for, by `event_number`. Only the last page has `renewed` and `awaited`."""
+    waits were open for, by `event_number`. Only the last page has `awaited`."""
 
     items: list[StepView]
     next_cursor: str | None = None
@@ -302,5 +294,4 @@ class StepsAnswer(Answer):
     repeated: list[RepeatedStep] = []
     unread: dict[str, str] = {}
     key_seed: str | None = None
-    renewed: list[RenewedStep] = []
     awaited: dict[str, list[str]] = {}

@@ -1,27 +1,21 @@
 """Replays the waiting durable functions of an application once after each deploy.
 
-Only a replay shows whether the new code waits for other events or has another timeout. For an
-application without a name, a deploy shows only in the releases of its workers.
+Only a replay shows whether the new code waits for other events or has another timeout.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
-from functools import cache, partial
 
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine.applications.reducers import workers_of
-from cluster.machine.applications.tables import Application, Version, WorkerVersions
+from cluster.machine.applications.tables import Application, Version
 from cluster.machine.durable.wakeups import may_replay_early
 from cluster.machine.jobs.commands import ChangeJob
 from cluster.machine.state import State
-from quorate.wire.durable import RELEASE_CHARACTERS_MAX
-from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 
 REPLAYS_PER_ROUND = 50
-
-Offer = tuple[str, tuple[str, ...], tuple[str, ...]]  # a worker's release, queues and tasks
 
 
 class WaitingFunctions:
@@ -31,33 +25,6 @@ class WaitingFunctions:
         self._deploys: dict[str, int] = {}  # by application: the time of the last handled deploy
         self._rolling: set[str] = set()  # applications whose old workers have outlived the deploy
         self._due: deque[tuple[int, int]] = deque()  # job ids, with their suspended attempts
-        self._offers: set[Offer] = set()  # of the workers of applications without a name
-
-    @property
-    def has_replays(self) -> bool:
-        return bool(self._due)
-
-    async def find_unnamed(self, state: State, slicer: TimeSlicer) -> None:
-        """Add the functions whose workers all have another release than the one that last ran
-        them."""
-        versions, functions = state.tables[WorkerVersions], state.tables.functions
-        offers = {
-            (row.spec.labels.get(RELEASE_LABEL, ""), row.spec.queues, row.spec.tasks)
-            for row in state.tables.workers.values()
-            if versions.find(row.id) is None
-        }
-        is_changed, self._offers = offers != self._offers, offers
-        if not (is_changed and any(release for release, _, _ in offers)):
-            return
-        releases_of, known = cache(partial(_releases_of, offers)), {*self._due}
-        for function in [*functions.by_job.values()]:
-            job = state.tables.jobs.get(function.job_id)
-            if job is not None and function.waits and (job.id, job.attempt) not in known:
-                declared = functions.declarations.by_job.get(job.id)
-                releases = releases_of(*job.spec_row.lane)
-                if releases and releases.isdisjoint(("", declared and declared.release)):
-                    self._due.append((job.id, job.attempt))
-            await slicer.step()
 
     async def find(self, state: State, slicer: TimeSlicer) -> None:
         """Add the functions of each application whose rollout has just ended."""
@@ -94,12 +61,3 @@ class WaitingFunctions:
             job = state.tables.jobs.get(job_id)
             if job is not None and job.attempt == attempt and may_replay_early(state, job):
                 yield ChangeJob(job_id, run_at_ms=0)
-
-
-def _releases_of(offers: set[Offer], queue: str, task: str) -> set[str]:
-    """Return the releases that serve this task, as functions declare them."""
-    return {
-        release[-RELEASE_CHARACTERS_MAX:]
-        for release, queues, tasks in offers
-        if task in tasks and (queue in queues or "*" in queues)
-    }

@@ -1,6 +1,6 @@
 """A leader duty that keeps applications in step with their workers, and stored work with them.
 
-It sleeps while the cluster has no named application, no outdated run and no function to replay.
+It sleeps while the cluster has neither a named application nor an outdated run.
 """
 
 from __future__ import annotations
@@ -31,7 +31,6 @@ from cluster.machine.schedules.following_runs import next_move
 from cluster.machine.workers.capability_labels import VALUE, VERSION_PREFIX
 from cluster.machine.workers.job_requirements import Wants
 from cluster.raft_state import RaftState
-from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 
 if TYPE_CHECKING:
     from cluster.actors.applications.waiting_functions import WaitingFunctions
@@ -53,16 +52,13 @@ class ApplicationKeeper(Actor):
         self._raft, self._services = raft, services
         self._slow_round_ms = 0
         self._waiting_functions: WaitingFunctions | None = None
-        self._may_have_new_release = False
         raft.on_effects(self._on_workers, "workers_changed", "workers_left")
         raft.on_effects(self._on_schedules, "schedule_events")
         raft.on_level(lambda _: self._wake())
 
     @property
     def _has_work(self) -> bool:
-        tables, waiting = self._raft.state.tables, self._waiting_functions
-        if self._may_have_new_release or (waiting is not None and waiting.has_replays):
-            return True
+        tables = self._raft.state.tables
         return bool(tables.applications.by_name or tables.outdated_runs.by_id)
 
     def _wake(self) -> None:
@@ -70,13 +66,6 @@ class ApplicationKeeper(Actor):
             self.tell(None)
 
     def _on_workers(self, effects: Effects, index: int) -> None:
-        self._note_workers()
-
-    def _note_workers(self) -> None:
-        """A change of workers may end the deploy of an application without a name."""
-        tables = self._raft.state.tables
-        if self._active and tables.functions.by_job:
-            self._may_have_new_release = bool(tables.workers.labels.values(RELEASE_LABEL))
         self._wake()
 
     def _on_schedules(self, effects: Effects, index: int) -> None:
@@ -87,7 +76,7 @@ class ApplicationKeeper(Actor):
     async def on_start(self) -> None:
         self._slow_round_ms = 0
         self._waiting_functions = None
-        self._note_workers()
+        self._wake()
 
     async def receive(self, message: Any) -> None:
         from cluster.actors.applications.waiting_functions import WaitingFunctions
@@ -99,9 +88,6 @@ class ApplicationKeeper(Actor):
         with suppress(NotLeader, OutcomeUnknown, Overloaded):
             await _reconcile_all(services, retries=is_slow_round)
             await waiting.find(self._raft.state, TimeSlicer(services.clock))
-            if self._may_have_new_release:
-                self._may_have_new_release = False
-                await waiting.find_unnamed(self._raft.state, TimeSlicer(services.clock))
             commands = [*await _run_updates(services), *_releases(services)]
             commands += waiting.commands(self._raft.state)
             if is_slow_round:

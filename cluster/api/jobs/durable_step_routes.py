@@ -8,7 +8,6 @@ from __future__ import annotations
 import random
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack
-from datetime import UTC, datetime, timedelta
 from typing import Annotated
 
 from msgspec import UNSET, DecodeError, Meta, Raw, json
@@ -420,32 +419,19 @@ def _steps_answer(
         logical_time=None if logical is None else logical.request(),
         interrupted_at=None if interruption is None else time_field(interruption.ended_ms),
         key_round=repair.key_round,
-        key_seed=row.key_seed or _inherited_seed(repair),
+        key_seed=row.key_seed or None,
         unchecked=repair.unchecked,
         is_accepted=repair.is_accepted,
         repeated=[
             wire.RepeatedStep(Raw(each.name), each.after, each.until) for each in repair.repeated
         ],
         unread={} if query.news else _oldest_unread(services, view.id),
-        renewed=[
-            wire.RenewedStep(Raw(each.name), each.key_round)
-            for each in (repair.renewed if is_last and not query.news else ())
-        ],
         awaited={
             str(number): [*map(_event_name, events)]
             for number, events in (row.awaited or {}).items()
             if is_last and not query.news
         },
     )
-
-
-def _inherited_seed(repair: Repair) -> str | None:
-    """Returns the text from which workers have derived the keys of the first job of this call."""
-    if repair.first_job is None:
-        return None
-    job_id, created_ms = repair.first_job
-    created_at = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=created_ms)
-    return f"{job_id} {created_at.isoformat()}"
 
 
 def _oldest_unread(services: Services, job_id: int) -> dict[str, str]:

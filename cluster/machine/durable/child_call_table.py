@@ -24,7 +24,7 @@ class Called(Struct, array_like=True, frozen=True, gc=False):
 
     `wait` is the caller's wait for the job. `is_own` is true if the call created the
     job. `outcome` is set when the job completes, and is passed to `undo`. `has_failed` is true if
-    the job is or was a dead letter, or cleans up after the caller has cancelled it.
+    the job is or was a dead letter.
     """
 
     wait: Wait

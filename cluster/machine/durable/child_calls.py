@@ -20,7 +20,7 @@ from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14
 from cluster.machine.base.yielding_generators import Yielding, as_yielding, run_to_end
 from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.durable.child_call_table import CALLERS, CALLS, UNDOS, Called, Caller
-from cluster.machine.durable.cleanup_on_cancel import ask_to_stop, begin_clean_up, is_cleaning_up
+from cluster.machine.durable.cleanup_on_cancel import ask_to_stop, begin_clean_up
 from cluster.machine.durable.step_journal import ENDED, JOB_UNSUCCESSFUL, Call, Function, Wait
 from cluster.machine.durable.steps_kept_on_retry import (
     REPAIRED_MARK,
@@ -145,9 +145,6 @@ def call_ended(state: State, watcher: JobWatcher, finished: Finished, effects: E
     callers, job = state.tables.callers, finished.job
     row = callers.get(watcher.id)
     called, outcome = row.calls[job.id], outcome_json(finished)
-    function = durable_functions(state).find(watcher.id)
-    if function is not None and called.is_own and state.level >= LEVEL_14:
-        _update_keys(state, function, called, finished, effects)
     if called.is_abandoned:
         _abandoned_ended(state, row, finished, effects)
         return
@@ -158,6 +155,7 @@ def call_ended(state: State, watcher: JobWatcher, finished: Finished, effects: E
         callers.fail(row, job.id)
     else:
         callers.remove(row, job.id)
+    function = durable_functions(state).find(watcher.id)
     if function is None:
         return
     waits = [wait for wait in function.waits if wait.awaited_job == job.id]
@@ -165,26 +163,6 @@ def call_ended(state: State, watcher: JobWatcher, finished: Finished, effects: E
         end_wait(state, function, wait, kind, outcome, effects)
     if not waits and kind == ENDED and called.has_failed and watcher.id in state.tables.dead:
         _replace_failure_record(state, function, called, outcome)
-
-
-def _update_keys(
-    state: State, caller: Function, called: Called, finished: Finished, effects: Effects
-) -> None:
-    """Keep the idempotency keys of a job that has not completed, for a retry of its caller."""
-    job, has_completed = finished.job, finished.job.state == lifecycle.COMPLETED
-    if has_completed and caller.repair is None:
-        return
-    from cluster.machine.durable import inherited_keys
-
-    is_last = inherited_keys.is_last_job(caller, called.wait, job.id)
-    if not (is_last or any(wait.awaited_job == job.id for wait in caller.waits)):
-        return
-    if has_completed:
-        inherited_keys.forget_keys(caller, called.wait)
-        return
-    dropped = (row for _, row in reversed(effects.functions_ended) if row.job_id == job.id)
-    if (row := durable_functions(state).find(job.id) or next(dropped, None)) is not None:
-        inherited_keys.keep_keys(caller, called.wait, job, row, finished.error_type)
 
 
 def _abandoned_ended(state: State, row: Caller, finished: Finished, effects: Effects) -> None:
@@ -247,8 +225,6 @@ def reopen_waits(state: State, watcher: JobWatcher, job_id: int, effects: Effect
     for called_id, called in state.tables.callers.get(job_id).calls.items():
         if row is None or called_id not in state.tables.jobs or called.is_abandoned:
             continue
-        if state.level >= LEVEL_14 and called.has_failed and is_cleaning_up(state, called_id):
-            continue
         journal_names = {*(each.name for each in row.records), *(each.name for each in row.waits)}
         if called.wait.name not in journal_names:
             durable_functions(state).open(row, replace(called.wait, opened_ms=state.now_ms))
@@ -290,36 +266,16 @@ def _cancel(state: State, row: Caller, job_id: int, caller_outcome: str, effects
     job = state.mutable_job(job_id) if should_cancel else None
     may_need_undo = called.undo is not None and state.level >= LEVEL_12
     reason = f"job {row.job_id}, which called it, {caller_outcome}"
-    awaits_keys = job is not None and _expect_keys(state, function, called, job.id)
     if job is not None and not begin_clean_up(state, job, reason, effects):
         if may_need_undo and job.state == lifecycle.RUNNING:
             ask_to_stop(state, job, effects)
         else:
-            if awaits_keys:
-                from cluster.machine.durable.inherited_keys import keep_keys
-
-                assert function is not None
-                keep_keys(function, called.wait, job, durable_functions(state).by_job[job_id], "")
             cancel_one(state, job, reason, effects)
     if should_cancel and may_need_undo and job_id in state.tables.jobs:
         row.calls[job_id] = replace(called, has_failed=False)  # It may be a retried dead letter.
         state.tables.callers.abandon(row, job_id)
-    elif awaits_keys and job_id in state.tables.jobs:
-        state.tables.callers.fail(row, job_id)  # The job stays watched.
     else:
         state.tables.callers.remove(row, job_id)
-
-
-def _expect_keys(state: State, caller: Function | None, called: Called, job_id: int) -> bool:
-    """Return whether the caller needs the idempotency keys that a cancelled job leaves behind."""
-    if state.level < LEVEL_14 or caller is None or durable_functions(state).find(job_id) is None:
-        return False
-    from cluster.machine.durable import inherited_keys
-
-    if called.has_failed and not inherited_keys.is_last_job(caller, called.wait, job_id):
-        return False
-    inherited_keys.expect_keys(caller, called.wait, job_id)
-    return True
 
 
 def _transfer_ownership(state: State, row: Caller, job_id: int) -> bool:

@@ -1,8 +1,7 @@
 """Derives the idempotency keys of a function's steps from the caller or workflow of its job.
 
 A failover between regions may lose such a job. Its parent then creates it again with another id, so
-the keys must not depend on that id. Every other repetition of the job gets another seed, unless it
-inherits one (`inherited_keys.py`).
+the keys must not depend on that id. Every other repetition of the job gets another seed.
 
 Workers of earlier releases ignore the seed. So only the jobs of a named application get one, and
 only if no earlier release can have begun their first step.

@@ -277,11 +277,9 @@ def _declare(state: State, job: Job, row: Function, move: Declare) -> Rejected |
         return Rejected.NOT_READY
     is_new = state.level >= LEVEL_14 and job.id not in state.tables.functions.by_job
     if is_new and (watchers := state.tables.watched.of(job.id)):
-        from cluster.machine.durable.inherited_keys import inherit_keys
         from cluster.machine.durable.key_seeds import key_seed_of
 
         row.key_seed = key_seed_of(state, job, watchers)
-        inherit_keys(state, row)
     state.tables.functions.by_job[row.job_id] = row
     declarations = state.tables.functions.declarations
     old = declarations.by_job.get(row.job_id)

@@ -55,7 +55,6 @@ UNDO_MARK, ENDING_MARK = 3, 4
 EVENTS_MAX = 20  # event names per wait
 LARGE_VALUE_BYTES = 256  # From this length on, a node keeps the value of a record on disk.
 ROW_BYTES = 200  # overhead of a record or wait, in addition to its texts
-KEYS_BYTES_MAX = 1 << 19  # for what a `Repair` remembers of idempotency keys
 
 StepValueBytes = Annotated[bytes, Meta(max_length=100 << 20)]
 EventName = Annotated[str, Meta(min_length=1, max_length=250)]
@@ -126,34 +125,6 @@ class Repeated(Struct, array_like=True, frozen=True, gc=False):
     until: int
 
 
-class Renewed(Struct, array_like=True, frozen=True, gc=False):
-    """A step or undo whose idempotency key is based on a later round than that of its function."""
-
-    name: bytes
-    key_round: int
-
-
-def _size_of(steps: tuple[Renewed, ...]) -> int:
-    return sum([len(each.name) + 20 for each in steps])
-
-
-class CallKeys(Struct, array_like=True, frozen=True, gc=False):
-    """The idempotency keys of the last job of a call, for the job that a retry puts in its place.
-
-    `name` is the call's name, and `caller_restarts` was the caller's count when the job was given
-    up. `first_job` is None while that job may still undo steps. It and the later fields are as in
-    the job's `Function` and `Repair`.
-    """
-
-    job_id: int
-    name: bytes
-    caller_restarts: int
-    first_job: tuple[int, int] | None = None
-    seed: str = ""
-    restarts: int = 0
-    renewed: tuple[Renewed, ...] = ()
-
-
 class Repair(Struct, array_like=True, frozen=True, gc=False):
     """What restarts, stopped replays and operators have done to a function.
 
@@ -164,9 +135,7 @@ class Repair(Struct, array_like=True, frozen=True, gc=False):
     * `stopped_attempt`: the last attempt whose replay has stopped.
     * `cancelled_calls`: how many calls the function has cancelled since its last restart, by the
       checksum of their name.
-    * `renewed`: the steps that have a newer key than `key_round` says.
-    * `call_keys`: by the path of a call that has not completed; see `inherited_keys.py`.
-    * `first_job`: the id and creation time of the job whose keys this function has inherited.
+    * `undos`: how many undos had completed when `key_round` last changed.
     """
 
     key_round: int | None = None
@@ -175,16 +144,7 @@ class Repair(Struct, array_like=True, frozen=True, gc=False):
     stopped_attempt: int = 0
     repeated: tuple[Repeated, ...] = ()
     cancelled_calls: dict[int, int] = {}
-    renewed: tuple[Renewed, ...] = ()
-    call_keys: dict[str, CallKeys] = {}
-    first_job: tuple[int, int] | None = None
-
-    @property
-    def keys_size(self) -> int:
-        return _size_of(self.renewed) + sum(
-            ROW_BYTES + len(path) + len(each.name) + _size_of(each.renewed)
-            for path, each in self.call_keys.items()
-        )
+    undos: int = 0
 
     def times_cancelled(self, name: bytes) -> int:
         return self.cancelled_calls.get(crc32(name), 0)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Sequence
-from itertools import accumulate, compress, starmap
+from collections.abc import Container, Sequence
+from itertools import accumulate, compress
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -14,15 +14,12 @@ from cluster.machine.durable.step_journal import (
     CANCELLED,
     COMPLETED,
     ENDED,
-    ENDING_MARK,
     FAILED,
     JOB_UNSUCCESSFUL,
-    KEYS_BYTES_MAX,
     TRIED,
     UNDO_MARK,
     Function,
     Record,
-    Renewed,
     Repair,
     Repeated,
 )
@@ -149,11 +146,12 @@ def trim_for_retry(
             for n, each in enumerate(row.records)
         ]
     kept = compress(row.records, keep_mask)
-    if not (finishes_undos or any(each.kind == CANCELLED for each in kept)):
+    only_cleans_up = finishes_undos or any(each.kind == CANCELLED for each in kept)
+    if not only_cleans_up:
         keep_mask = [keep_mask[n] and not _is_undone(each) for n, each in enumerate(row.records)]
     if state.level >= LEVEL_14:
-        keys = Repair(row.restarts + 1) if drop_all else _keys_after_retry(row, keep_count)
-        row.repair = _with_replay_check(keys, row, keep_mask)
+        keeps_keys = is_plain and (only_cleans_up or not _has_newly_undone_work(row))
+        row.repair = _repair_of(row, keep_mask, keeps_keys=keeps_keys)
     row.event_positions = _rewound_positions(row, keep_mask)
     state.tables.mailboxes.rewind(job_id, row.records, keep_mask)
     table.put_records(row, _filter_records(row.records, keep_mask))
@@ -167,43 +165,24 @@ def is_completed_undo(record: Record) -> bool:
     return record.kind == COMPLETED and _is_undo(record)
 
 
-def _keys_after_retry(row: Function, keep_count: int | None) -> Repair:
-    """Give new idempotency keys to the steps and calls that a retry from a step lists as repeated.
-    If their names are too many to remember, all keys are new."""
-    old = row.repair or Repair()
-    dropped = () if keep_count is None else row.records[keep_count:]
-    listed = [each for each in dropped if not is_completed_undo(each)]
-    steps = (each for each in listed if each.kind in (COMPLETED, FAILED, TRIED))
-    names = {each.name for each in listed}
-    repeated_calls = {
-        path for path, each in old.call_keys.items() if each.name in names and "/" not in path
-    }
-    keys = Repair(
-        row.restarts if old.key_round is None else old.key_round,
-        first_job=old.first_job,
-        renewed=renewed_with(row, steps),
-        call_keys={
-            path: each
-            for path, each in old.call_keys.items()
-            if path.partition("/")[0] not in repeated_calls
-        },
-    )
-    return keys if keys.keys_size <= KEYS_BYTES_MAX else Repair(row.restarts + 1)
+def _has_newly_undone_work(row: Function) -> bool:
+    """Return whether a step or call was undone since the idempotency keys last changed. It runs
+    again and may give later steps other arguments, so their old keys must not be used."""
+    known_undos = 0 if row.repair is None else row.repair.undos
+    undos = sum(map(is_completed_undo, row.records))
+    return undos > known_undos or any(map(_is_undone, row.records))
 
 
-def renewed_with(row: Function, steps: Iterable[Record]) -> tuple[Renewed, ...]:
-    """Return the function's renewed steps, and these steps with the round of its next restart."""
-    earlier = () if row.repair is None else row.repair.renewed
-    rounds = {each.name: each.key_round for each in earlier}
-    rounds |= {each.name: row.restarts + 1 for each in steps if each.event_number != ENDING_MARK}
-    return tuple(starmap(Renewed, rounds.items()))
-
-
-def _with_replay_check(repair: Repair, row: Function, keep_mask: Sequence[bool]) -> Repair:
-    """Add what a retry means for the check of its replays. A step that runs again may end
-    differently, so the code may leave out what had followed it."""
+def _repair_of(row: Function, keep_mask: Sequence[bool], *, keeps_keys: bool) -> Repair:
+    """Return what a retry means for the keys of steps, and for the check of its replays. A step
+    that runs again may end differently, so the code may leave out what had followed it."""
     old, kept_before = row.repair or Repair(), [*accumulate(keep_mask, initial=0)]
     until = kept_before[-1]
+    if keeps_keys:
+        repair = Repair(row.restarts if old.key_round is None else old.key_round, undos=old.undos)
+    else:
+        undos = sum(map(is_completed_undo, compress(row.records, keep_mask)))
+        repair = Repair(row.restarts + 1, undos=undos)
 
     def renumbered(number: int) -> int:
         return kept_before[min(number, len(keep_mask))]

@@ -305,7 +305,7 @@ def _set_back(record: Record, shift: ClockCorrection) -> Record:
 
 
 def _weight(rows: Sequence[Function]) -> int:
-    return sum([row.size + (row.repair.keys_size if row.repair else 0) for row in rows])
+    return sum([row.size for row in rows])
 
 
 class PastEvent(Struct, array_like=True, frozen=True, gc=False):

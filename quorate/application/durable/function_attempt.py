@@ -770,9 +770,6 @@ class Function:
                 "pass to ctx.run()."
             )
         key_round = journal.restarts if journal.key_round is None else journal.key_round
-        if journal.renewed:
-            keys = step.key, *journal.earlier_names(step.key)
-            key_round = max(key_round, *(journal.renewed.get(undo_key(key), 0) for key in keys))
         job = journal.key_seed or f"{self.context.job_id} {journal.created_at}"
         identity = f"{job} {key_round} ".encode() + journal.first_name(step.key)
         if journal.key_round is not None and journal.times_undone:

@@ -86,7 +86,6 @@ class StepJournal(Struct, eq=False, dict=True):
     _last_skip: int = 0  # The number of the last SKIPPED decision.
     unread: dict[str, str] = {}
     awaited: dict[str, list[str]] = {}
-    renewed: dict[bytes, int] = {}  # By the key of the step's undo.
     skipped: set[bytes] = set()  # See `SKIPPED`.
     added: set[bytes] = set()  # See `ADDED`.
     has_no_parameter: bool = False  # See `NO_PARAMETER`.
@@ -170,9 +169,6 @@ class StepJournal(Struct, eq=False, dict=True):
                 self.in_handler = None
         if answer.restarts:
             self._drop_undone_steps()
-            for step in answer.renewed:
-                key = undo_key(self.key_of(step.name))
-                self.renewed[key] = max(step.key_round, self.renewed.get(key, 0))
         self.restarts, self.holds = answer.restarts, answer.holds
         self.room_pause_seconds = answer.room_pause_seconds
 
@@ -372,7 +368,6 @@ class StepJournal(Struct, eq=False, dict=True):
             self.decisions,
             self.abandoned,
             self.times_undone,
-            self.renewed,
             self.repeated,
         ]
         undos = decision_name(source, UNDO), decision_name(target, UNDO)

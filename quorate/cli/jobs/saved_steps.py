@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from ...clients.client import Client
 
 COLUMNS = ("name", "kind", "status", "took", "when", "attempt", "result")
+NEW_KEYS_NOTE = "These steps and any interrupted step would run with a new step_key."
 NAMES_SHOWN_MAX = 20
 
 
@@ -98,7 +99,8 @@ def retry_from(args: Namespace, step: str) -> int:
             data = {"job_id": job_id, "again": [each.name for each in repeated_steps]}
             if args.dry_run:
                 await _require_dead(client, job_id)
-                print_done(args, f"job {job_id} would repeat these steps: {names_text}", data)
+                text = f"job {job_id} would repeat these steps: {names_text}"
+                print_done(args, f"{text}\n{NEW_KEYS_NOTE}", data)
                 return
             await client.jobs.retry(job_id, from_step=step, **(release or {}))
             print_done(args, f"job {job_id} is retried and repeats these steps: {names_text}", data)

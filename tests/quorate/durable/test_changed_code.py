@@ -602,6 +602,8 @@ async def test_a_removed_topic_is_not_received(shop: Shop) -> None:
         await shop.send(topic, topic)
     await shop.deploy(listening(shop, "ship"))
     await shop.deploy(listening(shop, "ship", "old"))
+    if not shop.name:  # Only a named application's deploy causes a replay.
+        await shop.send("other", "other")
     assert shop.done == ["ship", "old"]
 
 
@@ -634,36 +636,36 @@ async def test_an_event_wait_becomes_a_receive(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("is_up", [True, False])
-async def test_a_wait_gets_an_added_event_first(shop: Shop, is_up: bool) -> None:
+async def test_a_wait_gets_an_added_event_first(named: Shop, is_up: bool) -> None:
     def release(*events: str) -> Any:
         async def function(ctx: Context) -> None:
             for turn in range(2):
                 event = await ctx.event(turn, *events, timeout="1d")
-                await shop.step(event and event.name)
+                await named.step(event and event.name)
 
         return function
 
-    await shop.begin(release("paid"))
-    await (shop.deploy(release("paid", "failed")) if is_up else shop.stop())
+    await named.begin(release("paid"))
+    await (named.deploy(release("paid", "failed")) if is_up else named.stop())
     for name in ("failed", "paid"):
-        await shop.site.client.events.send(name)
-    await shop.deploy(release("paid", "failed"))
-    assert shop.done == ["failed", "paid"]
+        await named.site.client.events.send(name)
+    await named.deploy(release("paid", "failed"))
+    assert named.done == ["failed", "paid"]
 
 
-async def test_a_wait_follows_a_replaced_event(shop: Shop) -> None:
+async def test_a_wait_follows_a_replaced_event(named: Shop) -> None:
     def release(name: str) -> Any:
         async def function(ctx: Context) -> None:
             event = await ctx.event("go", name, timeout="1d")
-            await shop.step(event and event.name)
+            await named.step(event and event.name)
 
         return function
 
-    await shop.begin(release("old"))
-    await shop.deploy(release("new"))
-    await shop.site.client.events.send("new")
+    await named.begin(release("old"))
+    await named.deploy(release("new"))
+    await named.site.client.events.send("new")
     await asyncio.sleep(1)
-    assert shop.done == ["new"]
+    assert named.done == ["new"]
 
 
 async def test_an_unchanged_wait_is_not_opened_again(shop: Shop) -> None:
@@ -678,6 +680,26 @@ async def test_an_unchanged_wait_is_not_opened_again(shop: Shop) -> None:
     assert [each.name for each in await shop.jobs.steps(shop.job.id)] == ["go", "end"]
 
 
+async def test_a_deploy_without_a_name_uses_no_retry_of_a_waiting_function() -> None:
+    async with open_shop(None) as shop:
+        is_down = False
+
+        async def function(ctx: Context) -> None:
+            if is_down:
+                raise ConnectionError
+            await order_of(shop, "charge", "go", "ship")(ctx)
+
+        shop.options = {"max_retries": 0}
+        await shop.begin(function)
+        is_down = True
+        await shop.deploy(function)
+        await asyncio.sleep(5)
+        assert (await shop.job.job()).attempt == 1
+        is_down = False
+        await shop.send()
+        assert (shop.done, await shop.job.status()) == (["charge", "ship"], "completed")
+
+
 async def test_a_restart_of_the_same_release_causes_no_replay(shop: Shop) -> None:
     function = listening(shop, "default")
     await shop.begin(function)
@@ -688,15 +710,15 @@ async def test_a_restart_of_the_same_release_causes_no_replay(shop: Shop) -> Non
 
 
 @pytest.mark.parametrize(("old", "new"), [("1d", 30), (15, 30)])
-async def test_a_changed_timeout_counts_from_the_start(shop: Shop, old: Any, new: int) -> None:
-    await shop.begin(listening(shop, "default", timeout=old))
+async def test_a_changed_timeout_counts_from_the_start(named: Shop, old: Any, new: int) -> None:
+    await named.begin(listening(named, "default", timeout=old))
     for _ in range(2):
         await asyncio.sleep(7)
-        await shop.deploy(listening(shop, "default", timeout=new))
+        await named.deploy(listening(named, "default", timeout=new))
     await asyncio.sleep(7)
-    assert shop.done == []
+    assert named.done == []
     await asyncio.sleep(5)
-    assert shop.done == [None]
+    assert named.done == [None]
 
 
 async def test_a_timeout_from_the_clock_keeps_its_deadline(named: Shop) -> None:

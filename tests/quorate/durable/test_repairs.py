@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from decimal import Decimal
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -31,104 +32,112 @@ async def shop() -> AsyncIterator[Shop]:
 # -- keys and retries ------------------------------------------------------------------------------
 
 
-async def test_a_step_keeps_its_key_unless_it_is_undone_or_repeated(shop: Shop) -> None:
+async def test_a_step_keeps_its_key_unless_completed_work_is_repeated(shop: Shop) -> None:
     async def charge() -> None:
         await shop.effect("charge")
         raise TimeoutError
 
     async def function(ctx: Context) -> None:
-        await shop.step("reserve", "release")
+        await shop.step("reserve")
         await ctx.run("charge", charge)
 
     await shop.begin(function)
-    for _ in range(2):
-        await shop.retry(failed_steps="repeat")
-    assert [len({*shop.keys[name]}) for name in ("reserve", "release", "charge")] == [3, 3, 1]
-    await shop.retry(from_step="charge")
-    assert shop.done == ["reserve", "charge", "release"] * 4
-    assert [len({*shop.keys[name]}) for name in ("reserve", "release", "charge")] == [4, 4, 2]
+    for how in ({}, {"failed_steps": "repeat"}, {"from_step": "charge"}, {}):
+        await shop.retry(**how)
+    old, new = dict.fromkeys(shop.keys["charge"])
+    assert shop.keys["charge"] == [old, old, old, new, new]
 
 
-async def test_a_retry_from_a_step_renews_only_the_keys_that_it_lists(shop: Shop) -> None:
+@pytest.mark.parametrize("is_call", [False, True])
+async def test_a_step_after_undone_work_gets_a_new_key_once(is_call: bool) -> None:
+    app, keys, orders = Scheduler(name="shop"), list[tuple[int, str]](), count()
+
+    async def create() -> int:
+        return next(orders)
+
+    async def delete(outcome: Any) -> None:
+        pass
+
+    with_undo, without_undo = app.task(name="first")(create), app.task(name="later")(create)
+    with_undo.undo(delete)
+
+    @app.task(max_retries=0)
+    async def checkout(ctx: Context) -> None:
+        async def charge(order: int) -> None:
+            keys.append((order, ctx.step_key))
+            raise TimeoutError
+
+        # Only the first order is undone.
+        if is_call:
+            order = await ctx.call("order", without_undo if keys else with_undo)
+        else:
+            order = await ctx.with_options(undo=None if keys else delete).run("order", create)
+        await ctx.run("charge", charge, order)
+
+    async with simulated(app, nodes=1, workers=1) as world:
+        job = await checkout.submit()
+        for _ in range(2):
+            await world.run("10s")
+            await app.client.jobs.retry(job.id, failed_steps="repeat")
+        await world.run("10s")
+    old, new = dict.fromkeys(key for _, key in keys)
+    assert keys == [(0, old), (1, new), (1, new)]
+
+
+async def test_a_retry_from_a_step_renews_the_key_of_an_interrupted_step(shop: Shop) -> None:
     async def charge() -> None:
         await shop.effect("charge")
         await asyncio.sleep(99)
 
     async def function(ctx: Context) -> None:
+        await shop.step("pick")
         async with asyncio.TaskGroup() as group:
             group.create_task(ctx.run("charge", charge))
             await shop.step("render")
             await ctx.run("mail", divmod, 1, 0)
 
     await shop.begin(function)
-    for _ in range(2):
-        listed = await shop.jobs.steps(shop.job.id, from_step="render")
-        assert [each.name for each in listed] == ["render", "mail"]
-        await shop.retry(from_step="render")
-    assert shop.done.count("charge") == 3
-    assert [len({*shop.keys[name]}) for name in ("charge", "render")] == [1, 3]
+    await shop.retry()
+    await shop.retry(from_step="pick")
+    old, new = dict.fromkeys(shop.keys["charge"])
+    assert shop.keys["charge"] == [old, old, new]
 
 
 @pytest.mark.parametrize("name", ["shop", None])
-@pytest.mark.parametrize(
-    ("kind", "how", "counts"),
-    [
-        ("plain", {}, [1, 1]),
-        ("plain", {"from_step": "pay"}, [3, 3]),
-        ("nested", {}, [1, 1]),
-        ("undo", {}, [3, 1]),
-        ("handler", {}, [3, 1]),
-        ("sibling", {}, [1, 1]),
-        ("sibling with undo", {}, [3, 1]),
-        ("begins again", {}, [3, 3]),
-    ],
-)
-async def test_a_repeated_call_keeps_the_keys_of_steps_that_were_not_undone(
-    name: str | None, kind: str, how: Any, counts: list[int]
+@pytest.mark.parametrize("retries_call", [False, True])
+async def test_a_called_job_keeps_its_keys_only_if_it_is_retried_itself(
+    name: str | None, retries_call: bool
 ) -> None:
-    app, keys = Scheduler(name=name), {"reserve": list[str](), "charge": list[str]()}
+    """The new job of a repeated call must charge again, because the old one may have refunded."""
+    app, keys, job_ids = Scheduler(name=name), list[str](), list[str]()
 
     @app.task(max_retries=0)
-    async def pay(ctx: Context, is_first: bool = True) -> None:
-        async def note(step: str) -> None:
-            keys[step].append(ctx.step_key)
-            if step == "charge":
-                await asyncio.sleep(99 if "sibling" in kind else 0)
+    async def pay(ctx: Context) -> None:
+        async def charge() -> None:
+            keys.append(ctx.step_key)
+            if retries_call and len(keys) == 1:
                 raise TimeoutError
 
-        if kind == "begins again" and is_first:
-            raise BeginAgain({"is_first": False})
-        options: Any = {"undo": lambda _: asyncio.sleep(0)} if "undo" in kind else {}
-        await ctx.with_options(**options).run("reserve", note, "reserve")
-        try:
-            await ctx.run("charge", note, "charge")
-        except TimeoutError:
-            if kind == "handler":
-                await ctx.run("release", asyncio.sleep, 0)
-            raise
-
-    @app.task(max_retries=0)
-    async def checkout(ctx: Context) -> None:
-        await ctx.call("pay", pay)
-
-    @app.task(max_retries=0)
-    async def mail() -> None:
-        await asyncio.sleep(1)
-        raise ConnectionError
+        job_ids.append(ctx.job_id)
+        await ctx.run("charge", charge)
+        if not await ctx.run("in stock", lambda: len(keys) > 1):
+            await ctx.run("refund", asyncio.sleep, 0)
+            raise NonRetryable("sold out")
 
     @app.task(max_retries=0)
     async def order(ctx: Context) -> None:
-        paying = ctx.call("pay", checkout if kind == "nested" else pay)
-        await asyncio.gather(paying, *([ctx.call("mail", mail)] if "sibling" in kind else []))
+        await ctx.call("pay", pay)
 
     async with simulated(app, nodes=1, workers=1) as world:
         job = await order.submit()
-        for _ in range(2):
-            await world.run("10s")
-            await app.client.jobs.retry(job.id, **how)
         await world.run("10s")
-    assert [len(each) for each in keys.values()] == [3, 3]
-    assert [len({*each}) for each in keys.values()] == counts
+        if retries_call:
+            await app.client.jobs.retry(job_ids[0])
+        await app.client.jobs.retry(job.id)
+        await world.run("10s")
+        assert await job.status() == "completed"
+    first, second = keys
+    assert (first == second) == retries_call
 
 
 async def test_a_dead_letter_is_checked_up_to_its_failure(shop: Shop) -> None:
