@@ -608,7 +608,7 @@ def test_a_plain_function_calls_a_plain_task_in_the_thread_of_the_test() -> None
     assert [job.name for job in jobs] == ["caller", "where"]
 
 
-@pytest.mark.slow
+@pytest.mark.real  # The threads wait for each other on the real clock.
 def test_each_thread_runs_its_own_jobs() -> None:
     app = Scheduler("http://127.0.0.1:1")
 

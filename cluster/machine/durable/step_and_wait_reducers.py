@@ -275,11 +275,8 @@ def _why_no_row(state: State, job_id: int) -> Rejected:
 def _declare(state: State, job: Job, row: Function, move: Declare) -> Rejected | int:
     if state.level < LEVEL_13:
         return Rejected.NOT_READY
-    is_new = state.level >= LEVEL_14 and job.id not in state.tables.functions.by_job
-    if is_new and (watchers := state.tables.watched.of(job.id)):
-        from cluster.machine.durable.key_seeds import key_seed_of
-
-        row.key_seed = key_seed_of(state, job, watchers)
+    if job.id in state.tables.watched:
+        _inherit_key_seed(state, job, row)
     state.tables.functions.by_job[row.job_id] = row
     declarations = state.tables.functions.declarations
     old = declarations.by_job.get(row.job_id)
@@ -292,6 +289,14 @@ def _declare(state: State, job: Job, row: Function, move: Declare) -> Rejected |
         # Another release does not end the stop. Only a replay that goes on does.
         declarations.by_job[row.job_id].release_since = old.release_since
     return 0
+
+
+def _inherit_key_seed(state: State, job: Job, row: Function) -> None:
+    """Derive the keys of a new function from its caller or workflow, if it has one."""
+    if state.level >= LEVEL_14 and job.id not in state.tables.functions.by_job:
+        from cluster.machine.durable.key_seeds import key_seed_of
+
+        row.key_seed = key_seed_of(state, job, state.tables.watched.of(job.id))
 
 
 def _goes_on(state: State, move: JournalOperation) -> bool:

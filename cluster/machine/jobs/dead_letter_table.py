@@ -42,6 +42,7 @@ LETTER_WORK_BYTES = 4 << 10  # Packing an empty dead letter takes as long as wri
 # A source takes its space until its last letter is gone. So the letters of a page get new sources
 # when only this part of them is left.
 REPACK_DIVISOR = 4
+_ONE_OFFSET = array("I", [0])
 
 
 class LetterSource(Protocol):
@@ -83,7 +84,7 @@ class _Page(Struct, gc=False):
     ids: array[int]  # relative to `first`
     sources: list[LetterSource]
     offsets: array[int]
-    peak: int = 0  # the most letters since they last got new sources
+    peak: int = 0  # the most letters since they last got new sources, as of the last removal
 
     def position(self, job_id: int) -> int | None:
         relative_id = job_id - self.first
@@ -94,12 +95,11 @@ class _Page(Struct, gc=False):
         return [*map(self.first.__add__, self.ids)]
 
     def insert(self, ids: range, source: LetterSource) -> None:
-        start = ids.start - self.first
+        start, count = ids.start - self.first, len(ids)
         at = bisect_left(self.ids, start)
-        self.ids[at:at] = array("H", range(start, start + len(ids)))
-        self.sources[at:at] = [source] * len(ids)
-        self.offsets[at:at] = array("I", [0]) * len(ids)
-        self.peak = max(self.peak, len(self.ids))
+        self.ids[at:at] = array("H", range(start, start + count))
+        self.sources[at:at] = [source] * count
+        self.offsets[at:at] = _ONE_OFFSET * count
 
 
 class QueueLetters:
@@ -219,7 +219,7 @@ class DeadLetters(Mapping[int, DeadJob]):
     def add(self, letter: DeadJob) -> None:
         """Add the letter of a job that has none."""
         job = letter.job
-        self._insert(range(job.id, job.id + 1), letter)
+        self._insert(range(job.id, job.id + 1), letter, job.spec_row)
         if job.extra is not None and job.extra.unique_key:
             known = self._by_key.setdefault(job.extra.unique_key, job.id)
             if isinstance(known, set):
@@ -233,26 +233,29 @@ class DeadLetters(Mapping[int, DeadJob]):
         self.warm.size += ended.some.payload_bytes(ids)
         while ids:
             count = PAGE_SIZE - ids.start % PAGE_SIZE
-            self._insert(ids[:count], source)
+            self._insert(ids[:count], source, spec_row)
             ids = ids[count:]
 
-    def _insert(self, ids: range, source: LetterSource) -> None:
+    def _insert(self, ids: range, source: LetterSource, spec_row: SpecRow) -> None:
         """Insert ids that belong to one page."""
         number = ids.start // PAGE_SIZE
-        if number not in self._pages:
-            self._pages[number] = _Page(number * PAGE_SIZE, array("H"), [], array("I"))
-        self._pages[number].insert(ids, source)
-        self._count(source.spec_row.spec.queue, number, len(ids))
+        if (page := self._pages.get(number)) is None:
+            page = self._pages[number] = _Page(number * PAGE_SIZE, array("H"), [], array("I"))
+        page.insert(ids, source)
+        self._count(spec_row.spec.queue, number, len(ids))
         self.warm.jobs.add(ids.start)
 
     def _count(self, queue: str, page_number: int, added: int) -> None:
         self.changes += 1
         self.count += added
-        if queue not in self.by_queue:
-            self.by_queue[queue] = QueueLetters()
-        letters = self.by_queue[queue]
+        if (letters := self.by_queue.get(queue)) is None:
+            letters = self.by_queue[queue] = QueueLetters()
         letters.count += added
         letters.count_by_page[page_number] = letters.count_by_page.get(page_number, 0) + added
+
+    def _uncount(self, queue: str, page_number: int) -> None:
+        self._count(queue, page_number, -1)
+        letters = self.by_queue[queue]
         if not letters.count:
             del self.by_queue[queue]
         elif not letters.count_by_page[page_number]:
@@ -263,9 +266,10 @@ class DeadLetters(Mapping[int, DeadJob]):
         if job_id not in self:
             return None
         page, at = self._find(job_id)
+        page.peak = max(page.peak, len(page.ids))
         letter = page.sources.pop(at).letter(job_id, page.offsets.pop(at))
         del page.ids[at]
-        self._count(letter.spec_row.spec.queue, job_id // PAGE_SIZE, -1)
+        self._uncount(letter.spec_row.spec.queue, job_id // PAGE_SIZE)
         if not page.ids:
             del self._pages[job_id // PAGE_SIZE]
         elif len(page.ids) <= page.peak // REPACK_DIVISOR:

@@ -410,7 +410,7 @@ def purge_dead(state: State, command: PurgeDead, effects: Effects) -> Yielding[R
 # There may be a million, of which a tenant owns a hundred. A filter on queues uses the index by
 # queue, unless it covers a large part of the table. The filter is evaluated once per spec.
 
-JOBS_PER_YIELD = 250
+JOBS_PER_YIELD = 200
 INDEX_SELECTIVITY_MIN = 8  # use the queue index if it selects at most one in 8 dead letters
 CACHED_SPECS_MAX = 1_000
 
@@ -435,9 +435,10 @@ def scan_dead_letters(
     for ids in _id_chunks(state, job_filter, before_id):
         dead, found = state.tables.dead, list[Failure]()
         for job_id in ids:
-            if job_id not in dead:
+            try:
+                spec_row = dead.spec_row_of(job_id)
+            except KeyError:  # It was retried or purged during the scan.
                 continue
-            spec_row = dead.spec_row_of(job_id)
             cached = matches.get(id(spec_row))
             if cached is None:
                 if len(matches) >= CACHED_SPECS_MAX:

@@ -82,6 +82,9 @@ class WatcherIndex:
                 found.append(watcher)
         return sorted(found) if len(found) > 1 else found
 
+    def __contains__(self, job_id: int) -> bool:
+        return job_id in self._single or (bool(self._runs) and self.has_any([job_id]))
+
     def has_any(self, job_ids: Sequence[int]) -> bool:
         """Return whether any of these jobs may be watched. A watched range between the ids also
         counts."""
