@@ -6,10 +6,11 @@ import os
 import random
 import signal
 import tracemalloc
+from collections import deque
 from collections.abc import Iterator
 from functools import partial
+from itertools import chain
 from pathlib import Path
-from typing import Any
 
 import pytest
 from msgspec import msgpack
@@ -22,7 +23,12 @@ from cluster.consensus.snapshots.store import SnapshotStore
 from cluster.machine import commands as c
 from cluster.machine import snapshot
 from cluster.machine.apply import apply
-from cluster.machine.base.snapshot_record_splitting import DictRecords, RecordsInParts, rows_of_dict
+from cluster.machine.base.snapshot_record_splitting import (
+    DictRecords,
+    RecordsInParts,
+    rows_of_dict,
+    rows_of_sequence,
+)
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs.keys.limit_key_table import KeyColumns
@@ -93,26 +99,34 @@ def test_a_cursor_skips_deleted_items() -> None:
     assert [*DictCursor(500).items(rows)] == [item for item in rows.items() if item[0] >= 500]
 
 
-# The account reserves memory for a whole copy of the largest of these tables.
-READ_WHOLE = {
-    *("access", "cell_identity"),  # one row
-    *("audit", "audit_shares", "audit_definitions", "past_events"),  # a few MiB at most
-    "undo_log",  # pages whose bytes are in scratch files
-    "turns",  # sorted while they are read
-}
+def test_a_snapshot_reads_every_table_in_parts() -> None:
+    state = State()
+    runs: list[object] = [table.records_in_parts() for table in state.tables.standalone.values()]
 
-
-def test_a_snapshot_reads_every_large_table_in_parts() -> None:
-    tables = State().tables.standalone
-    assert {name for name in tables if not snapshot.is_read_in_parts(tables[name])} == READ_WHOLE
-    whole: list[str] = []
-
-    def note(records: Any, encode: Any) -> list[bytes]:
-        whole.extend([] if isinstance(records, RecordsInParts) else encode.args)
+    def note(records: RecordsInParts, _encode: object) -> list[bytes]:
+        runs.append(records)
         return []
 
-    assert not [*snapshot.dump(State(), note)]
-    assert whole == ["header", "key_pages", "end"]
+    assert not [*snapshot.dump(state, note)]
+    assert [run for run in runs if not isinstance(run, RecordsInParts)] == []
+
+
+def test_lock_queues_are_written_in_the_order_of_their_positions() -> None:
+    queues = State().tables.lock_queues
+    for job_id in (6, 5, 4, 3, 2, 1, 1):
+        queues.add(job_id, ("lock",))
+    for position, job_id in enumerate((4, 2, 6, 3, 5), 10):
+        queues.join(job_id, ("default", "t", 0), position)
+    queues.leave(3)
+    queues.forget(6)
+    queues.check()
+    (record,) = queues.records_in_parts()
+    assert [row[0] for row in msgpack.decode(msgpack.encode(record))] == [1, 3, 4, 2, 5]
+
+
+def test_a_sequence_is_read_across_its_pages() -> None:
+    records = rows_of_sequence(deque(range(2_500)))
+    assert msgpack.decode(msgpack.encode([*chain.from_iterable(records)])) == [*range(2_500)]
 
 
 def test_the_positions_of_values_are_found() -> None:
@@ -206,14 +220,14 @@ def test_a_reader_ends_when_it_has_copied_its_allowance(
 @pytest.mark.real
 @pytest.mark.parametrize("fault", ["killed", "bad sector"])
 def test_a_reader_that_fails_fails_the_snapshot(fault: str) -> None:
-    def records() -> Iterator[bytes]:
+    def records(_rows: object) -> Iterator[bytes]:
         yield b"first"
         if fault == "killed":
             os.kill(os.getpid(), signal.SIGKILL)
         raise OSError(fault)
 
     with pytest.raises(OSError, match=fault):
-        [*encode_in_readers(1, records(), bytes)]
+        [*encode_in_readers(1, DictRecords([{1: None}], records), bytes)]
 
 
 @pytest.mark.parametrize(

@@ -30,6 +30,7 @@ from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13
 from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Count
+from cluster.machine.base.snapshot_record_splitting import DictRows, rows_of_sequence
 from cluster.machine.command_results import DONE, Rejected, Result
 
 if TYPE_CHECKING:
@@ -162,6 +163,9 @@ class Identities:
 
     def rows(self) -> Iterator[Identity]:
         return iter(()) if self.own is None else iter((self.own,))
+
+    def records_in_parts(self) -> DictRows:
+        return rows_of_sequence([*self.rows()])
 
     def load(self, rows: Iterable[Any]) -> None:
         self.own = next(iter(rows), None)

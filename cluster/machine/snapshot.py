@@ -10,19 +10,19 @@ import struct
 import zlib
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import Any, cast
+from typing import Any
 
 import msgspec
 from msgspec import Struct
 
 from cluster.machine.base.cold_values import encode_with_values
-from cluster.machine.base.reducer_registry import AnyTable, RecordTable, Table
+from cluster.machine.base.reducer_registry import RecordTable, Table
 from cluster.machine.base.snapshot_record_splitting import (
     DictRecords,
     DictRows,
     RecordsInParts,
-    encoded_rows,
     rows_of_dict,
+    single_record,
 )
 from cluster.machine.checkins import arm_loaded_checkins
 from cluster.machine.feature_level_support import (
@@ -62,9 +62,6 @@ from cluster.utils.fast_zlib import compress, decompress
 
 FORMAT = 1
 _TABLES = Tables().standalone
-RECORD_TABLE_SECTIONS = {
-    section for section, table in _TABLES.items() if isinstance(table, RecordTable)
-}
 STANDALONE: dict[str, Any] = {
     section: table.record if isinstance(table, RecordTable) else list[table.row]  # type: ignore[name-defined]
     for section, table in _TABLES.items()
@@ -152,7 +149,7 @@ _record_decoders: dict[str, msgspec.msgpack.Decoder[Any]] = {
 }
 
 
-RecordEncoder = Callable[[Iterable[object], Callable[[object], bytes]], Iterable[bytes]]
+RecordEncoder = Callable[[RecordsInParts, Callable[[object], bytes]], Iterable[bytes]]
 
 
 def dump(
@@ -163,53 +160,35 @@ def dump(
     sections = _sections_of(state)
     for section, table in state.tables.standalone.items():
         if len(table):
-            sections[section] = [_in_parts(table) if is_read_in_parts(table) else _records(table)]
+            sections[section] = [table.records_in_parts()]
     for section in SECTIONS:
         for records in sections.get(section, ()):
             encode = partial(_compressed_record if compresses else _record, section)
             yield from map(encode, records) if encode_all is None else encode_all(records, encode)
 
 
-def is_read_in_parts(table: AnyTable) -> bool:
-    """Return whether the table offers its records as `RecordsInParts`. A table that can have a row
-    for every job must, or else a snapshot needs as much memory again as the table."""
-    return hasattr(table, "records_in_parts")
-
-
-def _in_parts(table: Any) -> RecordsInParts:
-    records: RecordsInParts = table.records_in_parts()
-    return records
-
-
-def _records(table: AnyTable) -> Iterator[object]:
-    if table.section in RECORD_TABLE_SECTIONS:  # faster than checking the table's type
-        yield from cast(RecordTable, table).records()
-    else:
-        yield from encoded_rows(cast(Table, table).rows())
-
-
-def _sections_of(state: State) -> dict[str, list[Iterable[object]]]:
+def _sections_of(state: State) -> dict[str, list[RecordsInParts]]:
     """Return the runs of records of the sections that are not standalone tables."""
     tables = state.tables
     specs = ValuePositions(tables.specs)
     schedules = rows_of_dict(
         tables.schedules, lambda row: schedule_entry(row, row.id in state.needs_replan)
     )
-    key_pages = (
-        (table is tables.uniques, entry)
+    key_pages = [
+        records
         for table in tables.key_tables.values()
-        for entry in table.page_entries()
-    )
+        for records in table.page_records(is_unique=table is tables.uniques)
+    ]
     return {
-        "header": [[_header(state)]],
+        "header": [single_record(_header(state))],
         "queues": [DictRows([tables.queues], lambda name, _: name)],
         "specs": [rows_of_dict(tables.specs, lambda row: row.spec)],
         **job_sections(tables.jobs, specs),
         "schedules": [schedules],
         "requests": [DictRecords([tables.requests.plain], _request_records)],
         "uniques": [DictRecords([tables.uniques.plain], _unique_records)],
-        "key_pages": [key_pages],
-        "end": [[FORMAT]],
+        "key_pages": key_pages,
+        "end": [single_record(FORMAT)],
     }
 
 

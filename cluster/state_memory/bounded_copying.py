@@ -16,7 +16,7 @@ import fcntl
 import logging
 import os
 import resource
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from functools import partial
 from typing import Any, BinaryIO
 
@@ -76,24 +76,15 @@ class ForkBrake:
 
 
 def encode_in_readers(
-    allowance: int, records: Iterable[Any], encode: Callable[[Any], bytes]
+    allowance: int, records: RecordsInParts, encode: Callable[[Any], bytes]
 ) -> Iterator[bytes]:
     """Yield the same as `map(encode, records)`. Call this only in a process without threads.
 
-    Each reader of `RecordsInParts` copies about `allowance` bytes. Other records get a single
-    reader. Raises OSError if a reader fails.
+    Each reader copies about `allowance` bytes. Raises OSError if a reader fails.
     """
-    if not isinstance(records, RecordsInParts):
-        yield from _run_reader(partial(_send_all, records, encode))
-        return
     place: _Place | None = (0, 0) if any(records.dicts) else None
     while place is not None:
         place = yield from _run_reader(partial(_send_part, records, encode, place, allowance))
-
-
-def _send_all(records: Iterable[Any], encode: Callable[[Any], bytes], send: _Send) -> None:
-    for record in records:
-        send(encode(record))
 
 
 def _send_part(
@@ -113,7 +104,8 @@ def _send_part(
 
     rows_max = min(max(allowance // COPIED_BYTES_PER_ROW, ROWS_MIN), ROWS_PER_RECORD)
     for part in records.parts(remaining(records.dicts), rows_max):
-        _send_all(part, encode, send)
+        for record in part:
+            send(encode(record))
         # Each copy is a page fault. Other faults only end the reader earlier.
         if resource.getrusage(resource.RUSAGE_SELF).ru_minflt * resource.getpagesize() >= allowance:
             return number, cursor.position

@@ -148,10 +148,10 @@ class Budgets:
         """The memory that a fork may copy while it reads a large table."""
         return self.memory_limit // COPY_DIVISOR
 
-    def snapshot_memory_bytes(self, state_bytes: int, copied_whole: int) -> int:
+    def snapshot_memory_bytes(self, state_bytes: int) -> int:
         """Return the memory to keep free for the forks of a snapshot or backup. The node copies
         pages too, when it changes rows in the meantime."""
-        copied = max(self.copy_bytes, copied_whole) + self.copy_bytes
+        copied = 2 * self.copy_bytes
         fork = min(FORK_BYTES, self.memory_limit // FORK_DIVISOR)
         return fork + min(copied, state_bytes) if self.memory_limit else 0
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import tracemalloc
+from itertools import chain
 
 import pytest
 from machine_replicas import dump
@@ -93,7 +94,7 @@ def test_erased_keys_leave_no_text_in_a_page() -> None:
     finish(state, [f"{tenant}.{n}" for n in range(400) for tenant in ("red", "blue")])
     table, texts = state.tables.uniques, list[str]()
     [*table.erase(lambda key, _: key.startswith("red."))]
-    for entry in table.page_entries():
+    for _, entry in chain.from_iterable(table.page_records(is_unique=True)):
         entry.mapped(lambda content: texts.extend(content[0]))
     assert {*texts} == {*table} == {f"blue.{n}" for n in range(400)}
     table.check()

@@ -176,9 +176,7 @@ class StorageAccount(Actor):
         for size in sizes:
             size.snapshot *= expected / max(estimate, 1)
         self._budgets.next_snapshot_bytes = self._raft.next_snapshot_bytes = round(expected) or 1
-        self._vitals.memory.reserved = self._budgets.snapshot_memory_bytes(
-            self.state_memory, self._sizes.copied_whole
-        )
+        self._vitals.memory.reserved = self._budgets.snapshot_memory_bytes(self.state_memory)
         self._update_reusable()
         self.update_charge()
         self._update_disk_share()

@@ -8,7 +8,6 @@ from cluster.machine.base.resource_type import StorageKind
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.jobs.storage.memory_per_queue import JOB_BYTES, JobCounts, possible_growth
 from cluster.machine.resource_types import RESOURCE_TYPES
-from cluster.machine.snapshot import is_read_in_parts
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import ITEMS_WITHOUT_ALLOWANCE
 from cluster.machine.workflows.table import WAITING, Workflow
@@ -27,8 +26,6 @@ CORE_TABLES: dict[StorageKind, tuple[str, ...]] = {
 
 class StateSizes(NamedTuple):
     by_kind: dict[str, Size]
-    # The memory of the largest table that a snapshot copies whole: see `bounded_copying`.
-    copied_whole: int = 0
 
     def correct_scratch(self, total: int) -> None:
         """Scale the estimates to the known total, because a sample can miss a few large values."""
@@ -51,14 +48,11 @@ def parts_of(state: State) -> list[tuple[StorageKind, object]]:
 def measure_state(state: State) -> Yielding[StateSizes]:
     tables, parts = state.tables, parts_of(state)
     estimator = SizeEstimator([state, tables, tables.warm, *(part for _, part in parts)])
-    whole = {id(table) for table in tables.standalone.values() if not is_read_in_parts(table)}
-    by_kind, copied_whole = {kind: Size() for kind in get_args(StorageKind)}, 0.0
+    by_kind = {kind: Size() for kind in get_args(StorageKind)}
     for kind, part in parts:
         size = yield from estimator.size_of(part)
         by_kind[kind].add(size)
-        if id(part) in whole:
-            copied_whole = max(copied_whole, size.memory)
-    return StateSizes(by_kind, round(copied_whole))
+    return StateSizes(by_kind)
 
 
 class JobCharges(NamedTuple):

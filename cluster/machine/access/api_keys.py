@@ -22,6 +22,7 @@ from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
 from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Ms
+from cluster.machine.base.snapshot_record_splitting import DictRows, rows_of_sequence
 from cluster.machine.base.tenant_row_quotas import TenantUsage, table_full_message
 from cluster.machine.command_results import DONE, Rejected, Result
 
@@ -198,6 +199,9 @@ class Openings:
 
     def rows(self) -> Iterator[Opening]:
         return iter(()) if self.opening is None else iter((self.opening,))
+
+    def records_in_parts(self) -> DictRows:
+        return rows_of_sequence([*self.rows()])
 
     def load(self, rows: Iterable[Any]) -> None:
         self.opening = next(iter(rows), None)

@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
+from cluster.machine.base.snapshot_record_splitting import DictRows, rows_of_sequence
+
 if TYPE_CHECKING:
     from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
@@ -42,6 +44,9 @@ class AuditDefinitions:
     def rows(self) -> Iterator[Definition]:
         """Iterate over the definitions, oldest first."""
         return iter(self._rows)
+
+    def records_in_parts(self) -> DictRows:
+        return rows_of_sequence(self._rows)
 
     def load(self, rows: Iterable[Any]) -> None:
         for row in rows:

@@ -19,6 +19,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from cluster.machine.base.schedule_timing_types import Count
+from cluster.machine.base.snapshot_record_splitting import DictRows, rows_of_dict, rows_of_sequence
 
 if TYPE_CHECKING:
     from cluster.machine.time.correct_one_timestamp import ClockCorrection
@@ -99,6 +100,9 @@ class Audit:
     def rows(self) -> Iterator[Entry]:
         return iter(self._entries)
 
+    def records_in_parts(self) -> DictRows:
+        return rows_of_sequence(self._entries)
+
     def load(self, rows: Iterable[Any]) -> None:
         self._entries.extend(rows)
 
@@ -168,33 +172,31 @@ class AuditShares:
 
     def __init__(self) -> None:
         self._by_tenant: dict[str, deque[Entry]] = {}  # by tenant, newest last
-        self._count = 0
+        self._by_number: dict[int, Entry] = {}  # oldest first
 
     def __len__(self) -> int:
-        return self._count
+        return len(self._by_number)
 
     def rows(self) -> Iterator[Entry]:
         """Iterate over the entries of all tenants, oldest first."""
-        return iter(
-            sorted(
-                (e for entries in self._by_tenant.values() for e in entries), key=lambda e: e.number
-            )
-        )
+        return iter(self._by_number.values())
+
+    def records_in_parts(self) -> DictRows:
+        return rows_of_dict(self._by_number)
 
     def load(self, rows: Iterable[Any]) -> None:
         for row in rows:
             self._by_tenant.setdefault(signature_tenant(row.by), deque()).append(row)
-            self._count += 1
+            self._by_number[row.number] = row
 
     def keep(self, entry: Entry) -> None:
         """Store an entry that has left the trail, and evict another if the table is full."""
         self.load((entry,))
-        if self._count > SHARES_MAX:
+        if len(self) > SHARES_MAX:
             largest_tenant = max(
                 self._by_tenant, key=lambda tenant: (len(self._by_tenant[tenant]), tenant)
             )
-            self._by_tenant[largest_tenant].popleft()
-            self._count -= 1
+            del self._by_number[self._by_tenant[largest_tenant].popleft().number]
             if not self._by_tenant[largest_tenant]:
                 del self._by_tenant[largest_tenant]
 
@@ -202,7 +204,7 @@ class AuditShares:
         """Do nothing: as in the trail, entries keep their original timestamps."""
 
     def check(self) -> None:
-        assert self._count == sum(map(len, self._by_tenant.values())), "the entry count is wrong"
+        assert len(self) == sum(map(len, self._by_tenant.values())), "the entry count is wrong"
         assert all(self._by_tenant.values()), "a tenant without entries is kept"
         for tenant, entries in self._by_tenant.items():
             numbers = [entry.number for entry in entries]

@@ -50,6 +50,17 @@ class DictRecords(RecordsInParts):
 
 
 @dataclass(frozen=True)
+class ValueRecords(RecordsInParts):
+    """Like `DictRecords`, but `records_of` gets only the values, so the dicts may share keys."""
+
+    records_of: Callable[[list[Any]], Iterable[object]]
+
+    def parts(self, items: Iterator[tuple[Any, Any]], rows_max: int) -> Iterator[Iterable[object]]:
+        while values := [value for _, value in islice(items, rows_max)]:
+            yield self.records_of(values)
+
+
+@dataclass(frozen=True)
 class DictRows(RecordsInParts):
     """For a table whose records are lists of rows. `row_of(key, value)` returns an item's row."""
 
@@ -68,6 +79,15 @@ def rows_of_dict(
     return DictRows([table], lambda _, row: convert(row))
 
 
+def rows_of_sequence(rows: Sequence[object]) -> DictRows:
+    """Return the rows of a list or a deque."""
+    return DictRows(PositionPages(len(rows)), lambda position, _: rows[position])
+
+
+def single_record(record: object) -> ValueRecords:
+    return ValueRecords([{0: record}], lambda records: records)
+
+
 def encoded_rows(rows: Iterable[object], rows_max: int = ROWS_PER_RECORD) -> Iterator[list[Raw]]:
     """Encode rows, and yield them in lists of bounded length and size. It does not read ahead."""
     record, size = list[Raw](), 0
@@ -84,8 +104,8 @@ def encoded_rows(rows: Iterable[object], rows_max: int = ROWS_PER_RECORD) -> Ite
 
 @dataclass(frozen=True)
 class SortedKeyPages(Sequence[dict[Any, None]]):
-    """The keys of a `SortedDict` in order, for `RecordsInParts`. It touches a key only when that is
-    read, because a fork copies each page of memory that it touches."""
+    """The keys of a `SortedDict` or `SortedList`, for `RecordsInParts`. It touches a key only when
+    that is read, because a fork copies each page of memory that it touches."""
 
     table: Any
 
@@ -95,6 +115,20 @@ class SortedKeyPages(Sequence[dict[Any, None]]):
     def __getitem__(self, page: Any) -> Any:
         start = range(0, len(self.table), ROWS_PER_RECORD)[page]
         return dict.fromkeys(self.table.islice(start, start + ROWS_PER_RECORD))
+
+
+@dataclass(frozen=True)
+class PositionPages(Sequence[dict[int, None]]):
+    """The numbers below `end`, for `RecordsInParts`."""
+
+    end: int
+
+    def __len__(self) -> int:
+        return len(range(0, self.end, ROWS_PER_RECORD))
+
+    def __getitem__(self, page: Any) -> Any:
+        start = range(0, self.end, ROWS_PER_RECORD)[page]
+        return dict.fromkeys(range(start, min(start + ROWS_PER_RECORD, self.end)))
 
 
 def batch_rows(rows: Iterable[Row]) -> Iterator[list[Row]]:

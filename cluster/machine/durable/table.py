@@ -16,7 +16,12 @@ from msgspec.structs import replace
 
 from cluster.machine.base.cold_values import ColdBytes, WarmRows
 from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14
-from cluster.machine.base.snapshot_record_splitting import DictRecords, chunks_by_weight
+from cluster.machine.base.snapshot_record_splitting import (
+    DictRecords,
+    ValueRecords,
+    chunks_by_weight,
+    single_record,
+)
 from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
 from cluster.machine.durable.declarations import Declarations
 from cluster.machine.durable.questions import Questions
@@ -350,12 +355,16 @@ class PastEvents:
     def __len__(self) -> int:
         return self.last_number  # The last sequence number must always be stored.
 
-    def records(self) -> Iterator[EventColumns]:
+    def records_in_parts(self) -> ValueRecords:
         if not self._by_number:
-            yield EventColumns(self.last_number, [])
-        for chunk in chunks_by_weight(
-            self._by_number.values(), lambda part: sum([e.size for e in part])
-        ):
+            return single_record(EventColumns(self.last_number, []))
+        return ValueRecords([self._by_number], self._records_of)
+
+    def records(self) -> Iterator[object]:
+        return iter(self.records_in_parts())
+
+    def _records_of(self, events: list[PastEvent]) -> Iterator[EventColumns]:
+        for chunk in chunks_by_weight(events, lambda part: sum([e.size for e in part])):
             yield EventColumns(self.last_number, chunk)
 
     def load(self, columns: EventColumns) -> None:

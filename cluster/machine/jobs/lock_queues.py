@@ -15,6 +15,9 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 from msgspec.structs import replace
+from sortedcontainers import SortedList
+
+from cluster.machine.base.snapshot_record_splitting import DictRows, SortedKeyPages
 
 if TYPE_CHECKING:
     from cluster.machine.time.correct_one_timestamp import ClockCorrection
@@ -24,6 +27,8 @@ NO_LANE: Lane = ("", "", 0)
 SUFFIX_SEPARATOR = "\0"  # separates a lane's task name from the suffix of a split wait queue
 # Not a plain dict, whose first key is slow to find after many deletions.
 WaitQueue = OrderedDict[int, None]
+_ID_BITS = 64
+_ID_MASK = (1 << _ID_BITS) - 1
 
 
 class Turn(Struct, array_like=True, frozen=True, gc=False):
@@ -42,6 +47,11 @@ class Turn(Struct, array_like=True, frozen=True, gc=False):
         return Counter(self.locks)
 
 
+def _sort_key(row: Turn) -> int:
+    """Return the row's position and job id as one number, which takes less memory than a tuple."""
+    return row.place << _ID_BITS | row.job_id
+
+
 class LockQueues:
     """The table of jobs that need locks, with the wait queues of each lock."""
 
@@ -50,6 +60,8 @@ class LockQueues:
 
     def __init__(self) -> None:
         self.by_job: dict[int, Turn] = {}
+        # A snapshot cannot sort the rows itself, because it reads only a part of them at a time.
+        self._sort_keys = SortedList()
         self._wait_queues: dict[str, dict[Lane, WaitQueue]] = {}
 
     def __len__(self) -> int:
@@ -57,11 +69,14 @@ class LockQueues:
 
     def rows(self) -> Iterator[Turn]:
         """Iterate over the rows by queue position, so that loading them rebuilds the queues."""
-        return iter(sorted(self.by_job.values(), key=lambda row: (row.place, row.job_id)))
+        return iter([self.by_job[key & _ID_MASK] for key in self._sort_keys])
+
+    def records_in_parts(self) -> DictRows:
+        return DictRows(SortedKeyPages(self._sort_keys), lambda key, _: self.by_job[key & _ID_MASK])
 
     def load(self, rows: Iterable[Any]) -> None:
         for row in rows:
-            self.by_job[row.job_id] = row
+            self._put(row)
             if row.place:
                 self._enqueue(row)
 
@@ -69,12 +84,19 @@ class LockQueues:
         return self.by_job.get(job_id)
 
     def add(self, job_id: int, locks: tuple[str, ...]) -> None:
-        self.by_job[job_id] = Turn(job_id, locks)
+        self._put(Turn(job_id, locks))
+
+    def _put(self, row: Turn) -> None:
+        if (old := self.by_job.get(row.job_id)) is not None:
+            self._sort_keys.remove(_sort_key(old))
+        self._sort_keys.add(_sort_key(row))
+        self.by_job[row.job_id] = row
 
     def join(self, job_id: int, lane: Lane, position: int) -> None:
         """Append the job to the wait queues of its locks. `position` must exceed the positions in
         them."""
-        row = self.by_job[job_id] = replace(self.by_job[job_id], place=position, lane=lane)
+        row = replace(self.by_job[job_id], place=position, lane=lane)
+        self._put(row)
         self._enqueue(row)
 
     def _enqueue(self, row: Turn) -> None:
@@ -87,7 +109,7 @@ class LockQueues:
         row = self.by_job[job_id]
         if not row.place:
             return
-        self.by_job[job_id] = replace(row, place=0, lane=NO_LANE)
+        self._put(replace(row, place=0, lane=NO_LANE))
         for name in row.wants:
             wait_queues = self._wait_queues[name]
             del wait_queues[row.lane][job_id]
@@ -99,7 +121,7 @@ class LockQueues:
     def forget(self, job_id: int) -> None:
         if job_id in self.by_job:
             self.leave(job_id)
-            del self.by_job[job_id]
+            self._sort_keys.remove(_sort_key(self.by_job.pop(job_id)))
 
     def heads(self, name: str) -> list[int]:
         """Return the first job of each wait queue of this lock, oldest first."""
@@ -134,6 +156,8 @@ class LockQueues:
         """Do nothing, because wait queues have no timestamps."""
 
     def check(self) -> None:
+        sort_keys = sorted(map(_sort_key, self.by_job.values()))
+        assert sort_keys == [*self._sort_keys], "the order of the rows is wrong"
         queued = sum(len(row.wants) for row in self.by_job.values() if row.place)
         wait_queues = [
             wait_queue

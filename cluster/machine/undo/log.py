@@ -18,7 +18,7 @@ from cluster.machine.audit.trail import Label
 from cluster.machine.base.cold_values import ColdBytes, WarmRows
 from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13
 from cluster.machine.base.schedule_timing_types import Count, Id
-from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
+from cluster.machine.base.snapshot_record_splitting import ValueRecords, chunks_by_weight
 from cluster.machine.base.tenant_row_quotas import TenantUsage
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters import dead_letter_bytes
@@ -191,10 +191,17 @@ class UndoLog:
     def __len__(self) -> int:
         return len(self.entries) + sum(map(len, self.pages.values()))
 
-    def records(self) -> Iterator[UndoRecord]:
-        if self.entries:
-            yield UndoRecord([*self.entries.values()], [])
-        pages = (page for entry_pages in self.pages.values() for page in entry_pages.values())
+    def records_in_parts(self) -> ValueRecords:
+        return ValueRecords([self.entries, self.pages], self._records_of)
+
+    def records(self) -> Iterator[object]:
+        return iter(self.records_in_parts())
+
+    @staticmethod
+    def _records_of(values: list[UndoEntry | dict[int, UndoPage]]) -> Iterator[UndoRecord]:
+        if entries := [each for each in values if isinstance(each, UndoEntry)]:
+            yield UndoRecord(entries, [])
+        pages = chain.from_iterable(each.values() for each in values if isinstance(each, dict))
         for batch in chunks_by_weight(pages, lambda part: sum(page.size for page in part)):
             yield UndoRecord([], batch)
 

@@ -28,6 +28,7 @@ from msgspec.structs import replace
 from sortedcontainers import SortedList
 
 from cluster.machine.base.cold_values import ColdBytes
+from cluster.machine.base.snapshot_record_splitting import RecordsInParts, ValueRecords
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.utils.fast_zlib import compress, decompress
 from quorate.wire.parsing.encoded_attributes import SCOPE_SEPARATOR, key_forms
@@ -337,14 +338,19 @@ class KeyTable(Generic[R]):
 
     # -- snapshots -------------------------------------------------------------------------------
 
-    def page_entries(self) -> Iterator[PageEntry]:
-        """Yield the packed keys as records of a snapshot."""
-        for page in self.pages.values():
-            yield PageEntry(
-                bytes(page.data), page.live.to_bytes(PAGE_WEIGHT // 8), page.set_back_ms
-            )
-        if self._buffer:
-            yield PageEntry(_encode([*zip(*self._sorted_buffer(), strict=True)]))
+    def page_records(self, *, is_unique: bool) -> list[RecordsInParts]:
+        """Return the packed keys as records of a snapshot: first the pages, then the buffer."""
+
+        def of_pages(pages: list[Page]) -> Iterator[tuple[bool, PageEntry]]:
+            for page in pages:
+                live = page.live.to_bytes(PAGE_WEIGHT // 8)
+                yield is_unique, PageEntry(bytes(page.data), live, page.set_back_ms)
+
+        def of_buffer(_buffers: object) -> Iterator[tuple[bool, PageEntry]]:
+            yield is_unique, PageEntry(_encode([*zip(*self._sorted_buffer(), strict=True)]))
+
+        buffers = [{0: self._buffer}] if self._buffer else []
+        return [ValueRecords([self.pages], of_pages), ValueRecords(buffers, of_buffer)]
 
     def load_page(self, entry: PageEntry) -> None:
         """Add a record of a snapshot. Raises ValueError or IndexError if it is malformed."""

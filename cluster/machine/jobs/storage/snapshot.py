@@ -14,6 +14,7 @@ from typing import Any
 
 from cluster.machine.base.snapshot_record_splitting import (
     DictRecords,
+    RecordsInParts,
     chunks_by_weight,
     rows_of_dict,
 )
@@ -53,7 +54,7 @@ LIVE_STATES = frozenset(state for state in lifecycle.STATUS if not lifecycle.is_
 IS_NATIVE = struct.pack("=I", 1) == struct.pack("<I", 1) and array("I").itemsize == 4
 
 
-def job_sections(jobs: JobTable, specs: dict[int, int]) -> dict[str, list[Iterable[object]]]:
+def job_sections(jobs: JobTable, specs: dict[int, int]) -> dict[str, list[RecordsInParts]]:
     """Return the runs of snapshot records of the live jobs, for the sections `blocks` and `jobs`.
     `specs` maps the `id()` of a spec to its position."""
 
