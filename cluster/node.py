@@ -316,7 +316,7 @@ class Node:
         self.series, self.pause_intervals = TimeSeries(self.raft), PauseIntervals(self.raft)
         leader_metrics = LeaderMetrics(
             lambda: self.raft.is_leader, lambda: self.raft.state, self.ready_queues,
-            self.clock.now_ms, self.settings.data,
+            self.clock.now_ms, self.budgets.free_bytes,
         )  # fmt: skip
         self._subscribe_projection(leader_metrics)
         self.metrics.add_source(leader_metrics.take)

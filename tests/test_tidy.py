@@ -105,6 +105,19 @@ def test_only_the_job_storage_knows_the_form_of_a_job(pattern: str) -> None:
     assert outside_the_job_storage(pattern) == []
 
 
+def test_only_the_account_asks_the_volume_for_its_space() -> None:
+    """Other code calls `Budgets`. The file system of consensus serves the tools that have no node,
+    and so no account."""
+    asking = re.compile(r"statv?fs|disk_usage")
+    modules = [
+        name for name, path in zip(NAMES, PRODUCT, strict=True) if asking.search(text_of(path))
+    ]
+    assert {name for name in modules if under(name, "cluster")} == {
+        "cluster.vitals.budgets",
+        "cluster.consensus.log.file_system_interface",
+    }
+
+
 def test_the_loaded_modules_are_copied_before_they_are_walked() -> None:
     """Even `list(sys.modules.items())` fails if another thread imports: it allocates tuples, so the
     garbage collector can run a finalizer, which lets that thread continue."""

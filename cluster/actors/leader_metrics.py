@@ -6,11 +6,9 @@ with the process, and entries that are replayed at startup are not counted.
 
 from __future__ import annotations
 
-import shutil
 from collections import Counter
 from collections.abc import Callable, Iterable
 from heapq import nsmallest
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
@@ -41,13 +39,13 @@ class LeaderMetrics:
         state: Callable[[], State],
         ready: ReadyQueues,
         now_ms: Callable[[], int],
-        folder: Path,
+        free_disk_bytes: Callable[[], int],
     ) -> None:
         self._leads = leads
         self._state = state
         self._ready = ready
         self._now_ms = now_ms
-        self._folder = folder
+        self._free_disk_bytes = free_disk_bytes
         self._ended_counts: Counter[tuple[str, str, int]] = Counter()
         self._tasks: set[tuple[str, str]] = set()
 
@@ -79,7 +77,7 @@ class LeaderMetrics:
     def _disk_free_metric(self) -> Metric:
         """Return the free disk space. This runs in a thread, so a hung disk blocks only the
         scrape."""
-        free = shutil.disk_usage(self._folder).free
+        free = self._free_disk_bytes()
         return gauge(
             "quorate_disk_free_bytes", "Free space on the disk that holds the data folder", free
         )

@@ -209,7 +209,9 @@ class HistoryMaintenance:
                 try:
                     return self._prune()
                 except (HistoryError, sqlite3.Error, OSError):
-                    if not (self.pruner.is_over_budget() and lacks_working_space(self._path)):
+                    pruner = self.pruner
+                    is_short = lacks_working_space(self._path, pruner.retention.budgets)
+                    if not (is_short and pruner.is_over_budget()):
                         raise
             before = self.pruner.space.total_bytes()
             self._free_full_disk()

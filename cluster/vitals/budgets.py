@@ -162,8 +162,8 @@ class Budgets:
         return 2 * (min(FORK_BYTES, self.memory_limit // FORK_DIVISOR) + self.copy_bytes)
 
     def free_bytes(self) -> int:
-        """Return the free space of this moment, for the journal and the snapshots. They come first,
-        so they may use all of it. This blocks, and raises OSError."""
+        """Return the free space of this moment. The journal and the snapshots may use all of it,
+        and the history may use it to prune itself. This blocks, and raises OSError."""
         if self._folder is None:
             return UNLIMITED
         _, _, free = shutil.disk_usage(self._folder)

@@ -14,6 +14,7 @@ from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.projections.metrics import Metrics
+from cluster.vitals.budgets import Budgets
 from tests.machine_driver import apply_batch
 
 
@@ -23,7 +24,11 @@ class Node:
     def __init__(self, folder: Path, *, leads: bool = True) -> None:
         self.state, self.ready, self.now_ms, self.leads = State(), ReadyQueues(), 1_000, leads
         self.leading = LeaderMetrics(
-            lambda: self.leads, lambda: self.state, self.ready, lambda: self.now_ms, folder
+            lambda: self.leads,
+            lambda: self.state,
+            self.ready,
+            lambda: self.now_ms,
+            Budgets(folder=folder).free_bytes,
         )
         self.metrics = Metrics(lambda: self.state, dict)
         self.metrics.add_source(self.leading.take)

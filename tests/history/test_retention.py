@@ -524,8 +524,9 @@ async def test_the_file_of_an_earlier_release_starts_on_a_full_disk(
     await site.history.close()
     fill_up(volume)
     site.path = volume / site.path.name
-    budgets = Budgets()
+    budgets = Budgets(folder=volume)
     budgets.disk = DiskUse(volume=1, free=8 * MIB)
+    budgets.measure = lambda: budgets.disk  # type: ignore[method-assign]
     prepare_file(site.path, Retention(budgets=budgets), site.clock.now_ms())
     site.open()
     assert shutil.disk_usage(volume).free > 8 * MIB

@@ -10,10 +10,9 @@ from __future__ import annotations
 import ctypes
 import fcntl
 import os
-import shutil
 import struct
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import groupby
 from pathlib import Path
@@ -50,9 +49,11 @@ def ballast_of(path: Path) -> Path:
 
 
 class FileSpace:
-    """The disk space of one history. Methods may raise sqlite3.Error and OSError."""
+    """The disk space of one history. `free_bytes` asks the node's account. Methods may raise
+    sqlite3.Error and OSError."""
 
-    def __init__(self, path: Path, writer: HistoryDatabase) -> None:
+    def __init__(self, path: Path, writer: HistoryDatabase, free_bytes: Callable[[], int]) -> None:
+        self.free_bytes = free_bytes
         self._path = path
         self._writer = writer
         self._ballast = ballast_of(path)
@@ -87,9 +88,6 @@ class FileSpace:
             " pragma_auto_vacuum"
         )
         return tuple(self._writer.db.execute(sql).fetchone())
-
-    def free_bytes(self) -> int:
-        return shutil.disk_usage(self._path.parent).free
 
     def writable_bytes(self) -> int:
         """Return how much one transaction of pruning may write."""

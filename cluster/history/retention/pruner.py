@@ -70,7 +70,7 @@ class Pruner:
         count_new_chunks: Callable[[], Iterator[None]],
     ) -> None:
         self.retention = retention
-        self.space = FileSpace(path, writer)
+        self.space = FileSpace(path, writer, self._free_bytes)
         self.remover = RowRemover(reader, writer)
         self.dropped = Dropped.read(reader.db)
         self.chunks_expired = 0
@@ -83,6 +83,9 @@ class Pruner:
         self._has_warned = False
         self._long_reads: list[Callable[[], None]] = []
         self._swept: dict[int, tuple[int, int]] = {}  # by duration: the last cutoff and chunk id
+
+    def _free_bytes(self) -> int:
+        return self.retention.budgets.free_bytes()  # The retention may have been replaced.
 
     @property
     def budget_bytes(self) -> int:

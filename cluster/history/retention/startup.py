@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import logging
 import os
-import shutil
 import sqlite3
 import struct
 import sys
@@ -27,7 +26,7 @@ from cluster.history.retention.file_space import BALLAST_BYTES, ballast_of, punc
 from cluster.history.retention.policy import Dropped, Retention
 from cluster.history.retention.pruner import END_MS, Pruner
 from cluster.history.sqlite_store import HistoryDatabase
-from cluster.vitals.budgets import MIB
+from cluster.vitals.budgets import MIB, Budgets
 from quorate.wire.disk_sync import sync_file
 
 WORKING_BYTES = 6 * MIB  # With this much free space, ordinary transactions can prune.
@@ -48,33 +47,29 @@ def prepare_file(path: Path, retention: Retention, now_ms: int) -> None:
         copy.unlink(missing_ok=True)
         free_full_disk(path, retention, now_ms)
         _restore_reserve(path, retention, now_ms)
-        _convert(path, copy)
+        _convert(path, copy, retention.budgets)
     except (HistoryError, sqlite3.Error, OSError) as error:
         log.info("the job history %s was not compacted at the start: %s", path, error)
         with suppress(OSError):
             copy.unlink()
 
 
-def lacks_working_space(path: Path) -> bool:
+def lacks_working_space(path: Path, budgets: Budgets) -> bool:
     """Return whether the disk may be too full to checkpoint and then to journal a deletion."""
-    return _free_bytes(path) < WORKING_BYTES + _log_bytes(path)
+    return budgets.free_bytes() < WORKING_BYTES + _log_bytes(path)
 
 
 def free_full_disk(path: Path, retention: Retention, now_ms: int) -> None:
     """Free the space that ordinary pruning needs. No connection may have the file open."""
-    if _is_full(path):
+    if _is_full(retention.budgets):
         shrink_archive(path.parent, 0)
         ballast_of(path).unlink(missing_ok=True)
-    if lacks_working_space(path):
+    if lacks_working_space(path, retention.budgets):
         _make_room(path, retention, now_ms)
 
 
-def _free_bytes(path: Path) -> int:
-    return shutil.disk_usage(path.parent).free
-
-
-def _is_full(path: Path) -> bool:
-    return _free_bytes(path) < WORKING_BYTES
+def _is_full(budgets: Budgets) -> bool:
+    return budgets.free_bytes() < WORKING_BYTES
 
 
 def _log_bytes(path: Path) -> int:
@@ -106,12 +101,12 @@ def _make_room(path: Path, retention: Retention, now_ms: int) -> None:
         _checkpoint_from_memory(path)
         db = _open_without_side_files(path)
     with closing(HistoryDatabase(path, 0, db)) as store:
-        if not _is_full(path):
+        if not _is_full(retention.budgets):
             return
         log.warning("the disk of %s is full: the history is closed while it is pruned", path)
         _migrate(db, END_MS if retention.drops_for_space else retention.cutoff_ms(now_ms))
         for _ in Pruner(path, store, store, retention, lambda: iter(())).steps(now_ms):
-            if _free_bytes(path) >= 2 * BALLAST_BYTES:
+            if retention.budgets.free_bytes() >= 2 * BALLAST_BYTES:
                 break
 
 
@@ -124,7 +119,7 @@ def _restore_reserve(path: Path, retention: Retention, now_ms: int) -> None:
     with closing(HistoryDatabase(path, 0)) as store:
         count = ChunkMerger(store, store, SPAN_MS_MAX).update_totals
         for _ in Pruner(path, store, store, retention, count).steps(now_ms):
-            if _free_bytes(path) >= wanted:
+            if retention.budgets.free_bytes() >= wanted:
                 break
 
 
@@ -192,14 +187,14 @@ def _committed_pages(data: memoryview) -> dict[int, memoryview]:
     return committed
 
 
-def _convert(path: Path, copy: Path) -> None:
+def _convert(path: Path, copy: Path, budgets: Budgets) -> None:
     """Replace a file that cannot shrink with a compact copy that can. Any release reads both."""
     with closing(schema.connect(path)) as db:
         can_shrink, live = db.execute(
             "SELECT auto_vacuum, (page_count - freelist_count) * page_size FROM"
             " pragma_auto_vacuum, pragma_page_count, pragma_freelist_count, pragma_page_size"
         ).fetchone()
-        if can_shrink or path.is_symlink() or _free_bytes(path) < live * 1.1 + WORKING_BYTES:
+        if can_shrink or path.is_symlink() or budgets.free_bytes() < live * 1.1 + WORKING_BYTES:
             return
         if live > CONVERTED_BYTES_MAX and _has_holes(path.parent):
             return
