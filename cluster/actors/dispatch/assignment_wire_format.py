@@ -59,14 +59,15 @@ class AssignedJobs:
             special = [job for job in jobs if self._needs_own_row(job)]
             jobs = [job for job in jobs if not self._needs_own_row(job)]
         homogeneous, ungrouped = _by_spec(jobs)
-        rows = [self._row(job) for job in special + ungrouped]
+        rows = [_row(job) for job in ungrouped]
         columns = [_columns(spec_row, jobs) for spec_row, jobs in homogeneous]
         if self._data_keys is not None:
+            rows = [replace(row, payload=self._decrypt(row.payload, row.queue)) for row in rows]
             columns = [
                 replace(each, payloads=[self._decrypt(text, each.queue) for text in each.payloads])
                 for each in columns
             ]
-        return columns, rows
+        return columns, [*map(self._row, special), *rows]
 
     def _may_need_own_rows(self) -> bool:
         """Return whether any job may have data, such as a checkpoint or saved steps, that prevents
@@ -126,7 +127,7 @@ class AssignedColumns(AssignedJobs):
         return homogeneous, AssignedJobs(ungrouped, have_extras=False).rows() if ungrouped else []
 
 
-def _by_spec(jobs: Sequence[Job]) -> tuple[list[tuple[SpecRow, list[Job]]], list[Job]]:
+def _by_spec(jobs: Sequence[Job]) -> tuple[list[tuple[SpecRow, list[Job]]], Sequence[Job]]:
     """Return the large groups of jobs with the same spec, and the remaining jobs."""
     if len(jobs) >= HOMOGENEOUS_MIN and [job.spec_row for job in jobs].count(
         jobs[0].spec_row
@@ -138,6 +139,8 @@ def _by_spec(jobs: Sequence[Job]) -> tuple[list[tuple[SpecRow, list[Job]]], list
     homogeneous = [
         (group[0].spec_row, group) for group in groups.values() if len(group) >= HOMOGENEOUS_MIN
     ]
+    if not homogeneous:
+        return [], jobs
     return homogeneous, [job for job in jobs if len(groups[id(job.spec_row)]) < HOMOGENEOUS_MIN]
 
 
@@ -160,7 +163,7 @@ def _columns(spec_row: SpecRow, jobs: Sequence[Job]) -> HomogeneousJobs:
     )
 
 
-def _row(job: Job, checkpoint: bytes, *, has_steps: bool) -> Assignment:
+def _row(job: Job, checkpoint: bytes = b"", *, has_steps: bool = False) -> Assignment:
     """Build one job's assignment. The timeout is capped at the time left until the job's deadline,
     so that the worker needs no wall clock."""
     spec, timeout_ms = job.spec_row.spec, job.spec_row.spec.timeout_ms

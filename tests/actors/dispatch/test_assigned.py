@@ -1,5 +1,7 @@
 """Tests which assigned jobs are sent as columns, and that columns and rows hold the same data."""
 
+from unittest.mock import Mock
+
 from cluster.actors.dispatch.assignment_wire_format import HOMOGENEOUS_MIN, AssignedJobs
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage.rows import JobTiming
@@ -63,6 +65,16 @@ def test_jobs_with_deadlines_or_rare_specs_are_sent_as_rows() -> None:
     everything = [row for group in like for row in as_rows(group)] + rest
     rows = AssignedJobs(jobs).rows()
     assert sorted(everything, key=lambda r: r.job_id) == sorted(rows, key=lambda r: r.job_id)
+
+
+def test_every_payload_is_decrypted_once() -> None:
+    work = kind("work")
+    jobs = [job(n, work) for n in range(HOMOGENEOUS_MIN)]
+    jobs += [job(8, kind("rare")), job(9, work, deadline_ms=1_500)]
+    data_keys = Mock(decrypt=lambda text, owner: b"plain " + text)
+    (like,), rest = AssignedJobs(jobs, data_keys=data_keys).columns()
+    assert like.payloads == [b"plain %d" % n for n in range(HOMOGENEOUS_MIN)]
+    assert [row.payload for row in rest] == [b"plain 9", b"plain 8"]
 
 
 def test_an_empty_assignment_has_no_columns_and_no_rows() -> None:
