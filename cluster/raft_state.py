@@ -36,8 +36,8 @@ from cluster.machine.effects import (
     Effects,
     EffectsListener,
     EffectSubscribers,
-    SubscribedEffects,
     Subscription,
+    with_strict_effects,
 )
 from cluster.machine.feature_level_support import (
     BASE_LEVEL,
@@ -255,16 +255,17 @@ class RaftState:
     def _notify(self, subscriptions: Iterable[Subscription], effects: Effects, index: int) -> None:
         """Call listeners that have registered with `on_effects`. For example, `HistoryRecorder`
         stores finished jobs, and `ResultWaiters` wakes the requests that wait for them."""
-        is_strict = Strictness.raise_bugs
+        if Strictness.raise_bugs:
+            subscriptions = map(with_strict_effects, subscriptions)
         for subscription in subscriptions:
-            listener, kinds = subscription.listener, subscription.kinds
-            reported: Any = SubscribedEffects(effects, kinds) if is_strict and kinds else effects
             try:
-                listener(reported, index)
+                subscription.listener(effects, index)
             except Exception:
                 # A bug in a listener must not stop the log, so it is logged and counted.
                 self.listener_errors_total += 1
-                log.exception("the state listener %r failed at log index %d", listener, index)
+                log.exception(
+                    "the state listener %r failed at log index %d", subscription.listener, index
+                )
 
     def _reject_undecodable(self, index: int) -> list[Rejected]:
         log.critical(

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from copy import copy
+from functools import partial
 from itertools import compress, repeat
 from operator import attrgetter
 from typing import Any, NamedTuple, Protocol
@@ -297,6 +298,18 @@ class SubscribedEffects:
                 "them: see `RaftState.on_effects`"
             )
         return getattr(self._effects, name)
+
+
+def with_strict_effects(subscription: Subscription) -> Subscription:
+    """Return a subscription whose listener can read only the kinds that it subscribed to."""
+    if not subscription.kinds:
+        return subscription
+    return replace(subscription, listener=partial(_call_strictly, subscription))
+
+
+def _call_strictly(subscription: Subscription, effects: Effects, index: int) -> None:
+    view: Any = SubscribedEffects(effects, subscription.kinds)
+    subscription.listener(view, index)
 
 
 def note_returning(effects: Effects, job_ids: Iterable[int]) -> None:
