@@ -226,7 +226,8 @@ class RaftCore:
             return
         self.counters.runs += 1
         if engine.is_leader:
-            self.replicator.send(heartbeat=False)  # The reply may have opened the send window.
+            if self.replicator.has_unsent(event.peer):  # The reply may have opened its window.
+                self.replicator.send(heartbeat=False)
             self.replicator.commit()
             self._start_next_entry()
             self.applier.apply(engine.commit_index)

@@ -163,13 +163,12 @@ class Replicator(RaftComponent):
         is_term_durable = journal.hard_state_generation <= journal.durable_generation
         if not self._engine.is_leader or (self._waits_for_disk and not is_term_durable):
             return
-        last_index = journal.last_index
-        is_for_all = heartbeat or announce
         if heartbeat:
             self._align_sequences()
         for peer, progress in self._progress.items():
-            is_caught_up = progress.next_index > last_index and progress.sender is None
-            if is_caught_up and not is_for_all:
+            is_caught_up = progress.next_index > journal.last_index and progress.sender is None
+            lacks_commit = announce and progress.sent_commit < self._engine.commit_index
+            if is_caught_up and not heartbeat and not lacks_commit:
                 continue
             epoch = self._network.epoch(peer)
             if epoch:
@@ -177,6 +176,13 @@ class Replicator(RaftComponent):
                 if epoch != progress.epoch:
                     self.peer_connected(peer)
                 self._send_to(peer, progress, heartbeat=heartbeat, announce=announce)
+
+    def has_unsent(self, peer: str) -> bool:
+        """Return whether entries or a snapshot are waiting to be sent to this follower."""
+        progress = self._progress.get(peer)
+        return progress is not None and (
+            progress.next_index <= self._journal.last_index or progress.sender is not None
+        )
 
     def _align_sequences(self) -> None:
         """Equalize the followers' sequence numbers, so that one encoded message serves them all."""
@@ -318,8 +324,9 @@ class Replicator(RaftComponent):
         """Advance the commit index to the last entry on a majority of disks, if that entry is of
         the current term. Entries of earlier terms commit only indirectly (Raft 5.4.2)."""
         engine, index = self._engine, self._quorum_index()
-        is_current_term = self._journal.term_at(index) == engine.term or not self._counts_own_term
-        if index > engine.commit_index and is_current_term:
+        if index <= engine.commit_index:
+            return
+        if self._journal.term_at(index) == engine.term or not self._counts_own_term:
             engine.commit(index)
 
     def lacks_space(self, peer: str) -> bool:
