@@ -7,9 +7,9 @@ from cluster.machine.views import JobView
 from cluster.policy.dispatch import GateInputs
 
 
-def gate_inputs_of(view: JobView) -> GateInputs:
+def gate_inputs_of(view: JobView, *, is_held_for_memory: bool = False) -> GateInputs:
     return GateInputs(
         view.is_queue_paused, view.is_name_paused, view.is_offered,
         view.is_queue_full, view.is_name_full, view.is_key_full, view.is_broken, view.is_room,
-        view.is_tenant_full,
+        view.is_tenant_full, is_held_for_memory,
     )  # fmt: skip

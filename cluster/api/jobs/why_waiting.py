@@ -56,6 +56,7 @@ routes = Routes("jobs")
 LATE_START_S = 1
 UNPREDICTABLE_GATES = (
     "breaker_open",
+    "memory_full",
     "overload",
 )  # The end of these obstacles cannot be predicted.
 WORKERS_SCANNED_MAX = 2_000
@@ -174,7 +175,8 @@ def _closed_gates(services: Services, view: JobView) -> Iterator[Obstacle]:
     blocking_limits = (
         wait_reasons.blocking_limits(state, view, now_ms) if view.state == lifecycle.READY else []
     )
-    for gate in blocking_gates(gate_inputs_of(view)):
+    is_held = _is_held_for_memory(services, view)
+    for gate in blocking_gates(gate_inputs_of(view, is_held_for_memory=is_held)):
         if gate in _OBSTACLE_OF_GATE:
             yield _OBSTACLE_OF_GATE[gate](services, view)
         for demand in blocking_limits:
@@ -182,6 +184,24 @@ def _closed_gates(services: Services, view: JobView) -> Iterator[Obstacle]:
                 yield _limit(services, gate, demand)
             elif gate == "breaker_open" and demand.subject.kind == "breaker":
                 yield _open_breaker(services, demand)
+
+
+def _is_held_for_memory(services: Services, view: JobView) -> bool:
+    if view.state != lifecycle.READY:
+        return False
+    row = wait_reasons.live_row(services.raft.state, view.id)
+    return row is not None and services.ready.is_held(row)
+
+
+def _memory_full(services: Services, view: JobView) -> Obstacle:
+    text = "the leader is short of memory, so retries start first, and this job has never started"
+    if services.ready.is_stopped(view.spec.queue):
+        text = (
+            f"the leader's memory is full, so queue {without_tenant(view.spec.queue)} starts "
+            "almost no new jobs until fewer of its jobs wait for a retry; fix what makes those "
+            "jobs fail, cancel them, or add memory"
+        )
+    return Obstacle("memory_full", text, "passes")
 
 
 def _paused(services: Services, kind: Literal["queue", "task"], queue: str, name: str) -> Obstacle:
@@ -337,6 +357,7 @@ _OBSTACLE_OF_GATE: dict[str, Callable[[Services, JobView], Obstacle]] = {
         services, "task", view.spec.queue, view.spec.name
     ),
     "no_worker": _no_worker,
+    "memory_full": _memory_full,
     "resources": lambda services, view: Obstacle("resources", _resources_busy_text(view), "passes"),
 }
 

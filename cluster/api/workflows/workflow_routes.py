@@ -57,6 +57,7 @@ from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.feature_level_support import LEVEL_7, LEVEL_9, LEVEL_12
 from cluster.machine.workflows import views
+from cluster.machine.workflows.advancing import waits_for_memory
 from cluster.machine.workflows.commands import (
     CancelWorkflow,
     PauseWorkflow,
@@ -420,13 +421,15 @@ def summary_fields(view: WorkflowView | views.WorkflowSummary) -> dict[str, Any]
 async def render_workflow(services: Services, view: WorkflowView) -> wire.WorkflowView:
     steps: list[wire.StepView] = []
     lookups, slicer = 0, TimeSlicer(services.clock)
-    for step in view.steps:
+    for index, step in enumerate(view.steps):
         await slicer.step()
         output = step.output
         if output is None and step.job_id and step.status == "completed" and lookups < LOOKUPS_MAX:
             lookups += 1
             output = await _output(services, step.job_id)
         reason = with_explanation(visible_cause(step.reason)) or _pending_reason(services, step)
+        if not reason and waits_for_memory(services.raft.state, view.id, index):
+            reason = "memory_full"
         steps.append(step_answer(step, reason, output_json(output)))
     return wire.WorkflowView(**summary_fields(view), steps=steps, graph_version=view.graph_version)
 

@@ -422,17 +422,8 @@ def create_item_jobs(
     """Create jobs for a map step's next items, up to its parallelism limit. With a high limit, wait
     until a whole batch fits."""
     plan, step, watched = flow.plans[step_index], flow.steps[step_index], state.tables.watched
-    if flow.paused_ms or step.runs_again or state.tables.workflows.awaits_old_attempts(flow):
-        return
-    if state.level >= LEVEL_9 and _deadline_forbids(flow, plan, state.now_ms):
-        return
-    limit = min(plan.max_parallel or UNFINISHED_ITEMS_MAX, UNFINISHED_ITEMS_MAX)
-    if frame_bytes := _large_frame_bytes(step):
-        limit = min(limit, OPEN_FRAMES_BYTES_MAX // frame_bytes or 1)
-    while step.unstarted_items and not _has_too_many_failures(step):
-        count = min(limit - step.open, step.unstarted_items, CREATE_BATCH_SIZE)
-        if count < min(step.unstarted_items, CREATE_BATCH_SIZE, max(limit // 10, 1)):
-            return
+    limit = _open_items_max(state, flow, step_index)
+    while count := _wanted_items(step, limit):
         if not (count := _take_allowance(state, step, count)):
             return
         payloads = take_payloads(state, flow, step_index, count)
@@ -450,6 +441,39 @@ def create_item_jobs(
                 step.indexes[job_id] = step.next_index
                 step.next_index += 1
         yield
+
+
+def _open_items_max(state: State, flow: Workflow, step_index: int) -> int:
+    """Return how many unfinished jobs a map step may have, or 0 if it may create none now."""
+    plan, step = flow.plans[step_index], flow.steps[step_index]
+    if flow.paused_ms or step.runs_again or state.tables.workflows.awaits_old_attempts(flow):
+        return 0
+    if state.level >= LEVEL_9 and _deadline_forbids(flow, plan, state.now_ms):
+        return 0
+    limit = min(plan.max_parallel or UNFINISHED_ITEMS_MAX, UNFINISHED_ITEMS_MAX)
+    if frame_bytes := _large_frame_bytes(step):
+        limit = min(limit, OPEN_FRAMES_BYTES_MAX // frame_bytes or 1)
+    return limit
+
+
+def _wanted_items(step: Step, limit: int) -> int:
+    """Return the size of the step's next batch of jobs, or 0 if no whole batch fits."""
+    if not limit or not step.unstarted_items or _has_too_many_failures(step):
+        return 0
+    batch = min(step.unstarted_items, CREATE_BATCH_SIZE)
+    count = min(limit - step.open, batch)
+    return count if count >= min(batch, max(limit // 10, 1)) else 0
+
+
+def waits_for_memory(state: State, workflow_id: int, step_index: int) -> bool:
+    """Return whether only the `ItemAllowance` keeps a map step from creating more jobs."""
+    allowance, flow = state.item_allowance, state.tables.workflows.by_id.get(workflow_id)
+    if allowance is None or allowance.items or flow is None or flow.cancelled is not None:
+        return False
+    step = flow.steps[step_index]
+    if step.state != RUNNING or not flow.plans[step_index].is_group:
+        return False
+    return _wanted_items(step, _open_items_max(state, flow, step_index)) > 0
 
 
 def _take_allowance(state: State, step: Step, wanted: int) -> int:

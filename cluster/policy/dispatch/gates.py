@@ -18,7 +18,7 @@ class GateInputs(Struct, frozen=True, gc=False):
 
     `is_offered`: some worker serves both the queue and the task. `is_*_full`: that limit is
     reached. `is_broken`: a circuit breaker is open. `is_room`: some suitable worker has enough free
-    resources.
+    resources. `is_held_for_memory`: a full leader holds the job back, which only the leader knows.
     """
 
     is_queue_paused: bool
@@ -30,6 +30,7 @@ class GateInputs(Struct, frozen=True, gc=False):
     is_broken: bool = False
     is_room: bool = True
     is_tenant_full: bool = False
+    is_held_for_memory: bool = False
 
 
 class ExhaustedResource(NamedTuple):
@@ -57,8 +58,8 @@ class ResourceHolders(Protocol):
 
 class Gate(NamedTuple):
     """A condition that can block a job. `is_closed` evaluates it, and `find_holders` finds the jobs
-    that must end before it opens. `find_holders` is None if only an operator or a new worker opens
-    it."""
+    that must end before it opens. `find_holders` is None if no particular jobs keep it closed,
+    as with a pause."""
 
     is_closed: Callable[[GateInputs], bool]
     find_holders: Callable[[ResourceHolders], Iterable[ExhaustedResource]] | None
@@ -82,6 +83,7 @@ GATES: dict[str, Gate] = {
         lambda facts: not facts.is_room and facts.is_offered, lambda takers: takers.of_resources()
     ),
     "tenant_limit": Gate(lambda facts: facts.is_tenant_full, _limit("tenant")),
+    "memory_full": Gate(lambda facts: facts.is_held_for_memory, None),
 }
 
 

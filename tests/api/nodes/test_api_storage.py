@@ -14,6 +14,7 @@ from cluster.api.errors import ProblemError
 from cluster.machine.commands import COMMANDS, CancelJobs
 from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Record, Save
 from cluster.machine.jobs.storage.memory_per_queue import JOB_BYTES
+from cluster.machine.workflows.commands import LimitFanOuts
 from cluster.vitals import memory as kernel
 from cluster.vitals.budgets import MIB, DiskUse
 
@@ -170,6 +171,42 @@ async def test_a_full_node_evicts_its_oldest_finished_workflows(api, node, use, 
         use(used)
         await evictor.receive(None)
         assert [*map(str, services.raft.state.tables.workflows.by_id)] == kept
+
+
+@pytest.mark.parametrize(("window", "cause"), [(0, "wait for a retry"), (1, "retries start first")])
+async def test_why_names_the_memory_if_a_new_job_is_held(api, node, window, cause):
+    ids, ready = [await api.submit() for _ in range(3)], node.services.ready
+
+    async def held() -> dict[str, str]:
+        ready.begin_round(0)
+        details = {}
+        for job_id in ids:
+            for obstacle in (await api.get(f"/v1/jobs/{job_id}/why"))["obstacles"]:
+                if obstacle["gate"] == "memory_full":
+                    details[job_id] = obstacle["detail"]
+        return details
+
+    assert await held() == {}
+    ready.hold_new_jobs(lambda queue: window)
+    details = await held()
+    assert [*details] == ids[window:]
+    assert all(cause in detail for detail in details.values())
+    ready.release_new_jobs()
+    assert await held() == {}
+
+
+@pytest.mark.parametrize(("max_parallel", "is_throttled"), [(None, True), (10, False)])
+async def test_a_fan_out_names_the_memory_if_it_is_throttled(api, node, max_parallel, is_throttled):
+    step = {"id": "a", "name": "t", "each": [*range(30)], "max_parallel": max_parallel}
+    await node.services.proposer.propose(LimitFanOuts(0))
+    flow = (await api("POST", "/v1/workflows", {"name": "w", "steps": [step]})).json
+
+    async def reason() -> str:
+        return (await api.get(f"/v1/workflows/{flow['id']}"))["steps"][0]["reason"] or ""
+
+    assert await reason() == ("memory_full" if is_throttled else "")
+    await node.services.proposer.propose(LimitFanOuts(1_000))
+    assert await reason() == ""
 
 
 async def test_small_steps_stop_before_the_memory_runs_out(api, node, use):

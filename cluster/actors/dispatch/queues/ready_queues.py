@@ -316,7 +316,19 @@ class ReadyQueues:
     def stopped_queues(self) -> set[str]:
         """Return the queues that have held jobs, and admit none of them now."""
         queues = {held.queue for held in self._held.values() if held.head()}
-        return {queue for queue in queues if not self._window_of(queue)}
+        return {queue for queue in queues if self.is_stopped(queue)}
+
+    def is_held(self, job: Job) -> bool:
+        """Return whether `hold_new_jobs` keeps this ready job out of its lane."""
+        held = self._held.get(job.spec_row.lane)
+        if held is None or job.started_ms or job.id in self._keys.jobs:
+            return False
+        head = held.head()
+        return head is not None and (head[2] == job.id or jobs_before(held, job) > 0)
+
+    def is_stopped(self, queue: str) -> bool:
+        """Return whether the queue admits none of its held jobs now."""
+        return not self._window_of(queue)
 
     def admit_held(self, window_of: Callable[[str], int]) -> None:
         """Fill each lane with its held jobs, up to the length `window_of(queue)`."""
