@@ -10,7 +10,7 @@ INSTALL = $(BIN)/python -m pip install --quiet --disable-pip-version-check --con
 # The tests of one subject, in every layer: its folders, and its files in other folders.
 ROOM_TESTS = $(shell find tests -name 'test_*$(ROOM)*.py' -o -path '*/$(ROOM)/*' -name 'test_*.py')
 
-.PHONY: help setup demo up lab style check test test-full test-real quick room nightly sim chaos bench peers docs dist lock api clean
+.PHONY: help setup demo up lab style bytecode check test test-full test-real quick room nightly sim chaos bench peers docs dist lock api clean
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 11
@@ -79,12 +79,15 @@ REAL_JOBS ?= 4
 SIDE_BY_SIDE = --no-print-directory --keep-going $(if $(filter output-sync,$(.FEATURES)),--output-sync)
 ORDER = $(if $(SHUFFLE),--random-order --random-order-seed=$(SHUFFLE))
 
-test: style  ## ruff, the hermetic tests and one scenario on real processes; SHUFFLE=7 mixes the order
+test: style bytecode  ## ruff, the hermetic tests and one scenario on real processes; SHUFFLE=7 mixes the order
 	@$(MAKE) $(SIDE_BY_SIDE) --jobs=$(CORES) $(addprefix test-,$(QUICK_PARTS)) scenario
 
-# The hermetic lane does not import a file whose tests are all real. Its part `rest` includes tests/e2e.
-REAL_FILES = $(shell grep -rlE --include='test_*.py' '^pytestmark = .*(mark\.real|IN_SHARED_BROWSER)' tests)
-HERMETIC = $(filter-out --ignore=tests/e2e,$(TESTS_$*)) $(addprefix --ignore=,$(REAL_FILES)) $(ORDER)
+# Otherwise the first parts would all compile the same modules at the same time.
+bytecode: setup
+	@$(BIN)/python -m compileall -q -j $(CORES) cluster quorate
+
+# In the hermetic lane, the part `rest` includes tests/e2e.
+HERMETIC = $(filter-out --ignore=tests/e2e,$(TESTS_$*)) $(ORDER)
 
 test-%: setup
 	@echo "make $@"; $(PYTEST) -m "$(QUICK)" $(HERMETIC)

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import gc
 import inspect
 import logging
 import os
 import sys
 import threading
-from collections.abc import AsyncIterator, Generator, Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import nullcontext, suppress
 from functools import cache
 from pathlib import Path
@@ -38,27 +37,6 @@ pytest_plugins = ["tests.lanes.plugin", "tests.lanes.results", "tests.lanes.shar
 # Compiling all tests takes longer than running those of one subject, so bytecode is written even if
 # PYTHONDONTWRITEBYTECODE is set.
 sys.dont_write_bytecode = False
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_collection() -> Generator[None, object, object]:
-    """Keeps the garbage collector away from the collected tests, which live until the end. With
-    Python's default thresholds, collections would also take a tenth of the time of all tests."""
-    gc.disable()
-    try:
-        return (yield)
-    finally:
-        gc.freeze()
-        gc.set_threshold(50_000, 10, 10)
-        gc.enable()
-
-
-@pytest.fixture(autouse=True, scope="module")
-def collect_garbage_of_module() -> Iterator[None]:
-    """Frees a test module's garbage and freezes the rest, so that later collections stay cheap."""
-    yield
-    gc.collect()
-    gc.freeze()
 
 
 def pytest_runtest_teardown() -> None:

@@ -20,6 +20,8 @@ from hypothesis import HealthCheck, Phase, given, seed, settings  # noqa: E402
 from hypothesis.internal import constants_ast  # noqa: E402
 from hypothesis.internal.conjecture import providers  # noqa: E402
 
+pytestmark = pytest.mark.real
+
 EXAMPLES = 2  # of each kind for each operation
 LEFT_OUT = {
     *("/v1/workers/stream", "/v1/cluster/submissions"),  # WebSockets
@@ -168,7 +170,6 @@ async def _nobody(self: Resolver, host: str) -> list[str]:
     raise OSError(f"{host} is made up")
 
 
-@pytest.mark.real
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("also_invalid", [False, pytest.param(True, marks=pytest.mark.nightly)])
 async def test_the_node_conforms_to_its_openapi_document(

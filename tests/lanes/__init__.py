@@ -7,6 +7,7 @@ real socket, and never waits for the real clock, so the machine's load cannot ch
 * `guard` fails a hermetic test that breaks those rules.
 * `virtual_time` is the environment of async hermetic tests.
 * `cheap_nodes` shortens the start of the nodes that hermetic tests build.
+* `garbage` keeps garbage collections rare and short.
 * `results` writes the results of a run to a file.
 * `repeats` runs a real test that failed in CI twice more.
 * `shards` divides a long list of tests among several runs.

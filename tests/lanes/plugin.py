@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections import defaultdict
 from collections.abc import Generator, Iterator
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 from pytest_asyncio import is_async_test
@@ -17,6 +19,19 @@ from tests.lanes.guard import REAL_SLEEP, Guard
 from tests.lanes.virtual_time import virtual_time
 
 GUARD = pytest.StashKey[Guard]()
+FILE_MARKERS = re.compile(r"^pytestmark = (?:\[[^\]]*|.*)", re.MULTILINE)
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Does not import a file if `-m` excludes a marker that the whole file has."""
+    selection = config.option.markexpr
+    if not collection_path.match("test_*.py") or " or " in selection:
+        return None
+    excluded = re.findall(r"\bnot (\w+)", selection.partition("(")[0])
+    markers = FILE_MARKERS.search(collection_path.read_text("utf-8")) if excluded else None
+    if markers and set(excluded) & set(re.findall(r"pytest\.mark\.(\w+)", markers[0])):
+        return True
+    return None
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -8,7 +8,6 @@ import re
 import pytest
 from aiohttp import web
 from msgspec import Struct
-from openapi_spec_validator import validate
 
 from cluster.api.app import build_app
 from cluster.api.route_table import TABLE
@@ -246,6 +245,8 @@ async def test_totals_are_not_shown_before_a_node_that_starts_has_caught_up(api,
 
 @pytest.mark.slow
 async def test_the_document_is_valid_and_complete(api):
+    from openapi_spec_validator import validate  # The import takes half a second.
+
     answer = await api("GET", "/openapi.json")
     document = answer.json
     validate(document)
