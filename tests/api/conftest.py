@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from functools import cache
 from pathlib import Path
 
 import pytest
@@ -12,8 +11,7 @@ from tenants_rig import Tenants
 
 from cluster.api.swagger_ui import OpenApiDocument
 from cluster.machine.apply import Strictness
-
-BUILD_DOCUMENT = OpenApiDocument._build
+from tests.api.openapi_document import encoded_document
 
 
 @pytest.fixture(autouse=True)
@@ -21,15 +19,9 @@ def bugs_are_loud(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Strictness, "raise_bugs", True)
 
 
-@cache
-def shared_document() -> bytes:
-    return BUILD_DOCUMENT(OpenApiDocument.__new__(OpenApiDocument))
-
-
 @pytest.fixture(autouse=True)
 def one_document(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every node has the same OpenAPI document, and building it costs as much as twenty tests."""
-    monkeypatch.setattr(OpenApiDocument, "_build", lambda self: shared_document())
+    monkeypatch.setattr(OpenApiDocument, "_build", lambda self: encoded_document())
 
 
 @pytest.fixture

@@ -12,13 +12,13 @@ from api_fakes import Api
 from jsonschema import Draft202012Validator
 from msgspec import defstruct
 
-from cluster.api.openapi import build_document, schemas_of
-from cluster.api.route_table import TABLE
+from cluster.api.openapi import schemas_of
+from tests.api import openapi_document
 
 
 @pytest.fixture(scope="module")
 def document() -> dict[str, Any]:
-    return build_document(TABLE, "1")
+    return openapi_document.document()
 
 
 def parameters(document: Any, method: str, path: str) -> dict[str, Any]:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable, Iterator
-from functools import cache
 from typing import Any, NamedTuple
 
 from conformance_site import Answer, Caller
@@ -16,10 +15,10 @@ from route_bodies import BODIES
 
 from cluster.api.access.principals import Principal
 from cluster.api.access.role_permissions import ROLES
-from cluster.api.openapi import build_document
 from cluster.api.route_table import TABLE
 from cluster.machine.alerts.table import MoveIncident
 from quorate.wire.applications import VERSION_LABEL
+from tests.api.openapi_document import document
 
 Names = dict[str, Any]  # values for the `{placeholders}` of a path and of a body
 Subject = Callable[[Caller], Awaitable[Names]]
@@ -29,11 +28,6 @@ FAR = {"every_seconds": 86_400 * 365}
 JOB = {"name": "t", "queue": "{queue}"}
 QUESTION = {"text": "ok?", "schema": {"enum": ["yes", "no"]}}
 HOOK_SECRET = "x" * 16
-
-
-@cache
-def document() -> dict[str, Any]:
-    return build_document(TABLE, "0")
 
 
 def routes(*methods: str) -> list[str]:

@@ -43,16 +43,15 @@ from cluster.api import checkins
 from cluster.api.access import auth_middleware, quota_enforcement
 from cluster.api.http import request_body_decoding
 from cluster.api.jobs.write_route_helpers import propose
-from cluster.api.openapi import build_document
-from cluster.api.route_table import TABLE
 from cluster.machine.base.yielding_generators import Yielding, run_to_end
 from cluster.machine.checkins import PutCheckin
+from tests.api.openapi_document import document
 
 # The meter counts the work of the real event loop, apart from that of other threads.
 pytestmark = pytest.mark.real
 
 
-DOCUMENT = build_document(TABLE, "1")
+DOCUMENT = document()
 ROUTES = routes_of(DOCUMENT)
 RESOURCES = sorted({route.resource for route in ROUTES})
 # The sweep of each of these resources takes several seconds.

@@ -12,6 +12,7 @@ import time
 from asyncio.subprocess import PIPE, create_subprocess_exec
 from base64 import b64encode, urlsafe_b64encode
 from collections.abc import AsyncIterator
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -44,10 +45,17 @@ GRANTS = [
 ]
 
 
+@cache
+def key_of(owner: str, kid: str) -> RSAKey:
+    """Generating a key takes longer than most of these tests."""
+    return RSAKey.generate_key(2048, {"kid": kid})
+
+
 class Issuer:
     """A fake OpenID Connect issuer that publishes its keys and signs any claims."""
 
-    def __init__(self) -> None:
+    def __init__(self, name: str = "trusted") -> None:
+        self.name = name
         self.keys = {"k1": self._key("k1")}
         self.odd_keys: list[Any] = []
         self.methods: list[str] | None = None
@@ -59,7 +67,7 @@ class Issuer:
         self.server = TestServer(app)
 
     def _key(self, kid: str) -> RSAKey:
-        return RSAKey.generate_key(2048, {"kid": kid})
+        return key_of(self.name, kid)
 
     @property
     def url(self) -> str:
@@ -159,7 +167,7 @@ async def test_invalid_or_unauthorized_tokens_are_refused(
     api: Api, closed: dict[str, str], issuer: Issuer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(auth_middleware, "PAUSE_FIRST_S", 0.0)
-    stranger = Issuer()
+    stranger = Issuer("stranger")
     stranger.server = issuer.server
     head, body, _ = issuer.token(groups=["ops"]).split(".")
     weak = urlsafe_b64encode(b'{"alg":"HS256","kid":"k1"}').decode().rstrip("=") + "." + body
