@@ -35,6 +35,7 @@ PAGE = """| measure | result | benchmark |
 
 
 @pytest.mark.parametrize("module", sorted(set(ROWS.values())))
+@pytest.mark.slow
 def test_every_row_can_be_measured(module: str) -> None:
     assert callable(importlib.import_module(f"bench.rows.{module}").measure)
 

@@ -7,6 +7,8 @@ import runpy
 from functools import cache
 from pathlib import Path
 
+import pytest
+
 from quorate.wire import compatibility
 
 ROOT = Path(__file__).parents[2]
@@ -24,6 +26,7 @@ def test_the_page_equals_the_table() -> None:
     assert generator["PAGE"].read_text(encoding="utf-8") == generator["text"]()
 
 
+@pytest.mark.slow
 def test_the_code_asks_every_row() -> None:
     rows = {
         name for name, row in vars(compatibility).items() if type(row) is compatibility.Behaviour

@@ -40,6 +40,7 @@ def traced() -> Iterator[None]:
 @pytest.mark.matrix(1)
 @pytest.mark.parametrize("kind", [plain, rich])
 @pytest.mark.parametrize("rows_per_chunk", [1, JOBS])
+@pytest.mark.slow
 def test_cached_bytes_is_close_to_the_real_memory_use(
     tmp_path: Path, traced: None, kind: type, rows_per_chunk: int
 ) -> None:

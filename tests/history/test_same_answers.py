@@ -168,6 +168,7 @@ def test_queries_of_the_file_match_a_plain_list_of_rows(
         in_two.close()
 
 
+@pytest.mark.slow
 @settings(max_examples=nightly.size(25, 60), deadline=None, derandomize=True)
 @given(lots, st.integers(1, 60))
 def test_queries_of_the_buffer_match_a_plain_list_of_rows(

@@ -160,6 +160,7 @@ def test_released_names_and_arguments_still_exist(module: str) -> None:
 
 
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the snapshot is that of Python 3.11")
+@pytest.mark.slow
 def test_the_snapshot_has_the_whole_public_api() -> None:
     """If these names are meant to be public and to stay, run `make api`."""
     for package in OPTIONAL_PACKAGES.values():

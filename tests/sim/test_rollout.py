@@ -64,7 +64,7 @@ MUTANTS: tuple[tuple[Mutant, str, int], ...] = (
 )
 
 
-@pytest.mark.matrix(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mutant", "complaint", "first"),
     [pytest.param(*row, id=row[0].__name__) for row in MUTANTS],

@@ -134,7 +134,9 @@ def test_an_interval_is_counted_exactly_however_long_it_was() -> None:
 
 
 @pytest.mark.parametrize("catchup", ["skip", "one", "all"])
-@pytest.mark.parametrize("outage_ms", [59_000, 61_000, 3 * HOUR_MS, 5 * DAY_MS + 1])
+@pytest.mark.parametrize(
+    "outage_ms", [59_000, 61_000, 3 * HOUR_MS, pytest.param(5 * DAY_MS + 1, marks=pytest.mark.slow)]
+)
 @pytest.mark.parametrize("window_ms", [0, HOUR_MS, 365 * DAY_MS])
 def test_dividing_an_interval_and_stepping_through_it_agree(
     catchup: str, outage_ms: int, window_ms: int, monkeypatch: pytest.MonkeyPatch
