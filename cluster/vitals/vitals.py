@@ -25,7 +25,7 @@ WORK_FACTOR, RETAINED_FACTOR = 6, 2
 ROW_FACTOR = 8  # Small rows take up to this multiple of their size in the log.
 CHECK_SHARE = 0.01  # Memory is measured at once after admitting this share of the limit.
 SMALL_HEADROOM_BYTES = 256 << 20  # With less room than this, holes in the heap matter.
-COLLECT_SHARE = 0.02  # A node that is short collects garbage after growing by this much.
+COLLECT_SHARE = 0.02  # A node that is short collects garbage after a change by this much.
 CHECK_FACTOR = 50  # Walking the heap may take at most 1/50 of the time.
 
 
@@ -62,7 +62,8 @@ class Vitals:
             "`quorate cluster status` shows what holds it",
         )
         self._next_heap_walk_s = self._next_collection_s = 0.0
-        self._least_since_collection = 0  # the lowest memory use
+        # The lowest figures since the last garbage collection:
+        self._least_used = self._least_reusable = 0
         self._fork_bytes = 0
         # The bytes of large requests in flight, and of log entries since the last memory check.
         self._in_flight_bytes = self._bytes_since_check = 0
@@ -150,18 +151,22 @@ class Vitals:
 
     def _has_collected_garbage(self, used: int) -> bool:
         """Run a full collection if garbage may be what makes the memory short. Python runs one too
-        rarely for that. While a fork runs, a collection would copy the pages that it visits."""
+        rarely for that. A collection also empties Python's free lists, whose objects keep the
+        pages of deleted rows from going back to the kernel. While a fork runs, a collection would
+        copy the pages that it visits."""
         usage = self.memory
-        self._least_since_collection = min(self._least_since_collection, used)
+        self._least_used = min(self._least_used, used)
+        self._least_reusable = min(self._least_reusable, usage.reusable)
+        change = max(used - self._least_used, usage.reusable - self._least_reusable)
         is_short = 0 < WARN_SHARE * usage.limit <= used + usage.reserved + usage.charged
-        if not is_short or used - self._least_since_collection < COLLECT_SHARE * usage.limit:
+        if not is_short or change < COLLECT_SHARE * usage.limit:
             return False
         if (begun_s := time.monotonic()) < self._next_collection_s or memory.fork_bytes():
             return False
         gc.collect()
         ended_s = time.monotonic()
         self._next_collection_s = ended_s + CHECK_FACTOR * (ended_s - begun_s)
-        self._least_since_collection = used
+        self._least_used, self._least_reusable = used, usage.reusable
         return True
 
     def note_growth(self, size: int) -> None:
@@ -266,7 +271,10 @@ class ResourceUsage:
 
     @property
     def demand(self) -> int:
-        return self.used - self.reusable + self.reserved + self.charged
+        """The amount that is needed. Only small objects can use freed memory, so that memory stops
+        counting as free when the use has grown into the reserve all the same."""
+        reusable = 0 if self.is_critical else self.reusable
+        return self.used - reusable + self.reserved + self.charged
 
     @property
     def real_share(self) -> float:
@@ -275,10 +283,9 @@ class ResourceUsage:
 
     @property
     def is_critical(self) -> bool:
-        """Whether nothing more fits, whatever is charged. Reusable memory counts only up to half of
-        the reserve, because a fork and large values cannot use it."""
-        needed = self.used + self.reserved - min(self.reusable, self.reserved // 2)
-        return 0 < HARD_LIMIT_SHARE * self.limit <= needed
+        """Whether any more use would leave too little for a snapshot. This rests on what the kernel
+        counts, and not on the estimates `charged` and `reusable`."""
+        return self.real_share >= HARD_LIMIT_SHARE
 
     def describe(self) -> str:
         """Describe the current use and the limit in one sentence."""

@@ -186,15 +186,27 @@ def test_crossing_both_thresholds_at_once_logs_both(caplog: pytest.LogCaptureFix
     assert "95 of 100 things are in use: new work is refused" in caplog.text
 
 
-@pytest.mark.parametrize(
-    ("used", "reusable", "is_critical"), [(82, 0, True), (82, 30, False), (90, 30, True)]
-)
-def test_reusable_memory_replaces_at_most_half_of_the_reserve(
-    used: int, reusable: int, is_critical: bool
-) -> None:
+@pytest.mark.parametrize(("used", "is_full"), [(80, False), (81, True)])
+def test_freed_memory_never_replaces_the_reserve_of_a_snapshot(used: int, is_full: bool) -> None:
     usage = ResourceUsage("things", 1, 100, "get more")
-    usage.used, usage.reserved, usage.reusable = used, 16, reusable
-    assert usage.is_critical == is_critical
+    usage.reserved, usage.reusable = 16, 30
+    usage.note(used)
+    assert usage.is_critical == usage.is_exhausted == usage.is_warned == is_full
+
+
+def test_garbage_is_collected_once_after_the_state_has_shrunk(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    vitals, sizes = Vitals(memory_limit_mb=100), [95]
+    monkeypatch.setattr(memory, "used_bytes", lambda bound: sizes[-1] << 20)
+    monkeypatch.setattr(memory, "fork_bytes", int)
+    monkeypatch.setattr(gc, "collect", lambda: sizes.append(sizes[-1] - 5))
+    monkeypatch.setattr("cluster.vitals.vitals.CHECK_FACTOR", 0)
+    vitals.check()
+    vitals.memory.reusable = 30 << 20
+    vitals.check()
+    vitals.check()
+    assert sizes == [95, 90, 85]
 
 
 def test_without_a_limit_nothing_runs_out(caplog: pytest.LogCaptureFixture) -> None:

@@ -58,9 +58,7 @@ class RoomGate:
     def is_short(self) -> bool:
         """Whether the gate might refuse a command with up to FEW_JOBS jobs."""
         memory, account = self._memory, self._account
-        if memory.is_warned or account.is_making_room or account.disk_share >= WARN_SHARE:
-            return True
-        return memory.reusable > 0 and memory.is_critical
+        return memory.is_warned or account.is_making_room or account.disk_share >= WARN_SHARE
 
     def admit(self, commands: Iterable[Command]) -> int:
         """Return how many jobs the commands list. Raises Overloaded, which is usually NoRoom."""
