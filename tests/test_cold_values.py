@@ -24,8 +24,10 @@ from cluster.machine.shared_value_types import JobChanges, JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.undo.log import BeginUndo, Undo
 from cluster.state_memory import spilling
+from cluster.state_memory.bounded_copying import ForkBrake
 from cluster.state_memory.spilling import Spiller
 from cluster.utils import scratch_files
+from cluster.vitals import Vitals
 
 
 @pytest.fixture(autouse=True)
@@ -173,6 +175,21 @@ async def test_a_few_survivors_do_not_hold_the_space_of_the_rest(
         replicas.tell(c.CancelJobs(part))
         assert not await replicas.settle()
         assert replicas.spiller.disk_bytes <= bytes_max
+
+
+async def test_compaction_waits_while_a_snapshot_would_copy_the_rows(tmp_path: Path) -> None:
+    replicas, brake = Replicas(tmp_path), ForkBrake(Vitals())
+    replicas.spiller.until_allowed = brake.until_off
+    ids = replicas.submit(200, as_rows=True)
+    await replicas.settle()
+    before, brake.is_on = replicas.spiller.disk_bytes, True
+    replicas.tell(c.CancelJobs([i for i in ids if i % 20]))
+    settled = asyncio.create_task(replicas.settle())
+    await asyncio.sleep(60)
+    assert not settled.done() and replicas.spiller.disk_bytes > before / 2
+    brake.is_on = False
+    await settled
+    assert replicas.spiller.disk_bytes <= before / 5
 
 
 async def test_values_wait_in_memory_while_the_disk_is_full(

@@ -34,6 +34,7 @@ ROWS_MIN = 100
 COPIED_BYTES_PER_S = 512 << 20  # how fast a busy node can change pages
 CHECK_S_MIN, CHECK_S_MAX = 0.01, 1.0
 PAUSE_S_MAX = 60.0
+WAIT_POLL_S = 0.1
 
 log = logging.getLogger("quorate.vitals")
 
@@ -48,6 +49,11 @@ class ForkBrake:
         self._vitals = vitals
         self.has_fork = False  # Reading many rows at once would copy them before the brake acts.
         self.is_on = False  # Nothing should touch the state's rows now, not even to read them.
+
+    async def until_off(self) -> None:
+        """Background work that reads many rows awaits this before each of its steps."""
+        while self.is_on:  # noqa: ASYNC110  (the brake may be on again when an event wakes a task)
+            await asyncio.sleep(WAIT_POLL_S)
 
     async def watch(self, pause_applying: Callable[[asyncio.Future[None]], None]) -> None:
         """Run until cancelled. Raises SnapshotError before the kernel would kill a process, which

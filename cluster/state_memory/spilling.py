@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -163,6 +163,10 @@ def _batches(warm: WarmRows, kept: int) -> Iterator[_Batch]:
             yield batch
 
 
+async def _at_once() -> None:
+    pass
+
+
 class Spiller:
     """Spills cold values to scratch files and compacts those files. `on_broken(why)` is called,
     from any thread, when a value cannot be read back."""
@@ -176,6 +180,8 @@ class Spiller:
         self._timer: asyncio.TimerHandle | None = None
         self._is_failing = False
         self._garbage_left = 0  # Garbage bytes that the last compaction left.
+        # Compaction reads every row, and during a snapshot the kernel would copy them all.
+        self.until_allowed: Callable[[], Awaitable[None]] = _at_once
         self.set_budget(RESIDENT_BYTES)
 
     def set_budget(self, resident_bytes: int, *, uses_threads: bool = True) -> None:
@@ -264,6 +270,7 @@ class Spiller:
 
     async def _spill_and_compact(self, state: State) -> None:
         try:
+            await self.until_allowed()
             await self._spill(state.tables.warm)
             if self._has_garbage():
                 self._scratch.begin_new_file()
@@ -288,8 +295,11 @@ class Spiller:
     async def _write(self, batch: _Batch) -> None:
         if not batch.data:
             await asyncio.sleep(0)
+            await self.until_allowed()
             return
-        batch.swap_in(await asyncio.to_thread(self._scratch.write, batch.data))
+        written = await asyncio.to_thread(self._scratch.write, batch.data)
+        await self.until_allowed()
+        batch.swap_in(written)
         if self._is_failing:
             self._is_failing = False
             log.info("Scratch files can be written again")

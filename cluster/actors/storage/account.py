@@ -27,9 +27,9 @@ from .state_sizes import JobCharges, StateSizes, measure_charges, measure_state
 
 T = TypeVar("T")
 
-BRAKE_POLL_S = 0.1
 PAUSE_MS_MIN, PAUSE_MS_MAX = 2_000, 30_000
 IDLE_FACTOR = 200  # Within those bounds, measuring takes at most this part of the time.
+SHORT_IDLE_FACTOR = 10  # The same, while the memory or the disk is short.
 URGENT_SHARE = 0.01  # A change of the volume's free space by this much ends the pause.
 URGENT_MEMORY_SHARE = 0.05  # So does a growth of the memory by this part of its limit.
 TREND_STEP_MS = 60_000
@@ -111,6 +111,7 @@ class StorageAccount(Actor):
         self._raft, self._vitals, self._budgets, self._clock = raft, vitals, vitals.budgets, clock
         raft.copy_allowance = vitals.copy_allowance
         raft.fork_brake = self.fork_brake = ForkBrake(vitals)
+        raft.spiller.until_allowed = self.fork_brake.until_off
         self._sizes = StateSizes({})
         self._charges = JobCharges()
         self._peak_state = self._process_at_peak = 0  # see `_update_reusable`
@@ -182,15 +183,14 @@ class StorageAccount(Actor):
         self._update_disk_share()
         self._used_when_measured = used + self._vitals.memory.charged
         is_short = self._vitals.memory.is_warned or self.disk_share >= WARN_SHARE
-        pause_ms = 0 if is_short else min(slicer.worked_ms * IDLE_FACTOR, PAUSE_MS_MAX)
+        idle_factor = SHORT_IDLE_FACTOR if is_short else IDLE_FACTOR
+        pause_ms = min(slicer.worked_ms * idle_factor, PAUSE_MS_MAX)
         self._due_ms = self._clock.monotonic_ms() + max(pause_ms, PAUSE_MS_MIN)
 
     async def _sample(self, slicer: TimeSlicer, work: Yielding[T]) -> T:
         """Run `work`, but not while the pages that it touches would be copied for a snapshot."""
         while True:
-            if self.fork_brake.is_on:
-                await asyncio.sleep(BRAKE_POLL_S)
-                continue
+            await self.fork_brake.until_off()
             try:
                 next(work)
             except StopIteration as done:

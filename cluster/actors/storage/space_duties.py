@@ -91,6 +91,8 @@ class ItemResultEvictor(Actor):
         self._call_in(CHECK_SECONDS, self.tell, None)
 
     async def receive(self, message: None) -> None:
+        if self._raft.fork_brake is not None:
+            await self._raft.fork_brake.until_off()
         share = self._budgets.work_bytes // DISK_DIVISOR // self._budgets.disk_demand(1, 1)
         table, budget = self._raft.state.tables.workflows, min(share, RETAINED_BYTES_MAX)
         memory, now_ms = self._memory, self._clock.now_ms()
