@@ -4,7 +4,8 @@
     python -m bench.storage.full_node plain_jobs schedules
 
 When the node refuses more, its jobs fail and are replayed, with backups and a restart in between.
-The kernel must kill nothing. Once the state is gone, the node must accept work without a restart.
+The kernel must kill nothing, and no snapshot may be abandoned. Once the state is gone, the node
+must accept work without a restart.
 """
 
 from __future__ import annotations
@@ -12,6 +13,8 @@ from __future__ import annotations
 import asyncio
 import sys
 import tempfile
+import time
+from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -28,17 +31,19 @@ from .sizing import MIB
 from .tasks import text
 
 MEMORY_MB, VOLUME_MB = 200, 1_024
-SENDERS = 4
 CONNECTIONS_MAX, REPEATS_MAX = 100, 1_000
 BATCH = 1_000
-PHASE_S = 600.0
+PHASE_S, POLL_S = 600.0, 0.5
 NO_ROOM = ("memory_full", "disk_full")
 QUEUE = {"name": "order", "queue": "failing"}
 JOB = QUEUE | {"max_retries": 1, "retry": {"strategy": "fixed", "base_seconds": 2}}
 NOT_DUE = {"delay_seconds": 3_600}
 EXPIRING = {"queue_timeout_seconds": 20}
-TTL_S = 60
-FAILING_PLAIN_JOBS = 50_000
+TTL_S, LOCK_TTL_S = 60, 180
+WIDE_CHARACTER = "\N{LOCK}"  # It takes four bytes, and so do the other characters of its text.
+FAILING_PLAIN_JOBS = RETRIED_JOBS_WITH_KEYS = 50_000
+COMMON_KINDS = ("process", "log", "jobs", "timers")  # They grow with most fillers.
+LEFTOVER_BYTES_MAX = MEMORY_MB * MIB // 8
 
 Request = tuple[str, str, object]
 
@@ -52,6 +57,7 @@ class Filler(NamedTuple):
         requests_max: The node must refuse one of this many requests, unless `is_bounded`.
         is_bounded: The node need not refuse a request, usually because the kind has its own limit.
         removal: Returns the request that removes what `request` has added, if no job ends that.
+        senders: The number of concurrent requests.
     """
 
     kinds: tuple[str, ...]
@@ -59,6 +65,7 @@ class Filler(NamedTuple):
     requests_max: int
     is_bounded: bool = False
     removal: Callable[[int], Request] | None = None
+    senders: int = 4
 
 
 def _batches(options_of: Callable[[int], dict[str, Any]]) -> Callable[[int], Request]:
@@ -76,6 +83,11 @@ def _plain_job(number: int) -> dict[str, Any]:
     if number < FAILING_PLAIN_JOBS:
         return {}
     return NOT_DUE | {"queue": "default", "payload": f"{number:060}"}
+
+
+def _job_with_key(number: int) -> dict[str, Any]:
+    """Return a job's options. Only the first jobs are retried, while the node is fullest."""
+    return {"unique_key": text(number, 240), "max_retries": int(number < RETRIED_JOBS_WITH_KEYS)}
 
 
 def _schedule(number: int) -> Request:
@@ -103,7 +115,8 @@ def _event(number: int) -> Request:
 
 
 def _lock(number: int) -> Request:
-    return "POST", f"/v1/locks/{number:x>120}", {"owner": text(number, 100), "ttl_seconds": TTL_S}
+    name, owner = f"{WIDE_CHARACTER}{number:x>127}", f"{WIDE_CHARACTER}{number:x>199}"
+    return "POST", f"/v1/locks/{name}", {"owner": owner, "ttl_seconds": LOCK_TTL_S}
 
 
 def _record(number: int) -> Request:
@@ -126,19 +139,20 @@ def _deletion(request: Callable[[int], Request]) -> Callable[[int], Request]:
 
 FILLERS = {
     "plain_jobs": Filler(("jobs", "undo"), _batches(_plain_job), 3_000),
-    # These fit while they wait, and would not fit if they all had rows.
+    # These two fit while they wait, and would not fit if they all had rows.
     "failing_jobs": Filler(("dead_letters",), _batches(lambda n: {}), 250, is_bounded=True),
     "expiring_jobs": Filler(("timers",), _batches(lambda n: EXPIRING), 250, is_bounded=True),
     "tagged_jobs": Filler(("jobs",), _batches(lambda n: {"tags": [f"order-{n}"]}), 500),
-    "keys": Filler(("keys",), _batches(lambda n: {"unique_key": text(n, 40)}), 500),
-    "schedules": Filler(("schedules",), _schedule, 10_000, removal=_deletion(_schedule)),
     "mailboxes": Filler(("mailboxes",), _message, 10_000),
-    "workflows": Filler(("workflows",), _workflow, 20_000),
     "templates": Filler(("definitions",), _template, 10_000, removal=_deletion(_template)),
-    "steps": Filler(("steps",), _function, 2_000),
     "events": Filler(("events",), _event, 3_000, is_bounded=True),
-    "locks": Filler(("locks",), _lock, 100_000, is_bounded=True),
     "celery_results": Filler(("celery_results",), _record, 3_000, is_bounded=True),
+    # Keys free many small objects, whose memory the large payloads of schedules cannot reuse.
+    "keys": Filler(("keys",), _batches(_job_with_key), 500),
+    "schedules": Filler(("schedules",), _schedule, 10_000, removal=_deletion(_schedule)),
+    "steps": Filler(("steps",), _function, 2_000),
+    "workflows": Filler(("workflows",), _workflow, 20_000),
+    "locks": Filler(("locks",), _lock, 100_000, senders=32),
 }
 # The kinds that no request can make large, with the reason.
 EXEMPT = {
@@ -153,16 +167,27 @@ class FullNode(Run):
     def __init__(self, cluster: LocalCluster, cgroup: MemoryCgroup) -> None:
         super().__init__(cluster, MEMORY_MB * MIB, is_full_size=True)
         self._cgroup = cgroup
+        self._name, self._begun_s = "", 0.0  # of the current filler
+        self._abandoned = 0  # snapshots, before the current phase
 
     def memory(self) -> int:
         return self._cgroup.used_bytes()
 
+    def report(self, holds: bool, text: str) -> None:
+        self.check(holds, f"{self._name}, {time.monotonic() - self._begun_s:.0f} s: {text}")
+
     def survived(self, phase: str) -> None:
         kills = self._cgroup.kills()
-        self.check(not kills, f"{phase}: peak {self.peak // MIB} MiB, {kills} processes killed")
-        self.peak = 0
+        abandoned = self.cluster.nodes[0].log_text().count("snapshot was abandoned")
+        self.report(
+            not kills and abandoned == self._abandoned,
+            f"{phase}: peak {self.peak // MIB} MiB, {kills} processes killed, "
+            f"{abandoned - self._abandoned} snapshots abandoned",
+        )
+        self.peak, self._abandoned = 0, abandoned
 
-    async def in_turn(self, filler: Filler) -> None:
+    async def in_turn(self, name: str) -> None:
+        self._name, self._begun_s, filler = name, time.monotonic(), FILLERS[name]
         accepted = await self._fill(filler)
         await self.account()
         await self.backup("?history=true")
@@ -177,8 +202,10 @@ class FullNode(Run):
         await self.backup("?history=true")
         self.survived("restarted, with a backup")
         await self._remove_all(filler, accepted)
+        await self.cluster.until(self._has_room, "the node to have room again", PHASE_S)
         await self.cluster.until(self._accepts, "the node to accept work again", PHASE_S)
         await self._complete_ready()
+        await self.account()
         self.survived("emptied")
 
     async def _fill(self, filler: Filler) -> list[int]:
@@ -196,14 +223,31 @@ class FullNode(Run):
             except Refused as refusal:
                 refusals.append(str(refusal))
 
-        await asyncio.gather(*(send() for _ in range(SENDERS)))
+        async def is_filled() -> bool:
+            refusals.clear()
+            await asyncio.gather(*(send() for _ in range(filler.senders)))
+            return not refusals or await self._leftover_bytes(filler) < LEFTOVER_BYTES_MAX
+
+        await self.cluster.until(is_filled, "the state of earlier fillers to go", PHASE_S)
         if worker is not None:
             await worker.stop()
         is_refused = bool(refusals) and refusals[0].startswith(NO_ROOM)
-        self.check(
+        self.report(
             is_refused or filler.is_bounded, f"after {len(accepted):,} requests: {refusals[:1]}"
         )
         return accepted
+
+    async def _memory_account(self) -> dict[str, Any]:
+        account: dict[str, Any] = (await self.cluster.get("/v1/cluster"))["storage"]["memory"]
+        return account
+
+    async def _leftover_bytes(self, filler: Filler) -> int:
+        """Return the memory of other kinds, such as finished workflows that are not evicted yet."""
+        kinds = (await self._memory_account())["kinds"]
+        return sum([kinds[kind] for kind in kinds.keys() - {*COMMON_KINDS, *filler.kinds}])
+
+    async def _has_room(self) -> bool:
+        return bool((await self._memory_account())["fill_ratio"] < 1)
 
     async def _steps_rest(self) -> bool:
         """Whether the functions have saved their steps, or the node holds them back."""
@@ -259,7 +303,7 @@ class FullNode(Run):
         for _ in range(REPEATS_MAX):
             if not (await self.send("POST", path, body))["more"]:
                 return
-        self.check(False, f"{path} still has more")
+        self.report(False, f"{path} still has more")
 
     async def _replay(self) -> bool:
         """Replay dead letters until the node is full, and return whether none is left."""
@@ -290,25 +334,35 @@ class FullNode(Run):
         return False
 
 
-async def fill_in_turn(names: Sequence[str], folder: Path) -> list[str]:
-    """Run these fillers on one node, and return the checks that have failed. Raises
-    NotPossibleError. The volume is no tmpfs, because the cgroup would pay for its files."""
+async def _fill_one_node(names: deque[str], folder: Path) -> list[str]:
+    """Take fillers from `names` until one ends with an error, and return the failed checks. The
+    volume is no tmpfs, because the cgroup would pay for its files."""
     with MemoryCgroup(MEMORY_MB) as cgroup, ext4_volume(folder / "volume", VOLUME_MB):
         places = [replace(place, prefix=cgroup.prefix) for place in loopback_places(1)]
         async with LocalCluster(folder / "volume", places=places, logs=folder) as cluster:
-            cluster.poll_s = 0.2
+            cluster.poll_s = POLL_S
             node = FullNode(cluster, cgroup)
             watch = asyncio.create_task(node.watch_memory())
             try:
-                for name in names:
-                    print(name, flush=True)
-                    await node.in_turn(FILLERS[name])
-            except Exception:
-                print(f"{cgroup.kills()} processes killed\n{cluster.nodes[0].log_text()[-3_000:]}")
-                raise
+                while names:
+                    await node.in_turn(names.popleft())
+            except Exception as error:
+                print(cluster.nodes[0].log_text()[-3_000:])
+                node.report(False, f"{error!r}, {cgroup.kills()} processes killed")
             finally:
                 watch.cancel()
     return node.misses
+
+
+async def fill_in_turn(names: Sequence[str], folder: Path) -> list[str]:
+    """Run these fillers on one node, and return the checks that have failed. After an error, the
+    remaining fillers get a new node. Raises NotPossibleError."""
+    remaining, misses = deque(names), list[str]()
+    while remaining:
+        node_folder = folder / remaining[0]
+        node_folder.mkdir()
+        misses += await _fill_one_node(remaining, node_folder)
+    return misses
 
 
 def main() -> int:

@@ -11,8 +11,10 @@ from chaos.live.testbed import NotPossibleError
 from cluster.actors.storage.state_sizes import parts_of
 from cluster.machine.state import State
 
-OF_JOBS = [name for name in FILLERS if name.endswith("_jobs") or name == "keys"]
-OTHERS = [name for name in FILLERS if name not in OF_JOBS]
+NAMES = [*FILLERS]
+# One node for each nightly shard. Together they would exceed the time limit of a shard.
+SECOND, THIRD = NAMES.index("expiring_jobs"), NAMES.index("keys")
+GROUPS = [NAMES[:SECOND], NAMES[SECOND:THIRD], NAMES[THIRD:]]
 
 
 def test_every_kind_of_the_resource_types_has_a_filler() -> None:
@@ -24,7 +26,7 @@ def test_every_kind_of_the_resource_types_has_a_filler() -> None:
 @pytest.mark.real
 @pytest.mark.counts_work
 @pytest.mark.timeout(1_800)
-@pytest.mark.parametrize("names", [OF_JOBS, OTHERS], ids=["jobs", "other kinds"])
+@pytest.mark.parametrize("names", GROUPS, ids=lambda names: f"from {names[0]}")
 async def test_the_kernel_kills_nothing_that_a_node_has_accepted(
     names: list[str], tmp_path: Path
 ) -> None:

@@ -93,7 +93,7 @@ def all_parts() -> list[Part]:
         Part("celery", ["tests/broker", *_ignoring([same_as_redis])]),
         *in_shards(2, Part("celery-programs", [same_as_redis])),
         Part("e2e", ["tests/e2e"]),
-        *in_shards(2, Part("full-node", [full_node])),
+        *in_shards(3, Part("full-node", [full_node])),
         Part("bench", ["tests/bench", *_ignoring([full_node])]),
         *in_shards(2, Part("airflow", ["tests/docs/airflow_recipes"])),
         *in_shards(2, Part("released-programs", ["tests/docs/test_released_programs.py"])),
