@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from canned_node import CannedNode, canned_node
 from observed_nodes import ObservedCluster, ObservedNode, StartProcess, StartWorker
 
 from quorate import Scheduler, Worker
@@ -59,6 +60,12 @@ def own_certificate(tmp_path_factory: pytest.TempPathFactory) -> ssl.SSLContext:
 def cluster() -> ObservedCluster:
     """The simulated cluster. Decorate the test with `observed_nodes.simulation`."""
     return ObservedCluster()
+
+
+@pytest.fixture
+async def canned() -> AsyncIterator[CannedNode]:
+    async with canned_node() as node:
+        yield node
 
 
 @pytest.fixture

@@ -6,8 +6,10 @@ import asyncio
 import ssl
 
 import pytest
+from canned_node import INVALID, NO_QUORUM, CannedNode, Reply, canned_node
 
 from quorate import Client
+from quorate.clients.connection import member_discovery
 from quorate.clients.connection.addresses import GENERATION_SECONDS, MEMBERS_MAX, NodeAddresses
 from quorate.errors import Unavailable
 
@@ -179,3 +181,47 @@ def test_a_client_leaves_a_primary_that_still_answers_but_was_replaced() -> None
     assert transport.node == A
     transport._addresses.learn_of_generation(1, [("b", B)], B, 1.0)
     assert transport.node == B
+
+
+MEMBERS = "GET cluster/members"
+
+
+def member_list(epoch: int, **urls: str) -> Reply:
+    members = [{"id": name, "http": url} for name, url in urls.items()]
+    return Reply({"epoch": epoch, "members": members}, headers={"X-Quorate-Leader": "a"}, seconds=2)
+
+
+async def test_discovery_polls_longer_while_nothing_changes(
+    canned: CannedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(member_discovery, "FIRST_SECONDS", 0)
+    same, changed = (member_list(epoch, a=canned.url) for epoch in (1, 2))
+    canned.on(MEMBERS, *[same] * 6, changed, NO_QUORUM, changed, INVALID, changed)
+    async with Client(canned.url) as client:
+        client.transport.session()
+        await canned.until(lambda: len(canned.requests) >= 12)
+    waits = [float(each.query.get("wait", 0)) for each in canned.requests[:12]]
+    # A failure makes the next poll short. An older node refuses long polls for good.
+    assert waits == [0, 2, 4, 8, 16, 32, 50, 2, 0, 2, 0, 0]
+    assert [canned.requests[index].query["epoch"] for index in (1, 7)] == ["1", "2"]
+
+
+@pytest.mark.parametrize(
+    ("node_id", "has_leader", "is_used"),
+    [("b", True, True), ("c", True, False), ("b", False, False)],
+)
+async def test_a_listed_member_is_used_only_if_it_confirms_its_id(
+    canned: CannedNode,
+    monkeypatch: pytest.MonkeyPatch,
+    node_id: str,
+    has_leader: bool,
+    is_used: bool,
+) -> None:
+    monkeypatch.setattr(member_discovery, "FIRST_SECONDS", 0)
+    async with canned_node() as member, Client(canned.url) as client:
+        listed = member_list(1, a=canned.url, b=member.url)
+        canned.on(MEMBERS, listed if has_leader else listed._replace(headers=None))
+        member.on("GET cluster", {"node_id": node_id})
+        client.transport.session()
+        await asyncio.sleep(3)
+        assert (member.url in client.transport.nodes) == is_used

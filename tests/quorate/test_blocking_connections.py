@@ -33,6 +33,7 @@ from quorate import (
 from quorate.clients import transport
 from quorate.clients import wait_for_many as waiting
 from quorate.clients.connection import blocking_sockets, http1
+from quorate.clients.connection.credentials import Credentials
 from quorate.testing import local_node
 
 ROOT = Path(__file__).parents[2]
@@ -390,19 +391,21 @@ def test_django_under_gevent(quorate_node: str, tmp_path: Path, flags: list[str]
 
 class ScriptedSockets:
     """Replaces the sockets of the blocking client. Every host has two addresses. They send
-    `answers` in order, then PLAIN. `sent` lists (connection number, address, request)."""
+    `answers` in order, then PLAIN. `sent` lists (connection number, address, request). Each of
+    `faults` replaces attributes of the next socket."""
 
     def __init__(self) -> None:
         self.answers: list[bytes] = []
+        self.faults: list[dict[str, object]] = []
         self.sent: list[tuple[int, str, str]] = []
-        self.connections = 0
+        self.opened: list[Mock] = []
 
     def resolve(self, host: str, port: int, **options: object) -> list[tuple[object, ...]]:
         return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (f"127.0.0.{n}", port)) for n in (1, 2)]
 
     def open(self, *kind: object) -> Mock:
-        self.connections += 1
-        opened, number = Mock(), self.connections
+        self.opened.append(opened := Mock())
+        number = len(self.opened)
 
         def send(request: bytes) -> None:
             address, _ = opened.connect.call_args.args[0]
@@ -410,6 +413,7 @@ class ScriptedSockets:
 
         opened.sendall = send
         opened.recv = lambda size: self.answers.pop(0) if self.answers else PLAIN
+        opened.configure_mock(**(self.faults.pop(0) if self.faults else {}))
         return opened
 
 
@@ -470,3 +474,72 @@ def test_a_redirect_is_followed_only_with_the_same_method_and_host(
     for request in requests:
         assert "Authorization: Basic YW5uOndvcmQ=\r\n" in request
         assert "X-Quorate-Key: qrt_0_0\r\n" in request
+
+
+def ask(pool: blocking_sockets.SocketPool) -> http1.Response:
+    return pool.ask("POST", "http://localhost:1", "/", b"{}", {}, http1.Timeout(10, 3))
+
+
+@pytest.mark.parametrize(("idle_seconds", "connections"), [(15, 1), (16, 2)])
+def test_a_connection_that_was_idle_for_too_long_is_closed(
+    sockets: ScriptedSockets, monkeypatch: pytest.MonkeyPatch, idle_seconds: int, connections: int
+) -> None:
+    pool = blocking_sockets.SocketPool(Credentials())
+    for now in (100, 100 + idle_seconds):
+        monkeypatch.setattr(blocking_sockets, "monotonic", Mock(return_value=now))
+        ask(pool)
+    assert [each.close.called for each in sockets.opened] == [*[True] * (connections - 1), False]
+    pool.close()
+    with pytest.raises(ClientClosed):
+        ask(pool)
+    assert all(each.close.called for each in sockets.opened)
+    assert len(sockets.sent) == 2
+
+
+@pytest.mark.parametrize("refusals", [1, 2])
+def test_a_request_is_unsent_only_if_every_address_refuses(
+    sockets: ScriptedSockets, refusals: int
+) -> None:
+    sockets.faults = [{"connect.side_effect": ConnectionRefusedError}] * refusals
+    with pytest.raises(http1.NotConnectedError) if refusals == 2 else nullcontext():
+        assert ask(blocking_sockets.SocketPool(Credentials())).status == 201
+    assert [address for _, address, _ in sockets.sent] == ["127.0.0.2"] * (2 - refusals)
+    assert all(each.close.called for each in sockets.opened[:refusals])
+
+
+@pytest.mark.parametrize(
+    ("fault", "error"),
+    [
+        ({"sendall": Mock(side_effect=BrokenPipeError)}, None),  # The response has come early.
+        ({"recv": Mock(side_effect=KeyboardInterrupt)}, KeyboardInterrupt),
+        ({"recv": Mock(side_effect=TimeoutError)}, http1.AnswerLostError),
+        ({"recv": Mock(side_effect=[CREATED, b"a" * 200, PLAIN])}, http1.AnswerLostError),
+    ],
+    ids=["unsent", "interrupted", "silent", "too long"],
+)
+def test_a_connection_is_not_reused_after_a_fault(
+    sockets: ScriptedSockets, fault: dict[str, Mock], error: type[BaseException] | None
+) -> None:
+    sockets.faults = [fault]
+    pool = blocking_sockets.SocketPool(Credentials(), answer_bytes_max=200)
+    with pytest.raises(error) if error else nullcontext():
+        ask(pool)
+    assert (ask(pool).status, pool.busy) == (201, set())
+    assert [each.close.called for each in sockets.opened] == [True, False]
+
+
+def test_a_forked_process_opens_its_own_connection(
+    sockets: ScriptedSockets, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pool = blocking_sockets.SocketPool(Credentials())
+    ask(pool)
+    monkeypatch.setattr(blocking_sockets, "os", SimpleNamespace(getpid=lambda: -1))
+    ask(pool)
+    ask(pool)
+    assert [number for number, *_ in sockets.sent] == [1, 2, 2]
+
+
+def test_a_line_break_in_a_header_is_refused() -> None:
+    for value in ("a\nb", "a\rb"):
+        with pytest.raises(ValueError, match="line break"):
+            http1.Origin("http://a:1").request("GET", "/", {"If-Match": value}, None, None)

@@ -3,17 +3,25 @@ sent again after a lost response only if that is harmless."""
 
 from __future__ import annotations
 
+import inspect
 import json
-from collections.abc import Awaitable, Callable
 from datetime import date, datetime, time, timedelta, timezone
 from typing import Any, NamedTuple
+from unittest.mock import Mock
 
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
+from yarl import URL
 
-from quorate import Client, QuorateError
+from quorate import Client, QuorateError, SyncClient, ValidationError
+from quorate.clients.connection.blocking_sockets import SocketPool
+from quorate.clients.connection.http1 import Response
+from quorate.clients.job_request_builder import JobRequest
+from quorate.clients.resources.access import Quotas, SignOn
+from quorate.clients.resources.mailbox_messages import ByKey
 from quorate.clients.resources.workflows import Run
+from quorate.clients.sync import SyncRun
 
 NOON = datetime(2030, 1, 1, 12, tzinfo=timezone(timedelta(hours=2)))
 NOON_TEXT = "2030-01-01T10:00:00.000Z"
@@ -410,34 +418,315 @@ ADMINISTRATION = [
     Case("upgrade", (), "POST cluster/upgrade", {"to": 13, "dry_run": True}, is_resent=False),
 ]
 
+STALE = {"consistency": "stale"}
+MESSAGE = {"payload": 0, "topic": "t"}
+ACTIVATION = {"reason": "r", "if_version": 4, "pending": True}
+REPORT = {"by": "queue", "span": "week", "order": "cost", "limit": 3}
+ISSUER = {"issuer": "https://issuer.example", "client_id": "c"}
 
-def method_of(client: Client, path: str) -> Callable[..., Awaitable[Any]]:
-    owners = {"run": Run(client.workflows, "7"), "handle": client.handle("7")}
-    owner, _, name = path.rpartition(".")
-    return getattr(owners.get(owner) or getattr(client, owner, client), name)
+READS = [
+    Case("jobs.timeline", ("7",), "GET jobs/7/timeline", STALE),
+    Case("jobs.logs", ("7",), "GET jobs/7/logs", STALE),
+    Case("jobs.result", ("7",), "GET jobs/7/result", STALE),
+    Case("jobs.iterate", (), "GET jobs", {"queue": "q", "limit": 3, **STALE}),
+    Case("dlq.get", ("7",), "GET dlq/7", STALE),
+    Case("handle.job", (), "GET jobs/7", STALE),
+    Case("handle.status", (), "GET jobs/7", STALE),
+    Case("handle.why", (), "GET jobs/7/why"),
+    Case("handle.public_id", (), "GET jobs/7/public-id"),
+    Case("handle.state", ("s",), "GET jobs/7/state/s", {"wait": 1.5}),
+    Case("run.view", (), "GET workflows/7"),
+    Case("workflows.get", ("7",), "GET workflows/7", {"wait": 1.5, **STALE}),
+    Case("workflows.iterate", (), "GET workflows", {"status": "failed", **STALE}),
+    Case("schedules.get", ("s",), "GET schedules/s", STALE),
+    Case("schedules.list", (), "GET schedules", STALE, fields={"limit": 200}),
+    Case("schedules.backfills", ("s",), "GET schedules/s/backfills", STALE),
+    Case("schedules.backfill_progress", ("s", 4), "GET schedules/s/backfills/4", STALE),
+    Case("queues.iterate", (), "GET queues", STALE, {"page_size": 3}, {"limit": 3}),
+    Case("queues.list", (), "GET queues", STALE, fields={"limit": 500}),
+    Case("workers.list", (), "GET workers", STALE),
+    Case("workers.get", ("w1",), "GET workers/w1", STALE),
+    Case("workers.releases", (), "GET workers/releases"),
+    Case("messages.mailbox", ("7",), "GET jobs/7/mailbox", STALE),
+    Case("messages.iterate", ("7",), "GET jobs/7/messages", {"status": "unread"}),
+    Case("messages.undelivered", (), "GET messages/undelivered"),
+    Case(
+        "messages.state",
+        (ByKey("t", "k", "q"), "s"),
+        "GET jobs",
+        fields={"name": "t", "unique_key": "k", "queue": "q"},
+    ),
+    Case(
+        "questions.list",
+        (),
+        "GET questions",
+        {"to": "a", "job_id": "7", **STALE},
+        fields={"limit": 500},
+    ),
+    Case("calendars.list", (), "GET calendars", STALE),
+    Case("templates.version", ("t", 2), "GET templates/t", fields={"version": 2}),
+    Case("templates.diff", ("t", 1, 2), "GET templates/t/diff", fields={"before": 1, "after": 2}),
+    Case("access.audit", (), "GET audit", {"tenant": "t"}, {"page_size": 3}, {"limit": 3}),
+    Case("access.tenant", ("t",), "GET tenants/t"),
+    Case("access.tenants", (), "GET tenants"),
+    Case("access.sign_ons", (), "GET sign-on"),
+    Case("cells.list", (), "GET cells"),
+    Case("cells.placements", (), "GET placements"),
+    Case("cells.split_status", ("c",), "GET cells/c/split"),
+    Case("clock.get", (), "GET cluster/clock", STALE),
+    Case("overload.get", (), "GET cluster/overload", fields={"consistency": "leader"}),
+    Case("members.list", (), "GET cluster/members", STALE),
+    Case("cluster", (), "GET cluster", STALE),
+    Case("stats", (), "GET stats", STALE),
+    Case("undo.list", (), "GET undo"),
+    Case("reports.get", (), "GET stats/report", REPORT),
+    Case("reports.csv", (), "GET stats/report.csv", REPORT),
+    Case(
+        "forecasts.get",
+        (),
+        "GET forecast",
+        {"hours": 2, "workers": 0, "limit": 3},
+        {"pools": {"p": 4}, "without": ["w1"]},
+        {"pool": "p=4", "without": "w1"},
+    ),
+    Case(
+        "scaling.get",
+        (),
+        "GET scaling",
+        {"pool": "p", "target_seconds": 9, "worker_slots": 4, "timezone": "UTC"},
+        {"minimum": ["a", "b"]},
+        {"minimum": "a;b"},
+    ),
+    Case("scaling.get", (), "GET scaling", {"minimum": "ab"}),
+]
+
+MESSAGES = [
+    Case(
+        "handle.send",
+        (),
+        "POST jobs/7/messages",
+        MESSAGE,
+        {"idempotency_key": "i"},
+        {"expects_reply": False},
+    ),
+    Case(
+        "handle.request",
+        (),
+        "POST jobs/7/messages",
+        MESSAGE,
+        {"idempotency_key": "i"},
+        {"expects_reply": True},
+    ),
+    Case(
+        "messages.send",
+        (ByKey("t", "k", "q"),),
+        "POST messages",
+        MESSAGE,
+        {"idempotency_key": "i"},
+        {"task": "t", "unique_key": "k", "queue": "q"},
+    ),
+    Case(
+        "messages.submit_or_send",
+        (JobRequest(name="t"),),
+        "POST messages",
+        MESSAGE,
+        {"idempotency_key": "i"},
+        {"job": {"name": "t"}},
+    ),
+    Case("events.send", ("e",), "POST events/e", {"payload": None}, {"ttl": 0}, {"ttl_seconds": 0}),
+    Case("questions.answer", ("4",), "POST questions/4/answer", {"value": 0}, is_resent=False),
+    Case(
+        "locks.acquire",
+        ("db",),
+        "POST locks/db",
+        {"owner": "o"},
+        {"ttl": 5, "wait": 2},
+        {"ttl_seconds": 5, "wait_seconds": 2},
+    ),
+    Case("locks.renew", ("db",), "PUT locks/db", {"owner": "o"}, {"ttl": 5}, {"ttl_seconds": 5}),
+    Case("locks.release", ("db",), "DELETE locks/db", {"owner": "o"}),
+    Case("locks.resize", ("db",), "PATCH locks/db", {"size": 2}),
+    Case("run.cancel", (), "POST workflows/7/cancel"),
+]
+
+DEFINITIONS = [
+    Case(
+        "calendars.create",
+        (),
+        "POST calendars",
+        {"name": "c", "description": "d"},
+        {"days": {DAYS[0]: "off"}},
+        {"days": [{"date": "2030-01-01", "label": "off"}]},
+        is_resent=False,
+    ),
+    Case("calendars.put", ("c",), "PUT calendars/c", {"days": ["2030-01-01"], "description": "d"}),
+    Case(
+        "calendars.change",
+        ("c",),
+        "PATCH calendars/c",
+        {"description": ""},
+        {"add": DAYS[:1], "remove": DAYS[1:]},
+        {"add": ["2030-01-01"], "remove": ["2030-01-05"]},
+    ),
+    Case(
+        "calendars.import_holidays",
+        (),
+        "POST calendars/import",
+        {
+            "name": "c",
+            "years": [2030],
+            "country": "DE",
+            "subdivision": "BY",
+            "exchange": "X",
+            "replace": True,
+        },
+        is_resent=False,
+    ),
+    Case("schedules.delete", ("s",), "DELETE schedules/s"),
+    Case("schedules.resume", ("s",), "POST schedules/s/resume"),
+    Case(
+        "schedules.diff",
+        ("s",),
+        "POST schedules/s/diff",
+        {"after": NOON_TEXT, "queue": "q"},
+        {"count": 3},
+        {"count": "3"},
+    ),
+    Case("schedules.rerun_stale", ("s",), "POST schedules/s/rerun-stale", is_resent=False),
+    Case(
+        "templates.set",
+        ("t",),
+        "PUT templates/t",
+        {
+            "job": {"name": "j"},
+            "parameters": {"p": {}},
+            "description": "d",
+            "reason": "r",
+            "draft": True,
+            "if_version": 0,
+        },
+    ),
+    Case(
+        "templates.bring",
+        ("t", b'{"job":{}}'),
+        "PUT templates/t",
+        {"source": "s"},
+        fields={"job": {}},
+    ),
+    Case("templates.plan", ("t", {"job": {}}), "POST templates/t/plan", fields={"job": {}}),
+    Case("templates.compare", (), "POST templates/compare", {"digests": {"t": "d"}, "source": "s"}),
+    Case("templates.activate", ("t",), "POST templates/t/activate", {"version": 2, **ACTIVATION}),
+    Case(
+        "templates.rollback",
+        ("t",),
+        "POST templates/t/activate",
+        {"version": 2, **ACTIVATION, "replay_failed": True},
+    ),
+    Case("templates.delete", ("t",), "DELETE templates/t", {"if_version": 4}),
+    Case("templates.tag", ("t", "live"), "PUT templates/t/tags/live", {"version": 2}),
+    Case("templates.untag", ("t", "live"), "DELETE templates/t/tags/live"),
+    Case(
+        "templates.share",
+        ("t", "a", "b"),
+        "PUT templates/t/sharing",
+        fields={"tenants": ["a", "b"]},
+    ),
+    Case(
+        "templates.preview",
+        ("t",),
+        "POST templates/t/preview",
+        {"parameters": {"p": 1}, "version": 2},
+    ),
+    Case(
+        "templates.submit",
+        ("t",),
+        "POST templates/t/submit",
+        {"parameters": {"p": 1}, "version": 2, "key": "k"},
+        {"run_at": NOON, "delay": "1m"},
+        {"run_at": NOON.isoformat(), "delay_seconds": 60},
+    ),
+    Case(
+        "task_names.declare",
+        ({},),
+        "POST tasks",
+        {"queues": ["q"], "release": "4f2c", "replace": False},
+    ),
+    Case("apps.pin", ("a",), "PUT apps/a/pin", {"version": "v"}),
+    Case("apps.unpin", ("a",), "DELETE apps/a/pin"),
+    Case("secrets.set", ("s",), "PUT secrets/s", {"value": "v", "tasks": []}),
+    Case("secrets.bind", ("s", "task"), "PUT secrets/s", fields={"tasks": ["task"]}),
+    Case("checkins.set", ("c",), "PUT checkins/c", {"every_seconds": 60, "note": "n"}),
+    Case(
+        "channels.set",
+        ("c",),
+        "PUT channels/c",
+        {"kind": "email", "url": "u", "secret": "s", "sender": "a", "receivers": ["b"]},
+    ),
+    Case("channels.test", ("c",), "POST channels/c/test"),
+    Case(
+        "alerts.set",
+        ("a", "deadline", "06:30"),
+        "PUT alerts/a",
+        converted={"escalate_to": "ops", "escalate_after": "1m"},
+        fields={"limit": 23_400, "escalation": {"after_seconds": 60, "notify": ["ops"]}},
+    ),
+    Case("alerts.acknowledge", ("4",), "POST incidents/4/acknowledge"),
+]
+
+OPERATIONS = [
+    Case("access.close", (), "POST access/close"),
+    Case("access.login", (), "POST access/login", {"token": "t"}, is_resent=False),
+    Case("access.revoke", ("4",), "DELETE keys/4"),
+    Case("access.set_sign_on", ("s", SignOn(**ISSUER, grants=())), "PUT sign-on/s", fields=ISSUER),
+    Case("access.delete_sign_on", ("s",), "DELETE sign-on/s"),
+    Case(
+        "access.set_quotas",
+        ("t", Quotas(jobs=1, weight=2)),
+        "PUT tenants/t",
+        fields={"jobs": 1, "running": None, "weight": 2},
+    ),
+    Case("access.delete_tenant", ("t",), "DELETE tenants/t"),
+    Case(
+        "cells.add",
+        ("c", "a:1,b:2"),
+        "PUT cells/c",
+        {"key": "k"},
+        fields={"nodes": ["http://a:1", "http://b:2"]},
+    ),
+    Case("cells.remove", ("c",), "DELETE cells/c"),
+    Case(
+        "cells.split",
+        ("c",),
+        "PUT cells/c/split",
+        {"into": "d", "tenants": ["t"], "members": ["m"]},
+    ),
+    Case("cells.cancel_split", ("c",), "DELETE cells/c/split"),
+    Case("cells.confirm", (), "POST cells/confirm"),
+    Case("cells.place", ("t",), "PUT placements/t", {"cell": "c"}),
+    Case("clock.accept", (), "POST cluster/clock/accept", is_resent=False),
+    Case("clock.correct", (), "POST cluster/clock/correct", {"dry_run": True}, is_resent=False),
+    Case("overload.set", (), "POST cluster/overload", {"stage": 0}),
+    Case("undo.run", ("4",), "POST undo/4", {"dry_run": True}),
+    Case("workers.drain", ("w1",), "POST workers/w1/drain"),
+    Case("workers.remove", ("w1",), "DELETE workers/w1"),
+]
+
+CASES = [
+    *(*JOBS, *CONTROLS, *SCHEDULES, *WORKFLOWS, *ADMINISTRATION),
+    *(*READS, *MESSAGES, *DEFINITIONS, *OPERATIONS),
+]
 
 
-@pytest.mark.parametrize(
-    "case",
-    [*JOBS, *CONTROLS, *SCHEDULES, *WORKFLOWS, *ADMINISTRATION],
-    ids=lambda case: case.method,
-)
-async def test_a_call_sends_its_arguments(case: Case) -> None:
-    received: list[tuple[str, dict[str, Any]]] = []
+def start(case: Case, client: Any, run: Any) -> Any:
+    """Calls the method of `case`, and returns what that returns."""
+    owners = {"run": run, "handle": client.handle("7"), "": client}
+    owner, _, name = case.method.rpartition(".")
+    method = getattr(owners[owner] if owner in owners else getattr(client, owner), name)
+    return method(*case.arguments, **case.same, **case.converted)
 
-    async def lose_then_refuse(request: web.BaseRequest) -> web.Response:
-        fields = json.loads(await request.read() or "{}") | dict(request.query)
-        received.append((f"{request.method} {request.rel_url.raw_path}", fields))
-        code, status = ("outcome_unknown", 503) if len(received) == 1 else ("validation", 422)
-        return web.json_response({"code": code, "detail": "refused"}, status=status)
 
-    async with (
-        RawTestServer(lose_then_refuse) as server,
-        Client(f"127.0.0.1:{server.port}", retry_seconds=1, follow_members=False) as client,
-    ):
-        with pytest.raises(QuorateError):
-            await method_of(client, case.method)(*case.arguments, **case.same, **case.converted)
-    (request, fields), expected = received[0], case.same | case.fields
+def require_request(case: Case, request: str, fields: dict[str, Any], key: str | None) -> None:
+    expected = case.same | case.fields
     assert request == case.request.replace(" ", " /v1/")
     if request.startswith(("GET", "DELETE")):
         assert fields == {
@@ -445,4 +734,44 @@ async def test_a_call_sends_its_arguments(case: Case) -> None:
         }
     else:
         assert {name: fields[name] for name in fields.keys() & expected} == expected
-    assert (len(received) > 1) == case.is_resent
+    assert (key is not None) == request.startswith("POST")
+    assert key == case.converted.get("idempotency_key", key)
+
+
+@pytest.mark.parametrize("case", CASES, ids=lambda case: case.method)
+async def test_a_call_sends_its_arguments(case: Case) -> None:
+    received: list[tuple[str, dict[str, Any], str | None]] = []
+
+    async def lose_then_refuse(request: web.BaseRequest) -> web.Response:
+        fields = json.loads(await request.read() or "{}") | dict(request.query)
+        key = request.headers.get("Idempotency-Key")
+        received.append((f"{request.method} {request.rel_url.raw_path}", fields, key))
+        code, status = ("outcome_unknown", 503) if len(received) == 1 else ("validation", 422)
+        return web.json_response({"code": code, "detail": "refused"}, status=status)
+
+    async with (
+        RawTestServer(lose_then_refuse) as server,
+        Client(f"127.0.0.1:{server.port}", retry_seconds=1, follow_members=False) as client,
+    ):
+        call = start(case, client, Run(client.workflows, "7"))
+        with pytest.raises(QuorateError):
+            await (anext(call) if inspect.isasyncgen(call) else call)
+    require_request(case, *received[0])
+    assert received == [received[0]] * (2 if case.is_resent else 1)
+
+
+@pytest.mark.parametrize(
+    "case",
+    [each for each in CASES if each.method.startswith(("run.", "handle.", "jobs.iterate"))],
+    ids=lambda case: case.method,
+)
+def test_a_blocking_call_sends_its_arguments(case: Case, monkeypatch: pytest.MonkeyPatch) -> None:
+    ask = Mock(return_value=Response(422, {}, b'{"code": "validation"}'))
+    monkeypatch.setattr(SocketPool, "ask", ask)
+    with SyncClient("127.0.0.1:1", follow_members=False) as client:
+        run = SyncRun(Run(client._own.client.workflows, "7"), client._own.thread)
+        with pytest.raises(ValidationError):
+            list(start(case, client, run))
+    method, _, target, body, headers, _ = ask.call_args.args
+    fields = json.loads(body or "{}") | dict(URL(target).query)
+    require_request(case, f"{method} {URL(target).path}", fields, headers.get("Idempotency-Key"))

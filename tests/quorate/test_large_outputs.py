@@ -12,6 +12,7 @@ import threading
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any, ClassVar
+from unittest.mock import Mock
 
 import fsspec
 import pytest
@@ -536,3 +537,33 @@ async def test_a_worker_tries_its_store_when_it_starts(
     async with Worker(nodes=url, large_outputs=f"file://{tmp_path}/outputs") as worker:
         await worker.registered.wait()
     assert [*(tmp_path / "outputs").iterdir()] == []
+
+
+def test_a_removal_counts_the_files_that_are_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+    files, outputs = Mock(), LargeOutputStore("memory://outputs")
+    monkeypatch.setattr(outputs, "_with_file_system", lambda work: work(files, "root"))
+    assert outputs.remove(["a", "b"]) == 2
+    files.rm.assert_called_once_with(["root/a", "root/b"])
+    files.rm.side_effect = OSError
+    files.rm_file.side_effect = [None, FileNotFoundError, PermissionError, PermissionError]
+    assert outputs.remove(["a", "b", "c"]) == 2
+    with pytest.raises(QuorateError, match="nothing can be removed"):
+        outputs.remove(["c"])
+    assert [each.args[0] for each in files.rm_file.call_args_list] == [f"root/{n}" for n in "abcc"]
+
+
+def test_a_bucket_is_listed_page_by_page(monkeypatch: pytest.MonkeyPatch) -> None:
+    files, outputs = Mock(), LargeOutputStore("memory://outputs")
+    monkeypatch.setattr(outputs, "_with_file_system", lambda work: work(files, "bucket/root"))
+    files.split_path.return_value = "bucket", "root", None
+    files.call_s3.side_effect = [
+        {"Contents": [{"Key": "root/a"}], "IsTruncated": True, "NextContinuationToken": "next"},
+        {"Contents": [{"Key": "root/b"}]},
+    ]
+    assert [*outputs.names()] == ["a", "b"]
+    assert files.call_s3.call_args.kwargs == {
+        "Bucket": "bucket",
+        "Prefix": "root/",
+        "Delimiter": "/",
+        "ContinuationToken": "next",
+    }

@@ -12,13 +12,16 @@ from contextlib import suppress
 from contextvars import ContextVar
 from functools import wraps
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from msgspec.msgpack import decode as unpack
 from msgspec.structs import replace
 
 from quorate import Batch, Context, NonRetryable, RetryLater, Scheduler, current
+from quorate.clients.current_job import waiting_for_others
 from quorate.executors import Tools, executors_for
+from quorate.executors.base import ProcessCrashed
 from quorate.executors.http import HttpFailed
 from quorate.wire.frames.from_node import Assignment, HomogeneousJobs
 from quorate.worker import job_asyncio_tasks
@@ -624,3 +627,82 @@ async def test_a_batch_waits_from_its_first_job_and_is_called_in_the_order_of_id
     await slots.results()
     assert calls == [(2, [0, 1]), (2, [2, 3, 4]), (4, [5])]
     assert slots.runner.free_slots == SLOTS
+
+
+@pytest.mark.parametrize(
+    ("blocked_seconds", "handed_over"), [(0.5, []), (1.5, []), (2.5, [[(2, 1)]])]
+)
+async def test_the_alarm_stops_an_overdue_blocking_job_and_hands_over_the_unstarted(
+    app: Scheduler, monkeypatch: pytest.MonkeyPatch, blocked_seconds: float, handed_over: list[Any]
+) -> None:
+    alarm, hand_over, verdicts = Mock(), Mock(), []
+    monkeypatch.setattr("quorate.worker.runner.LoopAlarm", alarm)
+
+    @app.task()
+    async def work(ctx: Context) -> None:
+        if ctx.job_number == 1:
+            asyncio.get_running_loop().clock.awake_s += blocked_seconds  # type: ignore[attr-defined]
+            (is_out_of_time,) = alarm.call_args.args
+            verdicts.extend(
+                [is_out_of_time(Mock()), is_out_of_time(asyncio.current_task()), ctx.stop_reason]
+            )
+
+    slots = Slots(app)
+    slots.runner.guard_loop(hand_over)
+    slots.runner.start([Assignment(1, 1, "work", timeout_ms=1_000), Assignment(2, 1, "work")])
+    ended = {job_id: kind for kind, job_id, *_ in await slots.results()}
+    is_overdue = blocked_seconds > 1
+    assert verdicts == [False, is_overdue, "timeout" if is_overdue else None]
+    assert ended == {
+        1: "failed" if is_overdue else "done",
+        2: "released" if handed_over else "done",
+    }
+    assert [each.args[0] for each in hand_over.call_args_list] == handed_over
+    await asyncio.sleep(0.1)
+    slots.runner.abort()
+    calls = [name for name, *_ in alarm.return_value.method_calls]
+    assert (calls[0], calls[-2:]) == ("postpone", ["disarm", "close"])
+
+
+async def test_a_waiting_job_lends_its_slot_once_and_only_up_to_a_limit(
+    app: Scheduler, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("quorate.worker.job_context_backend.WAITING_MAX", 2)
+
+    @app.task()
+    async def work(number: int) -> None:
+        with waiting_for_others(), waiting_for_others():
+            await asyncio.sleep(1)
+        await asyncio.sleep(1)
+
+    slots = Slots(app)
+    for numbers, kept in ((range(1), 0), (range(1, 4), 1)):
+        slots.start("work", numbers)
+        await asyncio.sleep(0.5)
+        assert slots.runner.free_slots == SLOTS - kept
+        await asyncio.sleep(1)
+        assert slots.runner.free_slots == SLOTS - len(numbers)
+        await slots.runner.wait_idle()
+
+
+@pytest.mark.parametrize(
+    ("error", "reports"),
+    [
+        (ProcessCrashed("crashed"), [("ProcessCrashed", True), ("ProcessCrashed", False)]),
+        (asyncio.CancelledError(), [("cancelled", True)] * 2),
+    ],
+    ids=["crash", "cancellation"],
+)
+async def test_a_crash_is_retried_only_if_its_task_may_be_repeated(
+    app: Scheduler, error: BaseException, reports: list[Any]
+) -> None:
+    @app.task()
+    async def work(number: int) -> None:
+        raise error
+
+    slots = Slots(app)
+    for number, repeats in enumerate([("crash",), ()]):
+        slots.executors["work"].repeats = repeats
+        slots.start("work", [number])
+        await slots.runner.wait_idle()
+    assert [(item[2], item[4]) for item in slots.sent("failed")] == reports
