@@ -419,3 +419,46 @@ def test_a_node_that_waits_for_a_snapshot_knows_that_it_is_behind(make: MakeWorl
     assert world.core.known_commit_index() == 70
     assert world.engine.commit_index == 1  # A1: a chunk does not advance the node's own index.
     assert world.machine.entries == []
+
+
+def test_a_second_leader_of_the_same_term_is_ignored(make: MakeWorld) -> None:
+    world = make(entries=BASE, term=1)
+    world.connect("b:1", "c:1")
+    world.append("b:1", 1, (2, 1))
+    assert world.append("c:1", 1, (2, 1), command("x", 3, 1), commit=3) == []
+    assert (world.log, world.machine.entries) == ([(2, 1)], [])
+    assert world.engine.leader() == "b:1"
+
+
+def test_a_snapshot_from_the_leader_of_an_earlier_term_is_not_installed(
+    make: MakeWorld, tmp_path: Path
+) -> None:
+    world = make(entries=BASE, term=2)
+    world.connect("b:1")
+    data = snapshot_file(tmp_path, 9, 1, b"old")
+    world.receive("b:1", SnapshotChunk(1, 1, 9, 1, len(data), 0), data)
+    assert (world.machine.restored, world.log) == (0, [(2, 1)])
+
+
+def test_neither_a_refusal_nor_an_ack_beyond_the_log_commits_an_entry(make: MakeWorld) -> None:
+    world = make(entries=BASE + OWN, term=1)
+    world.win_election("b:1")
+    last = world.journal.last_index
+    world.receive("b:1", AppendReply(world.engine.term, 99, last + 1, False, False))
+    world.acknowledge("b:1", last + 1)
+    assert world.engine.commit_index == 1
+    world.acknowledge("b:1", last)
+    assert world.engine.commit_index == last
+
+
+def test_a_majority_commits_entries_of_an_earlier_term_only_with_one_of_this_term(
+    make: MakeWorld,
+) -> None:
+    world = make(peers=("b:1", "c:1", "d:1"), entries=BASE + OWN, term=1)
+    world.win_election("b:1", "c:1")
+    last = world.journal.last_index
+    world.acknowledge("b:1", last)
+    world.acknowledge("c:1", 4)
+    assert world.engine.commit_index == 1  # Two of four members are no majority.
+    world.acknowledge("c:1", last)
+    assert world.engine.commit_index == last

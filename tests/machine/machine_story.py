@@ -1,8 +1,8 @@
 """Runs scenarios that are written as text, in the style of the interaction tests of etcd's raft.
 
 A scenario is a list of steps, each with `verb args`, `----` and the expected output. A verb is a
-small function marked `@verb`. Its output is compared, or written by `pytest --rewrite`. After every
-step the invariants are checked, and the state must survive a snapshot unchanged.
+small function marked `@verb`. Its output is compared, or written by `pytest --rewrite`. At the end,
+or after every step, the invariants are checked and the state must survive a snapshot unchanged.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ def verb(function: Verb) -> Verb:
     return function
 
 
-def play(path: Path, rewrite: bool) -> None:
+def play(path: Path, *, rewrite: bool = False, checks_every_step: bool = False) -> None:
     """Run a scenario; raise AssertionError at the first step that answers something else."""
     story = Story()
     written = []
@@ -105,10 +105,12 @@ def play(path: Path, rewrite: bool) -> None:
         args = Args.parse(rest)
         answer = VERBS[name](story, args)
         args.done()
-        story.check()
+        if checks_every_step:
+            story.check()
         if not rewrite:
             assert answer == step.expected, f"{path.name}:{step.line}: {step.command}"
         written.append(f"{step.command}\n{SEPARATOR}\n{answer}")
+    story.check()
     if rewrite:
         path.write_text("\n\n".join(written) + "\n")
 

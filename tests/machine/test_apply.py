@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import partial
 
 import pytest
@@ -188,3 +189,22 @@ def test_an_older_leader_cannot_turn_time_back() -> None:
     assert state.now_ms == 4_000
     _, effects = tell(state, now_ms=5_000)
     assert [job.id for job in effects.jobs_ready] == [1]
+
+
+def test_a_bug_after_a_reducer_has_yielded_is_counted_but_a_memory_error_is_raised(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    errors = [MemoryError(), KeyError()]
+
+    def reducer(*_: object) -> Iterator[None]:
+        yield
+        raise errors.pop()
+
+    monkeypatch.setattr(Strictness, "raise_bugs", False)
+    monkeypatch.setitem(reducer_registry.REDUCERS, c.TriggerSchedule, reducer)
+    state = State()
+    results, _ = tell(state, c.TriggerSchedule("s1"), submit())
+    assert results[0] is Rejected.INTERNAL
+    assert (state.totals.rejected_internal, len(state.tables.jobs)) == (1, 1)
+    with pytest.raises(MemoryError):
+        tell(state, c.TriggerSchedule("s1"))

@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 
 from cluster.machine import commands as c
+from cluster.machine import locks
+from cluster.machine.command_results import Rejected
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
 from cluster.machine.state import State
@@ -62,3 +64,21 @@ def test_a_resized_lock_admits_waiters_only_to_free_places() -> None:
     assert holders_at(state, 0) == [*"bc"]
     tell(state, ReleaseLock("door", "b"), ReleaseLock("door", "c"))
     assert holders_at(state, 0) == ["e"]
+
+
+def test_a_released_lock_makes_room_in_a_full_table(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(locks, "LOCKS_MAX", 2)
+    monkeypatch.setattr(locks, "LOCKS_SHARE", 1)
+    state = State()
+    tell(state, c.RaiseLevel(HIGHEST_LEVEL), *(AcquireLock(name, "ann", 9_000) for name in "ab"))
+    assert tell(state, AcquireLock("door", "ann", 9_000)) == [Rejected.FULL]
+    tell(state, ReleaseLock("a", "ann"), AcquireLock("door", "ann", 9_000))
+    assert holders_at(state, 1_000) == ["ann"]
+
+
+def test_a_semaphore_keeps_its_new_size_while_it_is_held() -> None:
+    state = State()
+    tell(state, c.RaiseLevel(HIGHEST_LEVEL), AcquireLock("door", "ann", 9_000))
+    tell(state, SizeLock("door", 2))
+    tell(state, AcquireLock("door", "bob", 9_000), AcquireLock("door", "cy", 9_000))
+    assert holders_at(state, 1_000) == ["ann", "bob"]

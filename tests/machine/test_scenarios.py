@@ -18,10 +18,15 @@ from cluster.machine.commands import Command
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize("path", SCENARIOS, ids=lambda path: path.stem)
 def test_scenario(path: Path, rewrite: bool) -> None:
-    play(path, rewrite)
+    play(path, rewrite=rewrite)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("path", SCENARIOS, ids=lambda path: path.stem)
+def test_every_step_of_a_scenario_keeps_the_invariants_and_survives_a_snapshot(path: Path) -> None:
+    play(path, checks_every_step=True)
 
 
 def test_every_command_has_a_reducer() -> None:
