@@ -11,6 +11,7 @@ from cluster.actors.maintenance.dead_letter_pruner import DeadLetterPruner
 from cluster.actors.workers import live_progress_and_logs as live_module
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.machine.commands import CancelJobs, PurgeDead, RetryJobs
+from cluster.machine.locks import AcquireLock
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 
 DOOMED = JobSpec("work", max_retries=0)
@@ -157,3 +158,40 @@ async def test_followers_drop_what_the_leader_assigned_in_every_lane() -> None:
     await rig.worker(10, WorkerSpec("both", 10, ("default",), ("work", "send")))
     await asyncio.sleep(0.05)
     assert sum(map(len, follower.lanes_of(("default",), ("work", "send")))) == 0
+
+
+@virtual
+async def test_a_snapshot_ends_the_waits_for_jobs_that_have_ended_in_it() -> None:
+    rig, ahead = Rig(), Rig()
+    for each in (rig, ahead):
+        await each.lead()
+        first = await each.submit(2)
+    await ahead.proposer.propose(CancelJobs([first]))
+    waits = [asyncio.ensure_future(rig.waiters.finished(first + n, 10)) for n in range(2)]
+    await asyncio.sleep(0)
+    rig.raft.load(ahead.raft.dump())()
+    assert await asyncio.gather(*waits) == [True, False]
+
+
+@virtual
+async def test_a_waiter_that_gives_up_does_not_take_the_others_with_it() -> None:
+    rig = Rig()
+    await rig.lead()
+    job_id = await rig.submit(1)
+    patient = asyncio.ensure_future(rig.waiters.finished(job_id, 10))
+    assert await rig.waiters.finished(job_id, 1) is False
+    watcher = asyncio.get_running_loop().create_future()
+    rig.waiters.watch(job_id, watcher)
+    rig.waiters.unwatch(job_id, watcher)
+    await rig.proposer.propose(CancelJobs([job_id]))
+    assert await patient is True
+    assert not watcher.done()
+
+
+@virtual
+async def test_only_the_holder_of_a_lock_need_not_wait_for_it() -> None:
+    rig = Rig()
+    await rig.lead()
+    await rig.proposer.propose(AcquireLock("ledger", "holder", 60_000))
+    assert await rig.waiters.granted("ledger", "holder", 99, 1) is True
+    assert await rig.waiters.granted("ledger", "other", 99, 1) is False

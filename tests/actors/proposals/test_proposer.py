@@ -11,7 +11,15 @@ from cluster.actors.errors import DiskFull, NotLeader, OutcomeUnknown, Overloade
 from cluster.actors.proposals import proposer as proposer_module
 from cluster.consensus import BUSY, DISK_FULL, ProposalOutcome, Role
 from cluster.machine.command_results import PerJobCodes, Rejected, Submitted
-from cluster.machine.commands import CancelJobs, JobGroup, PauseSchedule, SubmitJobs, decode_batch
+from cluster.machine.commands import (
+    Batch,
+    CancelJobs,
+    JobGroup,
+    PauseSchedule,
+    SubmitJobs,
+    decode_batch,
+    encode_batch,
+)
 from cluster.machine.shared_value_types import JobSpec
 
 
@@ -232,3 +240,100 @@ async def test_an_entry_that_did_not_decode_is_answered() -> None:
 async def later(rig: Rig) -> object:
     rig.log.held = False
     return await rig.proposer.propose(submission(1))
+
+
+@virtual
+async def test_an_entry_that_is_applied_after_a_later_leaders_is_refused() -> None:
+    rig = Rig()
+    await rig.lead()
+    rig.log.held = True
+    future = rig.proposer.propose(submission(1))
+    await asyncio.sleep(0)
+    rig.log.apply(encode_batch(Batch(rig.raft.epoch + 1, rig.raft.now_ms, [])))
+    rig.log.release()
+    with pytest.raises(NotLeader):
+        await future
+    assert len(rig.raft.state.tables.jobs) == 0
+    assert rig.proposer.committed_batch == 0
+
+
+@virtual
+async def test_each_command_behind_a_stuck_log_waits_for_its_own_time() -> None:
+    rig = Rig()
+    await rig.lead()
+    await rig.stall()
+    futures = []
+    for _ in range(3):
+        futures.append(rig.proposer.propose(submission(1)))
+        await asyncio.sleep(1)
+    await asyncio.sleep(proposer_module.QUEUE_WAIT_S - 3.5)
+    for expired in range(4):
+        assert sum(future.done() for future in futures) == expired
+        await asyncio.sleep(1)
+    again = rig.proposer.propose(submission(1))
+    await asyncio.sleep(proposer_module.QUEUE_WAIT_S + 0.1)
+    assert isinstance(again.exception(), Overloaded)
+    rig.log.release()
+    await asyncio.sleep(0.1)
+    assert len(rig.raft.state.tables.jobs) == 0
+
+
+@virtual
+async def test_bytes_that_leave_the_queue_in_any_way_make_room(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(proposer_module, "QUEUE_BYTES_MAX", 100)
+    rig = Rig()
+    await rig.lead()
+    await rig.proposer.propose(submission(50))  # It is committed.
+    await rig.stall()
+    expiring = rig.proposer.propose(submission(50))
+    with pytest.raises(Overloaded, match="queue is full"):
+        rig.proposer.propose(submission(1))
+    with pytest.raises(Overloaded, match="not being committed"):
+        await expiring
+    rig.proposer.propose(submission(50))  # It is dropped with the leadership.
+    await rig.resign()
+    rig.log.release()
+    await rig.lead()
+    assert await rig.proposer.propose(submission(1)) == Submitted(51, 1)
+
+
+@virtual
+async def test_a_bad_entry_or_listener_does_not_stop_the_log() -> None:
+    rig = Rig()
+    await rig.lead()
+    assert rig.log.apply(b"\xc1") == [Rejected.UNDECODABLE]
+    assert rig.raft.applied_index == rig.log.applied_index
+    notified = []
+    rig.raft.on_effects(lambda effects, index: [].pop(), "jobs_ready")
+    rig.raft.on_effects(lambda effects, index: notified.append(index), "jobs_ready")
+    assert await rig.proposer.propose(submission(1)) == Submitted(1, 1)
+    assert (rig.raft.listener_errors_total, notified) == (1, [rig.log.applied_index])
+
+
+@pytest.mark.parametrize(
+    ("limit", "value"), [("BATCH_COMMANDS_MAX", 2), ("BATCH_BYTES_TARGET", 700)]
+)
+@virtual
+async def test_a_burst_beyond_the_limit_of_an_entry_is_split_in_order(
+    limit: str, value: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(proposer_module, limit, value)
+    rig = Rig()
+    await rig.lead()
+    counts = [40, 40, 40, 40, 200]  # The last command alone exceeds the limit of bytes.
+    results = await asyncio.gather(*(rig.proposer.propose(submission(n)) for n in counts))
+    assert results == [Submitted(1 + 40 * n, count) for n, count in enumerate(counts)]
+    assert [len(decode_batch(entry).commands) for entry in rig.log.entries[-3:]] == [2, 2, 1]
+
+
+@virtual
+async def test_a_tick_that_is_asked_for_behind_full_entries_follows_them() -> None:
+    rig = Rig()
+    await rig.lead()
+    await rig.stall()
+    rig.proposer.tick()
+    rig.log.commit(2)
+    await asyncio.sleep(0.1)
+    assert [decode_batch(entry).commands for entry, _ in rig.log.pending] == [[]]

@@ -16,6 +16,7 @@ from cluster.machine.commands import (
     PutSchedule,
     ReplanSchedule,
     SetReleases,
+    SetTimeBack,
 )
 from cluster.machine.shared_value_types import JobSpec
 from cluster.policy.timing import TIMING_VERSIONS
@@ -201,3 +202,35 @@ async def test_an_upgrade_corrects_the_next_run_of_a_wrapping_range() -> None:
     await asyncio.sleep(1)
     assert replanned(rig) == ["night"]
     assert next_of(rig, "night") // HOUR_MS % 24 in (23, 1, 3, 5, 7)
+
+
+@virtual
+async def test_a_schedule_returns_to_its_next_run_when_the_time_is_set_back() -> None:
+    rig = await leading()
+    right_ms = noon_ms(rig)
+    await put(rig, "s", daily(catchup="skip"), right_ms)
+    rig.clock.jump(10 * DAY_MS)
+    await asyncio.sleep(2)
+    assert next_of(rig, "s") == right_ms + 10 * DAY_MS
+    rig.clock.jump(-10 * DAY_MS)
+    await rig.proposer.propose(SetTimeBack(rig.clock.now_ms(), rig.raft.state.setbacks))
+    await rig.resign()  # A node restarts its actors after a setback.
+    await lead(rig, NOW)
+    await asyncio.sleep(1)
+    assert next_of(rig, "s") == right_ms
+    assert not rig.raft.state.needs_replan
+
+
+@virtual
+async def test_a_refused_replanning_is_tried_again() -> None:
+    rig = await leading(OLDER)
+    await asyncio.sleep(0.1)
+    await put(rig, "s", daily(timezone="Etc/UTC"), noon_ms(rig) + HOUR_MS)
+    await rig.resign()
+    await lead(rig, "tzdata 2026.1, croniter 8.0.0")
+    rig.log.refusing = True
+    await asyncio.sleep(0.1)
+    rig.log.refusing = False
+    assert next_of(rig, "s") != noon_ms(rig)
+    await asyncio.sleep(1)
+    assert next_of(rig, "s") == noon_ms(rig)

@@ -298,3 +298,21 @@ async def test_a_tenant_at_its_job_quota_gets_no_further_runs() -> None:
     await asyncio.sleep(60)
     assert rig.raft.state.missed_occurrences == {"quota": 3}
     await rig.resign()
+
+
+@virtual
+async def test_small_batches_and_short_turns_launch_every_schedule_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    for name, value in (("BATCH_MAX", 2), ("IN_FLIGHT_MAX", 4), ("TURN_STEPS", 1)):
+        monkeypatch.setattr(scheduler_module, name, value)
+    rig = await leading()
+    first_ms = rig.clock.now_ms() + 500
+    names = [f"s{n}" for n in range(9)]
+    for name in names:
+        await put(rig, first_ms, name=name, catchup="skip")
+    await asyncio.sleep(1)
+    rig.clock.jump(100 * 60_000)
+    await asyncio.sleep(2)
+    assert [fired(rig, name) for name in names] == [[first_ms, first_ms + 100 * 60_000]] * 9
+    assert len(launches(rig)) == 18

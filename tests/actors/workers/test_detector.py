@@ -8,9 +8,11 @@ import pytest
 from actor_rig import GRACE_MS, SPEC, TTL_MS, FakeSink, Rig, virtual
 from msgspec.structs import replace
 
+from cluster.actors.errors import NotLeader
 from cluster.actors.time.timekeeper import Timekeeper
+from cluster.actors.workers import failure_detector
 from cluster.actors.workers.connection_types import AttemptError
-from cluster.actors.workers.failure_detector import DEFERRED_MAX_MS, LOSSES_PER_BATCH, STALL_MS
+from cluster.actors.workers.failure_detector import LOSSES_PER_BATCH, STALL_MS
 from cluster.actors.workers.long_polls import PollingWorkers
 from cluster.actors.workers.registry import REPORT_GRACE_MS
 from cluster.actors.workers.session import Session
@@ -27,6 +29,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.schedules.overlap import STOP_GRACE_MS
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.time.replicated_timers import OVERDUE_GRACE_MS
+from quorate.wire.frames import AWAITED_LABEL
 
 SLACK_S = 0.3  # a round of the detector and a commit
 
@@ -191,15 +194,23 @@ async def test_an_attempt_reported_as_overrunning_is_not_retried_yet() -> None:
     assert ("cancel", [(job_id, 1)]) in sink.events
 
 
-@pytest.mark.slow
+@pytest.fixture
+def deferred_max_s(monkeypatch: pytest.MonkeyPatch) -> int:
+    """Shortens the time for which an overdue attempt may keep running."""
+    monkeypatch.setattr(failure_detector, "DEFERRED_MAX_MS", 15_000)
+    return 15
+
+
 @virtual
-async def test_an_attempt_that_never_ends_is_given_up_after_all() -> None:
+async def test_an_attempt_that_never_ends_is_given_up_after_all(deferred_max_s: int) -> None:
     rig = await leading()
     worker_id, _ = await rig.worker(1)
     job_id = await rig.submit(1, JobSpec("work", timeout_ms=1_000))
     await asyncio.sleep(0.1)
     rig.registry.set_overrunning(worker_id, [(job_id, 1)])
-    await keep_alive(rig, worker_id, DEFERRED_MAX_MS / 1000 + OVERDUE_GRACE_MS / 1000 + 2)
+    await keep_alive(rig, worker_id, deferred_max_s + OVERDUE_GRACE_MS / 1000)
+    assert rig.raft.state.tables.jobs[job_id].failures == 0
+    await keep_alive(rig, worker_id, 2)
     assert rig.raft.state.tables.jobs[job_id].failures == 1
 
 
@@ -226,9 +237,10 @@ async def test_a_cancelled_job_counts_as_stopping_until_the_grace_period_ends() 
     assert sink.events[-1] == ("cancel", [(job_id, 1)])
 
 
-@pytest.mark.slow
 @virtual
-async def test_an_overrunning_cancelled_job_counts_as_stopping_for_a_bounded_time() -> None:
+async def test_an_overrunning_cancelled_job_counts_as_stopping_for_a_bounded_time(
+    deferred_max_s: int,
+) -> None:
     rig = await leading()
     worker_id, _, job_id = await cancelled(rig)
     stopping = rig.raft.state.tables.stopping
@@ -241,7 +253,7 @@ async def test_an_overrunning_cancelled_job_counts_as_stopping_for_a_bounded_tim
     rig.registry.set_overrunning(worker_id, [(job_id, 1)])
     await keep_alive(rig, worker_id, STOP_GRACE_MS / 1000 + 10)
     assert job_id in stopping.by_job
-    await keep_alive(rig, worker_id, DEFERRED_MAX_MS / 1000)
+    await keep_alive(rig, worker_id, deferred_max_s)
     assert not stopping.by_job
 
 
@@ -439,3 +451,147 @@ async def test_a_round_checks_only_workers_whose_ttl_may_have_passed() -> None:
 
 def kinds(entry: bytes) -> set[type]:
     return {type(command) for command in decode_batch(entry).commands}
+
+
+async def stall_commits(rig: Rig, seconds: float) -> None:
+    rig.log.held = True
+    rig.proposer.tick()
+    await asyncio.sleep(seconds)
+    rig.log.release()
+
+
+@virtual
+async def test_a_stall_of_the_log_does_not_use_up_the_grace_of_a_cancelled_job() -> None:
+    rig = await leading()
+    worker_id, _, job_id = await cancelled(rig)
+    await stall_commits(rig, 10)
+    await keep_alive(rig, worker_id, STOP_GRACE_MS / 1000 - 3)
+    assert job_id in rig.raft.state.tables.stopping.by_job
+    await keep_alive(rig, worker_id, 3)
+    assert not rig.raft.state.tables.stopping.by_job
+
+
+@virtual
+async def test_a_result_that_a_stall_of_the_log_has_held_up_gets_a_new_grace_period() -> None:
+    rig = await leading()
+    worker_id, _ = await rig.worker(1)
+    job_id = await rig.submit(1, JobSpec("work", timeout_ms=4_000))
+    await keep_alive(rig, worker_id, 3)
+    await stall_commits(rig, 10)
+    await keep_alive(rig, worker_id, OVERDUE_GRACE_MS / 1000 - 1)
+    assert rig.raft.state.tables.jobs[job_id].failures == 0
+    await keep_alive(rig, worker_id, 1 + SLACK_S)
+    assert rig.raft.state.tables.jobs[job_id].failures == 1
+
+
+RETURN_S = 20
+AWAITED = replace(SPEC, labels={AWAITED_LABEL: ""})
+
+
+async def awaited() -> tuple[Rig, int, int, int]:
+    """Loses a worker that may return. Returns its id, a job without retries and another job."""
+    rig = Rig()
+    detector = failure_detector.FailureDetector(
+        rig.raft, rig.proposer, rig.registry, rig.clock, TTL_MS, RETURN_S * 1000
+    )
+    await rig.lead([rig.dispatcher, detector])
+    worker_id, sink = await rig.worker(2, AWAITED)
+    last_try = await rig.submit(1, JobSpec("work", max_retries=0))
+    other = await rig.submit(1)
+    await asyncio.sleep(TTL_MS / 1000 + SLACK_S)
+    assert sink.kinds()[-1] == "moved"
+    assert rig.registry.held_attempts(worker_id) == {last_try: 1}
+    return rig, worker_id, last_try, other
+
+
+@virtual
+async def test_a_job_without_retries_fails_only_if_its_worker_does_not_return_in_time() -> None:
+    rig, worker_id, last_try, _ = await awaited()
+    await asyncio.sleep(RETURN_S - 1)
+    assert is_registered(rig, worker_id)
+    await asyncio.sleep(1 + SLACK_S)
+    assert not is_registered(rig, worker_id)
+    assert list(rig.raft.state.tables.dead) == [last_try]
+
+
+@virtual
+async def test_a_worker_whose_process_has_exited_is_not_awaited_any_longer() -> None:
+    rig, worker_id, last_try, _ = await awaited()
+    await asyncio.sleep(RETURN_S / 4)
+    rig.registry.note_exit(worker_id)
+    await asyncio.sleep(SLACK_S)
+    assert list(rig.raft.state.tables.dead) == [last_try]
+
+
+@virtual
+async def test_an_awaited_worker_that_returns_has_all_its_attempts_and_is_awaited_again() -> None:
+    rig, worker_id, last_try, other = await awaited()
+    running = [(last_try, 1), (other, 1)]
+    returned = await rig.registry.register(AWAITED, worker_id, running, FakeSink(), reclaims=True)
+    assert returned == (worker_id, [])
+    assert rig.registry.held_attempts(worker_id) == dict(running)
+    await asyncio.sleep(TTL_MS / 1000 + SLACK_S)
+    assert rig.registry.held_attempts(worker_id) == {last_try: 1}
+
+
+@virtual
+async def test_the_retry_of_an_overdue_attempt_waits_while_its_worker_is_blocked() -> None:
+    rig = await leading()
+    worker_id, _ = await rig.worker(1)
+    job_id = await rig.submit(1, JobSpec("work", timeout_ms=1_000))
+    for _ in range(3 + OVERDUE_GRACE_MS // 1000):
+        await asyncio.sleep(1)
+        rig.registry.blocked(worker_id, 1.0)
+    assert rig.raft.state.tables.jobs[job_id].failures == 0
+    await keep_alive(rig, worker_id, 2 * SLACK_S)
+    assert rig.raft.state.tables.jobs[job_id].failures == 1
+
+
+@virtual
+async def test_the_end_of_an_earlier_attempt_does_not_fail_the_current_one() -> None:
+    rig = await leading()
+    worker_id, _ = await rig.worker(2)
+    job_id = await rig.submit(1)
+    await keep_alive(rig, worker_id, REPORT_GRACE_MS / 1000)
+    await rig.registry.release(worker_id, [job_id], [1])
+    await asyncio.sleep(0.1)
+    rig.detector.end([(job_id, 1)])
+    await asyncio.sleep(SLACK_S)
+    assert rig.registry.held_attempts(worker_id) == {job_id: 2}
+
+
+@virtual
+async def test_a_restarted_detector_still_watches_the_connected_workers() -> None:
+    rig = await leading()
+    worker_id, _ = await rig.worker(1)
+    await rig.duties.stopped()
+    rig.duties.start()
+    await asyncio.sleep(TTL_MS / 1000 + SLACK_S)
+    assert not is_registered(rig, worker_id)
+
+
+@virtual
+async def test_a_former_leader_refuses_reports_about_workers() -> None:
+    rig = await leading()
+    worker_id, _ = await rig.worker(1)
+    await rig.resign()
+    with pytest.raises(NotLeader):
+        rig.registry.note_exit(worker_id)
+    with pytest.raises(NotLeader):
+        rig.registry.blocked(worker_id, 1.0)
+    with pytest.raises(NotLeader):
+        rig.registry.progress(worker_id, [])
+
+
+@virtual
+async def test_a_reelected_leader_gives_a_cancelled_job_a_whole_grace_period() -> None:
+    rig = await leading()
+    worker_id, _, job_id = await cancelled(rig)
+    await rig.resign()
+    await asyncio.sleep(STOP_GRACE_MS / 1000)
+    await rig.lead([rig.detector])
+    await rig.registry.register(SPEC, worker_id, [(job_id, 1)], FakeSink())
+    await keep_alive(rig, worker_id, STOP_GRACE_MS / 1000 - 1)
+    assert job_id in rig.raft.state.tables.stopping.by_job
+    await keep_alive(rig, worker_id, 1 + SLACK_S)
+    assert not rig.raft.state.tables.stopping.by_job

@@ -76,3 +76,40 @@ async def test_a_blocked_worker_gets_no_jobs_until_its_next_heartbeat() -> None:
     await rig.registry.leave(worker_id)
     await asyncio.sleep(DEPRIORITISED_S + 1)  # nothing may fail because the worker has left
     await rig.resign()
+
+
+@virtual
+async def test_final_errors_and_postponements_say_nothing_about_a_worker() -> None:
+    rig = Rig()
+    await rig.lead([rig.dispatcher])
+    worker_id, sink = await rig.worker(100)
+    for options in ({"retryable": False}, {"postpones": True, "retry_after_ms": 10**8}):
+        first = await rig.submit(DEPRIORITISE_AFTER_FAILURES)
+        await asyncio.sleep(0.1)
+        ids = range(first, first + DEPRIORITISE_AFTER_FAILURES)
+        await rig.registry.fail(worker_id, [AttemptError(n, 1, "E", "m", **options) for n in ids])
+    _, other = await rig.worker(10)
+    assert await shares(rig, [sink, other], 3) == [3, 0]
+
+
+@virtual
+async def test_a_worker_starts_a_new_failure_streak_when_its_priority_is_restored() -> None:
+    rig = Rig()
+    await rig.lead([rig.dispatcher])
+    worker_id, sink = await rig.worker(100)
+    await fail(rig, worker_id, sink, DEPRIORITISE_AFTER_FAILURES)
+    await asyncio.sleep(DEPRIORITISED_S)
+    await fail(rig, worker_id, sink, DEPRIORITISE_AFTER_FAILURES - 1)
+    _, other = await rig.worker(10)
+    assert await shares(rig, [sink, other], 3) == [3, 0]
+
+
+@virtual
+async def test_a_worker_that_was_blocked_is_the_last_choice_for_a_while() -> None:
+    rig = Rig()
+    await rig.lead([rig.dispatcher])
+    worker_id, sink = await rig.worker(100)
+    _, other = await rig.worker(10)
+    rig.registry.blocked(worker_id, 3.0)
+    rig.registry.note_alive(worker_id)
+    assert await shares(rig, [sink, other], 3) == [0, 3]

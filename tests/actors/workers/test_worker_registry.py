@@ -6,20 +6,28 @@ import asyncio
 
 import pytest
 from actor_rig import GRACE_MS, SPEC, FakeSink, Rig, virtual
+from msgspec.structs import replace
 
 from cluster.actors.errors import NotLeader
+from cluster.actors.proposals.proposer import QUEUE_WAIT_S
+from cluster.actors.workers import registry as registry_module
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.actors.workers.registry import REDIRECT_DELAY_S
+from cluster.actors.workers.release_limit import RELEASES_MAX
 from cluster.consensus import PeerStatus, Role
 from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.commands import (
     CancelJobs,
     DrainWorker,
+    FailByOutage,
+    FailJobs,
     JobChanges,
     PutSchedule,
+    RemoveWorker,
     TriggerSchedule,
 )
 from cluster.machine.jobs import lifecycle
+from cluster.machine.limits.table import SetLimit
 from cluster.machine.shared_value_types import JobSpec, RetrySpec
 
 
@@ -397,3 +405,210 @@ async def test_the_end_of_a_job_is_estimated_from_its_first_report_on() -> None:
         estimates.append(live.ends_ms(1))
         assert live.progress(1) == (fraction, None)
     assert estimates == [0, 6_000, 5_000, 4_000, 0]
+
+
+@virtual
+async def test_a_worker_that_is_removed_while_it_reconnects_gets_no_session() -> None:
+    rig = await leading()
+    worker_id, _, _ = await running(rig)
+    rig.log.held = True
+    rig.proposer.propose(RemoveWorker(worker_id, True))
+    registering = asyncio.ensure_future(rig.registry.register(SPEC, worker_id, [], FakeSink()))
+    await asyncio.sleep(0.05)
+    rig.log.release()
+    with pytest.raises(NotLeader):
+        await registering
+    assert rig.registry.sessions == {}
+
+
+@virtual
+async def test_of_two_overlapping_registrations_the_later_one_gets_the_jobs() -> None:
+    rig = await leading()
+    worker_id, _, job_id = await running(rig)
+    rig.log.held = True
+    earlier_sink, later_sink = FakeSink(), FakeSink()
+    earlier = asyncio.ensure_future(rig.registry.register(SPEC, worker_id, [], earlier_sink))
+    await asyncio.sleep(0.05)
+    later = asyncio.ensure_future(rig.registry.register(SPEC, worker_id, [], later_sink))
+    await asyncio.sleep(0.05)
+    rig.log.release()
+    with pytest.raises(NotLeader):
+        await earlier
+    assert await later == (worker_id, [])
+    rig.registry.grant(worker_id, 1)
+    await asyncio.sleep(0.05)
+    assert (earlier_sink.events, later_sink.events) == ([], [("jobs", [(job_id, 2)])])
+
+
+@virtual
+async def test_a_registration_checks_every_part_of_a_long_list_of_attempts(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(registry_module, "AT_ONCE", 2)
+    rig = await leading()
+    worker_id, _, first = await running(rig, 5)
+    listed = [(first + n, 1) for n in (0, 1, 2, 4)]
+    _, drop = await rig.registry.register(SPEC, worker_id, [*listed, (999, 1)], FakeSink())
+    assert drop == [(999, 1)]
+    assert rig.registry.held_attempts(worker_id) == dict(listed)
+
+
+@virtual
+async def test_a_worker_that_returns_with_other_tasks_keeps_its_id_and_gets_those_tasks() -> None:
+    rig = await leading()
+    worker_id, _ = await rig.worker(1)
+    sink, changed = FakeSink(), replace(SPEC, tasks=("other",))
+    assert await rig.registry.register(changed, worker_id, [], sink) == (worker_id, [])
+    rig.registry.grant(worker_id, 2)
+    await rig.submit(1)
+    other = await rig.submit(1, JobSpec("other"))
+    await asyncio.sleep(0.05)
+    assert sink.ids() == [other]
+
+
+@virtual
+async def test_all_connected_workers_can_be_sent_to_look_for_their_leader() -> None:
+    rig = await leading()
+    away_id, away = await rig.worker(1)
+    _, connected = await rig.worker(1)
+    rig.registry.disconnected(away_id, away)
+    rig.registry.disconnect_all()
+    assert (away.events, connected.events) == ([], [("moved", None)])
+
+
+@virtual
+async def test_a_job_that_is_released_too_often_in_a_row_uses_a_retry() -> None:
+    rig = await leading()
+    worker_id, sink, job_id = await running(rig)
+    for attempt in range(1, RELEASES_MAX + 2):
+        assert sink.jobs[-1].attempt == attempt
+        assert rig.raft.state.tables.jobs[job_id].failures == 0
+        assert await rig.registry.release(worker_id, [job_id], [attempt]) == []
+        rig.registry.grant(worker_id, 1)
+        await asyncio.sleep(0.01)
+    assert rig.raft.state.tables.jobs[job_id].failures == 1
+
+
+@virtual
+async def test_releases_by_workers_that_are_replaced_use_no_retry() -> None:
+    rig = await leading()
+    job_id = await rig.submit(1)
+    for attempt in range(1, RELEASES_MAX + 3):
+        worker_id, _ = await rig.worker(1)
+        await asyncio.sleep(0.01)
+        await rig.registry.drain(worker_id)
+        assert await rig.registry.release(worker_id, [job_id], [attempt]) == []
+    assert rig.raft.state.tables.jobs[job_id].failures == 0
+
+
+@virtual
+async def test_results_and_a_goodbye_outlast_a_stall_of_the_log() -> None:
+    rig = await leading()
+    worker_id, _, first = await running(rig, 3)
+    leaving_id, _ = await rig.worker(0)
+    await rig.stall()
+    reports = asyncio.gather(
+        rig.registry.complete(worker_id, [first], [1], None, None),
+        rig.registry.fail(worker_id, [AttemptError(first + 1, 1, "E", "")]),
+        rig.registry.release(worker_id, [first + 2], [1]),
+        rig.registry.leave(leaving_id),
+    )
+    await asyncio.sleep(3 * QUEUE_WAIT_S)
+    rig.log.release()
+    assert await reports == [[], [], [], True]
+    assert rig.registry.held_attempts(worker_id) == {}
+
+
+@virtual
+async def test_credit_ends_with_the_connection_that_granted_it() -> None:
+    rig = await leading()
+    broken_id, broken = await rig.worker(5)
+    replaced_id, _ = await rig.worker(5)
+    removed_id, _ = await rig.worker(5)
+    rig.registry.disconnected(broken_id, broken)
+    await rig.registry.register(SPEC, replaced_id, [], FakeSink())
+    await rig.registry.leave(removed_id)
+    assert rig.credit(broken_id) == 0
+    assert await stays_unassigned(rig)
+    await rig.worker(5)
+    await asyncio.sleep(0.05)
+    await rig.resign()
+    await rig.lead([rig.dispatcher])
+    assert await stays_unassigned(rig)
+
+
+async def stays_unassigned(rig: Rig) -> bool:
+    """Submits a job, and returns whether no assignment is even proposed."""
+    await rig.submit()
+    before = len(rig.log.entries)
+    await asyncio.sleep(0.1)
+    return len(rig.log.entries) == before
+
+
+@virtual
+async def test_a_worker_that_comes_back_is_asked_to_stop_exactly_its_superseded_runs(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(registry_module, "AT_ONCE", 1)
+    rig = await leading()
+    worker_id, _, superseded = await replaced_by_the_next(rig)
+    rig.registry.grant(worker_id, 2)
+    cancelled = await rig.submit(2)
+    await asyncio.sleep(0.05)
+    await rig.proposer.propose(CancelJobs([cancelled]))
+    attempts = [(job_id, 1) for job_id in (superseded, cancelled, cancelled + 1)]
+    new = FakeSink()
+    await rig.registry.register(SPEC, worker_id, attempts, new)
+    await asyncio.sleep(0.01)
+    assert new.events == [("stop", [(cancelled, 1)]), ("stop", [(superseded, 1)])]
+
+
+@virtual
+async def test_a_failure_keeps_its_log_and_later_live_reports_are_refused() -> None:
+    rig = await leading()
+    worker_id, _, first = await running(rig, 2)
+    failure = AttemptError(first, 1, "E", "", log="failed")
+    postponement = AttemptError(first + 1, 1, "", "", log="postponed", postpones=True)
+    await rig.registry.fail(worker_id, [failure, postponement])
+    jobs = rig.raft.state.tables.jobs
+    assert [jobs[first + n].extra.attempts[0].log for n in range(2)] == ["failed", "postponed"]
+    assert rig.registry.log(0, [(first, 1, "late", False)]) == [first]
+    assert rig.registry.progress(0, [(first, 1, 0.5, None)]) == [first]
+
+
+@virtual
+async def test_only_retryable_outage_errors_count_towards_a_circuit_breaker() -> None:
+    rig = await leading()
+    await rig.proposer.propose(SetLimit("task", "work", breaker=5))
+    worker_id, _, first = await running(rig, 3)
+    errors = [
+        AttemptError(first, 1, "ConnectionError", ""),
+        AttemptError(first + 1, 1, "ConnectionError", "", retryable=False),
+        AttemptError(first + 2, 1, "ValueError", ""),
+    ]
+    await rig.registry.fail(worker_id, errors)
+    failed = {
+        type(command): [failure.job_id for failure in command.failures]
+        for command in rig.log.commands()[-2:]
+    }
+    assert failed == {FailByOutage: [first], FailJobs: [first + 1, first + 2]}
+
+
+@pytest.mark.parametrize(
+    ("apart_ms", "failures"), [(GRACE_MS // 2 - 10, 0), (GRACE_MS // 2 + 10, 1)]
+)
+@pytest.mark.parametrize("is_other_removed", [False, True])
+@virtual
+async def test_a_job_is_not_blamed_if_another_worker_was_lost_at_the_same_time(
+    apart_ms: int, failures: int, is_other_removed: bool
+) -> None:
+    rig = await leading()
+    other_id, other = await rig.worker(0)
+    worker_id, sink, job_id = await running(rig)
+    rig.registry.disconnected(other_id, other)
+    await asyncio.sleep(apart_ms / 1000)
+    rig.registry.disconnected(worker_id, sink)
+    if is_other_removed:
+        await rig.registry.remove_lost(other_id, "connection lost")
+    await rig.registry.remove_lost(worker_id, "connection lost")
+    assert rig.raft.state.tables.jobs[job_id].failures == failures
