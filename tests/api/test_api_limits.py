@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
 from api_fakes import Api
 
 
@@ -66,27 +65,28 @@ async def test_customers_share_a_queue(api: Api) -> None:
     assert (await api("PATCH", "/v1/queues/default", {"fair_by": None})).json["fair_by"] is None
 
 
-@pytest.mark.matrix(4)
-@pytest.mark.parametrize(
-    ("method", "path", "body"),
-    [
-        ("PUT", "/v1/limits/customer", {}),
-        ("PUT", "/v1/limits/customer", {"concurrency": 0}),
-        ("PUT", "/v1/limits/customer/a", {"weight": 0}),
-        ("PUT", "/v1/limits/customer", {"concurrency": 1, "burst": 3}),
-        ("PUT", "/v1/limits/customer/%20a", {"concurrency": 1}),
-        ("POST", "/v1/jobs", {"name": "t", "costs": {"api": 3}}),
-        ("POST", "/v1/jobs", {"name": "t", "keys": {"api": ""}}),
-        ("POST", "/v1/jobs", {"name": "t", "keys": {"api": " x"}}),
-        ("POST", "/v1/jobs", {"name": "t", "keys": {"api": "x"}, "costs": {"api": -1}}),
-        ("POST", "/v1/jobs", {"name": "t", "keys": {f"k{n}": "x" for n in range(11)}}),
-    ],
-)
-async def test_what_makes_no_sense_is_refused(
-    api: Api, method: str, path: str, body: object
-) -> None:
-    refused = await api(method, path, body)
-    assert (refused.status, refused.code) == (422, "validation")
+INVALID_REQUESTS = [
+    ("PUT", "/v1/limits/customer", {}),
+    ("PUT", "/v1/limits/customer", {"concurrency": 0}),
+    ("PUT", "/v1/limits/customer", {"rate": "often"}),
+    ("PUT", "/v1/limits/customer", {"rate": "1/31d"}),
+    ("PUT", "/v1/limits/customer", {"burst": 5}),
+    ("PUT", "/v1/limits/customer/a", {"weight": 0}),
+    ("PUT", "/v1/limits/customer", {"concurrency": 1, "burst": 3}),
+    ("PUT", "/v1/limits/customer/%20a", {"concurrency": 1}),
+    ("POST", "/v1/jobs", {"name": "t", "costs": {"api": 3}}),
+    ("POST", "/v1/jobs", {"name": "t", "keys": {"api": ""}}),
+    ("POST", "/v1/jobs", {"name": "t", "keys": {"api": " x"}}),
+    ("POST", "/v1/jobs", {"name": "t", "keys": {"api": "x"}, "costs": {"api": -1}}),
+    ("POST", "/v1/jobs", {"name": "t", "keys": {f"k{n}": "x" for n in range(11)}}),
+]
+
+
+async def test_what_makes_no_sense_is_refused(api: Api) -> None:
+    for method, path, body in INVALID_REQUESTS:
+        refused = await api(method, path, body)
+        assert refused.status == 422, (path, body)
+        assert refused.code == "validation"
     assert (await api.get("/v1/limits"))["items"] == (await api.get("/v1/jobs"))["items"] == []
 
 

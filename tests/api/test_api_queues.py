@@ -70,7 +70,6 @@ async def test_a_bounded_queue_refuses_what_is_too_much(api: Api) -> None:
     await api.submit()
 
 
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize(
     ("path", "body", "jobs"),
     [
@@ -159,33 +158,31 @@ async def test_queues_are_listed_by_name(api: Api) -> None:
     assert (await api.get("/v1/queues/a%2Fb%3Fc"))["ready"] == 1
 
 
-@pytest.mark.matrix(4)
-@pytest.mark.parametrize(
-    ("method", "path", "body"),
-    [
-        ("PATCH", "/v1/queues/q", {"jobs_max": 0}),
-        ("PATCH", "/v1/queues/q", {"jobs_max": 2**31}),
-        ("PATCH", "/v1/queues/q", {"rate": 3}),
-        ("PATCH", "/v1/queues/q", {"rate": "100"}),
-        ("PATCH", "/v1/queues/q", {"rate": "0/s"}),
-        ("PATCH", "/v1/queues/q", {"rate": "1/0s"}),
-        ("PATCH", "/v1/queues/q", {"rate": "5/99d"}),
-        ("PATCH", "/v1/queues/q", {"rate": "5/s", "burst": 0}),
-        ("PATCH", "/v1/queues/q", {"rate": "1/30d", "burst": 100}),
-        ("PATCH", "/v1/queues/q", {"paused": True, "burst": 3}),
-        ("PATCH", "/v1/tasks/t", {"paused": True, "concurrency": 0}),
-        ("PATCH", "/v1/tasks/t", {"jobs_max": 3}),
-        ("PATCH", f"/v1/queues/{'q' * 129}", {"paused": True}),
-        ("POST", "/v1/queues/q/pause", {"note": "x" * 501}),
-        ("GET", "/v1/queues?cursor=aTc", None),
-        ("GET", "/v1/queues?cursor=%2A%2A%2A", None),
-    ],
-)
-async def test_what_makes_no_sense_is_refused(
-    api: Api, method: str, path: str, body: object
-) -> None:
-    refused = await api(method, path, body)
-    assert (refused.status, refused.code) == (422, "validation")
+INVALID_REQUESTS = [
+    ("PATCH", "/v1/queues/q", {"jobs_max": 0}),
+    ("PATCH", "/v1/queues/q", {"jobs_max": 2**31}),
+    ("PATCH", "/v1/queues/q", {"rate": 3}),
+    ("PATCH", "/v1/queues/q", {"rate": "100"}),
+    ("PATCH", "/v1/queues/q", {"rate": "0/s"}),
+    ("PATCH", "/v1/queues/q", {"rate": "1/0s"}),
+    ("PATCH", "/v1/queues/q", {"rate": "5/99d"}),
+    ("PATCH", "/v1/queues/q", {"rate": "5/s", "burst": 0}),
+    ("PATCH", "/v1/queues/q", {"rate": "1/30d", "burst": 100}),
+    ("PATCH", "/v1/queues/q", {"paused": True, "burst": 3}),
+    ("PATCH", "/v1/tasks/t", {"paused": True, "concurrency": 0}),
+    ("PATCH", "/v1/tasks/t", {"jobs_max": 3}),
+    ("PATCH", f"/v1/queues/{'q' * 129}", {"paused": True}),
+    ("POST", "/v1/queues/q/pause", {"note": "x" * 501}),
+    ("GET", "/v1/queues?cursor=aTc", None),
+    ("GET", "/v1/queues?cursor=%2A%2A%2A", None),
+]
+
+
+async def test_what_makes_no_sense_is_refused(api: Api) -> None:
+    for method, path, body in INVALID_REQUESTS:
+        refused = await api(method, path, body)
+        assert refused.status == 422, (path, body)
+        assert refused.code == "validation"
     assert (await api.get("/v1/tasks"))["items"] == (await api.get("/v1/queues"))["items"] == []
 
 

@@ -117,7 +117,6 @@ WAYS = (
 )  # fmt: skip
 
 
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize("way", WAYS)
 async def test_declared_options_apply(api: Api, way: str) -> None:
     await declare(api, RICH)

@@ -135,39 +135,39 @@ SECRET = "hunter2"
 LINE = f"curl -u name:{SECRET}"
 
 
-@pytest.mark.matrix(3)
-@pytest.mark.parametrize(
-    "template",
-    [
-        {"job": {"command": LINE}},
-        {"job": {"command": {"$value": ["curl", SECRET]}}},
-        {"job": {"name": "t", "on_failure": {"command": LINE}}},
-        {"job": {"command": P}, "parameters": {"p": {"default": LINE}}},
-        {"job": {"command": P}, "parameters": {"p": {"example": LINE, "choices": [LINE]}}},
-        {"job": {"name": "t"}, "parameters": {"p": {"type": "any", "default": {"field": [LINE]}}}},
-        {"schedule": {"command": LINE, "every_seconds": 60}},
-        workflow({"id": "a", "command": LINE}, {"id": "b", "name": "t", "each": [SECRET]}),
-    ],
-)
-async def test_a_viewer_sees_nothing_that_becomes_a_payload(
-    tenants: Tenants, template: Any
-) -> None:
+WITH_SECRET = [
+    {"job": {"command": LINE}},
+    {"job": {"command": {"$value": ["curl", SECRET]}}},
+    {"job": {"name": "t", "on_failure": {"command": LINE}}},
+    {"job": {"command": P}, "parameters": {"p": {"default": LINE}}},
+    {"job": {"command": P}, "parameters": {"p": {"example": LINE, "choices": [LINE]}}},
+    {"job": {"name": "t"}, "parameters": {"p": {"type": "any", "default": {"field": [LINE]}}}},
+    {"schedule": {"command": LINE, "every_seconds": 60}},
+    workflow({"id": "a", "command": LINE}, {"id": "b", "name": "t", "each": [SECRET]}),
+]
+
+
+async def test_a_viewer_sees_nothing_that_becomes_a_payload(tenants: Tenants) -> None:
     viewer = await tenants.key("red", role="viewer")
-    changed = json.loads(json.dumps(template).replace(SECRET, f"{SECRET}b"))
-    for body in ({"job": {"name": "first"}}, template, changed):
-        assert (await tenants("red", "PUT", T, body)).status == 200
-    assert SECRET.encode() in (await tenants("red", "GET", T)).raw
-    for method, path, body in [
-        ("GET", "/v1/templates", None),
-        ("GET", T, None),
-        ("GET", f"{T}/diff", None),
-        ("GET", f"{T}/diff?before=1&after=2", None),
-        ("GET", f"{T}/diff?before=2&after=1", None),
-        ("POST", f"{T}/plan", {"job": {"name": "other"}}),
-        ("POST", f"{T}/preview", {}),
-        ("POST", f"{T}/preview", {"parameters": {"p": "guess"}}),
-    ]:
-        answer = await tenants.api(method, path, body, **viewer)
-        assert answer.status == 200 or (answer.status == 422 and "preview" in path)
-        assert SECRET.encode() not in answer.raw, path
-    assert (await tenants.api.get(f"{T}/diff", **viewer))["changes"]
+    for number, template in enumerate(WITH_SECRET):
+        url = f"{T}{number}"
+        changed = json.loads(json.dumps(template).replace(SECRET, f"{SECRET}b"))
+        for body in ({"job": {"name": "first"}}, template, changed):
+            assert (await tenants("red", "PUT", url, body)).status == 200
+        assert SECRET.encode() in (await tenants("red", "GET", url)).raw
+        for method, path, body in [
+            ("GET", url, None),
+            ("GET", f"{url}/diff", None),
+            ("GET", f"{url}/diff?before=1&after=2", None),
+            ("GET", f"{url}/diff?before=2&after=1", None),
+            ("POST", f"{url}/plan", {"job": {"name": "other"}}),
+            ("POST", f"{url}/preview", {}),
+            ("POST", f"{url}/preview", {"parameters": {"p": "guess"}}),
+        ]:
+            answer = await tenants.api(method, path, body, **viewer)
+            assert answer.status == 200 or (answer.status == 422 and "preview" in path)
+            assert SECRET.encode() not in answer.raw, (path, template)
+        assert (await tenants.api.get(f"{url}/diff", **viewer))["changes"]
+    listed = await tenants.api.get("/v1/templates", **viewer)
+    assert len(listed["items"]) == len(WITH_SECRET)
+    assert SECRET not in json.dumps(listed)

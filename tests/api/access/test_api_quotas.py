@@ -9,6 +9,7 @@ import pytest
 from acceptor_rig import Served, post
 from tenants_rig import Tenants
 
+from cluster.api import checkins
 from cluster.api.access import quota_enforcement
 
 
@@ -228,3 +229,28 @@ async def test_every_tenant_gets_its_bytes_back_each_minute(tenants: Tenants) ->
             statuses = [(await tenants(who, "POST", "/v1/jobs", job)).status for _ in range(2)]
             assert statuses == [201, 429]
         await asyncio.sleep(61)
+
+
+async def test_a_refused_key_may_submit_again_when_its_minute_is_over(tenants: Tenants) -> None:
+    await tenants("cluster", "PUT", "/v1/tenants/red", {"submissions_per_minute": 1})
+    for _ in range(2):
+        assert (await tenants("red", "POST", "/v1/jobs", {"name": "t"})).status == 201
+        await asyncio.sleep(20)
+        refused = await tenants("red", "POST", "/v1/jobs", {"name": "t"})
+        assert (refused.status, refused.headers["Retry-After"]) == (429, "40")
+        await asyncio.sleep(40.1)
+
+
+async def test_a_tenant_at_its_count_limit_can_change_its_resources_but_add_none(
+    tenants: Tenants, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(checkins, "TRIGGER_RESOURCES_MAX", 2)
+    for who, name, is_stored in [
+        ("red", "a", True),
+        ("red", "b", True),
+        ("red", "c", False),
+        ("red", "a", True),
+        ("blue", "c", True),
+    ]:
+        answer = await tenants(who, "PUT", f"/v1/checkins/{name}", {"every_seconds": 9})
+        assert answer.status in ((200, 201) if is_stored else (429,)), (who, name)

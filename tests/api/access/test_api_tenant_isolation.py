@@ -13,8 +13,10 @@ from typing import Any
 import pytest
 from api_fakes import Api, serving
 from route_bodies import BODIES
+from tenants_rig import Tenants
 
-from cluster.api.access import quota_enforcement
+from cluster.api.access import payload_redaction, quota_enforcement
+from quorate.wire.parsing import secret_references_in_requests as markers
 
 VICTIMS = [f"t{n}" for n in range(9)]
 SECRET = "their-own-business"
@@ -200,3 +202,70 @@ async def test_names_of_other_tenants_behave_like_unknown_names(
     assert told[4] > requests // 4
     assert not told[5]
     assert await belongings(api, keys) == before
+
+
+async def test_a_tenant_can_neither_read_nor_change_the_things_of_another(tenants: Tenants) -> None:
+    api, keys = tenants.api, tenants.keys
+    own = await settle(api, "blue", keys["blue"])
+    job, flow = f"/v1/jobs/{own['JOB']}", f"/v1/workflows/{own['WORKFLOW']}"
+    worker, schedule = f"/v1/workers/{own['WORKER']}", f"/v1/schedules/{own['SCHEDULE']}"
+    before = [await api.get(path, **keys["blue"]) for path in (job, flow, schedule)]
+    reads = [job, flow, worker, schedule, f"{job}/logs", f"{job}/steps", f"{job}/public-id"]
+    posts = [f"{job}/{verb}" for verb in ("cancel", "retry", "clone")]
+    posts += [f"{flow}/{verb}" for verb in ("cancel", "pause", "resume", "retry")]
+    posts += [f"{worker}/{verb}" for verb in ("poll", "heartbeat", "drain")]
+    posts += [f"{schedule}/pause", f"{schedule}/trigger", f"/v1/undo/{own['UNDO']}"]
+    reports = [f"{job}/{verb}" for verb in ("complete", "release")]
+    for method, paths, body in [
+        ("GET", reads, None),
+        ("POST", posts, {}),
+        ("POST", [f"{job}/secrets"], {"attempt": 1}),
+        ("PUT", reports, {"attempt": 1}),
+        ("PATCH", [job], {"priority": 1}),
+        ("DELETE", [worker, schedule, f"/v1/keys/{own['ID']}"], None),
+    ]:
+        for path in paths:
+            answer = await tenants("red", method, path, body)
+            assert answer.status == 404, (path, answer)
+            assert answer.code.startswith("unknown_"), (path, answer)
+    for path in ("/v1/jobs/status", "/v1/jobs/cancel", "/v1/jobs/retry", "/v1/dlq/purge"):
+        answer = await tenants("red", "POST", path, {"ids": [own["JOB"]]})
+        assert [item["code"] for item in answer.json["items"]] == ["unknown_job"], path
+    dependent = await tenants("red", "POST", "/v1/jobs", {"name": "t", "depends_on": [own["JOB"]]})
+    assert 400 <= dependent.status < 500
+    everything = {"filter": {"name": "t"}}
+    assert (await tenants("red", "POST", "/v1/jobs/cancel", everything)).json["items"] == []
+    for name in ("jobs", "workflows", "workers", "schedules", "queues", "locks", "secrets", "undo"):
+        assert (await tenants.get("red", f"/v1/{name}"))["items"] == [], name
+    assert [await api.get(path, **keys["blue"]) for path in (job, flow, schedule)] == before
+
+
+async def test_secrets_go_only_to_the_running_attempt_of_a_job_of_their_tenant(
+    tenants: Tenants,
+) -> None:
+    for tenant in ("red", "blue"):
+        stored = await tenants(tenant, "PUT", "/v1/secrets/db", {"value": f"password of {tenant}"})
+        assert stored.status == 200, stored
+    marker = "m" * 16
+    job = {"name": "t", "payload": {"password": f"{{secret:db:{marker}}}"}}
+    refused = await tenants("red", "POST", "/v1/jobs", job, **{markers.HEADER: "short"})
+    assert refused.status == 422
+    made = await tenants("red", "POST", "/v1/jobs", job, **{markers.HEADER: marker})
+    path = f"/v1/jobs/{made.json['id']}/secrets"
+    assert (await tenants("red", "POST", path, {"attempt": 1})).code == "stale_attempt"
+    await (await tenants.api.worker(queues=("red.default",))).take()
+    assert (await tenants("red", "POST", path, {"attempt": 2})).code == "stale_attempt"
+    assert (await tenants("blue", "POST", path, {"attempt": 1})).code == "unknown_job"
+    assert (await tenants("red", "POST", path, {"attempt": 1})).json == {
+        "values": {"db": "password of red"}
+    }
+
+
+async def test_a_viewer_sees_no_payload_in_a_large_response_or_beside_a_huge_number(
+    tenants: Tenants,
+) -> None:
+    viewer = await tenants.key("red", role="viewer")
+    for filling in (b'"%b"' % (b"x" * payload_redaction.INLINE_BYTES_MAX), b"1e999"):
+        body = b'{"name": "t", "payload": ["%b", %b]}' % (SECRET.encode(), filling)
+        made = await tenants("red", "POST", "/v1/jobs", body)
+        assert (await tenants.api.get(made.headers["Location"], **viewer))["payload"] is None

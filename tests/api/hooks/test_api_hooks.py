@@ -6,7 +6,6 @@ import hashlib
 import hmac
 from typing import Any
 
-import pytest
 from api_fakes import Answer, Api
 from tenants_rig import Tenants
 
@@ -114,24 +113,23 @@ async def test_a_hook_of_a_tenant_starts_jobs_there(tenants: Tenants, api: Api) 
     assert (await api.get(f"/v1/jobs/{job_id}", **red))["queue"] == "builds"
 
 
-@pytest.mark.matrix(4)
-@pytest.mark.parametrize(
-    ("change", "told"),
-    [
-        ({"job": {"name": "t", "payload": 1}}, "/job"),
-        ({"job": {"command": "ls"}}, "/job"),
-        ({"job": {"name": "t", "priority": 99}}, "priority"),
-        ({"job": {}}, "name"),
-        ({"secret": "short"}, "secret"),
-        ({"secret": "secret://missing"}, "missing"),
-        ({"sender": "pigeon"}, "sender"),
-        ({"events": ["*.paid"]}, "followed by *"),
-    ],
-)
-async def test_an_invalid_hook_definition_is_refused(api: Api, change: Any, told: str) -> None:
-    answer = await api("PUT", "/v1/hooks/code", {**HOOK, **change})
-    assert 400 <= answer.status < 500
-    assert told in answer.raw.decode()
+INVALID_CHANGES = [
+    ({"job": {"name": "t", "payload": 1}}, "/job"),
+    ({"job": {"command": "ls"}}, "/job"),
+    ({"job": {"name": "t", "priority": 99}}, "priority"),
+    ({"job": {}}, "name"),
+    ({"secret": "short"}, "secret"),
+    ({"secret": "secret://missing"}, "missing"),
+    ({"sender": "pigeon"}, "sender"),
+    ({"events": ["*.paid"]}, "followed by *"),
+]
+
+
+async def test_an_invalid_hook_definition_is_refused(api: Api) -> None:
+    for change, told in INVALID_CHANGES:
+        answer = await api("PUT", "/v1/hooks/code", {**HOOK, **change})
+        assert 400 <= answer.status < 500, change
+        assert told in answer.raw.decode()
 
 
 async def test_a_hook_name_with_a_slash_is_refused(api: Api) -> None:

@@ -32,10 +32,17 @@ def test_every_get_of_replicated_state_takes_a_level():
     assert [row.path for row in reads() if row.method != "GET"] == ["/v1/jobs/status"]
 
 
-@pytest.mark.real
-async def test_every_read_honours_its_level(pair):
+FORKING_READS = [row for row in reads() if row.path == "/v1/forecast"]
+OTHER_READS = [row for row in reads() if row not in FORKING_READS]
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [*(OTHER_READS[n::3] for n in range(3)), pytest.param(FORKING_READS, marks=pytest.mark.real)],
+)
+async def test_every_read_honours_its_level(pair, rows):
     leader, follower = pair
-    for row in reads():
+    for row in rows:
         path = row.path.replace("{job_id}", "1").replace("{schedule_id}", "s").replace("{", "")
         await _honours_its_level(leader, follower, row.method, path.replace("}", ""))
         leader.node.log.read_indexes = follower.node.log.read_indexes = 0

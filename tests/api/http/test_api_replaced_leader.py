@@ -112,7 +112,6 @@ SCHEDULE = "/v1/schedules/x"
 A, B = NEVER, {**NEVER, "payload": "b"}
 
 
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize(
     ("method", "path", "body", "match", "status", "told"),
     [

@@ -91,12 +91,12 @@ WRONG = [
 ]
 
 
-@pytest.mark.matrix(6)
-@pytest.mark.parametrize(("body", "pointer", "word"), WRONG)
-async def test_a_wrong_field_is_pointed_at(api, node, body, pointer, word):
-    answer = await api("POST", "/v1/jobs", body)
-    assert (answer.status, answer.code) == (422, "validation")
-    assert (answer.pointer, word in answer.json["detail"]) == (pointer, True), answer.json
+async def test_a_wrong_field_is_pointed_at(api, node):
+    for body, pointer, word in WRONG:
+        answer = await api("POST", "/v1/jobs", body)
+        assert answer.status == 422, body
+        assert (answer.code, answer.pointer) == ("validation", pointer), answer.json
+        assert word in answer.json["detail"]
     assert node.writes == 0
 
 
@@ -277,26 +277,25 @@ async def test_a_wrong_choice_in_a_query_is_answered_with_the_right_ones(api):
     assert "completed" in answer.json["detail"]
 
 
-@pytest.mark.matrix(5)
-@pytest.mark.parametrize(
-    ("path", "body", "hint"),
-    [
-        ("jobs", {**T, "max_retrys": 5}, "did you mean max_retries?"),
-        ("jobs", {**T, "runAt": 5}, "did you mean run_at?"),
-        ("jobs", {**T, "delay": 5}, "did you mean delay_seconds?"),
-        ("jobs", {**T, "attempts": 5}, "did you mean max_retries? It does not count"),
-        ("jobs", {**T, "maxAttempts": 5}, "did you mean max_retries? It does not count"),
-        ("jobs", {**T, "job_id": "x"}, "did you mean unique_key?"),
-        ("jobs", {**T, "data": {}}, "did you mean payload?"),
-        ("jobs", {**T, "cron": "* * * * *"}, "did you mean schedule?"),
-        ("jobs", {**T, "retry": {"base": 1}}, "did you mean base_seconds?"),
-        ("jobs/batch", {"jobs": [{**T, "tz": "UTC"}]}, "did you mean timezone?"),
-        ("schedules", {**T, "interval": 5}, "did you mean every_seconds?"),
-    ],
-)
-async def test_an_unknown_field_is_answered_with_the_one_that_is_meant(api, path, body, hint):
-    answer = await api("POST", f"/v1/{path}", body)
-    assert hint in answer.json["errors"][0]["detail"]
+MISSPELT = [
+    ("jobs", {**T, "max_retrys": 5}, "did you mean max_retries?"),
+    ("jobs", {**T, "runAt": 5}, "did you mean run_at?"),
+    ("jobs", {**T, "delay": 5}, "did you mean delay_seconds?"),
+    ("jobs", {**T, "attempts": 5}, "did you mean max_retries? It does not count"),
+    ("jobs", {**T, "maxAttempts": 5}, "did you mean max_retries? It does not count"),
+    ("jobs", {**T, "job_id": "x"}, "did you mean unique_key?"),
+    ("jobs", {**T, "data": {}}, "did you mean payload?"),
+    ("jobs", {**T, "cron": "* * * * *"}, "did you mean schedule?"),
+    ("jobs", {**T, "retry": {"base": 1}}, "did you mean base_seconds?"),
+    ("jobs/batch", {"jobs": [{**T, "tz": "UTC"}]}, "did you mean timezone?"),
+    ("schedules", {**T, "interval": 5}, "did you mean every_seconds?"),
+]
+
+
+async def test_an_unknown_field_is_answered_with_the_one_that_is_meant(api):
+    for path, body, hint in MISSPELT:
+        answer = await api("POST", f"/v1/{path}", body)
+        assert hint in answer.json["errors"][0]["detail"]
 
 
 async def test_an_unknown_field_that_resembles_none_gets_no_guess(api):

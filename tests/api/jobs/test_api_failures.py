@@ -85,22 +85,22 @@ async def test_the_before_filter_excludes_later_failures(api, causes):
     assert (await api("POST", "/v1/dlq/purge", body)).json["count"] == 0
 
 
-@pytest.mark.matrix(3)
-@pytest.mark.parametrize(
-    ("body", "pointer"),
-    [
-        ({}, "/ids"),
-        ({"all": True, "filter": {"name": "t"}}, "/ids"),
-        ({"filter": {}}, "/filter"),
-        ({"filter": {"error": ""}}, "/filter"),
-        ({"filter": {"name": "t"}, "payload": 1, "payload_merge": {}}, "/payload_merge"),
-        ({"filter": {"eror": "x"}}, "/filter/eror"),
-        ({"all": True, "payload_merge": [1]}, "/payload_merge"),
-    ],
-)
-async def test_an_invalid_replay_request_changes_nothing(api, causes, body, pointer):
-    answer = await api("POST", "/v1/dlq/replay", body)
-    assert (answer.status, answer.pointer) == (422, pointer)
+INVALID_REPLAYS = [
+    ({}, "/ids"),
+    ({"all": True, "filter": {"name": "t"}}, "/ids"),
+    ({"filter": {}}, "/filter"),
+    ({"filter": {"error": ""}}, "/filter"),
+    ({"filter": {"name": "t"}, "payload": 1, "payload_merge": {}}, "/payload_merge"),
+    ({"filter": {"eror": "x"}}, "/filter/eror"),
+    ({"all": True, "payload_merge": [1]}, "/payload_merge"),
+]
+
+
+async def test_an_invalid_replay_request_changes_nothing(api, causes):
+    for body, pointer in INVALID_REPLAYS:
+        answer = await api("POST", "/v1/dlq/replay", body)
+        assert answer.status == 422, body
+        assert answer.pointer == pointer
     assert (await api.get("/v1/dlq/groups"))["count"] == 7
 
 

@@ -8,6 +8,7 @@ import pytest
 from api_fakes import until
 
 from cluster.actors.workers.connection_types import AttemptError
+from cluster.api.http import idempotency
 from cluster.machine.feature_level_support import LEVEL_6
 
 
@@ -413,3 +414,40 @@ async def test_an_event_stream_resumes_from_last_event_id(api, node):
     for odd in ("0", "x", "1.5", "1.z.z", "9" * 5_000, "²"):
         whole = await api("GET", path, **{"Last-Event-ID": odd})
         assert b'"text":"one\\ntwo\\nthree\\nfour"' in whole.raw, odd
+
+
+async def test_a_retry_whose_response_is_forgotten_is_still_not_repeated(api, monkeypatch):
+    monkeypatch.setattr(idempotency, "CACHE_BYTES_MAX", 0)
+    path = f"/v1/jobs/{await api.bury()}/retry"
+    assert (await api("POST", path, {"accept_changes": True})).code == "not_retryable"
+    assert (await api("POST", path, {}, Idempotency_Key="k")).status == 200
+    assert (await api("POST", path, {}, Idempotency_Key="k")).code == "already_applied"
+    other = await api("POST", path, {"priority": 1}, Idempotency_Key="k")
+    assert other.code == "idempotency_mismatch"
+
+
+async def test_a_filter_retries_only_the_dead_letters_that_match_it(api, node):
+    old = await api.bury()
+    node.wall.advance(10_000)
+    await api.bury()
+    for job_filter, expected in [
+        ({"status": "pending"}, []),
+        ({"older_than_seconds": 5}, [old]),
+    ]:
+        answer = await api("POST", "/v1/jobs/retry", {"filter": job_filter})
+        assert [item["id"] for item in answer.json["items"]] == expected
+
+
+async def test_a_purged_dead_letter_leaves_nothing_in_the_state(api, node):
+    job_id = await api.bury(keys={"customer": "c"}, locks=["door"], description="about it")
+    await api("POST", "/v1/dlq/purge", {"ids": [job_id]})
+    tables = node.raft.state.tables
+    assert not tables.dead
+    assert not tables.job_keys.jobs
+    assert not tables.job_notes.by_job
+    assert not tables.lock_queues.by_job
+
+
+async def test_a_retried_dead_letter_shows_no_worker_and_no_start(api):
+    retried = (await api("POST", f"/v1/jobs/{await api.bury()}/retry", {})).json
+    assert (retried["worker_id"], retried["started_at"], retried["failures"]) == (None, None, 0)

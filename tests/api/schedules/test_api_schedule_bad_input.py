@@ -107,17 +107,14 @@ BAD = [
 ]  # fmt: skip
 
 
-def case_id(case):
-    return f"{case[1]} {case[2]}".strip()
-
-
-@pytest.mark.matrix(5)
-@pytest.mark.parametrize(("body", "pointer", "text"), BAD, ids=map(case_id, BAD))
-async def test_bad_schedules_are_refused_with_field_and_reason(api, body, pointer, text):
-    answer = await api("POST", "/v1/schedules", body)
-    assert (answer.status, answer.code, answer.pointer) == (422, "validation", pointer)
-    assert text in answer.json["detail"]
-    assert len(answer.json["detail"]) < 600
+@pytest.mark.parametrize("part", range(2))
+async def test_bad_schedules_are_refused_with_field_and_reason(api, part):
+    for body, pointer, text in BAD[part::2]:
+        answer = await api("POST", "/v1/schedules", body)
+        assert answer.status == 422, body
+        assert (answer.code, answer.pointer) == ("validation", pointer), body
+        assert text in answer.json["detail"]
+        assert len(answer.json["detail"]) < 600
     assert (await api.get("/v1/schedules"))["items"] == []
 
 

@@ -202,27 +202,27 @@ async def test_the_index_keeps_the_newest_occurrences(api):
     assert [*await statuses(api)] == ["2026-03-31", "2026-03-30"]
 
 
-@pytest.mark.matrix(4)
-@pytest.mark.parametrize(
-    ("body", "pointer", "words"),
-    [
-        ({"from": "2026-03-02", "to": "2026-03-01"}, "/to", "must come after"),
-        ({"from": "2026-02-30", "to": "2026-03-01"}, "/from", "neither a date"),
-        ({"from": "", "to": "2026-03-01"}, "/from", "neither a date"),
-        ({"from": "1969-01-01", "to": "2026-03-01"}, "/from", "before 1970"),
-        ({"from": "2026-03-01", "to": "2099-01-01"}, "/to", "in the future"),
-        ({"from": "2026-03-01", "to": "9999-12-31"}, "/to", "in the future"),
-        ({"from": "2024-01-01", "to": "2025-12-31"}, "/to", "too many"),
-        ({**MARCH, "max_parallel": 0}, "/max_parallel", ""),
-        ({**MARCH, "max_parallel": 2, "overlap": "skip"}, "/max_parallel", "not both"),
-        ({**MARCH, "order": "random"}, "/order", ""),
-    ],
-)
-async def test_a_bad_backfill_starts_nothing(api, body, pointer, words):
+BAD_BACKFILLS = [
+    ({"from": "2026-03-02", "to": "2026-03-01"}, "/to", "must come after"),
+    ({"from": "2026-02-30", "to": "2026-03-01"}, "/from", "neither a date"),
+    ({"from": "", "to": "2026-03-01"}, "/from", "neither a date"),
+    ({"from": "1969-01-01", "to": "2026-03-01"}, "/from", "before 1970"),
+    ({"from": "2026-03-01", "to": "2099-01-01"}, "/to", "in the future"),
+    ({"from": "2026-03-01", "to": "9999-12-31"}, "/to", "in the future"),
+    ({"from": "2024-01-01", "to": "2025-12-31"}, "/to", "too many"),
+    ({**MARCH, "max_parallel": 0}, "/max_parallel", ""),
+    ({**MARCH, "max_parallel": 2, "overlap": "skip"}, "/max_parallel", "not both"),
+    ({**MARCH, "order": "random"}, "/order", ""),
+]
+
+
+async def test_a_bad_backfill_starts_nothing(api):
     await store(api, {"every_seconds": 60, "anchor": "2020-01-01T00:00:00Z", "name": "t"})
-    answer = await api("POST", f"{X}/backfill", body)
-    assert (answer.status, answer.pointer) == (422, pointer)
-    assert words in answer.json["detail"]
+    for body, pointer, words in BAD_BACKFILLS:
+        answer = await api("POST", f"{X}/backfill", body)
+        assert answer.status == 422, body
+        assert answer.pointer == pointer
+        assert words in answer.json["detail"]
     assert (await api.get(f"{X}/backfills"))["items"] == []
 
 
@@ -230,32 +230,32 @@ def with_step(**fields):
     return {"workflow": {"name": "etl", "steps": [{"id": "a", **fields}]}}
 
 
-@pytest.mark.matrix(4)
-@pytest.mark.parametrize(
-    ("fields", "pointer"),
-    [
-        ({"queue": "other"}, "/queue"),
-        ({"payload": 1}, "/payload"),
-        ({"max_retries": 0}, "/max_retries"),
-        ({"name": "other"}, "/name"),
-        ({"template": "etl"}, "/workflow"),
-        ({"parameters": {}}, "/parameters"),
-        ({"workflow": {**NIGHTLY["workflow"], "key": "k"}}, "/workflow/key"),
-        (with_step(name="t", after=["b"]), "/workflow/steps/0/after/0"),
-        (with_step(name="t", payload="{{ quorate.ds }}"), "/workflow/steps"),
-        (with_step(wait_for={"event": "in:{{ quorate.day }}"}), "/workflow/steps"),
-        ({"workflow": None, "template": "none"}, "/template"),
-        ({"workflow": None, "template": "etl"}, "/parameters/until"),
-        ({"workflow": None, **USES_TEMPLATE, "template_version": 9}, "/template_version"),
-        ({"workflow": None, "template": "etl", "parameters": {"until": "{{ quorate.run_date }}"}},
-         "/parameters/until"),
-        ({"workflow": None, "name": "t", "payload": "{{ quorate.ds }}"}, "/payload"),
-    ],
-)  # fmt: skip
-async def test_a_bad_definition_is_not_stored(api, fields, pointer):
+BAD_DEFINITIONS = [
+    ({"queue": "other"}, "/queue"),
+    ({"payload": 1}, "/payload"),
+    ({"max_retries": 0}, "/max_retries"),
+    ({"name": "other"}, "/name"),
+    ({"template": "etl"}, "/workflow"),
+    ({"parameters": {}}, "/parameters"),
+    ({"workflow": {**NIGHTLY["workflow"], "key": "k"}}, "/workflow/key"),
+    (with_step(name="t", after=["b"]), "/workflow/steps/0/after/0"),
+    (with_step(name="t", payload="{{ quorate.ds }}"), "/workflow/steps"),
+    (with_step(wait_for={"event": "in:{{ quorate.day }}"}), "/workflow/steps"),
+    ({"workflow": None, "template": "none"}, "/template"),
+    ({"workflow": None, "template": "etl"}, "/parameters/until"),
+    ({"workflow": None, **USES_TEMPLATE, "template_version": 9}, "/template_version"),
+    ({"workflow": None, "template": "etl", "parameters": {"until": "{{ quorate.run_date }}"}},
+     "/parameters/until"),
+    ({"workflow": None, "name": "t", "payload": "{{ quorate.ds }}"}, "/payload"),
+]  # fmt: skip
+
+
+async def test_a_bad_definition_is_not_stored(api):
     await api("PUT", "/v1/templates/etl", TEMPLATE)
-    answer = await api("PUT", X, {**NIGHTLY, **fields})
-    assert (answer.status, answer.pointer) == (422, pointer), answer
+    for fields, pointer in BAD_DEFINITIONS:
+        answer = await api("PUT", X, {**NIGHTLY, **fields})
+        assert answer.status == 422, fields
+        assert answer.pointer == pointer, answer
     assert (await api("GET", X)).status == 404
 
 

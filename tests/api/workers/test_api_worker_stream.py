@@ -11,6 +11,7 @@ from api_fakes import serving, until
 from worker_stream_link import OFFER, linked
 
 from cluster.actors.errors import Overloaded
+from cluster.api.http.forwarding import RELAY_HEADER
 from cluster.api.workers import result_commits, stream_websocket
 from cluster.api.workers.frame_codec import REGISTER_BYTES_MAX, BadFrame, decode
 from cluster.consensus import ProposalOutcome
@@ -242,28 +243,28 @@ async def test_a_bad_registration_gets_an_error_and_is_closed(api, first):
         assert await link.next() is None
 
 
-@pytest.mark.matrix(5)
-@pytest.mark.parametrize(
-    "frame",
-    [
-        ["done", "x", []],
-        ["done", 1, [[1 << 63, 1]]],
-        ["failed", 1, [[1, -1, "E", "m"]]],
-        ["completed", 1, [5, 6], [1]],
-        ["completed", 1, [5, 6], [1, 1], [None]],
-        ["credit"],
-        ["credit", 1 << 40],
-        [["done"]],
-        {},
-        ["register", {}],
-    ],
-)
-async def test_a_malformed_frame_gets_an_error_and_is_closed(api, frame):
-    async with linked(api) as link:
-        await link.register()
-        await link.socket.send_bytes(msgspec.msgpack.encode(frame))
-        assert (await link.next())[:2] == ["error", "bad_frame"]
-        assert await link.next() is None
+MALFORMED_FRAMES = [
+    ["done", "x", []],
+    ["done", 1, [[1 << 63, 1]]],
+    ["failed", 1, [[1, -1, "E", "m"]]],
+    ["completed", 1, [5, 6], [1]],
+    ["completed", 1, [5, 6], [1, 1], [None]],
+    ["credit"],
+    ["credit", 1 << 40],
+    [["done"]],
+    {},
+    ["register", {}],
+    ["register", OFFER],
+]
+
+
+async def test_a_malformed_frame_gets_an_error_and_is_closed(api):
+    for frame in MALFORMED_FRAMES:
+        async with linked(api) as link:
+            await link.register()
+            await link.socket.send_bytes(msgspec.msgpack.encode(frame))
+            assert (await link.next())[:2] == ["error", "bad_frame"], frame
+            assert await link.next() is None
 
 
 async def test_text_frames_are_malformed(api):
@@ -469,3 +470,123 @@ async def test_a_reelected_leader_drops_chunks_whose_predecessors_it_lacks(api, 
             told += (await api("GET", f"/v1/jobs/{job_id}/events")).raw
     assert [told.count(b'data: {"value":%d}' % n) for n in range(1, 5)] == [1] * 4
     assert b"event: gap" not in told
+
+
+async def test_a_connection_that_never_registers_is_closed(api):
+    async with linked(api) as link:
+        assert (await link.next())[:2] == ["error", "bad_frame"]
+        assert await link.next() is None
+
+
+async def test_every_part_of_a_long_frame_is_handled(api, monkeypatch):
+    monkeypatch.setattr(stream_websocket, "DONE_AT_ONCE", 2)
+    monkeypatch.setattr(stream_websocket, "REPORTS_AT_ONCE", 2)
+    ids = [int(await api.submit()) for _ in range(5)]
+    async with linked(api) as link:
+        await link.register(slots=5)
+        await link.send("credit", 5)
+        assert len((await link.next())[1]) == 5
+        await link.send("log", [[job_id, 1, f"of {job_id}"] for job_id in ids])
+        await asyncio.sleep(0.01)
+        for job_id in ids:
+            logs = await api.get(f"/v1/jobs/{job_id}/logs")
+            assert [item["text"] for item in logs["items"]] == [f"of {job_id}"]
+        await link.send("done", 7, [[999, 1], *([job_id, 1] for job_id in ids)])
+        assert await link.next() == ["ack", 7, [999]]
+    assert api.node.raft.state.totals.completed == 5
+
+
+async def test_a_goodbye_that_is_not_committed_does_not_look_like_a_clean_end(api, node):
+    async with linked(api) as link:
+        await link.register()
+        node.log.refusing = True
+        await link.send("bye")
+        assert (await link.next())[:2] == ["error", "try_again"]
+    assert 1 in node.raft.state.tables.workers
+
+
+async def test_a_bug_while_results_are_committed_makes_the_worker_send_them_again(api, node):
+    def broken(report):
+        raise KeyError("a bug")
+
+    node.registry.completions.add = broken
+    async with linked(api) as link:
+        await link.register()
+        await link.send("done", 1, [[5, 1]])
+        assert (await link.next())[:2] == ["error", "try_again"]
+        assert await link.next() is None
+
+
+async def test_a_worker_cannot_take_over_the_id_of_another_tenants_worker(tenants):
+    offer = {"queues": ["default"], "tasks": ["t"]}
+    theirs = (await tenants("blue", "POST", "/v1/workers", offer)).json["worker_id"]
+    async with linked(tenants.api, **tenants.keys["red"]) as link:
+        own = (await link.register(worker_id=theirs))[1]
+        assert own != theirs
+    async with linked(tenants.api, **tenants.keys["red"]) as link:
+        assert (await link.register(worker_id=own))[1] == own
+    assert (await tenants.get("blue", f"/v1/workers/{theirs}"))["protocol"] == "poll"
+
+
+async def test_a_follower_relays_the_stream_of_a_worker_that_cannot_reach_the_leader(pair):
+    leader, follower = pair
+    job_id = int(await leader.submit())
+    async with linked(follower, **{RELAY_HEADER: "1"}) as link:
+        await link.register()
+        await link.send("credit", 1)
+        assert (await link.next())[0] == "jobs"
+        await link.send("done", 1, [[job_id, 1]])
+        assert await link.next() == ["ack", 1, []]
+    await until(lambda: not leader.node.registry.is_connected(1))
+
+
+async def test_a_stopping_workers_result_of_unknown_outcome_is_committed_again(api, node):
+    job_id = int(await api.submit())
+    async with linked(api) as link:
+        await link.register()
+        await link.send("credit", 1)
+        await link.next()
+        await link.send("over", [[job_id, 1]])
+        await link.send("drain")
+        assert await link.next() == ["drain"]
+        assert node.registry.overrunning_jobs(1) == [job_id]
+        node.log.held = True
+        await link.send("done", 1, [[job_id, 1]])
+        await until(lambda: node.log.pending)
+        node.log.lose(committed=False)
+        node.log.release()
+        assert await link.next() == ["ack", 1, []]
+    assert node.raft.state.totals.completed == 1
+
+
+async def test_a_failure_of_unknown_outcome_is_not_acknowledged(api, node):
+    async with linked(api) as link:
+        await link.register()
+        node.log.fate = ProposalOutcome.UNKNOWN
+        await link.send("failed", 1, [[5, 1, "OSError", "gone"]])
+        assert (await link.next())[0] == "moved"
+
+
+async def test_waiting_results_are_committed_in_bounded_commands(api, node, monkeypatch):
+    monkeypatch.setattr(result_commits, "RESULTS_MERGED_MAX", 2)
+    async with linked(api) as link:
+        await link.register()
+        node.log.held = True
+        for seq in range(6):
+            await link.send("done", seq, [[100 + seq, 1]])
+        await asyncio.sleep(0.01)
+        node.log.release()
+        assert [await link.next() for _ in range(6)] == [["ack", n, [100 + n]] for n in range(6)]
+    assert [len(command.job_ids) for command in node.log.commands()[-4:]] == [1, 2, 2, 1]
+
+
+@pytest.mark.parametrize(("limit", "value"), [("FRAMES_MAX", 2), ("BYTES_MAX", 200_000)])
+async def test_a_full_send_queue_ends_the_connection(api, node, monkeypatch, limit, value):
+    monkeypatch.setattr(stream_websocket, limit, value)
+    async with linked(api) as link:
+        await link.register()
+        (connection,) = node.app[stream_websocket.CONNECTIONS]
+        for _ in range(3):
+            assert not connection._send_queue.closing
+            connection._send_queue.put(bytes(100_000))
+        assert await link.next() is None

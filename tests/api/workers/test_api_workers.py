@@ -5,6 +5,8 @@ import asyncio
 import pytest
 from api_fakes import until
 
+from quorate.wire.parsing.size_limits import CHECKPOINT_BYTES_MAX
+
 OFFER = {"name": "sh", "slots": 3, "queues": ["default"], "tasks": ["t"], "labels": {"os": "linux"}}
 
 
@@ -389,3 +391,23 @@ async def test_a_job_cancelled_before_it_was_fetched_is_released(api):
     assert (await api("POST", f"/v1/jobs/{job_id}/cancel", {})).status == 200
     assert await poll(api, worker_id, wait=0) == []
     assert not tables.stopping.by_job
+
+
+async def test_a_watchdog_reports_that_a_worker_has_exited(api, node):
+    worker_id = await enlist(api)
+    answer = await api("POST", f"/v1/workers/{worker_id}/heartbeat", {"has_exited": True})
+    assert answer.status == 200
+    assert node.registry.sessions[1].has_exited
+
+
+async def test_the_next_attempt_gets_the_last_checkpoint_that_was_valid(api):
+    worker_id = await enlist(api)
+    job_id = await api.submit()
+    await poll(api, worker_id, max=1, wait=5)
+    largest = "x" * (CHECKPOINT_BYTES_MAX - 2)  # JSON adds the quotes.
+    for attempt, checkpoint, status in [(1, largest, 204), (1, largest + "x", 413), (2, "", 409)]:
+        body = {"attempt": attempt, "checkpoint": checkpoint}
+        assert (await api("PUT", f"/v1/jobs/{job_id}/checkpoint", body)).status == status
+    await api("PUT", f"/v1/jobs/{job_id}/release", {"attempt": 1})
+    (job,) = await poll(api, worker_id, max=1, wait=5)
+    assert (job["attempt"], job["checkpoint"]) == (2, largest)

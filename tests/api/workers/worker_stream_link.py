@@ -39,7 +39,9 @@ class Link:
 
 
 @asynccontextmanager
-async def linked(api):
-    async with api.client.ws_connect("/v1/workers/stream", protocols=(SUBPROTOCOL,)) as socket:
+async def linked(api, **headers):
+    async with api.client.ws_connect(
+        "/v1/workers/stream", protocols=(SUBPROTOCOL,), headers=headers
+    ) as socket:
         assert socket.protocol == SUBPROTOCOL
         yield Link(socket)

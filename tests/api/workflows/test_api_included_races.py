@@ -58,7 +58,6 @@ SECOND = OK | {"after": ["first"]}
 CHAIN = [{"id": f"w{n}", "wait_for": {"seconds": 9}, "after": [f"w{n - 1}"]} for n in range(1, 990)]
 
 
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize(
     "steps",
     [

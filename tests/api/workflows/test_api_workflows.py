@@ -186,32 +186,29 @@ async def test_a_workflow_is_made_once_and_can_be_cancelled(api: Api) -> None:
 A = {"id": "a", "name": "t"}
 
 
-@pytest.mark.matrix(5)
-@pytest.mark.parametrize(
-    ("steps", "pointer", "says"),
-    [
-        ([A, A], "/steps/1/id", "step 0 has this id"),
-        ([A, {**A, "id": "b", "after": ["aa"]}], "/steps/1/after/0", "did you mean 'a'"),
-        ([{**A, "after": ["b"]}, {**A, "id": "b", "after": ["a"]}], "/steps/", " -> "),
-        ([{**A, "after": ["a"]}], "/steps/0/after", "a -> a"),
-        ([A, {**A, "id": "b", "payload": {"$output": "a"}}], "/steps/1/payload", "to `after`"),
-        ([{**A, "payload": {"$item": True}}], "/steps/0/payload", "no `each`"),
-        ([{**A, "payload": {"x": {"$output": 3}}}], "/steps/0/payload", "no other fields"),
-        ([{**A, "each": 3}], "/steps/0/each", "a list, or the id"),
-        ([{**A, "max_parallel": 3}], "/steps/0/max_parallel", "`each`"),
-        ([{"id": "a"}], "/steps/0/name", "required"),
-        ([{**A, "id": "a b"}], "/steps/0/id", ""),
-        ([A, {**A, "id": "b", "after": ["a"], "join": 2}], "/steps/1/join", "waits for is 1"),
-        ([], "/steps", ""),
-    ],
-)  # fmt: skip
-async def test_bad_graphs_are_refused_at_their_place(
-    api: Api, steps: list[Any], pointer: str, says: str
-) -> None:
-    refused = await api("POST", "/v1/workflows", {"name": "flow", "steps": steps})
-    assert refused.status == 422
-    assert refused.pointer.startswith(pointer)
-    assert says in refused.json["detail"]
+BAD_GRAPHS = [
+    ([A, A], "/steps/1/id", "step 0 has this id"),
+    ([A, {**A, "id": "b", "after": ["aa"]}], "/steps/1/after/0", "did you mean 'a'"),
+    ([{**A, "after": ["b"]}, {**A, "id": "b", "after": ["a"]}], "/steps/", " -> "),
+    ([{**A, "after": ["a"]}], "/steps/0/after", "a -> a"),
+    ([A, {**A, "id": "b", "payload": {"$output": "a"}}], "/steps/1/payload", "to `after`"),
+    ([{**A, "payload": {"$item": True}}], "/steps/0/payload", "no `each`"),
+    ([{**A, "payload": {"x": {"$output": 3}}}], "/steps/0/payload", "no other fields"),
+    ([{**A, "each": 3}], "/steps/0/each", "a list, or the id"),
+    ([{**A, "max_parallel": 3}], "/steps/0/max_parallel", "`each`"),
+    ([{"id": "a"}], "/steps/0/name", "required"),
+    ([{**A, "id": "a b"}], "/steps/0/id", ""),
+    ([A, {**A, "id": "b", "after": ["a"], "join": 2}], "/steps/1/join", "waits for is 1"),
+    ([], "/steps", ""),
+]  # fmt: skip
+
+
+async def test_bad_graphs_are_refused_at_their_place(api: Api) -> None:
+    for steps, pointer, says in BAD_GRAPHS:
+        refused = await api("POST", "/v1/workflows", {"name": "flow", "steps": steps})
+        assert refused.status == 422, steps
+        assert refused.pointer.startswith(pointer)
+        assert says in refused.json["detail"]
     assert not api.node.raft.state.tables.workflows.by_id
 
 
