@@ -26,7 +26,9 @@ HARNESS = (
     "tests/api/conftest.py",
     "tests/api/acceptor_rig.py",
     "tests/api/api_fakes.py",
+    "tests/api/openapi_document.py",
     "tests/api/tenants_rig.py",
+    "tests/quorate/canned_node.py",
     "tests/quorate/conftest.py",
     "tests/quorate/observed_nodes.py",
 )
