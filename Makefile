@@ -68,8 +68,12 @@ NAMED = $(filter tests/%,$(foreach part,sdk api cluster machine e2e,$(TESTS_$(pa
 TESTS_rest = tests $(addprefix --ignore=,$(NAMED) tests/test_tidy.py)
 SCENARIO = tests/e2e/test_killed_leader.py
 
+# Each process spends seconds on imports, so two cores run `make test` in halves of equal duration.
+TESTS_half1 = tests/quorate $(TESTS_cluster)
+TESTS_half2 = tests $(addprefix --ignore=,$(TESTS_half1) tests/test_tidy.py)
+
 # The longest parts come first.
-QUICK_PARTS = sdk api machine cluster features rest
+QUICK_PARTS = $(if $(filter 1 2,$(CORES)),half1 half2,sdk api machine cluster features rest)
 FULL_PARTS = machine api cluster sdk features rest
 REAL_PARTS = rest sdk e2e api features cluster machine
 
