@@ -28,6 +28,7 @@ from canned_node import (
 from quorate import Client, Scheduler, errors
 from quorate.clients import submission_batching, wait_for_many
 from quorate.clients.job_request_builder import JobRequest
+from quorate.clients.resources.access import Quotas
 from quorate.clients.resources.job_output_stream import Gap, Restart
 from quorate.clients.resources.job_progress_stream import RECONNECT_TIMEOUT_SECONDS
 from quorate.clients.resources.mailbox_messages import ByKey
@@ -145,9 +146,11 @@ async def test_small_submissions_take_the_detour_that_the_leader_offers(
 ) -> None:
     offer = Reply(accepted("1"), headers={SPREAD_HEADER: other.url})
     canned.on(BATCH, offer)
+    canned.on("POST workers/w1/drain", {})
     other.on(BATCH, offer, accepted("1"))
     for name, payload in (("a", 0), ("b", 0), ("large", "x" * 20_000), ("c", 0), ("d", 0)):
         await both.submit(name, payload)
+        await both.workers.drain("w1")  # Only submissions take the detour.
     await asyncio.sleep(61)  # The last offer has expired.
     await both.submit("e")
     assert [body[0]["name"] for body in other.bodies(BATCH)] == ["b", "c"]
@@ -507,7 +510,11 @@ async def test_a_wait_for_a_lock_keeps_its_length_behind_a_proxy(
     canned.on("POST locks/db", Reply(b"proxy", 504, seconds=8), LOCKED._replace(seconds=4))
     with pytest.raises(errors.Conflict):
         await client.locks.acquire("db", "me", wait=18)
-    assert [round(each.json["wait_seconds"]) for each in canned.requests] == [18, 4, 4, 2]
+    canned.on("POST locks/db", CONFLICT, LOCKED._replace(seconds=6))
+    for _ in range(2):  # Neither another conflict nor a late refusal leads to a further poll.
+        with pytest.raises(errors.Conflict):
+            await client.locks.acquire("db", "me", wait=5)
+    assert [round(each.json["wait_seconds"]) for each in canned.requests] == [18, 4, 4, 2, 4, 4]
 
 
 async def test_a_lock_that_may_have_been_granted_is_released(
@@ -625,6 +632,12 @@ async def test_an_undo_continues_until_its_last_part(canned: CannedNode, client:
     canned.on("POST undo/4", {"undone": 2, "more": True}, {"undone": 3})
     progress: list[int] = []
     assert ((await client.undo.run("4", tell=progress.append)).undone, progress) == (3, [2])
+
+
+async def test_quotas_without_a_weight_suit_older_nodes(canned: CannedNode, client: Client) -> None:
+    with pytest.raises(errors.NotFound):
+        await client.access.set_quotas("t", Quotas(jobs=1))
+    assert "weight" not in canned.requests[0].json
 
 
 async def test_a_revocation_names_the_cells_that_still_accept_the_key(
@@ -778,7 +791,8 @@ async def test_a_backup_is_uploaded_without_the_clusters_key(
         None,
     )
     with pytest.raises(errors.QuorateError, match="/bucket refused the file: 400 expired"):
-        await client.backups.put(address)
+        await client.backups.put(address, consistency="stale")
+    assert canned.requests[-1].query["consistency"] == "stale"
 
 
 async def test_the_log_comes_from_the_node_that_reaches_back_furthest(

@@ -8,9 +8,10 @@ from contextlib import asynccontextmanager
 from typing import Any
 from unittest.mock import Mock, call
 
+from canned_node import CannedNode, Reply
 from observed_nodes import ObservedNode
 
-from quorate import Scheduler
+from quorate import Scheduler, WorkerRefused
 from quorate.worker.job_feed import JobFeed
 
 
@@ -68,7 +69,9 @@ async def test_closing_delivers_the_end_of_every_job(
         feed.complete((1, 1), b"[1]")
         feed.fail((2, 1), "ValueError", "bad", "line")
         feed.cancel((3, 1), "revoked")
+        feed.acknowledge((4, 1), b"[4]")
         feed.release((4, 1))
+        feed.complete((4, 1), None)  # Only the first end counts.
     assert [*map(observed.status, jobs)] == [
         "completed",
         "failed",
@@ -82,4 +85,24 @@ async def test_closing_delivers_the_end_of_every_job(
         "bad",
         "line",
     ]
-    assert observed.workers == []
+    assert (observed.releases(4), observed.workers) == (1, [])
+    stream = observed.streams[-1]
+    assert [item[0] for frame in stream.results for item in frame[2]].count(4) == 1
+    assert [4, 1, b"[4]"] in [item for frame in stream.sent("checkpoint") for item in frame[1]]
+
+
+async def test_a_job_that_the_cluster_has_taken_back_is_withdrawn_but_not_cancelled(
+    observed: ObservedNode, app: Scheduler
+) -> None:
+    listener = Mock()
+    await observed.add("t")
+    async with feeding(app, listener) as feed:
+        await app.client.workers.remove(feed.worker_id)
+        await observed.until(lambda: listener.on_withdrawn.called)
+    assert listener.on_withdrawn.call_args == call((1, 1), is_cancelled=False)
+
+
+async def test_the_listener_learns_of_a_refused_key(canned: CannedNode) -> None:
+    canned.on("GET cluster", Reply(status=401, headers={"WWW-Authenticate": "Bearer"}))
+    async with feeding(Scheduler(canned.url), listener := Mock()):
+        assert isinstance(listener.on_refused.call_args.args[0], WorkerRefused)

@@ -630,10 +630,15 @@ async def test_a_batch_waits_from_its_first_job_and_is_called_in_the_order_of_id
 
 
 @pytest.mark.parametrize(
-    ("blocked_seconds", "handed_over"), [(0.5, []), (1.5, []), (2.5, [[(2, 1)]])]
+    ("timeout_ms", "blocked_seconds", "handed_over"),
+    [(1_000, 0.5, []), (0, 1.5, []), (1_000, 1.5, []), (1_000, 2.5, [[(2, 1)]])],
 )
 async def test_the_alarm_stops_an_overdue_blocking_job_and_hands_over_the_unstarted(
-    app: Scheduler, monkeypatch: pytest.MonkeyPatch, blocked_seconds: float, handed_over: list[Any]
+    app: Scheduler,
+    monkeypatch: pytest.MonkeyPatch,
+    timeout_ms: int,
+    blocked_seconds: float,
+    handed_over: list[Any],
 ) -> None:
     alarm, hand_over, verdicts = Mock(), Mock(), []
     monkeypatch.setattr("quorate.worker.runner.LoopAlarm", alarm)
@@ -649,9 +654,9 @@ async def test_the_alarm_stops_an_overdue_blocking_job_and_hands_over_the_unstar
 
     slots = Slots(app)
     slots.runner.guard_loop(hand_over)
-    slots.runner.start([Assignment(1, 1, "work", timeout_ms=1_000), Assignment(2, 1, "work")])
+    slots.runner.start([Assignment(1, 1, "work", timeout_ms=timeout_ms), Assignment(2, 1, "work")])
     ended = {job_id: kind for kind, job_id, *_ in await slots.results()}
-    is_overdue = blocked_seconds > 1
+    is_overdue = 0 < timeout_ms < blocked_seconds * 1_000
     assert verdicts == [False, is_overdue, "timeout" if is_overdue else None]
     assert ended == {
         1: "failed" if is_overdue else "done",

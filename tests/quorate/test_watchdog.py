@@ -19,6 +19,7 @@ from quorate.worker import watchdog, watchdog_process
 from quorate.worker.watchdog_process import BLOCKED_CHECKS_MAX, CALL, WatchedWorker
 
 PID, MARK = 50, "QUORATE_WORKER=mine"
+TLS = {"tls_ca": "ca.pem"}
 REGISTRATION = {"worker_id": "w1", "nodes": ["down", "up", "unused"], "ttl_seconds": 8, "key": "k"}
 
 
@@ -28,12 +29,14 @@ class Host:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now = 100.0
         self.files: dict[str, bytes] = {}
-        self.signals: list[tuple[int, int]] = []
+        self.signals: list[object] = []
         self.requests: list[tuple[str, dict[str, Any]]] = []
         self.calls = b""
         self.is_reachable = True
         replacements = {
-            "time": SimpleNamespace(monotonic=lambda: self.now, sleep=Mock()),
+            "time": SimpleNamespace(
+                monotonic=lambda: self.now, sleep=lambda _: self.signals.append("pause")
+            ),
             "os": SimpleNamespace(
                 kill=lambda *sent: self.signals.append(sent),
                 getpid=lambda: PID + 1,
@@ -46,14 +49,14 @@ class Host:
         for name, replacement in replacements.items():
             monkeypatch.setattr(watchdog_process, name, replacement)
         self.watched = WatchedWorker(PID, MARK, 0)
-        self.tell(REGISTRATION)
+        self.tell(REGISTRATION | {"tls": TLS})
 
     def _list_folder(self, folder: str) -> list[str]:
         inside = (Path(path) for path in self.files if path.startswith(folder))
         return sorted({path.relative_to(folder).parts[0] for path in inside})
 
     def _send(self, method: str, url: str, message: dict[str, Any], key: str, tls: object) -> bool:
-        assert key == "k"
+        assert (key, tls) == ("k", TLS)
         if not url.startswith("down"):
             self.requests.append((f"{method} {url}", message))
         return self.is_reachable and not url.startswith("down")
@@ -105,11 +108,11 @@ def test_a_worker_is_killed_if_it_stays_blocked_beyond_all_deadlines(
 def test_the_job_of_the_busiest_thread_fails_if_it_is_overdue(
     host: Host, stop_at: int, failures: int
 ) -> None:
-    host.calls = CALL.pack(61, 6, 1, 0, 101, b"idle") + CALL.pack(
+    host.calls = CALL.pack(63, 6, 1, 0, 101, b"idle") + CALL.pack(
         62, 7, 2, failures, stop_at, b"busy"
     )
     host.now += 3
-    host.set_status(f"{PID}/task/61", cpu=1_000)
+    host.set_status(f"{PID}/task/63", cpu=1_000)
     for check in range(BLOCKED_CHECKS_MAX + 1):
         host.set_status(f"{PID}/task/62", cpu=check)
         host.watched.end_with_late_call()
@@ -125,6 +128,19 @@ def test_the_job_of_the_busiest_thread_fails_if_it_is_overdue(
         "error_type": "timeout",
         "retryable": not failures,
     }
+
+
+@pytest.mark.parametrize(("state", "silent_seconds"), [("T", 3), ("R", 1)])
+def test_an_overdue_job_does_not_kill_a_paused_or_responsive_worker(
+    host: Host, state: str, silent_seconds: int
+) -> None:
+    host.calls = CALL.pack(62, 7, 2, 0, 50, b"busy")
+    host.now += silent_seconds
+    host.set_status(PID, state)
+    host.set_status(f"{PID}/task/62")
+    for _ in range(BLOCKED_CHECKS_MAX):
+        host.watched.end_with_late_call()
+    assert host.signals == []
 
 
 def test_unstarted_jobs_are_handed_back_while_a_node_answers(host: Host) -> None:
@@ -143,6 +159,7 @@ def test_unstarted_jobs_are_handed_back_while_a_node_answers(host: Host) -> None
 
 @pytest.mark.parametrize("has_left", [False, True])
 def test_after_the_worker_only_its_own_processes_are_ended(host: Host, has_left: bool) -> None:
+    host.tell({"fork": 69})  # It has exited already.
     for fork in (70, 71, 72):
         host.set_status(fork)
         host.tell({"fork": fork})
@@ -154,7 +171,9 @@ def test_after_the_worker_only_its_own_processes_are_ended(host: Host, has_left:
     host.watched.end_commands()
     host.watched.report_exit()
     assert host.signals == [
-        (pid, number) for number in (signal.SIGTERM, signal.SIGKILL) for pid in (-60, 70, 80)
+        *((pid, signal.SIGTERM) for pid in (-60, 70, 80)),
+        "pause",
+        *((pid, signal.SIGKILL) for pid in (-60, 70, 80)),
     ]
     assert [message for _, message in host.requests] == ([] if has_left else [{"has_exited": True}])
 
@@ -191,7 +210,7 @@ async def pipes(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Pipes]:
 
 async def test_the_watchdog_learns_of_deadlines_unstarted_jobs_and_the_end(pipes: Pipes) -> None:
     dog = pipes.watchdog
-    dog.last_stop_at = Mock(side_effect=[0, 50, 50])
+    dog.last_stop_at, dog.on_turn = Mock(side_effect=[0, 50, 50]), Mock()
     dog.registered("w1", ["a"], 8)
     dog.start()
     assert pipes.messages()[1:] == [{"useful_until": math.inf}]
@@ -208,12 +227,12 @@ async def test_the_watchdog_learns_of_deadlines_unstarted_jobs_and_the_end(pipes
         {"waiting": [[100, 1]]},
         {"has_left": True},
     )
-    assert dog.last_stop_at.call_count == 2
+    assert dog.on_turn.call_count == 2
 
 
 async def test_a_watchdog_that_has_exited_is_replaced_five_times(pipes: Pipes) -> None:
     dog = pipes.watchdog
-    dog.tls_files = {"tls_ca": "ca.pem"}
+    dog.tls_files = TLS
     dog.start_process()
     dog.registered("w1", REGISTRATION["nodes"], 8, "k")
     assert pipes.messages()[1:] == [REGISTRATION | {"tls": dog.tls_files}]

@@ -181,6 +181,7 @@ async def test_a_lost_worker_offers_its_attempts_until_a_node_accepts_it(
         (None, None, True),
         (None, None, False),
     ]
+    assert [round(each.at) for each in canned.to(REGISTER)] == [0, 3, 5, 6, 6, 6]
     assert parts.runner.worker_id == "w2"
     assert not parts.reports.steps.hold.is_connected  # Only a heartbeat confirms the attempts.
     await asyncio.sleep(3)
@@ -277,6 +278,23 @@ async def test_a_checkpoint_is_saved_before_its_job_is_handed_back(
     await asyncio.sleep(3)
     assert canned.bodies("PUT jobs/7/checkpoint") == [{"attempt": 2, "checkpoint": [5]}] * tries
     assert [round(each.at) for each in canned.to("PUT jobs/7/release")] == [3 if tries > 1 else 1]
+
+
+async def test_a_checkpoint_does_not_hold_up_the_failure_of_its_job(
+    canned: CannedNode, parts: Parts
+) -> None:
+    canned.on("PUT jobs/7/checkpoint", FULL)
+    canned.on(FAIL, DENIED, INVALID, NO_CONTENT)
+    parts.start_job()
+    parts.reports.checkpoint(KEY, b"[5]")
+    await parts.run(PollLink(parts), 0.1)
+    parts.runner.cancel([KEY])
+    parts.reports.add_failure(KEY, "retry_later", "busy", True, None, 7_000, postpones=True)
+    await asyncio.sleep(4)
+    assert [
+        (int(each.at), each.json.get("retry_after_seconds"), each.json.get("postpones"))
+        for each in canned.to(FAIL)
+    ] == [(0, 7, True), (2, 7, True), (2, None, None)]
 
 
 async def test_a_worker_with_an_undelivered_result_does_not_deregister(
@@ -706,6 +724,7 @@ async def test_a_hanging_job_restarts_a_worker_that_can_restart(
         gate.set()
     assert [body["error_type"] for body in canned.bodies(FAIL)] == ["timeout"]
     assert watchdog.extend_deadline.called == restarts
+    assert isinstance(watchdog.last_stop_at(), float) == restarts
     watchdog.close.assert_awaited_once_with()
 
 
@@ -793,3 +812,22 @@ async def test_a_version_is_announced_until_the_cluster_answers_and_after_a_new_
     assert starts == [(0, True), (1, True), (2, True), (22, False), (32, False)]
     with pytest.raises(errors.WorkerRefused, match="refused this version of shop"):
         await announcer.announce_first()
+
+
+@pytest.mark.parametrize(("end", "hooks"), [("stop", ["stopped"]), ("abort", [])])
+@pytest.mark.usefixtures("parts")
+async def test_stop_hooks_run_only_after_a_graceful_end(
+    canned: CannedNode, end: str, hooks: list[str]
+) -> None:
+    app, called = Scheduler(canned.url), list[str]()
+
+    @app.hooks.worker_stop
+    async def close_database() -> None:
+        called.append("stopped")
+
+    worker = Worker(app, protocol="poll")
+    running = asyncio.create_task(worker.run())
+    await worker.registered.wait()
+    getattr(worker, end)()
+    await asyncio.gather(running, return_exceptions=True)
+    assert called == hooks
