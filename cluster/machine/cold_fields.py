@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, repeat
 
-from cluster.machine.base.cold_values import ColdField
+from cluster.machine.base.cold_values import ColdElement, ColdField
 from cluster.machine.broker_records import BrokerRecords
 from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
 from cluster.machine.jobs.description_and_metadata import NOTES_PER_GROUP
@@ -20,6 +20,7 @@ from cluster.machine.jobs.storage.cold_fields import (
 )
 from cluster.machine.state import State
 from cluster.machine.tables import Tables
+from cluster.machine.workflows.table import Step
 
 
 def take_warm_fields(state: State) -> Iterator[ColdField]:
@@ -33,13 +34,15 @@ def take_warm_fields(state: State) -> Iterator[ColdField]:
         _of_records(tables, warm.records),
         _of_events(tables, warm.events),
         _of_item_blocks(tables, warm.item_blocks),
+        _of_workflows(tables, sorted(warm.workflows)),
+        _of_mailboxes(tables, sorted(warm.mailboxes)),
         _of_undo_pages(tables, warm.undo_pages),
         *[_of_key_pages(keys.pages, keys.take_new_pages()) for keys in tables.key_tables.values()],
     )
     warm.records = set()
     warm.size, warm.first_new_job = 0, state.next_job_id
     warm.jobs, warm.functions, warm.events, warm.undo_pages = set(), {}, set(), set()
-    warm.item_blocks = set()
+    warm.item_blocks, warm.workflows, warm.mailboxes = set(), set(), set()
     return fields
 
 
@@ -53,6 +56,8 @@ def all_fields(state: State) -> Iterator[ColdField]:
     yield from _of_events(tables, {*tables.events.by_name, *tables[Backlogs].by_name})
     for keys in tables.key_tables.values():
         yield from _of_key_pages(keys.pages, [*keys.pages])
+    yield from _of_mailboxes(tables, [*tables.mailboxes.by_job])
+    yield from _of_workflows(tables, [*tables.workflows.by_id])
     results = tables.workflows.results
     for workflow_id in [*results.bytes_by_workflow]:
         yield from zip([*results.pages_of(workflow_id)], repeat("data"))
@@ -98,6 +103,33 @@ def _of_item_blocks(tables: Tables, keys: Iterable[tuple[int, str, int]]) -> Ite
         yield None
         pages = tables.workflows.results.blocks(workflow_id, step).get(block, ())
         yield from zip([*pages], repeat("data"))
+
+
+def _of_workflows(tables: Tables, workflow_ids: Iterable[int]) -> Iterator[ColdField]:
+    for workflow_id in workflow_ids:
+        yield None
+        if (flow := tables.workflows.by_id.get(workflow_id)) is not None:
+            for step in flow.steps:
+                yield from _of_step(step)
+
+
+def _of_step(step: Step) -> Iterator[ColdField]:
+    yield step, "outcome"
+    if step.owed_payload is not None:
+        yield step, "owed_payload"
+    for values in (step.items, step.bare_items, step.done):
+        for index in range(len(values)):
+            yield ColdElement(values, index), "value"
+    for job_id in [*step.bad]:
+        yield ColdElement(step.bad, job_id), "value"
+
+
+def _of_mailboxes(tables: Tables, job_ids: Iterable[int]) -> Iterator[ColdField]:
+    for job_id in job_ids:
+        yield None
+        if (mailbox := tables.mailboxes.by_job.get(job_id)) is not None:
+            yield from zip([*mailbox.published.values()], repeat("payload"))
+            yield from zip([*mailbox.received.values()], repeat("reply"))
 
 
 def _of_key_pages(pages: Mapping[int, Page], numbers: Iterable[int]) -> Iterator[ColdField]:

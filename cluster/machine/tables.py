@@ -330,7 +330,7 @@ class Tables:
         self.warm = self.dead.warm = self.job_notes.warm = self.functions.warm = self.jobs.warm
         self[BrokerRecords].warm = self.warm
         self.events.warm = self[Backlogs].warm = self.undo_log.warm = self.warm
-        self.workflows.results.warm = self.warm
+        self.workflows.warm = self.workflows.results.warm = self.mailboxes.warm = self.warm
         self.audit, self.schedule_links = self[Audit], self[ScheduleLinkTable]
         self.schedule_workflows, self.run_index = self[ScheduleWorkflowTable], self[RunIndex]
         self.ledgers, self.outdated_runs = self[Ledgers], self[OutdatedRuns]

@@ -324,8 +324,9 @@ def _message_view(services: Services, job_id: int, message: Message) -> wire.Mes
     return wire.MessageView(
         str(message.id), str(job_id), message.topic,
         _status(message, is_live=_is_live(services, job_id)), Raw(message.payload),
-        Raw(message.reply or EXPLICIT_NULL), message.expects_reply, time_field(message.sent_ms),
-        time_field(message.received_ms), time_field(message.replied_ms),
+        Raw(bytes(message.reply) or EXPLICIT_NULL), message.expects_reply,
+        time_field(message.sent_ms), time_field(message.received_ms),
+        time_field(message.replied_ms),
     )  # fmt: skip
 
 
@@ -422,7 +423,7 @@ def _page(call: ApiRequest[None, Any], found: list[tuple[Message, int]]) -> Page
 
 def _state_view(published: Published, *, is_live: bool) -> wire.StateView:
     return wire.StateView(
-        published.name, Raw(published.payload), time_field(published.at_ms), not is_live
+        published.name, Raw(bytes(published.payload)), time_field(published.at_ms), not is_live
     )
 
 

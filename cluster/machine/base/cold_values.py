@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from msgspec import Struct, msgpack
 
@@ -31,6 +31,25 @@ else:
 # A row and the name of a field whose value may be on disk. None stands for a row that was examined
 # in vain, so that a long search can be interrupted.
 ColdField = tuple[Struct, str] | None
+
+
+class ColdElement(Struct, gc=False):
+    """Presents an element of a list or a dict as the field `value`. A removed element is None."""
+
+    container: Any
+    key: int
+
+    @property
+    def value(self) -> ColdBytes | None:
+        try:
+            value: ColdBytes = self.container[self.key]
+        except LookupError:
+            return None
+        return value
+
+    @value.setter
+    def value(self, handle: ColdBytes) -> None:
+        self.container[self.key] = handle
 
 
 def read_for_encoding(handle: object) -> object:
@@ -67,8 +86,15 @@ class WarmRows:
         self.events: set[str] = set()
         self.undo_pages: set[tuple[int, int]] = set()
         self.item_blocks: set[tuple[int, str, int]] = set()  # workflow, step and block
+        self.workflows: set[int] = set()
+        self.mailboxes: set[int] = set()  # job ids
         # Earlier hints that the spiller has yet to follow, the oldest first, each with its size.
         self.generations = deque[tuple[int, Iterator[ColdField]]]()
+
+    def note_workflow(self, workflow_id: int, built_bytes: int = 0) -> None:
+        """Note new values in a workflow's steps. `built_bytes` of them are not from the log."""
+        self.workflows.add(workflow_id)
+        self.size += built_bytes
 
     def total_bytes(self) -> int:
         return self.size + WARM_JOB_BYTES * len(self.jobs)

@@ -10,6 +10,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 from sortedcontainers import SortedList
 
+from cluster.machine.base.cold_values import ColdBytes, WarmRows
 from cluster.machine.base.snapshot_record_splitting import DictRows, chunks_by_weight, rows_of_dict
 from cluster.machine.base.tenant_row_quotas import TenantUsage
 from cluster.machine.durable.step_journal import COMPLETED, Record
@@ -57,7 +58,7 @@ class Message(Struct, array_like=True, frozen=True, gc=False):
     sent_ms: int
     received_ms: int = 0
     replied_ms: int = 0
-    reply: bytes = b""
+    reply: ColdBytes = b""
     is_rejected: bool = False
 
     @property
@@ -69,7 +70,7 @@ class Published(Struct, array_like=True, frozen=True, gc=False):
     """A named value that a function has published for others to read."""
 
     name: str
-    payload: bytes
+    payload: ColdBytes
     at_ms: int
 
     @property
@@ -120,6 +121,7 @@ class Mailboxes:
         # The retired mailboxes of each tenant, in eviction order.
         self._ended: dict[str, SortedList] = {}
         self._watched = watched
+        self.warm = WarmRows()  # shared with `Tables`
 
     def __len__(self) -> int:
         return len(self.by_job)
@@ -141,6 +143,7 @@ class Mailboxes:
     def put(self, mailbox: Mailbox) -> None:
         """Adds a mailbox that is not in the table."""
         self.by_job[mailbox.job_id] = mailbox
+        self.warm.mailboxes.add(mailbox.job_id)
         if mailbox.expires_ms:
             self.ended_bytes.add(mailbox.tenant, mailbox.size)
             self._ended.setdefault(mailbox.tenant, SortedList()).add(_eviction_key(mailbox))
@@ -168,6 +171,7 @@ class Mailboxes:
     def grow(self, mailbox: Mailbox, size: int) -> None:
         """Account for a change in size. Invariant: only the mailboxes of live jobs change."""
         mailbox.size += size
+        self.warm.mailboxes.add(mailbox.job_id)
         self.live_bytes.add(mailbox.tenant, size)
 
     def next_to_evict(self) -> Mailbox:

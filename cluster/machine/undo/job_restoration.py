@@ -695,6 +695,7 @@ def _abort_compensation(state: State, flow: Workflow) -> list[int]:
             prefix_length = len(plan.undo.opening) + len(b'"job":')
             ids = range(first + count - 1, first - 1, -1)  # the latest was to be undone first
             step.done += [bytes(state.tables.jobs[i].payload[prefix_length:-1]) for i in ids]
+            state.tables.warm.note_workflow(flow.id, sum(map(len, step.done[-count:])))
         step.undo, step.undo_id, step.undo_open, step.undo_runs = WAITING, 0, 0, {}
     flow.undoes = False
     return to_cancel

@@ -9,6 +9,7 @@ import msgspec
 from msgspec import Raw
 from msgspec.structs import replace
 
+from cluster.machine.base.cold_values import ColdBytes
 from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import Rejected
@@ -303,7 +304,7 @@ def _start_step(
 
 
 def _start_owed_teardown(
-    state: State, flow: Workflow, step_index: int, payload: bytes, effects: Effects
+    state: State, flow: Workflow, step_index: int, payload: ColdBytes, effects: Effects
 ) -> int:
     """Start the teardown of a setup that was reset, if it is ready. Return the payload bytes."""
     table, plan = state.tables.workflows, flow.plans[step_index]
@@ -314,7 +315,8 @@ def _start_owed_teardown(
         if plan.id not in flow.steps[setup].torn_down_by:
             flow.steps[setup].torn_down_by += (plan.id,)
     step = flow.steps[step_index] = Step(RUNNING, started_ms=state.now_ms, owed_payload=payload)
-    (step.job_id,) = _create_jobs(state, flow, plan, [payload], effects)
+    state.tables.warm.note_workflow(flow.id)
+    (step.job_id,) = _create_jobs(state, flow, plan, [bytes(payload)], effects)
     state.tables.watched.add(step.job_id, JobWatcher(WORKFLOWS, flow.id, step_index))
     return len(payload)
 
@@ -516,10 +518,13 @@ def _item_ended(
         step.bad.pop(job.id, None)
         step.completed += 1
         keep_for_undo(flow.plans[step_index], step, finished)
+        if step.done:
+            state.tables.warm.note_workflow(flow.id)
         if step.keeps_items:
             _keep_result(state, flow, step_index, finished)
     else:
         step.bad[job.id] = b"" if job.state == FAILED else bytes(job.payload)
+        state.tables.warm.note_workflow(flow.id, len(step.bad[job.id]))
         if job.state == FAILED:
             watched.add(job.id, JobWatcher(WORKFLOWS, flow.id, step_index))
         if len(step.errors) < ERRORS_KEPT:
@@ -617,7 +622,7 @@ def _advance_compensation(state: State, flow: Workflow, effects: Effects) -> boo
         step.undo = COMPLETED
         compensate_items(state, flow, step_index, effects)
         return _advance_compensation(state, flow, effects)
-    (step.undo_id,) = create_undo_jobs(state, flow, plan, [step.outcome], effects)
+    (step.undo_id,) = create_undo_jobs(state, flow, plan, [bytes(step.outcome)], effects)
     step.undo = RUNNING
     state.tables.watched.add(step.undo_id, JobWatcher(WORKFLOWS, flow.id, ~step_index))
     return True
@@ -750,6 +755,7 @@ def dead_letter_purged(state: State, watcher: JobWatcher, job_id: int, payload: 
         flow.steps[~watcher.place].undo_bad.pop(job_id, None)
     elif job_id in flow.steps[watcher.place].bad:
         flow.steps[watcher.place].bad[job_id] = payload
+        state.tables.warm.note_workflow(flow.id, len(payload))
         state.tables.workflows.update_size(flow)
     state.tables.workflows.update_hold(flow)
     state.tables.watched.drop(job_id, watcher)
@@ -793,7 +799,8 @@ def prepare_map_items(state: State, flow: Workflow, step_index: int) -> Yielding
     if level < LEVEL_7:
         payloads = payloads_of(state, flow, plan, list(map(bytes, items)))
         size = _checked_size(sum(map(len, payloads)))
-        step.items, step.total = payloads[::-1], len(payloads)
+        step.items, step.total = [*reversed(payloads)], len(payloads)
+        state.tables.warm.note_workflow(flow.id, size)
         return size
     yield
     inputs = inputs_of(state, flow, plan)
@@ -869,7 +876,7 @@ def _constant_parts(plan: StepPlan, inputs: dict[int, bytes]) -> list[list[bytes
     return [payload_parts(part, inputs) for part in parts]
 
 
-def _items_json(flow: Workflow, plan: StepPlan) -> bytes:
+def _items_json(flow: Workflow, plan: StepPlan) -> ColdBytes:
     """Return the JSON text that contains a map step's items: its literal list, or the outcome of
     the step that it maps over."""
     return plan.items if plan.each is None else flow.steps[plan.each].outcome
@@ -878,7 +885,7 @@ def _items_json(flow: Workflow, plan: StepPlan) -> bytes:
 def _chunk_offsets(flow: Workflow, plan: StepPlan, items: list[Raw]) -> Yielding[list[int]]:
     """Return the byte offsets that divide a map step's JSON list into chunks of READ_AT_ONCE items:
     the start of the list, and the end of each chunk."""
-    text = _items_json(flow, plan)
+    text = bytes(_items_json(flow, plan))
     offset = text.index(b"[", 0 if plan.each is None else text.index(OUTPUT_KEY)) + 1
     offsets = [offset]
     separator = next((b for b in COMMON_SEPARATORS if text.startswith(b.join(items), offset)), None)
@@ -899,9 +906,10 @@ def take_payloads(state: State, flow: Workflow, step_index: int, count: int) -> 
     step = flow.steps[step_index]
     while len(step.items) + len(step.bare_items) < count and step.unread:
         _decode_next_chunk(state, flow, step_index)
-    payloads = step.items[: -count - 1 : -1]
+    payloads = [*map(bytes, step.items[: -count - 1 : -1])]
     del step.items[-count:]
-    payloads += [step.bare_items.pop().join(step.frame) for _ in range(count - len(payloads))]
+    for _ in range(count - len(payloads)):
+        payloads.append(bytes(step.bare_items.pop()).join(step.frame))
     return payloads
 
 
@@ -911,9 +919,9 @@ def _decode_next_chunk(state: State, flow: Workflow, step_index: int) -> None:
     if plan.each is not None and flow.plans[plan.each].is_group:
         blocks = state.tables.workflows.results.blocks(flow.id, flow.plans[plan.each].id)
         text = b",".join([output for _, _, output in read_block(blocks[step.cuts.pop()])])
-        state.tables.warm.size += len(text)
     else:
-        text = _items_json(flow, plan)[step.cuts.pop() : step.cuts[-1]].strip(SEPARATOR_CHARACTERS)
+        chunk = _items_json(flow, plan)[step.cuts.pop() : step.cuts[-1]]
+        text = bytes(chunk).strip(SEPARATOR_CHARACTERS)
     items = _decode(
         b"[%b]" % (text if plan.each is None else escape_for_payload(state.level, text))
     )
@@ -921,7 +929,9 @@ def _decode_next_chunk(state: State, flow: Workflow, step_index: int) -> None:
     if is_large:
         step.bare_items = [*map(bytes, reversed(items)), *step.bare_items]
     else:
-        step.items = [bytes(item).join(step.frame) for item in reversed(items)] + step.items
+        payloads = [bytes(item).join(step.frame) for item in reversed(items)]
+        step.items = [*payloads, *step.items]
+    state.tables.warm.note_workflow(flow.id, len(text) if is_large else sum(map(len, payloads)))
     step.unread -= len(items)
     if not step.unread:
         step.frame, step.cuts = step.frame if is_large else (), []

@@ -59,7 +59,7 @@ def compensate_items(state: State, flow: Workflow, step_index: int, effects: Eff
     """Create the next batch of compensation jobs for a map step's completed items, if any are
     left."""
     step = flow.steps[step_index]
-    outcomes = step.done[: -UNDO_BATCH_SIZE - 1 : -1]
+    outcomes = [*map(bytes, step.done[: -UNDO_BATCH_SIZE - 1 : -1])]
     if not outcomes:
         return
     del step.done[-len(outcomes) :]

@@ -36,6 +36,8 @@ def end_step(state: State, flow: Workflow, step_index: int, state_after: int, re
             "", flow.plans[step_index].id, lifecycle.STATUS[state_after], 0, None, reason, NULL
         )
         step.outcome = encode_outcome(job_end)
+    if step.outcome:
+        state.tables.warm.note_workflow(flow.id)
     note_unmet_conditions(state, flow, step_index)
 
 
@@ -76,4 +78,5 @@ def complete_step(state: State, flow: Workflow, step_index: int, output: bytes) 
     """Complete a step that has no job, with this output."""
     job_end = JobEnd("", flow.plans[step_index].id, "completed", 0, None, None, msgspec.Raw(output))
     flow.steps[step_index].outcome = encode_outcome(job_end)
+    state.tables.warm.size += len(output)
     end_step(state, flow, step_index, lifecycle.COMPLETED, "")

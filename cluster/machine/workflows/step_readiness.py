@@ -206,7 +206,7 @@ def _input_json(state: State, flow: Workflow, input_ref: int) -> bytes:
     if form in ("list", "stream"):
         return _item_results_json(state, flow, step_index, form)
     is_unfinished = level >= LEVEL_9 and not step.is_over
-    outcome = outcome_so_far(level, flow, step_index) if is_unfinished else step.outcome
+    outcome = outcome_so_far(level, flow, step_index) if is_unfinished else bytes(step.outcome)
     if input_ref < 0:
         return outcome or b"null"
     return bytes(_decode_output(outcome).output) if outcome else b"null"
@@ -252,12 +252,12 @@ def _item_results_json(state: State, flow: Workflow, step_index: int, form: str)
 
 
 def output_of(step: Step) -> bytes:
-    return bytes(_decode_output(step.outcome).output) if step.outcome else b"null"
+    return bytes(_decode_output(bytes(step.outcome)).output) if step.outcome else b"null"
 
 
 def items_of(level: int, flow: Workflow, plan: StepPlan) -> list[Raw]:
     """Return the items that a map step runs for. Raises StepError."""
-    outcome = flow.steps[plan.each].outcome if plan.each is not None else b""
+    outcome = bytes(flow.steps[plan.each].outcome) if plan.each is not None else b""
     try:
         items = _decode_items(_decode_output(outcome).output if outcome else plan.items or b"null")
     except (msgspec.DecodeError, RecursionError):

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
+from cluster.machine.base.cold_values import ColdBytes, WarmRows
 from cluster.machine.base.snapshot_record_splitting import DictRows
 from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
 from cluster.machine.jobs import lifecycle
@@ -54,20 +55,20 @@ class Step(Struct, array_like=True, gc=False):
     started_ms: int = 0
     ended_ms: int = 0
     order: int = 0  # position in the order of completion
-    outcome: bytes = b""
+    outcome: ColdBytes = b""
     total: int = 0
     completed: int = 0
     open: int = 0
-    items: list[bytes] = []
+    items: list[ColdBytes] = []
     runs: dict[int, tuple[int, int]] = {}
-    bad: dict[int, bytes] = {}
+    bad: dict[int, ColdBytes] = {}
     errors: list[tuple[int, str]] = []
     undo: int = WAITING
     undo_id: int = 0
     due_ms: int = 0  # when the wait for an event or a time ends
     # For a map step with an undo: the outcomes of the completed items, and the undo jobs, tracked
     # like `open`, `runs` and `bad` above.
-    done: list[bytes] = []
+    done: list[ColdBytes] = []
     done_bytes: int = 0
     undo_open: int = 0
     undo_runs: dict[int, tuple[int, int]] = {}
@@ -89,9 +90,9 @@ class Step(Struct, array_like=True, gc=False):
     # From level 13 on:
     runs_again: bool = False  # An earlier step was replayed, so this step is reset when it ends.
     has_old_inputs: bool = False  # A step that it read was rerun or marked after it had started.
-    owed_payload: bytes | None = None  # for a teardown that is owed; see `teardowns`
+    owed_payload: ColdBytes | None = None  # for a teardown that is owed; see `teardowns`
     # From level 14 on: the next items of a map step with a large frame, without that frame.
-    bare_items: list[bytes] = []
+    bare_items: list[ColdBytes] = []
     # From level 14 on: how many jobs a map step has created, and how many before each of `runs`.
     created_jobs: int = 0
     first_items: dict[int, int] = {}
@@ -254,6 +255,7 @@ class WorkflowTable:
             int, None
         ] = {}  # ids of workflows that ended with a failed undo
         self.results = ItemResults()
+        self.warm = WarmRows()  # shared with `Tables`
         self._watched = watched
         self._stopping = stopping  # jobs of cancelled workflows
         # event -> (workflow id, step index)
@@ -314,6 +316,7 @@ class WorkflowTable:
 
     def add(self, row: Workflow) -> None:
         self.by_id[row.id] = row
+        self.warm.note_workflow(row.id)
         self.usage.add(row.owner)
         self.graphs[row.id] = graph_of(row.plans)
         if row.key:

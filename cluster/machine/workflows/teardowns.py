@@ -53,6 +53,7 @@ def note_owed_teardowns(state: State, flow: Workflow, step_indexes: Container[in
         if any(setup in step_indexes for setup in completed_setups(flow, step_index)):
             with suppress(StepStartError):  # With these inputs, the teardown can never start.
                 step.owed_payload = payload_of(state, flow, flow.plans[step_index])
+                state.tables.warm.note_workflow(flow.id, len(step.owed_payload))
 
 
 def may_start_owed(flow: Workflow, graph: Graph, step_index: int) -> bool:
