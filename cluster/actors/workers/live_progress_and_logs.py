@@ -13,10 +13,13 @@ from cluster.actors.workers.stream_chunks import StreamBuffers
 from cluster.machine.effects import Effects
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
+from cluster.vitals import Vitals
+from cluster.vitals.budgets import UNLIMITED
 from quorate.wire.parsing.text_encodings import TRUNCATION_NOTICE
 
 LOG_CHARS_MAX = 16_384  # per attempt
 LOGS_CHARS_MAX = 64 << 20  # For all jobs. Above this, the oldest logs are dropped.
+MEMORY_DIVISOR = 32  # While memory is short, logs and streams may each take this part of its limit.
 MESSAGE_CHARS_MAX = 1_000
 JOBS_MAX = 100_000
 AWAITED_MAX = 100  # Limits the waits per job, and the locks recorded per wait.
@@ -39,7 +42,8 @@ class LiveJobOutput:
     it holds during each wait. `slot_holders` holds the waiting jobs that still occupy their slots.
     """
 
-    def __init__(self, raft: RaftState) -> None:
+    def __init__(self, raft: RaftState, vitals: Vitals | None = None) -> None:
+        self._vitals = vitals
         self._progress: dict[int, Progress] = {}
         # By job id: (first reported fraction, time of that report, estimated end time).
         self._estimates: dict[int, tuple[float, int, int]] = {}
@@ -48,12 +52,17 @@ class LiveJobOutput:
         self.awaited: dict[int, dict[AwaitedJobOrLock, Sequence[str]]] = {}
         self.slot_holders = set[int]()
         self.waiting = WaitingHolders(self.awaited)
-        self.streams = StreamBuffers(raft)
+        self.streams = StreamBuffers(raft, self._allowed_bytes)
         raft.on_effects(self._on_effects, "jobs_finished", "jobs_ready", in_parts=True)
         raft.on_effects(lambda effects, index: self.waiting.forget(), "limits_changed")
         raft.on_restored(self._on_restored)
         # Workers report waits to the new leader.
         raft.on_leadership(lambda leads: self._forget_waits())
+
+    def _allowed_bytes(self) -> int:
+        if self._vitals is None or not self._vitals.memory.is_warned:
+            return UNLIMITED
+        return self._vitals.memory.limit // MEMORY_DIVISOR
 
     def set_progress(
         self, job_id: int, fraction: float | None, message: str | None, at_ms: int = 0
@@ -123,7 +132,7 @@ class LiveJobOutput:
         new_text = _log_tail(text if is_all else old_text + separator + text)
         parts[-1] = (attempt, new_text)
         self._logs_chars += len(new_text) - len(old_text)
-        while self._logs_chars > LOGS_CHARS_MAX:
+        while self._logs_chars > min(LOGS_CHARS_MAX, self._allowed_bytes()):
             self._forget_log(next(iter(self._logs)))
 
     def _forget_progress(self, job_id: int) -> None:

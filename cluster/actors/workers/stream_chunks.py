@@ -12,7 +12,7 @@ reader that has all of them continues without a gap.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 import msgspec
@@ -230,8 +230,9 @@ def _event(kind: bytes, id_: bytes, data: bytes) -> bytes:
 class StreamBuffers:
     """The buffered streams of all jobs, and their readers."""
 
-    def __init__(self, raft: RaftState) -> None:
+    def __init__(self, raft: RaftState, allowed_bytes: Callable[[], int]) -> None:
         self._raft = raft
+        self._allowed_bytes = allowed_bytes
         self._streams: dict[StreamKey, BufferedStream] = {}
         self._chunk_counts: dict[
             int, dict[int, int]
@@ -275,8 +276,8 @@ class StreamBuffers:
             self._size += stream.size - before
             if item.job_id in self._readers:
                 self._updated_jobs.add(item.job_id)
-        if self._size > ALL_BYTES_MAX:
-            self._make_room()
+        if self._size > (bytes_max := min(ALL_BYTES_MAX, self._allowed_bytes())):
+            self._make_room(bytes_max)
         if self._updated_jobs and self._timer is None:
             loop = asyncio.get_running_loop()
             pause_s = max(WAKE_INTERVAL_S, WAKE_INTERVAL_PER_READER_S * self._readers_count)
@@ -326,12 +327,12 @@ class StreamBuffers:
             self._schedule_expiry(key)
         return stream
 
-    def _make_room(self) -> None:
+    def _make_room(self, bytes_max: int) -> None:
         for stream in self._streams.values():
             before = stream.size
             stream.trim(0)
             self._size += stream.size - before
-            if self._size <= ALL_BYTES_MAX * 15 // 16:
+            if self._size <= bytes_max * 15 // 16:
                 return
 
     def _forget(self, key: StreamKey) -> None:

@@ -17,6 +17,7 @@ from cluster.machine.jobs.storage.memory_per_queue import JOB_BYTES
 from cluster.machine.workflows.commands import LimitFanOuts
 from cluster.vitals import memory as kernel
 from cluster.vitals.budgets import MIB, DiskUse
+from quorate.wire.frames.from_worker import PiecesItem
 
 BIG = [{"name": "t", "queue": "big", "payload": f"{n}" + "x" * 100_000} for n in range(30)]
 SMALL = [{"name": "t", "max_retries": 0}] * 2_000
@@ -337,3 +338,17 @@ async def test_a_volume_without_free_space_shows_as_full(api, node):
     node.budgets.disk = DiskUse(volume=2048 * MIB, history=2048 * MIB, reserve=300 * MIB)
     await node.services.storage.measure()
     assert (await api.get("/v1/cluster"))["storage"]["disk"]["fill_ratio"] == 1
+
+
+@pytest.mark.parametrize(("used", "kept"), [(1.6, 20), (3.0, 6)])
+async def test_live_logs_and_streams_shrink_while_the_memory_is_short(api, node, use, used, kept):
+    await api("POST", "/v1/jobs/batch", SMALL[:20])
+    worker, live = await api.worker(slots=20), node.services.live
+    await worker.take()
+    node.services.vitals.memory.limit = round(3.2 * MIB)
+    use(used)
+    for job_id in range(1, 21):
+        live.add_log(job_id, 1, "x" * 16_000)
+        live.streams.add_chunks(0, [PiecesItem(job_id, 1, 1, [b'"%b"' % (b"x" * 16_000)])])
+    assert len(live._logs) == kept
+    assert live.streams._size // 16_000 == kept
