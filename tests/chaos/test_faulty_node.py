@@ -16,7 +16,10 @@ import cluster.node
 from chaos.live.faults.bit_flips import flip
 from chaos.live.programs import faulty_node
 from cluster.clock import SystemClock
+from cluster.consensus.log import segments
 from cluster.consensus.log.file_system_interface import OpenMode
+from cluster.consensus.snapshots import store
+from cluster.vitals.budgets import Budgets
 
 
 @pytest.fixture
@@ -44,6 +47,18 @@ def test_writes_fail_only_while_the_disk_is_full(
         storage.write_at(descriptor, [b"a"], 0)
         storage.sync_data(descriptor)
     assert (tmp_path / "file").read_bytes() == b"a"
+
+
+def test_raft_sees_a_full_disk_although_it_asks_the_account(
+    storage: faulty_node.HurtStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in (segments, store):
+        monkeypatch.setattr(module, "free_bytes", module.free_bytes)  # restored afterwards
+    faulty_node.bypass_account()
+    snapshots = store.SnapshotStore(storage, tmp_path, "cluster", account=Budgets(folder=tmp_path))
+    assert snapshots.free_bytes() > 0
+    (tmp_path / "disk").write_text("full")
+    assert snapshots.free_bytes() == 0
 
 
 def test_a_broken_disk_does_not_sync(storage: faulty_node.HurtStorage, tmp_path: Path) -> None:

@@ -21,7 +21,9 @@ import cluster.node
 from chaos.live.programs.mutants import MUTANT_VARIABLE, MUTANTS
 from cluster.clock import SystemClock
 from cluster.consensus.io_interfaces import RealHost
-from cluster.consensus.log.file_system_interface import OsFileSystem
+from cluster.consensus.log import segments
+from cluster.consensus.log.file_system_interface import FileSystem, OsFileSystem
+from cluster.consensus.snapshots import store
 from cluster.main import main
 from cluster.settings import Settings
 
@@ -44,6 +46,17 @@ def shift_clock(file: Path) -> None:
 
     SystemClock.now_ms = now_ms  # type: ignore[method-assign]
     cluster.node.host_id = lambda: str(file)
+
+
+def bypass_account() -> None:
+    """Makes the journal and the snapshots ask their storage for free space. The node's account
+    reads the real volume, and would not show the fault `full`."""
+
+    def free_bytes(account: object, files: FileSystem, folder: Path) -> int:
+        return files.free_bytes(folder)
+
+    for module in (segments, store):
+        vars(module)["free_bytes"] = free_bytes
 
 
 class HurtStorage(OsFileSystem):
@@ -94,6 +107,7 @@ if __name__ == "__main__":
     data = Settings.load(sys.argv[1:], os.environ).data
     shift_clock(data / "clock")
     RealHost.storage = HurtStorage(data / "disk")
+    bypass_account()
     if mutant := os.environ.get(MUTANT_VARIABLE):
         MUTANTS[mutant]()
     sys.exit(main())
