@@ -102,6 +102,8 @@ class Services:
     log_readers: int = 0  # The number of log replays in progress.
     # When each rule or hook was last logged for starting a job without its key.
     keyless_logged_ms: dict[str, int] = field(default_factory=dict)
+    # Warnings about kept files in the store of large outputs, and when each one expires.
+    store_warnings: dict[str, int] = field(default_factory=dict)
     backup_scheduler: BackupScheduler | None = None  # None if no backup destination is configured.
     cells: CellHooks | None = None  # None unless this cluster is one of several cells.
     region_watch: RegionMonitor | None = None

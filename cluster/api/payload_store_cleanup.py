@@ -3,7 +3,6 @@ outputs can be deleted. Nodes never access that store and need no credentials fo
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 
 from cluster.actors.payloads.referenced_file_scan import StateScanError, used_files
@@ -15,7 +14,11 @@ from cluster.api.http.forwarding import SESSION
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.finished_job_peer_lookup import statuses_from_peers
 from cluster.api.jobs.lookup_and_listing import parse_job_id
-from cluster.api.payload_store_name_prefixes import file_prefixes_of
+from cluster.api.payload_store_name_prefixes import (
+    INCARNATION_DIGITS,
+    FilePrefixes,
+    file_prefixes_of,
+)
 from cluster.machine import views
 from quorate.wire.large_value_store import (
     StoredFilesAnswer,
@@ -26,11 +29,10 @@ from quorate.wire.large_value_store import (
 )
 from quorate.wire.lost_work import IMPORT_DAYS_MAX
 
-log = logging.getLogger("quorate.api")
-
 routes = Routes("jobs")
 
 DAY_SECONDS = 86_400
+WARNING_MS = 3 * 3_600_000  # Each sweep renews a warning, and sweeps are up to two hours apart.
 
 
 @routes.add(
@@ -104,12 +106,13 @@ async def used(call: ApiRequest[StoredFilesRequest, Query]) -> StoredFilesAnswer
     cleanable = {*filter(prefixes.covers, files)}
     if held := {*filter(prefixes.may_be_of_lost_work, cleanable)}:
         cleanable -= held
-        log.info(
-            "keeping %d files from before the last failover in the store of large outputs, "
-            "because lost work may refer to them and can be imported for %d days",
-            len(held),
-            IMPORT_DAYS_MAX,
+        _warn(
+            services,
+            "the store of large outputs has unused files from before the last failover, which "
+            f"workers keep because lost work can be imported for {IMPORT_DAYS_MAX} days; run "
+            "`quorate cluster lost` within that time, after which workers delete the files",
         )
+    _report_files_from_before_restore(services, prefixes, files)
     keys, in_use = services.data_keys, set[str]()
     try:
         if cleanable:
@@ -122,3 +125,23 @@ async def used(call: ApiRequest[StoredFilesRequest, Query]) -> StoredFilesAnswer
     if file_prefixes_of(services) != prefixes:  # A split has removed references during the scan.
         cleanable = set()
     return StoredFilesAnswer([each for each in files if each in in_use or each not in cleanable])
+
+
+def _report_files_from_before_restore(
+    services: Services, prefixes: FilePrefixes, files: Sequence[str]
+) -> None:
+    """Cells share one store, so a cell cannot tell its earlier files from those of other cells."""
+    if not services.raft.state.first_id_after_restore or services.cells is not None:
+        return
+    own_prefix = prefixes.own[:INCARNATION_DIGITS]
+    if not all(each.startswith(own_prefix) for each in files):
+        _warn(
+            services,
+            "the store of large outputs has files from before a restore, or of another cluster, "
+            "which this cluster's workers never delete; when no restored job and no other cluster "
+            f"needs them, delete the files whose 32-digit id does not begin with {own_prefix}",
+        )
+
+
+def _warn(services: Services, text: str) -> None:
+    services.store_warnings[text] = services.clock.monotonic_ms() + WARNING_MS

@@ -127,6 +127,7 @@ class StoreSweeper:
         self._renewed_at = time.monotonic()
         with closing(StoreIndex(view.cleans)) as index:
             await self._build_index(index)
+            await self._report_other_files(index)
             await self._find_forgotten(index)
             unclaimed_cutoff = int(view.now.timestamp()) - UNCLAIMED_SECONDS
             result = await self._remove(index, unclaimed_cutoff)
@@ -158,6 +159,11 @@ class StoreSweeper:
             await run_in_thread(partial(index.add, batch))
             await _throttle(started_at)
         await run_in_thread(index.order)
+
+    async def _report_other_files(self, index: StoreIndex) -> None:
+        """Names a few files that this worker must keep, so that a restored cluster can warn."""
+        if files := [*index.other_files.values()]:
+            await self._request("POST", "/files", StoredFilesRequest(files), StoredFilesAnswer)
 
     async def _find_forgotten(self, index: StoreIndex) -> None:
         last_job_id = 0
@@ -218,16 +224,19 @@ class StoreIndex:
 
     def __init__(self, cleans: str) -> None:
         self._id_prefix = cleans
+        self.other_files: dict[str, str] = {}  # the id of one file for each other prefix
         self._db = sqlite3.connect("", check_same_thread=False, isolation_level=None)
         self._db.executescript(SCHEMA)
 
     def add(self, names: Sequence[str]) -> None:
-        parsed = ((parse_file_name(name), name) for name in names)
-        rows = (
-            (*stored, name)
-            for stored, name in parsed
-            if stored is not None and stored.file_id.startswith(self._id_prefix)
-        )
+        rows = []
+        for name in names:
+            if (stored := parse_file_name(name)) is None:
+                continue
+            if stored.file_id.startswith(self._id_prefix):
+                rows.append((*stored, name))
+            elif len(self.other_files) < FILES_MAX:
+                self.other_files[stored.file_id[: len(self._id_prefix)]] = stored.file_id
         self._db.execute("BEGIN")
         self._db.executemany("INSERT INTO name VALUES (?, ?, ?, ?, ?)", rows)
         self._db.execute("COMMIT")

@@ -28,6 +28,10 @@ def reference(file_id: str) -> dict[str, Any]:
     return {"$stored": f"s3://bucket/outputs/7-1-{file_id}.json", "bytes": 9}
 
 
+async def store_warnings(api: Api) -> list[str]:
+    return [each for each in (await api.get("/v1/cluster"))["warnings"] if "large outputs" in each]
+
+
 @pytest.mark.real
 async def test_files_that_unfinished_work_refers_to_are_in_use(api: Api) -> None:
     assert (await api("PUT", "/v1/tenants/red/encryption", {})).json["enabled"]
@@ -112,11 +116,29 @@ async def test_files_from_before_a_failover_stay_while_lost_work_can_be_imported
         return list((await api("POST", "/v1/store/files", {"files": files})).json["used"])
 
     lost = await write()
-    assert await kept(lost) == []
+    assert await kept(lost) == await store_warnings(api) == []
     fail_over(7, now_ms)
     later = await write()
     assert await kept(lost, later) == [lost]
+    (warning,) = await store_warnings(api)
+    assert "before the last failover" in warning and "quorate cluster lost" in warning
     fail_over(9, now_ms)
     assert await kept(lost, later, await write()) == [lost, later]
     fail_over(9, now_ms - KEPT_AFTER_FAILOVER_MS)
     assert await kept(lost, later) == []
+
+
+@pytest.mark.parametrize("is_restored", [True, False])
+async def test_files_from_before_a_restore_are_kept_and_reported(
+    api: Api, monkeypatch: pytest.MonkeyPatch, is_restored: bool
+) -> None:
+    asked = {"files": [new_id((await api.get("/v1/store"))["mark"])]}
+    api.node.log.incarnation = "cd" * 8
+    api.node.raft.state.first_id_after_restore = int(is_restored)
+    assert (await api("POST", "/v1/store/files", asked)).json["used"] == asked["files"]
+    own_prefix, warnings = (await api.get("/v1/store"))["cleans"], await store_warnings(api)
+    assert [own_prefix in each for each in warnings] == [True] * is_restored
+    clock = api.node.services.clock
+    later_ms = clock.monotonic_ms() + payload_store_cleanup.WARNING_MS
+    monkeypatch.setattr(clock, "monotonic_ms", lambda: later_ms)
+    assert await store_warnings(api) == []

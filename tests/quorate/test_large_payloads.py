@@ -290,8 +290,10 @@ async def test_a_sweep_removes_only_files_that_the_cluster_has_given_up(
         return web.json_response({"forgotten": ["1", "3", "4"], "complete": is_complete})
 
     async def used_files(request: web.Request) -> web.Response:
+        asked.extend((await request.json())["files"])
         return web.json_response({"used": [parse_file_name(names["in use"]).file_id]})
 
+    asked: list[str] = []
     observed.scripted = {"/v1/store/jobs": forgotten_jobs, "/v1/store/files": used_files}
     async with Client(observed.urls, large_outputs=f"file://{tmp_path}/store") as client:
         outputs, view = client.large_outputs, await client.transport.json("GET", "/v1/store")
@@ -316,3 +318,4 @@ async def test_a_sweep_removes_only_files_that_the_cluster_has_given_up(
             await StoreSweeper(client.transport, outputs).sweep()
     removed = [role for role, name in names.items() if name not in files(tmp_path)]
     assert removed == (["forgotten", "never submitted"] if is_complete else [])
+    assert parse_file_name(names["of another cluster"]).file_id in asked

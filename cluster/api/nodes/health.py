@@ -35,6 +35,11 @@ def _channel_warnings(services: Services) -> list[str]:
     return channel_warnings(services)
 
 
+def _store_warnings(services: Services) -> list[str]:
+    now_ms = services.clock.monotonic_ms()
+    return [text for text, expires_ms in services.store_warnings.items() if now_ms < expires_ms]
+
+
 def node_warnings(services: Services) -> list[str]:
     """Returns this node's warnings for operators, one sentence each."""
     return [
@@ -51,6 +56,7 @@ def node_warnings(services: Services) -> list[str]:
         *services.fetcher.warnings(),
         *services.history.warnings(),
         *_channel_warnings(services),
+        *_store_warnings(services),
         *(services.cells.warnings() if services.cells is not None else ()),
         *(services.region_watch.warnings() if services.region_watch is not None else ()),
         *(services.backup_scheduler.warnings() if services.backup_scheduler is not None else ()),
