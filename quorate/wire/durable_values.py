@@ -26,12 +26,13 @@ SKIPPED = "(skipped)"  # After a repair, the function has gone on without this s
 REFUSED = "(refused)"  # The call's result did not fit its type, and the code got that error.
 ADDED = "(added)"  # The call begins before saved work, so a replay need not reach it.
 NO_PARAMETER = "(no parameter)"  # Only helpers of the function get its context.
+KEY_USED = "(key used)"  # A try of the step has read its idempotency key, and got no result.
 # Only earlier releases save these two, in place of TIMERS.
 TIMED_OUT = "(still waiting)"  # A timer expired, but the call went on.
 BEGAN_AFTER_TIMER = "(began after a timer)"  # An unknown timer or I/O has caused the call.
 DECISIONS = (
     CUT_OFF, TIMERS, NOT_PATCHED, HAS_UNDO, IN_HANDLER, NUMBERED, CLEANED_UP, JOB_CANCELLED,
-    TOOK_OVER, ABANDONED, RENAMED, SKIPPED, REFUSED, ADDED, NO_PARAMETER, TIMED_OUT,
+    TOOK_OVER, ABANDONED, RENAMED, SKIPPED, REFUSED, ADDED, NO_PARAMETER, KEY_USED, TIMED_OUT,
     BEGAN_AFTER_TIMER,
 )  # fmt: skip
 DECISION_ENDS = tuple(b',"%b"]' % kind.encode() for kind in DECISIONS)  # Of their names, as JSON.

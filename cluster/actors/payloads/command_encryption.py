@@ -8,6 +8,7 @@ them.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from hashlib import sha256
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import msgspec
@@ -226,7 +227,12 @@ class PayloadSealer:
                     move, wait=wait, question=self._encrypt_question(envelopes, move.question)
                 )
             if envelopes is not None and self._raft.feature_level >= LEVEL_14:
-                wait = replace(wait, name_digest=envelopes.digest(move.wait.name.decode()))
+                payload = b"".join(move.groups[0].payloads)
+                wait = replace(
+                    wait,
+                    name_digest=envelopes.digest(move.wait.name.decode()),
+                    payload_digest=envelopes.digest(sha256(payload).hexdigest()),
+                )
             groups, undo = [*map(self.group, move.groups)], self._callback(move.undo)
             end = move.end and replace(
                 move.end, value=_seal_value(envelopes, bytes(move.end.value))

@@ -56,7 +56,7 @@ from cluster.machine.durable.step_journal import (
     Save,
     Wait,
 )
-from cluster.machine.durable.steps_kept_on_retry import is_completed_undo
+from cluster.machine.durable.steps_kept_on_retry import is_completed_undo, is_key_use
 from cluster.machine.feature_level_support import LEVEL_10
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.jobs.create_cancel_expire import logical_time_of
@@ -68,7 +68,7 @@ from cluster.policy.retry_backoff import retry_delay_ms
 from cluster.state_memory.spilling import load_spilled
 from quorate.wire import decoders
 from quorate.wire import durable as wire
-from quorate.wire.durable_values import DECISIONS
+from quorate.wire.durable_values import DECISIONS, KEY_USED
 from quorate.wire.parsing.encoded_attributes import NO_PAYLOAD
 
 routes = Routes("jobs")
@@ -101,6 +101,7 @@ AFTER_LAST_RECORD = wire.RECORDS_MAX + 2  # higher than any record number
 MARKS = {
     wire.UNDO: records.UNDO_MARK,
     **dict.fromkeys((wire.UNDOING, wire.ERROR_OUTSIDE_STEPS, *DECISIONS), records.ENDING_MARK),
+    KEY_USED: records.KEY_MARK,
 }
 STEP_RECORD_KINDS = (records.COMPLETED, records.FAILED, records.TRIED)
 INTERRUPTIONS = ("lost", "released", "timeout")  # outcomes of attempts
@@ -389,7 +390,7 @@ def _steps_answer(
     steps = [
         _record_view(each, number, now_ms, is_over=is_finished)
         for number, each in enumerate(page, query.after + 1)
-        if not (query.from_step and is_completed_undo(each))
+        if not (query.from_step and (is_completed_undo(each) or is_key_use(each)))
     ]
     last, repair = query.after + len(page), row.repair or Repair()
     interruption = last_interruption(view, row)

@@ -40,6 +40,7 @@ from cluster.api.jobs.finished_job_peer_lookup import (
     NotInLocalHistoryError,
 )
 from cluster.api.jobs.job_options import job_changes_of, to_ms
+from cluster.api.jobs.keys_after_retry import records_with_new_keys
 from cluster.api.jobs.keys_and_worker_requirements import requested_release
 from cluster.api.jobs.keys_in_shared_queues import (
     is_found_by_key,
@@ -409,7 +410,11 @@ async def retry_job(call: ApiRequest[JobRetryRequest, Query]) -> web.Response:
         row = call.services.raft.state.tables.functions.find(job_id)
         if view.state != lifecycle.FAILED:
             raise ProblemError("not_retryable", ONLY_DEAD_FROM_STEP)
-        command = replace(command, keeps=records_before_step(call.services, row, step))
+        keep_count = records_before_step(call.services, row, step)
+        command = replace(command, keeps=keep_count)
+        if row is not None and call.services.raft.feature_level >= LEVEL_14:
+            new_keys = records_with_new_keys(call.services, row, step, keep_count)
+            command = RetryFunctions(**{**asdict(command), "new_keys": new_keys})
     async with reserve_job_quota(call.services, 1):
         undo = await open_undo_if_requested(call, "retry jobs")
         require_accepted(await propose(call.services, replace(command, undo_id=undo.id)))

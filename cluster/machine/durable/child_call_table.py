@@ -5,6 +5,8 @@ A call stays in the table for as long as it may have to be cancelled or undone (
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -24,7 +26,8 @@ class Called(Struct, array_like=True, frozen=True, gc=False):
 
     `wait` is the caller's wait for the job. `is_own` is true if the call created the
     job. `outcome` is set when the job completes, and is passed to `undo`. `has_failed` is true if
-    the job is or was a dead letter.
+    the job is or was a dead letter. If it then has an `outcome` but no record in the caller's
+    journal, the caller gets that outcome when it makes the call again.
     """
 
     wait: Wait
@@ -36,6 +39,15 @@ class Called(Struct, array_like=True, frozen=True, gc=False):
     @property
     def is_open(self) -> bool:
         return not (self.outcome or self.has_failed)
+
+    @property
+    def needs_undo(self) -> bool:
+        return bool(self.outcome) and self.undo is not None
+
+    @property
+    def is_resumable(self) -> bool:
+        """Whether a retry of the caller may continue with this job instead of creating another."""
+        return self.has_failed and not (self.is_abandoned or self.needs_undo)
 
     @property
     def is_abandoned(self) -> bool:
@@ -89,12 +101,14 @@ class Callers(KeyedTable[int, Caller]):
 
     def forget_calls(self, job_id: int) -> None:
         """Forgets the calls of this function, except those that are still to be undone."""
-        row = self._rows.get(job_id)
-        if row is None or not any(each.is_abandoned for each in row.calls.values()):
-            self.drop(job_id)
-            return
-        for called_id in [i for i, each in row.calls.items() if not each.is_abandoned]:
-            self.remove(row, called_id)
+        if (row := self._rows.get(job_id)) is not None:
+            self.keep_only(row, lambda each: each.is_abandoned)
+
+    def keep_only(self, row: Caller, is_kept: Callable[[Called], bool]) -> None:
+        for job_id in [i for i, each in row.calls.items() if not is_kept(each)]:
+            self.remove(row, job_id)
+        if not row.calls:
+            self.drop(row.job_id)
 
     def put(self, row: Caller) -> None:
         self._rows[row.job_id] = row

@@ -21,6 +21,7 @@ from cluster.machine.base.yielding_generators import Yielding, as_yielding, run_
 from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.durable.child_call_table import CALLERS, CALLS, UNDOS, Called, Caller
 from cluster.machine.durable.cleanup_on_cancel import ask_to_stop, begin_clean_up
+from cluster.machine.durable.resumed_calls import outcome_of, resume_call, with_payload_digest
 from cluster.machine.durable.step_journal import ENDED, JOB_UNSUCCESSFUL, Call, Function, Wait
 from cluster.machine.durable.steps_kept_on_retry import (
     REPAIRED_MARK,
@@ -71,6 +72,10 @@ def call_child(
         durable_functions(state).open(row, replace(move.wait, opened_ms=state.now_ms))
         end_wait(state, row, row.waits[-1], move.end.kind, bytes(move.end.value), effects)
         return 0
+    if state.level >= LEVEL_14:
+        move = with_payload_digest(move)
+        if row.restarts and resume_call(state, row, move, effects):
+            return 0
     child_id = _create_child(state, job, move, effects)
     if isinstance(child_id, Rejected):
         return child_id
@@ -80,9 +85,7 @@ def call_child(
     letter = tables.dead.get(child_id)
     if letter is not None:  # A dead letter still holds the unique key.
         durable_functions(state).open(row, wait)
-        error = letter.error_type, str(letter.error_message)
-        outcome = outcome_json(Finished(letter.job, letter.finished_ms, None, *error))
-        end_wait(state, row, wait, JOB_UNSUCCESSFUL, outcome, effects)
+        end_wait(state, row, wait, JOB_UNSUCCESSFUL, outcome_of(letter), effects)
         return 0
     if child_id not in tables.jobs:
         return Rejected.JOB_OVER
@@ -161,7 +164,12 @@ def call_ended(state: State, watcher: JobWatcher, finished: Finished, effects: E
     waits = [wait for wait in function.waits if wait.awaited_job == job.id]
     for wait in waits:
         end_wait(state, function, wait, kind, outcome, effects)
-    if not waits and kind == ENDED and called.has_failed and watcher.id in state.tables.dead:
+    if waits or kind != ENDED or not called.has_failed:
+        return
+    if state.level >= LEVEL_14 and all(each.name != called.wait.name for each in function.records):
+        # The caller was retried, and has yet to make the call again.
+        row.calls[job.id] = replace(called, outcome=outcome)
+    elif watcher.id in state.tables.dead:
         _replace_failure_record(state, function, called, outcome)
 
 
@@ -220,10 +228,13 @@ def forget_call(state: State, watcher: JobWatcher, job_id: int, payload: bytes) 
 @on_revival(CALLERS)
 def reopen_waits(state: State, watcher: JobWatcher, job_id: int, effects: Effects | None) -> None:
     """Reopen a retried caller's waits for its unfinished calls. A failed call may have been retried
-    too, and must not be made a second time."""
+    too, and must not be made a second time. A call with a digest needs no wait before the caller
+    makes it again; see `resumed_calls.py`."""
     row = durable_functions(state).find(job_id)
     for called_id, called in state.tables.callers.get(job_id).calls.items():
         if row is None or called_id not in state.tables.jobs or called.is_abandoned:
+            continue
+        if called.wait.payload_digest:
             continue
         journal_names = {*(each.name for each in row.records), *(each.name for each in row.waits)}
         if called.wait.name not in journal_names:
@@ -306,17 +317,20 @@ def undo(state: State, watcher: JobWatcher, finished: Finished, effects: Effects
     time, the latest call first, because later calls may depend on earlier ones."""
     callers, has_failed = state.tables.callers, finished.job.state == lifecycle.FAILED
     row = callers.get(watcher.id)
-    completed = [each for each in reversed(row.calls.values()) if each.outcome]
+    completed = [each for each in reversed(row.calls.values()) if each.needs_undo]
+    keeps_failed = has_failed and state.level >= LEVEL_14
     if finished.job.state == lifecycle.COMPLETED or not completed:
         if not (has_failed and row.calls):
             callers.forget_calls(row.job_id)
         return
     if callers.stopping_calls(row.job_id):  # The undos start when the last of those has ended.
-        for job_id in [i for i, each in row.calls.items() if each.outcome]:
+        for job_id in [i for i, each in row.calls.items() if each.needs_undo]:
             callers.abandon(row, job_id)
-        callers.forget_calls(row.job_id)
+        callers.keep_only(
+            row, lambda each: each.is_abandoned or (keeps_failed and each.is_resumable)
+        )
         return
-    callers.drop(row.job_id)
+    callers.keep_only(row, lambda each: keeps_failed and each.is_resumable)
     first_undo = state.next_job_id
     last_undo = yield from _create_undos(state, completed, effects)
     if (logical_time := logical_time_of(finished.job)) is not None:
@@ -346,7 +360,8 @@ def _prepare_retry(state: State, row: Caller, undone: list[Called], last_undo: i
     if state.level < LEVEL_12:
         trim_for_retry(state, row.job_id, drop_all=True)
     else:
-        state.tables.callers.forget_failed(row.job_id)
+        if state.level < LEVEL_14:
+            state.tables.callers.forget_failed(row.job_id)
         mark_undone(state, row.job_id, {each.wait.name for each in undone})
     if state.tables.dependents.of(row.job_id) is None:
         state.tables.dependents.put(Dependents(row.job_id, 1, (last_undo,), in_order=True))

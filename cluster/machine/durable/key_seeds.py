@@ -1,7 +1,8 @@
-"""Derives the idempotency keys of a function's steps from the caller or workflow of its job.
+"""Derives the idempotency keys of a function's steps from the origin of its job.
 
-A failover between regions may lose such a job. Its parent then creates it again with another id, so
-the keys must not depend on that id. Every other repetition of the job gets another seed.
+A failover between regions may lose a job. Its caller, workflow or schedule then creates it again
+with another id, so the keys must not depend on that id. Every other repetition of the job gets
+another seed.
 
 Workers of earlier releases ignore the seed. So only the jobs of a named application get one, and
 only if no earlier release can have begun their first step.
@@ -17,6 +18,7 @@ from cluster.machine.applications.tables import WorkerVersions, application_of
 from cluster.machine.durable.child_call_table import CALLS
 from cluster.machine.durable.step_journal import Repair
 from cluster.machine.jobs.links.notify_dependents_of_job_end import JobWatcher
+from cluster.machine.schedules.ledger import TRIGGERED
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workflows.table import WORKFLOWS
@@ -28,6 +30,11 @@ def key_seed_of(state: State, job: Job, watchers: list[JobWatcher]) -> str:
     """Return the seed for a running job that has no journal yet, or "" if its id has to do."""
     if not _is_of_named_application(state, job):
         return ""
+    origin = _origin_of(state, job, watchers)
+    return "" if origin is None else blake2b(msgpack.encode(origin), digest_size=16).hexdigest()
+
+
+def _origin_of(state: State, job: Job, watchers: list[JobWatcher]) -> Origin | None:
     for watcher in watchers:
         origin = None
         if watcher.kind == CALLS:
@@ -35,8 +42,22 @@ def key_seed_of(state: State, job: Job, watchers: list[JobWatcher]) -> str:
         elif watcher.kind == WORKFLOWS:
             origin = _origin_in_workflow(state, job, watcher)
         if origin is not None:
-            return blake2b(msgpack.encode(origin), digest_size=16).hexdigest()
-    return ""
+            return origin
+    if job.extra is None:
+        return None
+    return _origin_of_run(state, job.extra.schedule_id, job.id, job.extra.nominal_ms)
+
+
+def _origin_of_run(state: State, schedule_id: str, run_id: int, nominal_ms: int) -> Origin | None:
+    """A triggered run has no origin, because its schedule does not launch it again."""
+    row, ledger = (
+        state.tables.schedules.get(schedule_id),
+        state.tables.ledgers.by_id.get(schedule_id),
+    )
+    run = None if ledger is None else ledger.find_run(run_id, nominal_ms)
+    if row is None or run is None or run.kind in ("", TRIGGERED):
+        return None
+    return schedule_id, row.created_ms, nominal_ms, run.backfill_id, run.count
 
 
 def _is_of_named_application(state: State, job: Job) -> bool:
@@ -66,4 +87,5 @@ def _origin_in_workflow(state: State, job: Job, watcher: JobWatcher) -> Origin |
             return None
         item = step.first_items[first] + job.id - first
     rounds = flow.replaced_graphs, flow.reruns.get(step_index, 0)
-    return WORKFLOWS, flow.id, flow.created_ms, plan.id, rounds, is_undo, item
+    run = flow.logical and _origin_of_run(state, flow.schedule_id, flow.id, flow.logical.nominal_ms)
+    return WORKFLOWS, run or (flow.id, flow.created_ms), plan.id, rounds, is_undo, item

@@ -47,6 +47,7 @@ RESOURCE_TYPE = ResourceType(
             "Function.key_seed",
             "Function.awaited",
             "Wait.name_digest",
+            "Wait.payload_digest",
         ),
     },
     counts_as="steps",
@@ -78,7 +79,9 @@ RESOURCE_TYPE = ResourceType(
             "--from STEP` with the first such step. If nothing was compensated, retry the job "
             "with `--failed-steps repeat` (`failed_steps` in the API) to run the failed steps "
             "again, or with `--failed-steps keep` to continue after them. Either way, "
-            "undone calls are made again.",
+            "undone calls are made again. If the steps are those of a job that this function has "
+            "called, retry that job first, or use `--from` with the name of the call to create a "
+            "new job.",
         ),
         Rejected.CALLS_STOPPING: (
             "not_retryable",

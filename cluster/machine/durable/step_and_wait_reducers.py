@@ -27,6 +27,7 @@ from cluster.machine.durable.step_journal import (
     ANSWER,
     CLEAN_UP,
     ENDING_MARK,
+    KEY_MARK,
     RECEIVED,
     SELF_SAVED_KINDS,
     UNDO_MARK,
@@ -275,11 +276,12 @@ def _why_no_row(state: State, job_id: int) -> Rejected:
 def _declare(state: State, job: Job, row: Function, move: Declare) -> Rejected | int:
     if state.level < LEVEL_13:
         return Rejected.NOT_READY
-    if job.id in state.tables.watched:
+    tables, job_id = state.tables, job.id
+    if job_id in tables.watched or job.extra is not None:
         _inherit_key_seed(state, job, row)
-    state.tables.functions.by_job[row.job_id] = row
-    declarations = state.tables.functions.declarations
-    old = declarations.by_job.get(row.job_id)
+    tables.functions.by_job[job_id] = row
+    declarations = tables.functions.declarations
+    old = declarations.by_job.get(job_id)
     declarations.declare(row, move)
     if old is None or state.level < LEVEL_14:
         return 0
@@ -292,7 +294,7 @@ def _declare(state: State, job: Job, row: Function, move: Declare) -> Rejected |
 
 
 def _inherit_key_seed(state: State, job: Job, row: Function) -> None:
-    """Derive the keys of a new function from its caller or workflow, if it has one."""
+    """Derive the keys of a new function from its caller, workflow or schedule, if it has one."""
     if state.level >= LEVEL_14 and job.id not in state.tables.functions.by_job:
         from cluster.machine.durable.key_seeds import key_seed_of
 
@@ -326,7 +328,7 @@ def _save(state: State, table: Functions, job: Job, row: Function, move: Save) -
 
 def _fits_reserve(table: Functions, row: Function, record: Record, level: int) -> bool:
     """Return whether a record may exceed the limits of its job, so that the undos can run."""
-    if level < LEVEL_14 or record.event_number not in (UNDO_MARK, ENDING_MARK):
+    if level < LEVEL_14 or record.event_number not in (UNDO_MARK, ENDING_MARK, KEY_MARK):
         return False
     fits = len(row.records) < RECORDS_MAX and row.size + record.size <= 2 * JOB_BYTES_MAX
     return fits and table.has_room(row, record.size, level)

@@ -48,10 +48,11 @@ CLEAN_UP, CANCELLED = 20, 21
 SELF_SAVED_KINDS = frozenset(
     {COMPLETED, FAILED, TRIED, SLEPT, WAIT_TIMED_OUT, QUESTION_TIMED_OUT, CLEAN_UP}
 )
-# From feature level 14 on, the `event_number` of a step's record may have one of these marks. Both
-# kinds of record may exceed the limits of a job. UNDO_MARK: the step is an undo. ENDING_MARK: the
-# record is a decision or an error, which may have to be saved before the undos.
-UNDO_MARK, ENDING_MARK = 3, 4
+# From feature level 14 on, the `event_number` of a step's record may have one of these marks. Such
+# records may exceed the limits of a job. UNDO_MARK: the step is an undo. ENDING_MARK: the record is
+# a decision or an error, which may have to be saved before the undos. KEY_MARK: the record says
+# that a step has used its idempotency key, and got no result.
+UNDO_MARK, ENDING_MARK, KEY_MARK = 3, 4, 5
 EVENTS_MAX = 20  # event names per wait
 LARGE_VALUE_BYTES = 256  # From this length on, a node keeps the value of a record on disk.
 ROW_BYTES = 200  # overhead of a record or wait, in addition to its texts
@@ -92,7 +93,8 @@ class Wait(Struct, array_like=True, frozen=True, gc=False):
 
     The wait times out at `due_ms` (0: never). The worker chooses `number`. `question` is the id of
     the question that the wait is for, and `weight` is the size of that question in bytes. If the
-    name of a call is encrypted, `name_digest` is its keyed hash, from feature level 14 on.
+    name of a call is encrypted, `name_digest` is its keyed hash, from feature level 14 on. From
+    that level on, a call also has a `payload_digest`, which is keyed if its payload is encrypted.
     """
 
     number: Id
@@ -105,6 +107,7 @@ class Wait(Struct, array_like=True, frozen=True, gc=False):
     question: Id = 0
     weight: Count = 0
     name_digest: Annotated[str, Meta(max_length=64)] = ""
+    payload_digest: Annotated[str, Meta(max_length=64)] = ""
 
     @property
     def stable_name(self) -> bytes:
@@ -135,7 +138,6 @@ class Repair(Struct, array_like=True, frozen=True, gc=False):
     * `stopped_attempt`: the last attempt whose replay has stopped.
     * `cancelled_calls`: how many calls the function has cancelled since its last restart, by the
       checksum of their name.
-    * `undos`: how many undos had completed when `key_round` last changed.
     """
 
     key_round: int | None = None
@@ -144,7 +146,6 @@ class Repair(Struct, array_like=True, frozen=True, gc=False):
     stopped_attempt: int = 0
     repeated: tuple[Repeated, ...] = ()
     cancelled_calls: dict[int, int] = {}
-    undos: int = 0
 
     def times_cancelled(self, name: bytes) -> int:
         return self.cancelled_calls.get(crc32(name), 0)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
-from itertools import accumulate, compress
+from collections.abc import Container, Iterator, Sequence
+from itertools import accumulate, compress, filterfalse
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -16,6 +16,7 @@ from cluster.machine.durable.step_journal import (
     ENDED,
     FAILED,
     JOB_UNSUCCESSFUL,
+    KEY_MARK,
     TRIED,
     UNDO_MARK,
     Function,
@@ -26,6 +27,7 @@ from cluster.machine.durable.step_journal import (
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
 
 if TYPE_CHECKING:
+    from cluster.machine.durable.child_call_table import Called
     from cluster.machine.state import State
 
 FAILURE_KINDS = (TRIED, FAILED, JOB_UNSUCCESSFUL)
@@ -52,7 +54,12 @@ def has_begun(state: State, job_id: int) -> bool:
 def records_before_last_step(row: Function) -> int:
     """Return how many records had been saved when the last completed step or call began."""
     completed = (each for each in row.records if each.kind in (COMPLETED, ENDED))
-    return max((each.began for each in completed if not _is_undone(each)), default=0)
+    steps = (each for each in completed if not (_is_undone(each) or is_key_use(each)))
+    return max((each.began for each in steps), default=0)
+
+
+def is_key_use(record: Record) -> bool:
+    return record.kind == COMPLETED and record.event_number == KEY_MARK
 
 
 def mark_undone(state: State, job_id: int, names: Container[bytes]) -> None:
@@ -69,12 +76,67 @@ def mark_undone(state: State, job_id: int, names: Container[bytes]) -> None:
         table.put_records(row, records)
 
 
-def why_not_retryable(state: State, job_id: int, failed_steps: int = REFUSE) -> Rejected | None:
-    """Return why this dead letter cannot be retried with its completed steps kept, or None."""
+def why_not_retryable(
+    state: State, job_id: int, failed_steps: int = REFUSE, together: Container[int] = ()
+) -> Rejected | None:
+    """Return why this dead letter cannot be retried with its completed steps kept, or None. That
+    includes the failed calls that it would continue, unless the same command retries them by a
+    choice: `together` has the ids of that command."""
     row = state.tables.functions.find(job_id)
-    if row is None or state.level < LEVEL_12 or failed_steps == REPEAT:
+    if row is None or state.level < LEVEL_12:
         return None
-    if failed_steps == REFUSE and _has_unfinished_undo(row):
+    rejection = _why_choice_is_needed(row, failed_steps)
+    if rejection is not None or state.level < LEVEL_14:
+        return rejection
+    for child in _functions_to_continue(state, row, failed_steps):
+        if failed_steps == REFUSE:
+            rejection = _why_choice_is_needed(child, REFUSE)
+        elif child.job_id not in together and may_have_compensated(child):
+            rejection = Rejected.STEPS_FOLLOWED
+        if rejection is not None:
+            return rejection
+    return None
+
+
+def _functions_to_continue(state: State, top: Function, failed_steps: int) -> Iterator[Function]:
+    """Yield the dead letters that a retry of this function would retry too, at any depth."""
+    to_visit, seen = [(top, failed_steps)], {top.job_id}
+    while to_visit:
+        row, choice = to_visit.pop()
+        caller = state.tables.callers.find(row.job_id)
+        if caller is None or row.cancellation() or (choice == REFUSE and has_unfinished_undo(row)):
+            continue
+        handled = row.records[: records_before_last_step(row)] if choice == KEEP else ()
+        kept_names = {each.name for each in handled}
+        for job_id, called in caller.calls.items():
+            if job_id in seen or called.wait.name in kept_names:
+                continue
+            seen.add(job_id)
+            if (child := function_to_continue(state, job_id, called)) is not None:
+                to_visit.append((child, REFUSE))
+                yield child
+
+
+def function_to_continue(state: State, job_id: int, called: Called) -> Function | None:
+    """Return the function of a call that is a dead letter, if a retry can get it any further. The
+    retry of a cancelled function only finishes its undos."""
+    row = state.tables.functions.find(job_id)
+    if row is None or not (called.is_own and called.is_resumable and job_id in state.tables.dead):
+        return None
+    return row if row.cancellation() is None or has_unfinished_undo(row) else None
+
+
+def may_have_compensated(row: Function) -> bool:
+    """Return whether steps other than undos have followed a failure, and a retry would go on."""
+    if has_unfinished_undo(row):
+        return False
+    own_steps = replace(row, records=tuple(filterfalse(_is_undo, row.records)))
+    followed = row.records[: records_before_last_step(own_steps)]
+    return any(each.kind in (FAILED, JOB_UNSUCCESSFUL) or _is_repaired(each) for each in followed)
+
+
+def _why_choice_is_needed(row: Function, failed_steps: int) -> Rejected | None:
+    if failed_steps == REPEAT or (failed_steps == REFUSE and has_unfinished_undo(row)):
         return None
     repeats_calls = failed_steps != KEEP and row.cancellation() is None
     for record in row.records[: records_before_last_step(row)]:
@@ -91,7 +153,7 @@ def _is_undo(record: Record) -> bool:
     return record.kind in (COMPLETED, FAILED, TRIED) and record.event_number == UNDO_MARK
 
 
-def _has_unfinished_undo(row: Function) -> bool:
+def has_unfinished_undo(row: Function) -> bool:
     """Return whether an undo has failed, or the job has ended between two of its tries."""
     undos = [*filter(_is_undo, row.records)]
     if any(each.kind == FAILED for each in undos):
@@ -114,6 +176,7 @@ def trim_for_retry(
     *,
     drop_all: bool = False,
     failed_steps: int = REPEAT,
+    new_keys: Sequence[int] | None = None,
 ) -> bool:
     """Trim a function's records for a retry. Return whether the job has a function.
 
@@ -121,6 +184,9 @@ def trim_for_retry(
     if `drop_all` is true. With KEEP, failures that other steps have followed stay too. Calls that
     were undone stay only together with a cancellation. With REFUSE, a function with an unfinished
     undo loses only the failures of its undos, so that the retry finishes them.
+
+    With `keep_count`, `new_keys` has the indexes of the key uses and failed calls that start
+    afresh. None means all of them.
     """
     table = state.tables.functions
     row = table.find(job_id)
@@ -130,7 +196,7 @@ def trim_for_retry(
     if drop_all:
         state.tables.callers.forget_failed(job_id)
     is_plain = keep_count is None and not drop_all
-    finishes_undos = is_plain and failed_steps == REFUSE and _has_unfinished_undo(row)
+    finishes_undos = is_plain and failed_steps == REFUSE and has_unfinished_undo(row)
     if finishes_undos:
         keep_mask = [each.kind == COMPLETED or not _is_undo(each) for each in row.records]
     elif keep_count is not None:  # Earlier failures stay: they decided the function's path.
@@ -150,8 +216,14 @@ def trim_for_retry(
     if not only_cleans_up:
         keep_mask = [keep_mask[n] and not _is_undone(each) for n, each in enumerate(row.records)]
     if state.level >= LEVEL_14:
-        keeps_keys = is_plain and (only_cleans_up or not _has_newly_undone_work(row))
-        row.repair = _repair_of(row, keep_mask, keeps_keys=keeps_keys)
+        renewed = set() if is_plain else _renewed(row, keep_mask, None if drop_all else new_keys)
+        keep_mask = [
+            n not in renewed and (keep_mask[n] or is_key_use(each))
+            for n, each in enumerate(row.records)
+        ]
+        repeated = {each.name for n, each in enumerate(row.records) if n in renewed}
+        _forget_calls(state, row, repeated, drop_all=drop_all)
+        row.repair = _repair_of(row, keep_mask, keeps_keys=is_plain)
     row.event_positions = _rewound_positions(row, keep_mask)
     state.tables.mailboxes.rewind(job_id, row.records, keep_mask)
     table.put_records(row, _filter_records(row.records, keep_mask))
@@ -165,12 +237,26 @@ def is_completed_undo(record: Record) -> bool:
     return record.kind == COMPLETED and _is_undo(record)
 
 
-def _has_newly_undone_work(row: Function) -> bool:
-    """Return whether a step or call was undone since the idempotency keys last changed. It runs
-    again and may give later steps other arguments, so their old keys must not be used."""
-    known_undos = 0 if row.repair is None else row.repair.undos
-    undos = sum(map(is_completed_undo, row.records))
-    return undos > known_undos or any(map(_is_undone, row.records))
+def _renewed(row: Function, keep_mask: Sequence[bool], new_keys: Sequence[int] | None) -> set[int]:
+    if new_keys is not None:
+        return {*new_keys}
+    return {n for n, each in enumerate(row.records) if is_key_use(each) or not keep_mask[n]}
+
+
+def _forget_calls(
+    state: State, row: Function, repeated: Container[bytes], *, drop_all: bool
+) -> None:
+    """Keep a retry from continuing the dead letters of the `repeated` calls, and from taking an
+    outcome that the function has already got."""
+    callers = state.tables.callers
+    if (caller := callers.find(row.job_id)) is None:
+        return
+    recorded = {each.name for each in row.records}
+    for job_id, called in [*caller.calls.items()]:
+        if called.outcome and (drop_all or called.wait.name in recorded):
+            caller.calls[job_id] = replace(called, has_failed=False)
+        elif called.has_failed and called.wait.name in repeated and job_id in state.tables.dead:
+            callers.remove(caller, job_id)
 
 
 def _repair_of(row: Function, keep_mask: Sequence[bool], *, keeps_keys: bool) -> Repair:
@@ -178,11 +264,8 @@ def _repair_of(row: Function, keep_mask: Sequence[bool], *, keeps_keys: bool) ->
     that runs again may end differently, so the code may leave out what had followed it."""
     old, kept_before = row.repair or Repair(), [*accumulate(keep_mask, initial=0)]
     until = kept_before[-1]
-    if keeps_keys:
-        repair = Repair(row.restarts if old.key_round is None else old.key_round, undos=old.undos)
-    else:
-        undos = sum(map(is_completed_undo, compress(row.records, keep_mask)))
-        repair = Repair(row.restarts + 1, undos=undos)
+    key_round = row.restarts if old.key_round is None else old.key_round
+    repair = Repair(key_round if keeps_keys else row.restarts + 1)
 
     def renumbered(number: int) -> int:
         return kept_before[min(number, len(keep_mask))]
@@ -193,7 +276,7 @@ def _repair_of(row: Function, keep_mask: Sequence[bool], *, keeps_keys: bool) ->
         if renumbered(each.after) < until or each.after == each.until
     ]
     for number, record in enumerate(row.records):
-        if keep_mask[number] or record.kind == TRIED or _is_undo(record):
+        if keep_mask[number] or record.kind == TRIED or _is_undo(record) or is_key_use(record):
             continue
         if (after := kept_before[number]) < until:
             repeated.append(Repeated(record.name, after, after if _is_undone(record) else until))

@@ -119,9 +119,10 @@ class RetryJobs(Struct, array_like=True, frozen=True, gc=False, tag=7):
 
 class RetryFunctions(RetryJobs, array_like=True, frozen=True, gc=False, tag=246):
     """A `RetryJobs` that also says how to treat a failed step after which other steps ran. For the
-    values see `durable/steps_kept_on_retry.py`."""
+    values, and for `new_keys`, see `durable/steps_kept_on_retry.py`."""
 
     failed_steps: Count = REFUSE
+    new_keys: tuple[Count, ...] | None = None
 
 
 def failed_steps_of(command: RetryJobs) -> int:
@@ -252,6 +253,15 @@ def _retry_one(state: State, job_id: int, command: RetryJobs, effects: Effects) 
 
 def replay_refusal(state: State, dead: DeadJob, command: RetryJobs) -> Rejected | None:
     """Return the reason why a dead letter cannot be retried, or None if it can."""
+    if rejection := own_replay_refusal(state, dead):
+        return rejection
+    if command.keeps is None and command.changes.payload is None:
+        return why_not_retryable(state, dead.job.id, failed_steps_of(command), command.job_ids)
+    return None
+
+
+def own_replay_refusal(state: State, dead: DeadJob) -> Rejected | None:
+    """Return a reason against any retry of this dead letter, or None."""
     job_id, extra = dead.job.id, dead.job.extra
     if state.tables.watched and (veto := notify_dependents_of_job_end.retry_veto(state, job_id)):
         return veto
@@ -261,8 +271,6 @@ def replay_refusal(state: State, dead: DeadJob, command: RetryJobs) -> Rejected 
         return Rejected.CONFLICT
     if state.tables.callers.stopping_calls(job_id):
         return Rejected.CALLS_STOPPING
-    if command.keeps is None and command.changes.payload is None:
-        return why_not_retryable(state, job_id, failed_steps_of(command))
     return None
 
 
@@ -292,10 +300,15 @@ def revive_dead_letter(
     job.spec_row = spec_row
     if command.changes.payload is not None:
         job.payload = command.changes.payload
-    drops_journal = command.changes.payload is not None
-    trim_for_retry(
-        state, job.id, command.keeps, drop_all=drops_journal, failed_steps=failed_steps_of(command)
-    )
+    if job.id in tables.functions.by_job:
+        trim_for_retry(
+            state,
+            job.id,
+            command.keeps,
+            drop_all=command.changes.payload is not None,
+            failed_steps=failed_steps_of(command),
+            new_keys=command.new_keys if isinstance(command, RetryFunctions) else None,
+        )
     if command.release is not None:
         pin_release(tables.job_keys, job.id, command.release)
     job.failures = 0

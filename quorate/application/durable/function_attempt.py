@@ -10,7 +10,6 @@ from contextlib import suppress
 from contextvars import Context as Variables
 from datetime import datetime
 from functools import cached_property
-from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import msgspec
@@ -42,7 +41,8 @@ from .replay_rule import ReplayRule
 from .sleeps_and_waits import Event as Event  # noqa: PLC0414
 from .sleeps_and_waits import SleepsAndWaits
 from .sleeps_and_waits import wait_timeout_seconds as wait_timeout_seconds  # noqa: PLC0414
-from .step_journal import PATCHED, UNDO_END, StepJournal, undo_key
+from .step_journal import PATCHED, UNDO_END, StepJournal
+from .step_keys import idempotency_key
 from .step_names import Name, StepNameError
 from .step_result_encoding import StepRefused, decode_step_result, result_decoder
 from .step_retries import NO_OPTIONS, Options
@@ -761,20 +761,15 @@ class Function:
         return key not in journal.decisions and names.key_of(wait) not in journal.decisions
 
     def step_key(self) -> str:
-        """Returns the idempotency key of the running step; see `Context.step_key`. Without a seed,
-        the key depends on the job's creation time, because job ids can recur after a restore."""
-        step, journal = STEP.get(), self.journal
+        """Returns the idempotency key of the running step; see `Context.step_key`."""
+        step = STEP.get()
         if step is None:
             raise LookupError(
                 "step_key is only available inside a step. Read it in the function that you "
                 "pass to ctx.run()."
             )
-        key_round = journal.restarts if journal.key_round is None else journal.key_round
-        job = journal.key_seed or f"{self.context.job_id} {journal.created_at}"
-        identity = f"{job} {key_round} ".encode() + journal.first_name(step.key)
-        if journal.key_round is not None and journal.times_undone:
-            identity += b" undone" * journal.times_undone.get(undo_key(step.key), 0)
-        return blake2b(identity, digest_size=16).hexdigest()
+        step.has_read_key = True
+        return idempotency_key(self.journal, self.context.job_id, step.key)
 
     async def begin_again(self, payload: Any) -> MoveAnswer:
         """Ends the attempt, and asks the cluster to restart the job with this payload

@@ -38,6 +38,15 @@ if TYPE_CHECKING:
     from .open_call import OpenCall
 
 
+class KeyParts(msgspec.Struct, array_like=True, frozen=True):
+    """What distinguishes the idempotency keys of one step. `variant` is the count of manual retries
+    at which the step last got other arguments."""
+
+    key_round: int
+    times_undone: int
+    variant: int = 0
+
+
 class SavedInterruption(FunctionDecision, msgspec.Struct, omit_defaults=True):
     """A saved cancellation, timeout or takeover of one durable call.
 
@@ -59,9 +68,11 @@ class SavedInterruption(FunctionDecision, msgspec.Struct, omit_defaults=True):
 
     fired: list[TimerId] = []
     deadline: float = 0.0
-    restarts: int = 0  # For IN_HANDLER: the count of manual retries.
+    restarts: int = 0  # For IN_HANDLER and KEY_USED: the count of manual retries.
     raised_after: int = 0  # For IN_HANDLER: the last result before the handler's first call.
     slot: list[int] = []  # For NUMBERED: the branch, its own count, and the number that it got.
+    key: KeyParts | None = None  # For KEY_USED, like the next field.
+    arguments: str = ""  # A digest.
     timers: list[int] = []
     outer_timers: list[int] = []
     is_late: bool = False

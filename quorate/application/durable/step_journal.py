@@ -30,6 +30,7 @@ from ...wire.durable_values import (
     HAS_UNDO,
     IN_HANDLER,
     JOB_CANCELLED,
+    KEY_USED,
     NO_PARAMETER,
     NOT_PATCHED,
     NUMBERED,
@@ -93,6 +94,7 @@ class StepJournal(Struct, eq=False, dict=True):
     abandoned: dict[bytes, SavedInterruption] = {}  # The first decision for each wait.
     later_names: dict[bytes, bytes] = {}  # See `RENAMED`.
     times_undone: dict[bytes, int] = {}  # By the key of the undo.
+    key_uses: dict[bytes, SavedInterruption] = {}  # The latest of each step; see `KEY_USED`.
     has_calls: bool = False  # A child job has ended.
     cancellation: int = 0  # The number of the record that says that the job is cancelled.
     cancelled_by: str | None = None  # The error type, if a failure has caused that.
@@ -285,6 +287,8 @@ class StepJournal(Struct, eq=False, dict=True):
             self.added.add(names.read(decision.of))
         elif decision.kind == NO_PARAMETER:
             self.has_no_parameter = True
+        elif decision.kind == KEY_USED:
+            self.key_uses[self.key_of(decision.of)] = decision
         elif decision.kind == REFUSED:
             self.refused.add(self.key_of(decision.of))
         elif decision.kind != TOOK_OVER:
@@ -368,6 +372,7 @@ class StepJournal(Struct, eq=False, dict=True):
             self.decisions,
             self.abandoned,
             self.times_undone,
+            self.key_uses,
             self.repeated,
         ]
         undos = decision_name(source, UNDO), decision_name(target, UNDO)

@@ -54,6 +54,7 @@ class StepThreads(Struct, eq=False):
     key: bytes
     left: tuple[StepThread, ...] = ()
     has_nested_steps: bool = False  # Then the value of a thread is not the value of the step.
+    has_read_key: bool = False
 
     @property
     def running(self) -> list[asyncio.Future[ValueOrError]]:

@@ -17,7 +17,10 @@ if TYPE_CHECKING:
     from ...clients.client import Client
 
 COLUMNS = ("name", "kind", "status", "took", "when", "attempt", "result")
-NEW_KEYS_NOTE = "These steps and any interrupted step would run with a new step_key."
+NEW_KEYS_NOTE = (
+    "These steps and any interrupted step would run with a new step_key, except unfinished steps "
+    "that ran in parallel with the chosen step."
+)
 NAMES_SHOWN_MAX = 20
 
 

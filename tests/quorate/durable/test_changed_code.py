@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -593,6 +594,24 @@ async def test_a_receive_gets_an_added_topic_first(shop: Shop, is_up: bool) -> N
     await shop.send("ship", "ship")
     await shop.deploy(listening(shop, "ship", "cancel"))
     assert shop.done == ["cancel", "ship"]
+
+
+async def test_an_order_that_is_cancelled_by_an_added_topic_does_not_ship(shop: Shop) -> None:
+    def release(*topics: str) -> Any:
+        async def function(ctx: Context) -> None:
+            await shop.step("charge")
+            message = await shop.wait(topic=topics)
+            await shop.step("refund" if message.topic == "cancel" else "ship")
+
+        return function
+
+    await shop.begin(release("default"))
+    await shop.deploy(release("default", "cancel"))
+    await shop.send(topic="cancel")
+    await asyncio.sleep(10)
+    with suppress(Conflict):  # The job may have ended.
+        await shop.send()
+    assert (shop.done, await shop.job.status()) == (["charge", "refund"], "completed")
 
 
 async def test_a_removed_topic_is_not_received(shop: Shop) -> None:

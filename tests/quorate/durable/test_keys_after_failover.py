@@ -1,4 +1,4 @@
-"""A job that its caller or workflow creates again after a failover keeps the keys of its steps."""
+"""A job that its caller, workflow or schedule creates again after a failover keeps its keys."""
 
 from __future__ import annotations
 
@@ -104,3 +104,37 @@ async def test_recreated_jobs_keep_their_keys(
     }
     distinct = [rerun, *(key for each in keys.values() for key in {*each})]
     assert len(distinct) == len({*distinct})
+
+
+@pytest.mark.parametrize("is_workflow", [False, True])
+async def test_a_relaunched_run_keeps_its_keys(tmp_path: Path, is_workflow: bool) -> None:
+    """The old region launches the run on time, and the new one launches it late."""
+    keys = list[str]()
+
+    def scheduled_app() -> Scheduler:
+        app = Scheduler(name="shop")
+
+        async def bill(ctx: Context) -> None:
+            await ctx.run("charge", lambda: keys.append(ctx.step_key))
+
+        if is_workflow:
+            (flow := app.workflow("billing")).task(name="bill")(bill)
+            app.every("1m", id="billing")(flow)
+        else:
+            app.every("1m", id="billing")(app.task(name="bill")(bill))
+        return app
+
+    async with serving(app := scheduled_app(), tmp_path / "old"), Worker(app):
+        await asyncio.sleep(1)
+    keys.clear()
+    shutil.copytree(tmp_path / "old", tmp_path / "new")
+
+    async with serving(app := scheduled_app(), tmp_path / "old"), Worker(app):
+        for _ in range(70):
+            await asyncio.sleep(0 if keys else 1)
+    async with serving(app := scheduled_app(), tmp_path / "new"), Worker(app):
+        await asyncio.sleep(5)
+        await app.client.schedules.trigger("billing")
+        await asyncio.sleep(60)
+    lost, relaunched, triggered, following, *_ = keys
+    assert lost == relaunched and len({lost, triggered, following}) == 3

@@ -32,7 +32,7 @@ async def shop() -> AsyncIterator[Shop]:
 # -- keys and retries ------------------------------------------------------------------------------
 
 
-async def test_a_step_keeps_its_key_unless_completed_work_is_repeated(shop: Shop) -> None:
+async def test_a_step_keeps_its_key_unless_it_is_asked_to_repeat(shop: Shop) -> None:
     async def charge() -> None:
         await shop.effect("charge")
         raise TimeoutError
@@ -103,41 +103,104 @@ async def test_a_retry_from_a_step_renews_the_key_of_an_interrupted_step(shop: S
     assert shop.keys["charge"] == [old, old, new]
 
 
-@pytest.mark.parametrize("name", ["shop", None])
-@pytest.mark.parametrize("retries_call", [False, True])
-async def test_a_called_job_keeps_its_keys_only_if_it_is_retried_itself(
-    name: str | None, retries_call: bool
+@pytest.mark.parametrize("is_interrupted", [False, True])
+@pytest.mark.parametrize("changes", [False, True])
+@pytest.mark.parametrize("is_undone", [False, True])
+async def test_a_step_after_repeated_work_keeps_its_key_for_the_same_arguments(
+    shop: Shop, is_undone: bool, changes: bool, is_interrupted: bool
 ) -> None:
-    """The new job of a repeated call must charge again, because the old one may have refunded."""
-    app, keys, job_ids = Scheduler(name=name), list[str](), list[str]()
+    async def price() -> int:
+        await shop.effect("price")
+        if not is_undone and len(shop.keys["price"]) == 1:
+            raise ConnectionError
+        return int(changes and len(shop.keys["price"]) > 1)
 
-    @app.task(max_retries=0)
-    async def pay(ctx: Context) -> None:
-        async def charge() -> None:
-            keys.append(ctx.step_key)
-            if retries_call and len(keys) == 1:
-                raise TimeoutError
+    async def charge(amount: int, client: object) -> None:
+        await shop.effect("charge")
+        await asyncio.sleep(99 if is_interrupted else 0)
+        raise TimeoutError
 
-        job_ids.append(ctx.job_id)
+    async def function(ctx: Context) -> None:
+        amount, undo = 0, (lambda _: None) if is_undone else None
+        with suppress(ConnectionError):
+            amount = await ctx.with_options(undo=undo).run("price", price)
+        await ctx.run("charge", charge, amount, client=object())
+
+    shop.options["timeout"] = 1
+    await shop.begin(function)
+    await asyncio.sleep(12)
+    for _ in range(2):
+        await shop.retry(failed_steps="repeat")
+        await asyncio.sleep(12)
+    first, *_, last = shop.keys["charge"]
+    assert (first != last, len({*shop.keys["charge"]})) == (changes, 1 + changes)
+
+
+async def test_a_clone_does_not_use_the_key_of_a_failed_step(shop: Shop) -> None:
+    async def charge() -> None:
+        await shop.effect("charge")
+        raise TimeoutError
+
+    async def function(ctx: Context) -> None:
         await ctx.run("charge", charge)
-        if not await ctx.run("in stock", lambda: len(keys) > 1):
-            await ctx.run("refund", asyncio.sleep, 0)
-            raise NonRetryable("sold out")
 
-    @app.task(max_retries=0)
-    async def order(ctx: Context) -> None:
-        await ctx.call("pay", pay)
+    await shop.begin(function)
+    await shop.retry()
+    await shop.jobs.clone(shop.job.id, from_step="charge")
+    await asyncio.sleep(2)
+    first, retried, cloned = shop.keys["charge"]
+    assert first == retried != cloned
 
-    async with simulated(app, nodes=1, workers=1) as world:
-        job = await order.submit()
-        await world.run("10s")
-        if retries_call:
-            await app.client.jobs.retry(job_ids[0])
-        await app.client.jobs.retry(job.id)
-        await world.run("10s")
-        assert await job.status() == "completed"
-    first, second = keys
-    assert (first == second) == retries_call
+
+async def test_arguments_are_compared_only_after_repeated_work(shop: Shop) -> None:
+    async def charge(attempt: int) -> None:
+        await shop.effect("charge")
+        raise TimeoutError
+
+    async def function(ctx: Context) -> None:
+        await shop.step("reserve")
+        await ctx.run("charge", charge, ctx.attempt)
+
+    await shop.begin(function)
+    await shop.retry()
+    first, second = shop.keys["charge"]
+    assert first == second
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+@pytest.mark.parametrize(
+    ("step", "has_handler", "is_kept"),
+    [("render", False, True), ("render", True, False), ("pick", False, False)],
+)
+async def test_a_retry_from_a_step_keeps_the_key_of_a_parallel_step(
+    shop: Shop, step: str, has_handler: bool, is_kept: bool, is_interrupted: bool
+) -> None:
+    async def charge() -> None:
+        await shop.effect("charge")
+        await asyncio.sleep(99 if is_interrupted else 0.1)
+        raise TimeoutError
+
+    async def notify() -> None:
+        await shop.step("render")
+        await asyncio.sleep(0.2)
+        raise ConnectionError
+
+    async def function(ctx: Context) -> None:
+        await shop.step("pick")
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(ctx.run("charge", charge))
+                group.create_task(notify())
+        except* OSError:
+            if has_handler:
+                await shop.step("void")
+            raise
+
+    await shop.begin(function)
+    for _ in range(2):
+        await shop.retry(from_step=step)
+    assert len(shop.keys["charge"]) == 3
+    assert len({*shop.keys["charge"]}) == (1 if is_kept else 3)
 
 
 async def test_a_dead_letter_is_checked_up_to_its_failure(shop: Shop) -> None:

@@ -108,10 +108,11 @@ async def _dry_run(
     the unfinished jobs."""
     state, is_dead = services.raft.state, retry is not None
     items, slicer = list[ItemResult](), TimeSlicer(services.clock)
+    together = {*selection.valid_ids()}
     for job_id in selection.valid_ids():
         await slicer.step()
         view = views.job(state, job_id)
-        if retry is not None and why_not_retryable(state, job_id, failed_steps_of(retry)):
+        if retry is not None and why_not_retryable(state, job_id, failed_steps_of(retry), together):
             continue
         if view is not None and (view.state == lifecycle.FAILED) == is_dead:
             items.append(ItemResult(str(job_id), True, lifecycle.STATUS[view.state]))
