@@ -69,9 +69,11 @@ class ForkBrake:
                     pause, self.is_on = asyncio.create_task(asyncio.sleep(PAUSE_S_MAX)), True
                     pause_applying(pause)
                 if free <= budgets.copy_bytes and vitals.is_limit_enforced:
+                    is_late = pause is not None and pause.done()
+                    when = f" after writes had waited for {PAUSE_S_MAX:g} s" if is_late else ""
                     raise SnapshotError(
                         "the snapshot was abandoned, because it would have exceeded the memory "
-                        f"limit: {vitals.memory.describe()}; make room or add memory"
+                        f"limit{when}: {vitals.memory.describe()}; make room or add memory"
                     )
                 wait_s = (free - budgets.fork_brake_bytes) / COPIED_BYTES_PER_S
                 await asyncio.sleep(min(max(wait_s, CHECK_S_MIN), CHECK_S_MAX))

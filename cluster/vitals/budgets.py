@@ -33,8 +33,9 @@ REFUSED_SNAPSHOT_MEASUREMENTS = 600  # long enough to prune the history and rece
 STATE_COPIES = SNAPSHOTS_AT_PEAK - 1 + JOURNAL_INTERVALS_AT_PEAK / 2
 SPILLED_LOG_COPIES = 0.75  # One interval of the leader's log can be in scratch files too.
 COPY_DIVISOR = 32  # A fork that reads the state may copy this part of the memory limit.
-# A fork's buffers, and the pages of the interpreter that a busy node changes meanwhile.
-FORK_BYTES, FORK_DIVISOR = 32 * MIB, 10
+# A fork's buffers, and the pages of the interpreter that a busy node changes meanwhile. The
+# interpreter is no smaller on a small node.
+FORK_BYTES_MIN, FORK_BYTES_MAX, FORK_DIVISOR = 20 * MIB, 32 * MIB, 10
 
 
 @dataclass(frozen=True)
@@ -148,18 +149,21 @@ class Budgets:
         """The memory that a fork may copy while it reads a large table."""
         return self.memory_limit // COPY_DIVISOR
 
+    @property
+    def _fork_bytes(self) -> int:
+        return min(max(self.memory_limit // FORK_DIVISOR, FORK_BYTES_MIN), FORK_BYTES_MAX)
+
     def snapshot_memory_bytes(self, state_bytes: int) -> int:
         """Return the memory to keep free for the forks of a snapshot or backup. The node copies
         pages too, when it changes rows in the meantime."""
         copied = 2 * self.copy_bytes
-        fork = min(FORK_BYTES, self.memory_limit // FORK_DIVISOR)
-        return fork + min(copied, state_bytes) if self.memory_limit else 0
+        return self._fork_bytes + min(copied, state_bytes) if self.memory_limit else 0
 
     @property
     def fork_brake_bytes(self) -> int:
         """With less free memory, a node stops changing its state during a snapshot. The rest is for
         the fork's readers, and for the pages that requests and heartbeats still change."""
-        return 2 * (min(FORK_BYTES, self.memory_limit // FORK_DIVISOR) + self.copy_bytes)
+        return 2 * (self._fork_bytes + self.copy_bytes)
 
     def free_bytes(self) -> int:
         """Return the free space of this moment. The journal and the snapshots may use all of it,

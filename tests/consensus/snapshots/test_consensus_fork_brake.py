@@ -16,6 +16,11 @@ from cluster.vitals import Vitals, memory
 from cluster.vitals.budgets import MIB, Budgets
 
 
+@pytest.mark.parametrize("limit_mb", [128, 200])
+def test_the_reserve_of_a_small_node_covers_a_copy_of_the_interpreter(limit_mb: int) -> None:
+    assert Budgets(limit_mb * MIB).snapshot_memory_bytes(0) == 20 * MIB
+
+
 async def test_the_brake_pauses_writes_and_then_gives_up(monkeypatch: pytest.MonkeyPatch) -> None:
     used = [100 * MIB]
     bound = memory.MemoryLimit(200 * MIB, "cgroup", (Path("memory.stat"), "anon"))
@@ -29,10 +34,16 @@ async def test_the_brake_pauses_writes_and_then_gives_up(monkeypatch: pytest.Mon
     await asyncio.sleep(2)
     assert [pause.done() for pause in pauses] == [False] and brake.is_on
     used.append(195 * MIB)
-    with pytest.raises(SnapshotError, match="would have exceeded the memory limit"):
+    with pytest.raises(SnapshotError, match="would have exceeded the memory limit:"):
         await watch
     await asyncio.wait(pauses)
     assert pauses[0].cancelled() and not brake.is_on
+    watch = asyncio.create_task(brake.watch(pauses.append))
+    used.append(160 * MIB)
+    await asyncio.sleep(61)
+    used.append(195 * MIB)
+    with pytest.raises(SnapshotError, match="after writes had waited for 60 s"):
+        await watch
 
 
 async def test_entries_wait_until_every_pause_has_ended(tmp_path: Path) -> None:
