@@ -64,7 +64,7 @@ class Vitals:
         self._next_heap_walk_s = self._next_collection_s = 0.0
         # The lowest figures since the last garbage collection:
         self._least_used = self._least_reusable = 0
-        self._fork_bytes = 0
+        self._fork_bytes = self._used_before_fork = 0
         # The bytes of large requests in flight, and of log entries since the last memory check.
         self._in_flight_bytes = self._bytes_since_check = 0
         self.files = ResourceUsage(
@@ -107,6 +107,8 @@ class Vitals:
         self._read_limit()
         self._fork_bytes = memory.fork_bytes() if self.copy_allowance() else 0
         self.check()
+        if not self._fork_bytes:
+            self._used_before_fork = self.memory.used
         if 0 < self.memory.limit < self.memory.used + SMALL_HEADROOM_BYTES:
             malloc_tuning.map_large_blocks()
         self.budgets.measure()
@@ -143,8 +145,12 @@ class Vitals:
         # Forks count where they exceed their reserve. Refusing jobs then ends most of the copying.
         if self._memory_limit.usage is None:  # A cgroup's use includes them already.
             used += self._fork_bytes
-        self.memory.note(used - min(self._fork_bytes, self.memory.reserved))
-        self.budgets.is_memory_short = self.memory.real_share >= REFUSE_SHARE
+        # The forks may have shrunk since they were measured, which must not look like free memory.
+        own = used - min(self._fork_bytes, self.memory.reserved)
+        self.memory.note(max(own, min(self._used_before_fork, used)))
+        # Work that can wait counts the forks in full, so that it never takes their room.
+        needed = used + self.memory.reserved
+        self.budgets.is_memory_short = 0 < REFUSE_SHARE * self.memory.limit <= needed
         self._bytes_since_check = 0
         if self.files.is_warned:
             self.files.note(file_descriptors.count())

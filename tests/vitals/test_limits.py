@@ -138,6 +138,23 @@ def test_forks_count_where_they_exceed_their_reserve(
     assert vitals.memory.is_exhausted == is_exhausted
 
 
+@pytest.mark.parametrize(("own", "is_exhausted"), [(75, True), (65, False)])
+def test_a_fork_never_makes_room_and_stops_work_that_can_wait(
+    own: int, is_exhausted: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    vitals = Vitals(memory_limit_mb=100, budgets=Budgets(100 << 20))
+    bound = memory.MemoryLimit(100 << 20, "cgroup", (Path("memory.stat"), "anon"))
+    monkeypatch.setattr(memory, "effective_limit", lambda setting: bound)
+    monkeypatch.setattr(gc, "collect", int)
+    vitals.memory.reserved = 20 << 20
+    for used, forks in ((own, 0), (own + 6, 18)):  # A reader has ended between the two readings.
+        monkeypatch.setattr(memory, "used_bytes", lambda bound, used=used: used << 20)
+        monkeypatch.setattr(memory, "fork_bytes", lambda forks=forks: forks << 20)
+        vitals._check_all()
+    assert vitals.memory.is_exhausted == is_exhausted
+    assert vitals.budgets.is_memory_short
+
+
 @pytest.mark.real
 @pytest.mark.skipif(
     not Path("/proc/thread-self/children").exists(), reason="/proc does not list children"
