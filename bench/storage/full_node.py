@@ -140,11 +140,11 @@ def _deletion(request: Callable[[int], Request]) -> Callable[[int], Request]:
 
 
 FILLERS = {
-    "plain_jobs": Filler(("jobs", "undo"), _batches(_plain_job), 3_000),
-    # These two fit while they wait, and would not fit if they all had rows.
+    # Failing and expiring jobs fit while they wait, and would not fit if they all had rows.
     "failing_jobs": Filler(("dead_letters",), _batches(lambda n: {}), 250, is_bounded=True),
-    "expiring_jobs": Filler(("timers",), _batches(lambda n: EXPIRING), 250, is_bounded=True),
+    "plain_jobs": Filler(("jobs", "undo"), _batches(_plain_job), 3_000),
     "tagged_jobs": Filler(("jobs",), _batches(lambda n: {"tags": [f"order-{n}"]}), 500),
+    "expiring_jobs": Filler(("timers",), _batches(lambda n: EXPIRING), 250, is_bounded=True),
     "mailboxes": Filler(("mailboxes",), _message, 10_000),
     "templates": Filler(("definitions",), _template, 10_000, removal=_deletion(_template)),
     "events": Filler(("events",), _event, 3_000, is_bounded=True),

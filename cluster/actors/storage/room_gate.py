@@ -31,6 +31,8 @@ DISK_HARD_SHARE = 1.25  # Small queues may use the space that a node gains by ke
 LARGE_KIND_SHARE = 0.25  # of the state
 # Workers and running jobs need these kinds to drain a node. While such a kind holds less than
 # DRAINING_SHARE of the memory limit, its essential commands are accepted even above that limit.
+# So are replays while the unfinished jobs take less, or else only a purge could free a node that
+# dead letters have filled.
 DRAINING_KINDS = ("definitions", "locks")
 DRAINING_SHARE = 1 / 64
 CHECKPOINTS_SHARE = 1 / 32  # Checkpoints may always take this part of the memory limit.
@@ -114,7 +116,7 @@ class RoomGate:
         has_last_space = self._vitals.budgets.history_yields and not is_large
         disk_share_max = DISK_HARD_SHARE if has_last_space else 1
         is_memory_full = is_critical or (is_large and memory.is_exhausted)
-        if is_memory_full and not self._helps_to_drain(growth):
+        if is_memory_full and not self._helps_to_drain(growth, jobs):
             code, reason = "memory_full", memory.describe() + account.memory_holders()
             if jobs > FEW_JOBS and not memory.is_exhausted:
                 reason += (
@@ -137,12 +139,14 @@ class RoomGate:
             return True
         return not (memory.is_critical or (memory.is_exhausted and size > SMALL_CHECKPOINT_BYTES))
 
-    def _helps_to_drain(self, growth: Growth) -> bool:
-        return (
-            growth.is_essential
-            and growth.kind in DRAINING_KINDS
-            and self._account.memory_of(growth.kind) < DRAINING_SHARE * self._memory.limit
-        )
+    def _helps_to_drain(self, growth: Growth, jobs: int) -> bool:
+        if not growth.is_essential:
+            return False
+        allowance = DRAINING_SHARE * self._memory.limit
+        if jobs:
+            unfinished = len(self._raft.state.tables.jobs) + self._account.unapplied_jobs
+            return (unfinished + jobs) * JOB_BYTES < allowance
+        return growth.kind in DRAINING_KINDS and self._account.memory_of(growth.kind) < allowance
 
     def _large_queue(self, jobs_by_queue: Mapping[str, int]) -> str:
         """Return one of these queues that has a large backlog, or an empty text."""

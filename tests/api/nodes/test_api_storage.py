@@ -105,10 +105,22 @@ async def test_jobs_with_keys_are_charged_for_their_failure_in_concurrent_reques
 async def test_a_full_node_replays_a_few_dead_letters_but_not_a_backlog(api, node, use):
     await api("POST", "/v1/jobs/batch", [{"name": "t", "queue_timeout_seconds": 1}] * 600)
     node.wall.advance(2_000)
-    await node.services.proposer.propose(CancelJobs([]))
+    await api("POST", "/v1/jobs/batch", SMALL)
     use(92)
     assert (await api("POST", "/v1/dlq/replay", {"all": True})).code == "memory_full"
     assert (await api("POST", "/v1/dlq/replay", {"ids": ["1"]})).json["count"] == 1
+
+
+async def test_a_node_that_dead_letters_have_filled_replays_them_in_parts(api, node, use):
+    await api("POST", "/v1/jobs/batch", [{"name": "t", "queue_timeout_seconds": 1}] * 2_000)
+    node.wall.advance(2_000)
+    await node.services.proposer.propose(CancelJobs([]))
+    use(98)
+    tables = node.services.raft.state.tables
+    assert (await api("POST", "/v1/dlq/replay", {"all": True})).code == "memory_full"
+    assert (len(tables.jobs), len(tables.dead)) == (1_000, 1_000)
+    await node.services.proposer.propose(CancelJobs([*range(1_001, 2_001)]))
+    assert (await api("POST", "/v1/dlq/replay", {"all": True})).json["count"] == 1_000
 
 
 async def test_a_batch_that_cannot_fit_is_refused_by_a_node_that_does_not_warn(api, node, use):
