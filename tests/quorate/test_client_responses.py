@@ -805,3 +805,11 @@ async def test_the_log_comes_from_the_node_that_reaches_back_furthest(
         await both.backups.save_log(path, since=since)
         assert (path.read_bytes(), await both.backups.log_bytes(since)) == (log, len(log))
     assert {each.query["since"] for each in other.requests} == {since.isoformat()}
+
+
+async def test_a_purge_in_parts_has_one_undo(canned: CannedNode, client: Client) -> None:
+    route = "POST queues/mail/purge"
+    canned.on(route, {"cancelled": 2, "more": True, "undo": "7"}, {"cancelled": 1, "undo": "7"})
+    purged = await client.queues.purged("mail")
+    assert (purged.cancelled, purged.undo) == (3, "7")
+    assert [body.get("undo") for body in canned.bodies(route)] == [None, "7"]

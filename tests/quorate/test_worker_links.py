@@ -34,6 +34,15 @@ def test_frames_of_a_later_release_are_read() -> None:
             frame_decoding.decode_frame(bad)
 
 
+async def test_checkpoints_are_sent_again_after_a_reconnect_unless_they_are_stale() -> None:
+    outbox = ReportQueue()
+    outbox.checkpoint((1, 1), b"1")
+    outbox.checkpoint((2, 1), b"2")
+    assert outbox.checkpoints.take(()) == [(1, 1, b"1"), (2, 1, b"2")]
+    outbox.restart([(2, 1)], 0)
+    assert outbox.checkpoints.take(()) == [(1, 1, b"1")]
+
+
 async def test_results_gather_and_stay_held_until_acknowledged() -> None:
     outbox = ReportQueue()
     outbox.add_success((1, 1), b"1", None)

@@ -49,6 +49,7 @@ async def test_jobs_are_found_by_keys_and_dates(api: Api, place: str) -> None:
         assert await found(key="order-1", name="t", keys={"customer": "c0"}) == []
         assert await found(created_after=start, created_before=start + day) == [2, 1, 0]
         assert await found(created_before=start) == await found(finished_after=start + day) == []
+        assert await found(finished_before=start - day) == []
         assert await found(finished_before=start + day) == ([] if place == "waiting" else [2, 1, 0])
 
 
