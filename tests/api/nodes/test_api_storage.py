@@ -222,6 +222,19 @@ async def test_a_fan_out_names_the_memory_if_it_is_throttled(api, node, max_para
     assert await reason() == ""
 
 
+async def test_eviction_and_compaction_wait_for_the_snapshot_of_a_full_node(node):
+    services, brake = node.services, node.services.storage.fork_brake
+    evictor = space_duties.ItemResultEvictor(
+        services.raft, services.proposer, services.clock, services.vitals
+    )
+    brake.is_on = True
+    waits = [evictor.receive(None), services.raft.spiller.until_allowed()]
+    done, waiting = await asyncio.wait([*map(asyncio.ensure_future, waits)], timeout=0.2)
+    assert not done
+    brake.is_on = False
+    await asyncio.gather(*waiting)
+
+
 async def test_small_steps_stop_before_the_memory_runs_out(api, node, use):
     job_id = int(await api.submit())
     await (await api.worker()).take()
