@@ -21,11 +21,17 @@ def test_the_reserve_of_a_small_node_covers_a_copy_of_the_interpreter(limit_mb: 
     assert Budgets(limit_mb * MIB).snapshot_memory_bytes(0) == 20 * MIB
 
 
-async def test_the_brake_pauses_writes_and_then_gives_up(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def used(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """The last item is the use of a cgroup of 200 MiB."""
     used = [100 * MIB]
     bound = memory.MemoryLimit(200 * MIB, "cgroup", (Path("memory.stat"), "anon"))
     monkeypatch.setattr(memory, "effective_limit", lambda setting: bound)
     monkeypatch.setattr(memory, "used_bytes", lambda bound: used[-1])
+    return used
+
+
+async def test_the_brake_pauses_writes_and_then_gives_up(used: list[int]) -> None:
     brake, pauses = ForkBrake(Vitals(budgets=Budgets(200 * MIB))), list[asyncio.Future[None]]()
     watch = asyncio.create_task(brake.watch(pauses.append))
     await asyncio.sleep(2)
@@ -36,14 +42,26 @@ async def test_the_brake_pauses_writes_and_then_gives_up(monkeypatch: pytest.Mon
     used.append(195 * MIB)
     with pytest.raises(SnapshotError, match="would have exceeded the memory limit:"):
         await watch
-    await asyncio.wait(pauses)
-    assert pauses[0].cancelled() and not brake.is_on
-    watch = asyncio.create_task(brake.watch(pauses.append))
+    await asyncio.sleep(2)
+    assert not all(pause.done() for pause in pauses)  # The killed forks still hold their memory.
     used.append(160 * MIB)
+    await asyncio.sleep(0.1)
+    assert all(pause.done() for pause in pauses) and not brake.is_on
+
+
+@pytest.mark.parametrize("used_mb", [160, 180])
+async def test_writes_continue_beside_a_slow_fork_only_with_room_for_an_entry(
+    used: list[int], used_mb: int
+) -> None:
+    brake, pauses = ForkBrake(Vitals(budgets=Budgets(200 * MIB))), list[asyncio.Future[None]]()
+    watch = asyncio.create_task(brake.watch(pauses.append))
+    used.append(used_mb * MIB)
     await asyncio.sleep(61)
-    used.append(195 * MIB)
+    assert all(pause.done() for pause in pauses) == (used_mb == 160)
+    used.append(180 * MIB)
     with pytest.raises(SnapshotError, match="after writes had waited for 60 s"):
         await watch
+    await asyncio.wait(pauses)  # They end even if the memory stays in use.
 
 
 async def test_entries_wait_until_every_pause_has_ended(tmp_path: Path) -> None:
