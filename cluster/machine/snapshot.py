@@ -161,8 +161,10 @@ def dump(
     for section, table in state.tables.standalone.items():
         if len(table):
             sections[section] = [table.records_in_parts()]
-    for section in SECTIONS:
-        for records in sections.get(section, ()):
+    for section in sorted(sections, key=SECTIONS.index):
+        for records in sections[section]:
+            if not any(records.dicts):
+                continue
             encode = partial(_compressed_record if compresses else _record, section)
             yield from map(encode, records) if encode_all is None else encode_all(records, encode)
 
