@@ -11,9 +11,10 @@ from typing import Any
 
 import pytest
 
-from quorate import Context, Scheduler, Worker, current
+from quorate import Context, NonRetryable, Scheduler, Worker, current
 from quorate.errors import Conflict
-from quorate.testing import local_node
+from quorate.testing import local_node, simulated
+from quorate.worker.step_store import WorkerStepStore
 from tests.nightly import first
 
 pytestmark = pytest.mark.slow
@@ -63,7 +64,8 @@ class Orders:
 
         @book.undo
         async def unbook(outcome: Any) -> None:
-            pass
+            if "unbook fails" in self.parts:
+                raise NonRetryable("down")
 
         @app.task(name="order", max_retries=0)
         async def order(depth: int, amount: int, ctx: Context) -> None:
@@ -74,12 +76,20 @@ class Orders:
                 await asyncio.sleep(0.5)
             if f"book {depth}" in self.parts:
                 await ctx.call("book", book)
+            if depth and "sibling" in self.parts:
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(ctx.call("pay", order, depth - 1, self.amount))
+                    await ctx.sleep("nap", 0.5)
+                    await ctx.run("stock", provider.act, "stock")
+                return
             if depth:
                 await ctx.call("pay", order, depth - 1, self.amount)
                 return
             options: Any = {"undo": provider.refund, "undo_retries": 0}
             caller = ctx.with_options(**options if "undo" in self.parts else {})
             receipt = await caller.run("charge", provider.charge, amount)
+            if "sibling" in self.parts:
+                await ctx.sleep("settle", 1)
             try:
                 await ctx.run("ship", provider.act, "ship")
             except TimeoutError:
@@ -99,11 +109,12 @@ class Orders:
         await asyncio.sleep(3)
         return str(await self.job.status())
 
-    async def replay(self, job_ids: list[str]) -> None:
-        """Replays these jobs together, and then chooses `repeat` for those that need a choice."""
-        answer = await self.app.client.jobs.retry_many(job_ids)
-        if refused := [each.id for each in answer if not each.ok]:
-            await self.app.client.jobs.retry_many(refused, failed_steps="repeat")
+    async def replay(self, job_ids: list[str], choices: list[Any]) -> None:
+        """Replays these jobs together, and those that are refused with the next choice."""
+        for choice in choices:
+            answer = await self.app.client.jobs.retry_many(job_ids, failed_steps=choice)
+            if not (job_ids := [each.id for each in answer if not each.ok]):
+                break
         await asyncio.sleep(3)
 
 
@@ -120,7 +131,8 @@ async def open_orders(name: str | None = "shop", **settings: Any) -> AsyncIterat
 @pytest.mark.parametrize("seed", first(2, range(20)))
 async def test_a_completed_order_is_paid_once(seed: int) -> None:
     rng = Random(seed)
-    async with open_orders(rng.choice(["shop", None])) as orders:
+    name = rng.choice(["shop", None])
+    async with open_orders(name) as orders:
         for _ in range(12):
             depth = rng.randrange(3)
             parts = [
@@ -128,13 +140,16 @@ async def test_a_completed_order_is_paid_once(seed: int) -> None:
                 *(f"{part} {n}" for part in ("reserve", "book", "slow") for n in range(3)),
             ]
             orders.parts = {each for each in parts if rng.random() < 0.4}
+            if name is None and depth:  # A new job would repeat a completed charge.
+                orders.parts.add("undo")
             orders.provider.amounts.clear()
             await orders.begin(depth, *rng.choices(["charge", "ship", "refund"], k=4))
             for _ in range(30):
                 if await orders.job.status() == "completed":
                     break
                 job_ids = [*orders.job_ids.values()]
-                await orders.replay(rng.sample(job_ids, rng.randint(1, len(job_ids))))
+                chosen = rng.sample(job_ids, rng.randint(1, len(job_ids)))
+                await orders.replay(chosen, rng.sample(["refuse", "repeat"], 2))
             else:
                 pytest.fail(f"the order has not completed: {orders.parts}")
             assert orders.provider.paid == [5], orders.parts
@@ -142,7 +157,7 @@ async def test_a_completed_order_is_paid_once(seed: int) -> None:
 
 @pytest.mark.parametrize("encrypts", [False, True])
 @pytest.mark.parametrize("amount", [5, 7])
-async def test_a_retry_continues_the_failed_call_if_it_has_the_same_arguments(
+async def test_a_retry_that_repeats_no_work_continues_the_failed_call(
     tmp_path: Path, amount: int, encrypts: bool
 ) -> None:
     (key_file := tmp_path / "keys").write_text(f"default={'ab' * 32}\n")
@@ -153,8 +168,7 @@ async def test_a_retry_continues_the_failed_call_if_it_has_the_same_arguments(
         await orders.begin(2, "charge")
         failed, orders.amount = dict(orders.job_ids), amount
         assert await orders.retry() == "completed"
-        assert (orders.job_ids == failed) == (amount == 5)
-        assert orders.provider.paid == sorted({5, amount})
+        assert (orders.job_ids, orders.provider.paid) == (failed, [5])
 
 
 @pytest.mark.parametrize("cause", ["purge", "from"])
@@ -172,7 +186,130 @@ async def test_a_call_that_may_have_refunded_by_hand_is_not_continued() -> None:
         orders.parts = {"handler"}
         await orders.begin(2, "ship")
         for options in ({}, {"failed_steps": "repeat"}):
-            with pytest.raises(Conflict, match="called"):
+            with pytest.raises(Conflict, match=f"job {orders.job_ids[0]}.*'ship'.*--from pay"):
                 await orders.retry(**options)
         assert await orders.retry(from_step="pay") == "completed"
         assert orders.provider.paid == [5]
+
+
+@pytest.mark.parametrize("is_bulk", [False, True])
+async def test_a_payment_for_other_arguments_is_neither_taken_nor_repeated(is_bulk: bool) -> None:
+    async with open_orders() as orders:
+        orders.parts = {"reserve 1"}
+        await orders.begin(1, "charge")
+        orders.amount, child = 7, orders.job_ids[0]
+        for _ in range(2):
+            await orders.replay([orders.job.id, *[child] * is_bulk], ["repeat"])
+            view = await orders.job.job()
+            assert f"Job {child} was called with other arguments" in str(view.error_message)
+            assert orders.provider.paid == [5]
+        assert await orders.retry(from_step="pay") == "completed"
+        assert orders.provider.paid == [5, 7]
+
+
+@pytest.mark.parametrize("depth", [0, 1])
+@pytest.mark.parametrize("how", [{"failed_steps": "repeat"}, {"from_step": "reserve"}])
+async def test_a_retry_does_not_drop_an_unfinished_undo(how: Any, depth: int) -> None:
+    async with open_orders() as orders:
+        orders.parts = {"undo", f"reserve {depth}"}
+        await orders.begin(depth, "ship", "refund")
+        with pytest.raises(Conflict, match=f"undo.*`quorate jobs retry {orders.job_ids[0]}`"):
+            await orders.retry(**{"from_step": "pay"} if depth else how)
+        assert await orders.retry(from_step="reserve", failed_steps="keep") == "completed"
+        assert orders.provider.paid == [5]
+
+
+async def test_a_call_is_not_made_again_while_its_undo_is_a_dead_letter() -> None:
+    async with open_orders(None) as orders:
+        orders.parts = {"book 0", "unbook fails"}
+        await orders.begin(0, "charge")
+        jobs = orders.app.client.jobs
+        (undo,) = [each.id async for each in jobs.iterate(status="failed") if each.name != "order"]
+        for how in ({}, {"failed_steps": "repeat"}, {"from_step": "book"}):
+            with pytest.raises(Conflict, match=f"'book'.*`quorate jobs retry {undo}`"):
+                await orders.retry(**how)
+        orders.parts.remove("unbook fails")
+        await jobs.retry(undo)
+        await asyncio.sleep(1)
+        assert await orders.retry(failed_steps="repeat") == "completed"
+
+
+@pytest.mark.parametrize("name", ["shop", None])
+@pytest.mark.parametrize("is_undone", [False, True])
+async def test_a_cancelled_call_that_has_paid_is_repeated_only_on_request(
+    name: str | None, is_undone: bool
+) -> None:
+    async with open_orders(name) as orders:
+        orders.parts = {"sibling", "undo"} if is_undone else {"sibling"}
+        await orders.begin(1, "stock")
+        for how in () if is_undone else ({}, {"failed_steps": "repeat"}, {"from_step": "stock"}):
+            with pytest.raises(Conflict, match=f"job {orders.job_ids[0]}.*--from pay"):
+                await orders.retry(**how)
+        assert await orders.retry(from_step=None if is_undone else "pay") == "completed"
+        assert orders.provider.paid == ([5] if is_undone else [5, 5])
+
+
+async def test_a_retry_from_an_earlier_step_keeps_the_key_of_a_failed_step() -> None:
+    async with open_orders() as orders:
+        orders.parts = {"reserve 0", "book 0"}
+        await orders.begin(0, "charge", "charge")
+        assert await orders.retry(from_step="reserve") == "failed"
+        assert await orders.retry(from_step="reserve") == "completed"
+        assert orders.provider.paid == [5]
+
+
+@pytest.mark.parametrize("name", ["shop", None])
+@pytest.mark.parametrize("is_called", [False, True])
+async def test_a_job_whose_workers_have_died_keeps_its_keys(
+    monkeypatch: pytest.MonkeyPatch, name: str | None, is_called: bool
+) -> None:
+    monkeypatch.setattr(WorkerStepStore, "is_held", lambda *_: True)  # A check counts as progress.
+    app, keys, seconds = Scheduler(name=name), set[str](), 9999
+
+    async def charge() -> None:
+        keys.add(current().step_key)
+        await asyncio.sleep(seconds)
+
+    @app.task(max_retries=0)
+    async def pay(ctx: Context) -> None:
+        await ctx.with_options(undo=asyncio.sleep).run("reserve", asyncio.sleep, 0, 0)
+        await ctx.run("charge", charge)
+
+    @app.task(max_retries=0)
+    async def order(ctx: Context) -> None:
+        await ctx.call("pay", pay)
+
+    async with simulated(app, nodes=1, workers=1) as world:
+        job = await (order if is_called else pay).submit()
+        for _ in range(6):
+            await world.run("90s")
+            if await job.status() == "failed":
+                break
+            world.kill_worker()
+        seconds = 0
+        await app.client.jobs.retry(job.id, failed_steps="repeat")
+        await world.run("1m")
+        assert (await job.status(), len(keys)) == ("completed", 1)
+
+
+@pytest.mark.parametrize("name", ["shop", None])
+async def test_a_failed_call_takes_new_options_and_is_continued_only_with_a_name(
+    name: str | None,
+) -> None:
+    app, done = Scheduler(name=name), list[str]()
+
+    @app.task(max_retries=0, timeout=1)
+    async def slow(ctx: Context) -> None:
+        await ctx.run("prepare", done.append, "prepare")
+        await ctx.run("work", asyncio.sleep, 3)
+
+    @app.task(max_retries=0)
+    async def order(ctx: Context) -> None:
+        await ctx.call("slow", slow.with_options(timeout=30) if done else slow)
+
+    async with simulated(app, nodes=1, workers=1) as world:
+        job = await order.submit()
+        await world.run("30s")
+        await app.client.jobs.retry(job.id)
+        await world.run("30s")
+        assert (await job.status(), len(done)) == ("completed", 1 if name else 2)

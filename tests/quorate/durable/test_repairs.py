@@ -49,7 +49,7 @@ async def test_a_step_keeps_its_key_unless_it_is_asked_to_repeat(shop: Shop) -> 
 
 
 @pytest.mark.parametrize("is_call", [False, True])
-async def test_a_step_after_undone_work_gets_a_new_key_once(is_call: bool) -> None:
+async def test_a_step_after_undone_work_keeps_its_key(is_call: bool) -> None:
     app, keys, orders = Scheduler(name="shop"), list[tuple[int, str]](), count()
 
     async def create() -> int:
@@ -80,11 +80,11 @@ async def test_a_step_after_undone_work_gets_a_new_key_once(is_call: bool) -> No
             await world.run("10s")
             await app.client.jobs.retry(job.id, failed_steps="repeat")
         await world.run("10s")
-    old, new = dict.fromkeys(key for _, key in keys)
-    assert keys == [(0, old), (1, new), (1, new)]
+    (key,) = {key for _, key in keys}
+    assert keys == [(0, key), (1, key), (1, key)]
 
 
-async def test_a_retry_from_a_step_renews_the_key_of_an_interrupted_step(shop: Shop) -> None:
+async def test_a_retry_from_a_step_keeps_the_key_of_an_interrupted_step(shop: Shop) -> None:
     async def charge() -> None:
         await shop.effect("charge")
         await asyncio.sleep(99)
@@ -99,21 +99,20 @@ async def test_a_retry_from_a_step_renews_the_key_of_an_interrupted_step(shop: S
     await shop.begin(function)
     await shop.retry()
     await shop.retry(from_step="pick")
-    old, new = dict.fromkeys(shop.keys["charge"])
-    assert shop.keys["charge"] == [old, old, new]
+    first, second, third = shop.keys["charge"]
+    assert first == second == third
 
 
 @pytest.mark.parametrize("is_interrupted", [False, True])
-@pytest.mark.parametrize("changes", [False, True])
 @pytest.mark.parametrize("is_undone", [False, True])
-async def test_a_step_after_repeated_work_keeps_its_key_for_the_same_arguments(
-    shop: Shop, is_undone: bool, changes: bool, is_interrupted: bool
+async def test_a_step_after_repeated_work_keeps_its_key_for_other_arguments(
+    shop: Shop, is_undone: bool, is_interrupted: bool
 ) -> None:
     async def price() -> int:
         await shop.effect("price")
         if not is_undone and len(shop.keys["price"]) == 1:
             raise ConnectionError
-        return int(changes and len(shop.keys["price"]) > 1)
+        return int(len(shop.keys["price"]) > 1)
 
     async def charge(amount: int, client: object) -> None:
         await shop.effect("charge")
@@ -132,8 +131,8 @@ async def test_a_step_after_repeated_work_keeps_its_key_for_the_same_arguments(
     for _ in range(2):
         await shop.retry(failed_steps="repeat")
         await asyncio.sleep(12)
-    first, *_, last = shop.keys["charge"]
-    assert (first != last, len({*shop.keys["charge"]})) == (changes, 1 + changes)
+    first, *later = shop.keys["charge"]
+    assert {*later} == {first}
 
 
 async def test_a_clone_does_not_use_the_key_of_a_failed_step(shop: Shop) -> None:
@@ -152,25 +151,10 @@ async def test_a_clone_does_not_use_the_key_of_a_failed_step(shop: Shop) -> None
     assert first == retried != cloned
 
 
-async def test_arguments_are_compared_only_after_repeated_work(shop: Shop) -> None:
-    async def charge(attempt: int) -> None:
-        await shop.effect("charge")
-        raise TimeoutError
-
-    async def function(ctx: Context) -> None:
-        await shop.step("reserve")
-        await ctx.run("charge", charge, ctx.attempt)
-
-    await shop.begin(function)
-    await shop.retry()
-    first, second = shop.keys["charge"]
-    assert first == second
-
-
 @pytest.mark.parametrize("is_interrupted", [False, True])
 @pytest.mark.parametrize(
     ("step", "has_handler", "is_kept"),
-    [("render", False, True), ("render", True, False), ("pick", False, False)],
+    [("render", False, True), ("render", True, False), ("pick", False, True)],
 )
 async def test_a_retry_from_a_step_keeps_the_key_of_a_parallel_step(
     shop: Shop, step: str, has_handler: bool, is_kept: bool, is_interrupted: bool
