@@ -130,6 +130,13 @@ LAST_TIMEOUTS = Behaviour(
     "The function runs its clean-up, and the job fails.",
     "The function resumes, as it does with a retry left.",
 )
+CONTINUED_CALLS = Behaviour(
+    "A retry of a function whose call of another durable function has failed",
+    "named",
+    "The call gets a new job, which repeats completed steps with new keys. The failed job continues"
+    " only if an effect is unknown or an undo is unfinished.",
+    "The failed job continues, with its completed steps and its keys.",
+)
 TRUTH_OF_ANSWERS = Behaviour(
     "`if await ctx.ask(...)` when the answer is No",
     "strict",

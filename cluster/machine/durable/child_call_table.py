@@ -28,6 +28,9 @@ class Called(Struct, array_like=True, frozen=True, gc=False):
     job. `outcome` is set when the job completes, and is passed to `undo`. `has_failed` is true if
     the job is or was a dead letter. If it then has an `outcome` but no record in the caller's
     journal, the caller gets that outcome when it makes the call again.
+
+    From feature level 14 on, `is_named` says that the caller belongs to a named application, and
+    `has_new_inputs` that a retry of the caller repeats work from before the call.
     """
 
     wait: Wait
@@ -35,6 +38,8 @@ class Called(Struct, array_like=True, frozen=True, gc=False):
     undo: Callback | None = None
     outcome: bytes = b""
     has_failed: bool = False
+    is_named: bool = False
+    has_new_inputs: bool = False
 
     @property
     def is_open(self) -> bool:

@@ -16,13 +16,23 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from cluster.machine.applications.tables import WorkerVersions
 from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14
 from cluster.machine.base.yielding_generators import Yielding, as_yielding, run_to_end
 from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.durable.child_call_table import CALLERS, CALLS, UNDOS, Called, Caller
 from cluster.machine.durable.cleanup_on_cancel import ask_to_stop, begin_clean_up
 from cluster.machine.durable.resumed_calls import outcome_of, resume_call, with_payload_digest
-from cluster.machine.durable.step_journal import ENDED, JOB_UNSUCCESSFUL, Call, Function, Wait
+from cluster.machine.durable.step_journal import (
+    ENDED,
+    JOB_UNSUCCESSFUL,
+    Call,
+    CallUndo,
+    CancelledCall,
+    Function,
+    Repair,
+    Wait,
+)
 from cluster.machine.durable.steps_kept_on_retry import (
     REPAIRED_MARK,
     mark_undone,
@@ -54,6 +64,7 @@ from cluster.machine.jobs.links.notify_dependents_of_job_end import (
 )
 from cluster.machine.jobs.links.priority_inheritance import raise_priority
 from cluster.machine.jobs.links.tables import Dependents
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import NO_JOBS, State
 from cluster.machine.tables import Job
 
@@ -74,8 +85,9 @@ def call_child(
         return 0
     if state.level >= LEVEL_14:
         move = with_payload_digest(move)
-        if row.restarts and resume_call(state, row, move, effects):
+        if row.restarts and resume_call(state, row, move, _spec_of(job, move), effects):
             return 0
+        row.forget_half_done(lambda wait: wait.stable_name == move.wait.stable_name)
     child_id = _create_child(state, job, move, effects)
     if isinstance(child_id, Rejected):
         return child_id
@@ -94,7 +106,8 @@ def call_child(
     undo = move.undo and with_compensation_queue(
         state, move.undo, tables.jobs[child_id].spec_row.spec.queue
     )
-    tables.callers.add(job.id, child_id, Called(wait, is_own, undo))
+    is_named = state.level >= LEVEL_14 and tables[WorkerVersions].find(job.worker_id) is not None
+    tables.callers.add(job.id, child_id, Called(wait, is_own, undo, is_named=is_named))
     if not is_own:
         _adopt(state, job.id, child_id, effects)
         raise_priority(state, [child_id], job.spec_row.spec.priority, effects)
@@ -116,11 +129,15 @@ def _make_owner(row: Caller, job_id: int) -> None:
     row.calls[job_id] = replace(row.calls[job_id], is_own=True)
 
 
+def _spec_of(caller: Job, move: Call) -> JobSpec:
+    """Return the options of a called job, which is at least as urgent as its caller."""
+    spec, priority = move.groups[0].spec, caller.spec_row.spec.priority
+    return replace(spec, priority=priority) if spec.priority > priority else spec
+
+
 def _create_child(state: State, job: Job, move: Call, effects: Effects) -> int | Rejected:
-    """Submit the called job, at least as urgent as its caller, and return its id."""
-    group: LinkedGroup = move.groups[0]
-    if group.spec.priority > job.spec_row.spec.priority:
-        group = replace(group, spec=replace(group.spec, priority=job.spec_row.spec.priority))
+    """Submit the called job and return its id."""
+    group: LinkedGroup = replace(move.groups[0], spec=_spec_of(job, move))
     first_new_id = state.next_job_id
     result = run_to_end(as_yielding(submit_linked(state, SubmitLinked([group]), effects)))
     state.new_jobs, state.submitted = NO_JOBS, None
@@ -166,7 +183,8 @@ def call_ended(state: State, watcher: JobWatcher, finished: Finished, effects: E
         end_wait(state, function, wait, kind, outcome, effects)
     if waits or kind != ENDED or not called.has_failed:
         return
-    if state.level >= LEVEL_14 and all(each.name != called.wait.name for each in function.records):
+    has_record = any(each.name == called.wait.name for each in function.records)
+    if state.level >= LEVEL_14 and (called.has_new_inputs or not has_record):
         # The caller was retried, and has yet to make the call again.
         row.calls[job.id] = replace(called, outcome=outcome)
     elif watcher.id in state.tables.dead:
@@ -277,6 +295,8 @@ def _cancel(state: State, row: Caller, job_id: int, caller_outcome: str, effects
     job = state.mutable_job(job_id) if should_cancel else None
     may_need_undo = called.undo is not None and state.level >= LEVEL_12
     reason = f"job {row.job_id}, which called it, {caller_outcome}"
+    if job is not None and function is not None and state.level >= LEVEL_14:
+        _note_half_done(state, function, called.wait)
     if job is not None and not begin_clean_up(state, job, reason, effects):
         if may_need_undo and job.state == lifecycle.RUNNING:
             ask_to_stop(state, job, effects)
@@ -287,6 +307,18 @@ def _cancel(state: State, row: Caller, job_id: int, caller_outcome: str, effects
         state.tables.callers.abandon(row, job_id)
     else:
         state.tables.callers.remove(row, job_id)
+
+
+def _note_half_done(state: State, caller: Function, wait: Wait) -> None:
+    """Remember that a called function is cancelled, because its journal ends with it. The note is
+    removed if that function ends without effects, unless it is itself waiting for a function."""
+    table = durable_functions(state)
+    if (child := table.find(wait.awaited_job)) is None:
+        return
+    earlier = (caller.repair or Repair()).half_done
+    caller.note_repair(half_done=(*earlier, CancelledCall(wait, len(caller.records))))
+    if not any(table.find(each.awaited_job) for each in child.waits):
+        child.note_repair(cancelled_by=caller.job_id)
 
 
 def _transfer_ownership(state: State, row: Caller, job_id: int) -> bool:
@@ -363,5 +395,9 @@ def _prepare_retry(state: State, row: Caller, undone: list[Called], last_undo: i
         if state.level < LEVEL_14:
             state.tables.callers.forget_failed(row.job_id)
         mark_undone(state, row.job_id, {each.wait.name for each in undone})
+    if state.level >= LEVEL_14 and (function := durable_functions(state).find(row.job_id)):
+        first_undo = last_undo - len(undone) + 1
+        undos = [CallUndo(each.wait, n) for n, each in enumerate(undone, first_undo)]
+        function.note_repair(call_undos=(*(function.repair or Repair()).call_undos, *undos))
     if state.tables.dependents.of(row.job_id) is None:
         state.tables.dependents.put(Dependents(row.job_id, 1, (last_undo,), in_order=True))

@@ -43,6 +43,8 @@ RESOURCE_TYPE = ResourceType(
         LEVEL_13: (Declarations,),
         LEVEL_14: (
             AcceptChanges,
+            "Called.is_named",
+            "Called.has_new_inputs",
             "Function.repair",
             "Function.key_seed",
             "Function.awaited",
@@ -73,15 +75,10 @@ RESOURCE_TYPE = ResourceType(
         ),
         Rejected.STEPS_FOLLOWED: (
             "not_retryable",
-            "The function ran further steps after a step that had failed, or after a call that "
-            "has been undone. A retry could go on as if compensated work still held. Look at "
-            "`quorate jobs steps ID`. To redo what was compensated, use `quorate jobs retry ID "
-            "--from STEP` with the first such step. If nothing was compensated, retry the job "
-            "with `--failed-steps repeat` (`failed_steps` in the API) to run the failed steps "
-            "again, or with `--failed-steps keep` to continue after them. Either way, "
-            "undone calls are made again. If the steps are those of a job that this function has "
-            "called, retry that job first, or use `--from` with the name of the call to create a "
-            "new job.",
+            "A retry of this function could repeat an effect, or go on as if compensated work "
+            "still held. Look at `quorate jobs steps ID`, and retry the job alone with `quorate "
+            "jobs retry ID`. If that needs `--from STEP` or `--failed-steps`, its refusal names "
+            "the step and the command.",
         ),
         Rejected.CALLS_STOPPING: (
             "not_retryable",

@@ -1,25 +1,29 @@
 """Lets a retried function continue the job of a call that had failed.
 
 A new job would repeat the completed steps of the failed one, with other idempotency keys. So when
-the function makes the call again with the same payload, the dead letter is retried instead. That
-happens no earlier, because the function may first repeat other work, or never reach the call.
+the function makes the call again, the dead letter is retried instead. That happens no earlier,
+because the function may first repeat other work, or never reach the call.
+
+Equal values may have different bytes, as sets do. So payloads are compared only if the function has
+repeated work, or if a new job would repeat nothing.
 """
 
 from __future__ import annotations
 
 from hashlib import blake2b
 
+from msgspec import Raw
 from msgspec.structs import replace
 
 from cluster.machine.durable.child_call_table import Called, Caller
-from cluster.machine.durable.step_journal import ENDED, JOB_UNSUCCESSFUL, Call, Function, Wait
-from cluster.machine.durable.steps_kept_on_retry import (
-    REFUSE,
-    REPEAT,
+from cluster.machine.durable.retry_obstacles import (
+    failed_undo,
     function_to_continue,
-    has_unfinished_undo,
-    may_have_compensated,
+    obstacle_of_child,
+    would_repeat_effects,
 )
+from cluster.machine.durable.step_journal import ENDED, JOB_UNSUCCESSFUL, Call, Function, Wait
+from cluster.machine.durable.steps_kept_on_retry import REFUSE, REPEAT, has_unfinished_undo
 from cluster.machine.durable.wakeups import durable_functions, end_wait
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs.dead_letters import (
@@ -28,8 +32,20 @@ from cluster.machine.jobs.dead_letters import (
     own_replay_refusal,
     revive_dead_letter,
 )
-from cluster.machine.jobs.ending.outcome_json_for_dependents import outcome_json
+from cluster.machine.jobs.ending.outcome_json_for_dependents import (
+    JobEnd,
+    encode_outcome,
+    outcome_json,
+)
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
+
+OTHER_ARGUMENTS = (
+    "Job {id} was called with other arguments before the retry, and may have had effects. Check "
+    "`quorate jobs steps {id}`. To create a new job, retry the caller with `--from` and the name "
+    "of the call."
+)
+FAILED_UNDO = "Job {id} has failed to undo the previous call. Retry that job, and then the caller."
 
 
 def with_payload_digest(move: Call) -> Call:
@@ -52,33 +68,52 @@ def outcome_of(letter: DeadJob) -> bytes:
     return outcome_json(Finished(letter.job, letter.finished_ms, None, *error))
 
 
-def resume_call(state: State, row: Function, move: Call, effects: Effects) -> bool:
-    """Give a call the job that an earlier call of its name has left. Return False if the call needs
-    a new job."""
+def resume_call(state: State, row: Function, move: Call, spec: JobSpec, effects: Effects) -> bool:
+    """Give a call the job that an earlier call of its name has left, with the options in `spec`.
+    Return False if the call needs a new job."""
     tables = state.tables
+    if undo := failed_undo(state, row, move.wait.stable_name):
+        _fail(state, row, move, undo.wait.awaited_job, FAILED_UNDO.format(id=undo.job_id), effects)
+        return True
     caller = tables.callers.find(row.job_id)
     if caller is None or not (job_id := _failed_job(caller, move.wait)):
         return False
     called, letter = caller.calls[job_id], tables.dead.get(job_id)
+    child = function_to_continue(state, job_id, called)
+    is_same = _is_same_work(letter, called, move)
+    if letter is not None and (
+        child is None or not (is_same or would_repeat_effects(state, child))
+    ):
+        tables.callers.remove(caller, job_id)
+        return False
+    is_other_task = letter is not None and letter.spec_row.spec.name != spec.name
+    if is_other_task or (called.has_new_inputs and not is_same):
+        caller.calls[job_id] = replace(called, wait=replace(called.wait, name=move.wait.name))
+        _fail(state, row, move, job_id, OTHER_ARGUMENTS.format(id=job_id), effects)
+        return True
     wait = replace(move.wait, awaited_job=job_id, opened_ms=state.now_ms)
-    if letter is not None:
-        child = function_to_continue(state, job_id, called)
-        if child is None or not _is_same_work(letter, called, move):
-            tables.callers.remove(caller, job_id)
-            return False
-        durable_functions(state).open(row, wait)
-        caller.calls[job_id] = replace(called, wait=wait)
-        if not _retry(state, letter, child, effects):
-            end_wait(state, row, wait, JOB_UNSUCCESSFUL, outcome_of(letter), effects)
-            return True
-    else:  # An operator has retried the job.
-        durable_functions(state).open(row, wait)
-    caller.calls[job_id] = replace(called, wait=wait, has_failed=False)
-    if called.outcome:
+    durable_functions(state).open(row, wait)
+    called = caller.calls[job_id] = replace(called, wait=wait, has_new_inputs=False)
+    if letter is not None and child is not None and not _retry(state, letter, child, spec, effects):
+        end_wait(state, row, wait, JOB_UNSUCCESSFUL, outcome_of(letter), effects)
+        return True
+    caller.calls[job_id] = replace(called, has_failed=False)
+    if called.outcome:  # An operator has retried the job.
         end_wait(state, row, wait, ENDED, called.outcome, effects)
         if not called.needs_undo:
             tables.callers.remove(caller, job_id)
     return True
+
+
+def _fail(
+    state: State, row: Function, move: Call, job_id: int, message: str, effects: Effects
+) -> None:
+    """Fail a call that can neither continue this job nor safely create another."""
+    wait = replace(move.wait, opened_ms=state.now_ms)
+    name = move.groups[0].spec.name
+    end = JobEnd(str(job_id), name, "failed", 0, "not_retryable", message, Raw(b"null"))
+    durable_functions(state).open(row, wait)
+    end_wait(state, row, wait, JOB_UNSUCCESSFUL, encode_outcome(end), effects)
 
 
 def _failed_job(caller: Caller, wait: Wait) -> int:
@@ -87,19 +122,21 @@ def _failed_job(caller: Caller, wait: Wait) -> int:
     return max((i for i in failed if caller.calls[i].wait.stable_name == name), default=0)
 
 
-def _is_same_work(letter: DeadJob, called: Called, move: Call) -> bool:
+def _is_same_work(letter: DeadJob | None, called: Called, move: Call) -> bool:
     """A call from before feature level 14 has no digest."""
+    if letter is None:
+        return called.wait.payload_digest in ("", move.wait.payload_digest)
     digest = called.wait.payload_digest or _digest(bytes(letter.job.payload))
     is_same_task = letter.spec_row.spec.name == move.groups[0].spec.name
     return is_same_task and digest == move.wait.payload_digest
 
 
-def _retry(state: State, letter: DeadJob, child: Function, effects: Effects) -> bool:
+def _retry(state: State, letter: DeadJob, child: Function, spec: JobSpec, effects: Effects) -> bool:
     """Retry the job of a call, or return False if that is not possible or not safe. The retry of
     the caller was accepted, so undone steps may be repeated."""
-    if may_have_compensated(child) or own_replay_refusal(state, letter) is not None:
+    if obstacle_of_child(state, child) or own_replay_refusal(state, letter) is not None:
         return False
     failed_steps = REFUSE if has_unfinished_undo(child) else REPEAT
     command = RetryFunctions([child.job_id], release="", failed_steps=failed_steps)
-    revive_dead_letter(state, letter, command, effects)
+    revive_dead_letter(state, letter, command, effects, spec)
     return True

@@ -7,6 +7,7 @@ them.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from operator import attrgetter, indexOf
 from typing import TYPE_CHECKING, Annotated, Any
 from zlib import crc32
@@ -87,6 +88,15 @@ class Record(Struct, array_like=True, frozen=True, gc=False):
     def size(self) -> int:
         return len(self.name) + len(self.value) + ROW_BYTES
 
+    @property
+    def is_result(self) -> bool:
+        """Whether a step or call has completed. Undos and decisions do not count."""
+        return self.kind == ENDED or (self.kind == COMPLETED and not self.event_number)
+
+    @property
+    def is_note(self) -> bool:
+        return self.kind == COMPLETED and self.event_number in (ENDING_MARK, KEY_MARK)
+
 
 class Wait(Struct, array_like=True, frozen=True, gc=False):
     """An open wait of a function for an event, a job or an answer.
@@ -128,6 +138,20 @@ class Repeated(Struct, array_like=True, frozen=True, gc=False):
     until: int
 
 
+class CancelledCall(Struct, array_like=True, frozen=True, gc=False):
+    """A call of a function that was cancelled when its caller had `after` records."""
+
+    wait: Wait
+    after: int
+
+
+class CallUndo(Struct, array_like=True, frozen=True, gc=False):
+    """The job that undoes the call of this wait."""
+
+    wait: Wait
+    job_id: int
+
+
 class Repair(Struct, array_like=True, frozen=True, gc=False):
     """What restarts, stopped replays and operators have done to a function.
 
@@ -138,6 +162,10 @@ class Repair(Struct, array_like=True, frozen=True, gc=False):
     * `stopped_attempt`: the last attempt whose replay has stopped.
     * `cancelled_calls`: how many calls the function has cancelled since its last restart, by the
       checksum of their name.
+    * `kept_count`: how many records the last retry has kept.
+    * `half_done`: the cancelled calls whose effects may remain.
+    * `cancelled_by`: the caller that has this function in `half_done`.
+    * `call_undos`: the undos of calls that are not known to have completed.
     """
 
     key_round: int | None = None
@@ -146,6 +174,10 @@ class Repair(Struct, array_like=True, frozen=True, gc=False):
     stopped_attempt: int = 0
     repeated: tuple[Repeated, ...] = ()
     cancelled_calls: dict[int, int] = {}
+    kept_count: int = 0
+    half_done: tuple[CancelledCall, ...] = ()
+    cancelled_by: int = 0
+    call_undos: tuple[CallUndo, ...] = ()
 
     def times_cancelled(self, name: bytes) -> int:
         return self.cancelled_calls.get(crc32(name), 0)
@@ -188,6 +220,19 @@ class Function(Struct, array_like=True, gc=False):
         repair = self.repair or Repair()
         count = repair.times_cancelled(name) + 1
         self.note_repair(cancelled_calls={**repair.cancelled_calls, crc32(name): count})
+
+    def forget_half_done(self, is_forgotten: Callable[[Wait], bool]) -> None:
+        if self.repair is not None and (calls := self.repair.half_done):
+            self.note_repair(half_done=tuple(each for each in calls if not is_forgotten(each.wait)))
+
+    def may_have_effects(self) -> bool:
+        """Return whether a step or call may have had an effect that no undo has reversed."""
+        if self.repair is not None and self.repair.half_done:
+            return True
+        marks = [each.event_number for each in self.records if each.kind == COMPLETED]
+        if KEY_MARK in marks or any(each.kind == JOB_UNSUCCESSFUL for each in self.records):
+            return True
+        return sum(each.is_result for each in self.records) > marks.count(UNDO_MARK)
 
     def wait(self, number: int) -> Wait | None:
         return next((wait for wait in self.waits if wait.number == number), None)

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator, Sequence
-from itertools import accumulate, compress, filterfalse
+from collections.abc import Container, Sequence
+from itertools import accumulate, compress
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14
-from cluster.machine.command_results import Rejected
 from cluster.machine.durable.step_journal import (
     CANCELLED,
     COMPLETED,
@@ -27,7 +26,6 @@ from cluster.machine.durable.step_journal import (
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
 
 if TYPE_CHECKING:
-    from cluster.machine.durable.child_call_table import Called
     from cluster.machine.state import State
 
 FAILURE_KINDS = (TRIED, FAILED, JOB_UNSUCCESSFUL)
@@ -54,7 +52,7 @@ def has_begun(state: State, job_id: int) -> bool:
 def records_before_last_step(row: Function) -> int:
     """Return how many records had been saved when the last completed step or call began."""
     completed = (each for each in row.records if each.kind in (COMPLETED, ENDED))
-    steps = (each for each in completed if not (_is_undone(each) or is_key_use(each)))
+    steps = (each for each in completed if not (is_undone(each) or is_key_use(each)))
     return max((each.began for each in steps), default=0)
 
 
@@ -76,96 +74,35 @@ def mark_undone(state: State, job_id: int, names: Container[bytes]) -> None:
         table.put_records(row, records)
 
 
-def why_not_retryable(
-    state: State, job_id: int, failed_steps: int = REFUSE, together: Container[int] = ()
-) -> Rejected | None:
-    """Return why this dead letter cannot be retried with its completed steps kept, or None. That
-    includes the failed calls that it would continue, unless the same command retries them by a
-    choice: `together` has the ids of that command."""
-    row = state.tables.functions.find(job_id)
-    if row is None or state.level < LEVEL_12:
-        return None
-    rejection = _why_choice_is_needed(row, failed_steps)
-    if rejection is not None or state.level < LEVEL_14:
-        return rejection
-    for child in _functions_to_continue(state, row, failed_steps):
-        if failed_steps == REFUSE:
-            rejection = _why_choice_is_needed(child, REFUSE)
-        elif child.job_id not in together and may_have_compensated(child):
-            rejection = Rejected.STEPS_FOLLOWED
-        if rejection is not None:
-            return rejection
-    return None
-
-
-def _functions_to_continue(state: State, top: Function, failed_steps: int) -> Iterator[Function]:
-    """Yield the dead letters that a retry of this function would retry too, at any depth."""
-    to_visit, seen = [(top, failed_steps)], {top.job_id}
-    while to_visit:
-        row, choice = to_visit.pop()
-        caller = state.tables.callers.find(row.job_id)
-        if caller is None or row.cancellation() or (choice == REFUSE and has_unfinished_undo(row)):
-            continue
-        handled = row.records[: records_before_last_step(row)] if choice == KEEP else ()
-        kept_names = {each.name for each in handled}
-        for job_id, called in caller.calls.items():
-            if job_id in seen or called.wait.name in kept_names:
-                continue
-            seen.add(job_id)
-            if (child := function_to_continue(state, job_id, called)) is not None:
-                to_visit.append((child, REFUSE))
-                yield child
-
-
-def function_to_continue(state: State, job_id: int, called: Called) -> Function | None:
-    """Return the function of a call that is a dead letter, if a retry can get it any further. The
-    retry of a cancelled function only finishes its undos."""
-    row = state.tables.functions.find(job_id)
-    if row is None or not (called.is_own and called.is_resumable and job_id in state.tables.dead):
-        return None
-    return row if row.cancellation() is None or has_unfinished_undo(row) else None
-
-
-def may_have_compensated(row: Function) -> bool:
-    """Return whether steps other than undos have followed a failure, and a retry would go on."""
-    if has_unfinished_undo(row):
-        return False
-    own_steps = replace(row, records=tuple(filterfalse(_is_undo, row.records)))
-    followed = row.records[: records_before_last_step(own_steps)]
-    return any(each.kind in (FAILED, JOB_UNSUCCESSFUL) or _is_repaired(each) for each in followed)
-
-
-def _why_choice_is_needed(row: Function, failed_steps: int) -> Rejected | None:
-    if failed_steps == REPEAT or (failed_steps == REFUSE and has_unfinished_undo(row)):
-        return None
-    repeats_calls = failed_steps != KEEP and row.cancellation() is None
-    for record in row.records[: records_before_last_step(row)]:
-        if repeats_calls and _is_undone(record):
-            return Rejected.STEPS_FOLLOWED
-        if _is_repaired(record) or (
-            record.kind in (FAILED, JOB_UNSUCCESSFUL) and failed_steps != KEEP
-        ):
-            return Rejected.STEPS_FOLLOWED
-    return None
-
-
-def _is_undo(record: Record) -> bool:
+def is_undo(record: Record) -> bool:
     return record.kind in (COMPLETED, FAILED, TRIED) and record.event_number == UNDO_MARK
 
 
 def has_unfinished_undo(row: Function) -> bool:
     """Return whether an undo has failed, or the job has ended between two of its tries."""
-    undos = [*filter(_is_undo, row.records)]
+    undos = [*filter(is_undo, row.records)]
     if any(each.kind == FAILED for each in undos):
         return True
     return bool(undos) and undos[-1].kind == TRIED and undos[-1] is row.records[-1]
 
 
-def _is_repaired(record: Record) -> bool:
+def is_failure(record: Record) -> bool:
+    """A cancellation counts if it only started the clean-up for a failure, such as lost workers."""
+    is_clean_up = record.kind == CANCELLED and bool(record.event)
+    return is_clean_up or record.kind in (FAILED, JOB_UNSUCCESSFUL)
+
+
+def is_cancelled(row: Function) -> bool:
+    """Return whether a retry can only continue the function's clean-up."""
+    record = row.cancellation()
+    return record is not None and not is_failure(record)
+
+
+def is_repaired(record: Record) -> bool:
     return record.kind == ENDED and record.event_number == REPAIRED_MARK
 
 
-def _is_undone(record: Record) -> bool:
+def is_undone(record: Record) -> bool:
     return record.kind == ENDED and record.event_number == UNDONE_MARK
 
 
@@ -198,7 +135,7 @@ def trim_for_retry(
     is_plain = keep_count is None and not drop_all
     finishes_undos = is_plain and failed_steps == REFUSE and has_unfinished_undo(row)
     if finishes_undos:
-        keep_mask = [each.kind == COMPLETED or not _is_undo(each) for each in row.records]
+        keep_mask = [each.kind == COMPLETED or not is_undo(each) for each in row.records]
     elif keep_count is not None:  # Earlier failures stay: they decided the function's path.
         keep_mask = [
             (n < keep_count and each.kind != TRIED) or is_completed_undo(each)
@@ -211,10 +148,12 @@ def trim_for_retry(
             and (each.kind not in FAILURE_KINDS or (n < handled_records and each.kind != TRIED))
             for n, each in enumerate(row.records)
         ]
+    if is_plain and not finishes_undos and failed_steps != KEEP:
+        _drop_clean_up(row, keep_mask)
     kept = compress(row.records, keep_mask)
     only_cleans_up = finishes_undos or any(each.kind == CANCELLED for each in kept)
     if not only_cleans_up:
-        keep_mask = [keep_mask[n] and not _is_undone(each) for n, each in enumerate(row.records)]
+        keep_mask = [keep_mask[n] and not is_undone(each) for n, each in enumerate(row.records)]
     if state.level >= LEVEL_14:
         renewed = set() if is_plain else _renewed(row, keep_mask, None if drop_all else new_keys)
         keep_mask = [
@@ -223,7 +162,15 @@ def trim_for_retry(
         ]
         repeated = {each.name for n, each in enumerate(row.records) if n in renewed}
         _forget_calls(state, row, repeated, drop_all=drop_all)
-        row.repair = _repair_of(row, keep_mask, keeps_keys=is_plain)
+        if not only_cleans_up:
+            _note_new_inputs(state, row, keep_mask)
+        old = row.repair or Repair()
+        row.repair = replace(
+            _repair_of(row, keep_mask, keeps_keys=is_plain),
+            kept_count=old.kept_count if finishes_undos else sum(keep_mask),
+            half_done=old.half_done if is_plain else (),
+            call_undos=tuple(each for each in old.call_undos if each.job_id in state.tables.jobs),
+        )
     row.event_positions = _rewound_positions(row, keep_mask)
     state.tables.mailboxes.rewind(job_id, row.records, keep_mask)
     table.put_records(row, _filter_records(row.records, keep_mask))
@@ -232,9 +179,35 @@ def trim_for_retry(
     return True
 
 
+def _drop_clean_up(row: Function, keep_mask: list[bool]) -> None:
+    """Drop a cancellation that a failure has caused, and the clean-up steps that followed it."""
+    cancellation = row.cancellation()
+    if cancellation is None or not is_failure(cancellation):
+        return
+    for number in range(row.records.index(cancellation), len(row.records)):
+        record = row.records[number]
+        if record.kind in (CANCELLED, COMPLETED) and not is_undo(record):
+            keep_mask[number] = False
+
+
+def _note_new_inputs(state: State, row: Function, keep_mask: Sequence[bool]) -> None:
+    """Mark the calls that come after work which the retry repeats. Undone steps run again too."""
+    if (caller := state.tables.callers.find(row.job_id)) is None:
+        return
+    dropped = (
+        n
+        for n, each in enumerate(row.records)
+        if not (keep_mask[n] or each.kind == TRIED or each.is_note)
+    )
+    first = -1 if any(map(is_completed_undo, row.records)) else next(dropped, None)
+    for job_id, called in caller.calls.items():
+        if first is not None and first < called.wait.began:
+            caller.calls[job_id] = replace(called, has_new_inputs=True)
+
+
 def is_completed_undo(record: Record) -> bool:
     """Every retry keeps such a record, because it makes the undone step run again."""
-    return record.kind == COMPLETED and _is_undo(record)
+    return record.kind == COMPLETED and is_undo(record)
 
 
 def _renewed(row: Function, keep_mask: Sequence[bool], new_keys: Sequence[int] | None) -> set[int]:
@@ -251,11 +224,12 @@ def _forget_calls(
     callers = state.tables.callers
     if (caller := callers.find(row.job_id)) is None:
         return
-    recorded = {each.name for each in row.records}
+    received = {each.name for each in row.records if each.kind == ENDED}
     for job_id, called in [*caller.calls.items()]:
-        if called.outcome and (drop_all or called.wait.name in recorded):
+        name = called.wait.name
+        if called.outcome and (drop_all or name in received or name in repeated):
             caller.calls[job_id] = replace(called, has_failed=False)
-        elif called.has_failed and called.wait.name in repeated and job_id in state.tables.dead:
+        elif called.has_failed and name in repeated and job_id in state.tables.dead:
             callers.remove(caller, job_id)
 
 
@@ -276,10 +250,10 @@ def _repair_of(row: Function, keep_mask: Sequence[bool], *, keeps_keys: bool) ->
         if renumbered(each.after) < until or each.after == each.until
     ]
     for number, record in enumerate(row.records):
-        if keep_mask[number] or record.kind == TRIED or _is_undo(record) or is_key_use(record):
+        if keep_mask[number] or record.kind == TRIED or is_undo(record) or is_key_use(record):
             continue
         if (after := kept_before[number]) < until:
-            repeated.append(Repeated(record.name, after, after if _is_undone(record) else until))
+            repeated.append(Repeated(record.name, after, after if is_undone(record) else until))
     if old.unchecked is None and len(repeated) <= REPEATED_MAX:
         return replace(repair, repeated=(*repeated,) if until else ())
     starts = [*(each.after for each in repeated), *map(renumbered, (old.unchecked or ())[:1])]

@@ -233,7 +233,13 @@ class Functions:
         if row is not None:
             self._count(row, -row.size)
             self._remove_large(row)
+            if row.repair is not None and row.repair.cancelled_by and not row.may_have_effects():
+                self._forget_half_done(row.repair.cancelled_by, job_id)
         return row
+
+    def _forget_half_done(self, caller_id: int, job_id: int) -> None:
+        if (caller := self.by_job.get(caller_id)) is not None:
+            caller.forget_half_done(lambda wait: wait.awaited_job == job_id)
 
     def is_woken(self, job_id: int, since_ms: int) -> bool:
         """Return whether something outside this function has ended one of its waits since

@@ -22,7 +22,8 @@ from cluster.machine.base.schedule_timing_types import Count, Id, Ms
 from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
 from cluster.machine.base.yielding_generators import as_yielding
 from cluster.machine.command_results import PerJobCodes, Rejected, Result
-from cluster.machine.durable.steps_kept_on_retry import REFUSE, trim_for_retry, why_not_retryable
+from cluster.machine.durable.retry_obstacles import RetryObstacle, find_obstacle
+from cluster.machine.durable.steps_kept_on_retry import REFUSE, trim_for_retry
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import pin_release
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
@@ -255,9 +256,15 @@ def replay_refusal(state: State, dead: DeadJob, command: RetryJobs) -> Rejected 
     """Return the reason why a dead letter cannot be retried, or None if it can."""
     if rejection := own_replay_refusal(state, dead):
         return rejection
-    if command.keeps is None and command.changes.payload is None:
-        return why_not_retryable(state, dead.job.id, failed_steps_of(command), command.job_ids)
+    if dead.job.id in state.tables.functions.by_job and obstacle_of(state, dead.job.id, command):
+        return Rejected.STEPS_FOLLOWED
     return None
+
+
+def obstacle_of(state: State, job_id: int, command: RetryJobs) -> RetryObstacle | None:
+    """Return what in its steps keeps this command from retrying a durable function, or None."""
+    keep_count = command.keeps if command.changes.payload is None else 0
+    return find_obstacle(state, job_id, failed_steps_of(command), command.job_ids, keep_count)
 
 
 def own_replay_refusal(state: State, dead: DeadJob) -> Rejected | None:

@@ -14,6 +14,7 @@ from msgspec.structs import astuple
 
 from cluster.machine.base.cold_values import encode_with_values
 from cluster.machine.durable import step_journal
+from cluster.machine.durable.child_call_table import Called
 from cluster.machine.jobs.dead_letters import RetryFunctions
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
 from cluster.machine.jobs.links.commands import Callback, Needs
@@ -42,6 +43,7 @@ ALWAYS_ENCODED: dict[type[Struct], str] = {
     Callback: "spec opening queue_timeout_ms total_timeout_ms on_success on_failure needs",
     Edge: "step on at_least when",
     Wait: "event limit_ms until_ms takes",
+    Called: "wait is_own undo outcome has_failed",
     step_journal.Wait: "number name due_ms events began opened_ms awaited_job question weight",
     StepPlan: "id spec texts inputs after join each items max_parallel awaited_counts "
     "queue_timeout_ms total_timeout_ms undo needs wait is_whole on_success on_failure",

@@ -9,7 +9,7 @@ from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import DONE, Rejected, Result, Submitted
 from cluster.machine.durable.cleanup_on_cancel import begin_clean_up
-from cluster.machine.durable.steps_kept_on_retry import why_not_retryable
+from cluster.machine.durable.retry_obstacles import find_obstacle
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import LEVEL_9
 from cluster.machine.jobs import lifecycle
@@ -179,8 +179,8 @@ def _retry_refusal(state: State, flow: Workflow, step_indexes: set[int]) -> Reje
         for job_id in filter(state.tables.dead.__contains__, (step.job_id, *step.bad)):
             if state.tables.callers.stopping_calls(job_id):
                 return Rejected.CALLS_STOPPING
-            if rejection := why_not_retryable(state, job_id):
-                return rejection
+            if find_obstacle(state, job_id):
+                return Rejected.STEPS_FOLLOWED
     return None
 
 

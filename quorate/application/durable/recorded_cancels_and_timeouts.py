@@ -39,12 +39,10 @@ if TYPE_CHECKING:
 
 
 class KeyParts(msgspec.Struct, array_like=True, frozen=True):
-    """What distinguishes the idempotency keys of one step. `variant` is the count of manual retries
-    at which the step last got other arguments."""
+    """What distinguishes the idempotency keys of one step."""
 
     key_round: int
     times_undone: int
-    variant: int = 0
 
 
 class SavedInterruption(FunctionDecision, msgspec.Struct, omit_defaults=True):
@@ -71,8 +69,7 @@ class SavedInterruption(FunctionDecision, msgspec.Struct, omit_defaults=True):
     restarts: int = 0  # For IN_HANDLER and KEY_USED: the count of manual retries.
     raised_after: int = 0  # For IN_HANDLER: the last result before the handler's first call.
     slot: list[int] = []  # For NUMBERED: the branch, its own count, and the number that it got.
-    key: KeyParts | None = None  # For KEY_USED, like the next field.
-    arguments: str = ""  # A digest.
+    key: KeyParts | None = None  # For KEY_USED.
     timers: list[int] = []
     outer_timers: list[int] = []
     is_late: bool = False

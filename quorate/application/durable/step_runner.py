@@ -49,8 +49,6 @@ class StepRunner:
         """Returns the saved result, or raises the saved error. `record` has the earlier tries."""
         function, key, journal = self._function, step.key, self._journal
         step.state = "running"
-        if key in journal.key_uses:
-            await step_keys.choose_key(function, key, call)
         began = known = journal.seen + journal.own
         tries = StepRetries(self._context, key, options)
         if record is not None or key in journal.first_names or key in self._cancelled_steps:
@@ -75,7 +73,7 @@ class StepRunner:
                     if (move := tries.failed(error, began)) is None:
                         raise
                     await threads.stop()  # Its time is up, but its thread may still run.
-                    if (use := self._key_use(threads, call, began)) is not None:
+                    if (use := self._key_use(threads, began)) is not None:
                         await function.send_move(use)
                     await self._save_failure(step, move, error)
                     known = function.known
@@ -110,17 +108,17 @@ class StepRunner:
                             raise deferred
             except asyncio.CancelledError:
                 is_unknown = text is None and not function.is_interrupted and not function.is_lost
-                if is_unknown and (use := self._key_use(threads, call, began)) is not None:
+                if is_unknown and (use := self._key_use(threads, began)) is not None:
                     function.keep_in_background(use.name, self._save_key_use(use))
                 self._on_cancelled(step, threads, tries, began, text)
                 raise
             assert text is not None  # `_save_refusal` raises.
             return text
 
-    def _key_use(self, threads: StepThreads, call: Call, began: int) -> DurableRequest | None:
+    def _key_use(self, threads: StepThreads, began: int) -> DurableRequest | None:
         if not threads.has_read_key:
             return None
-        return step_keys.note_use(self._journal, threads.key, call, began)
+        return step_keys.note_use(self._journal, threads.key, began)
 
     async def _save_key_use(self, use: DurableRequest) -> None:
         await self._function.send_move(use)

@@ -215,7 +215,8 @@ async def test_a_retry_does_not_drop_an_unfinished_undo(how: Any, depth: int) ->
         await orders.begin(depth, "ship", "refund")
         with pytest.raises(Conflict, match=f"undo.*`quorate jobs retry {orders.job_ids[0]}`"):
             await orders.retry(**{"from_step": "pay"} if depth else how)
-        assert await orders.retry(from_step="reserve", failed_steps="keep") == "completed"
+        step = "pay" if depth else "reserve"
+        assert await orders.retry(from_step=step, failed_steps="keep") == "completed"
         assert orders.provider.paid == [5]
 
 

@@ -37,13 +37,14 @@ from cluster.api.jobs.lookup_and_listing import (
     matching_specs,
     unknown_job,
 )
+from cluster.api.jobs.retry_refusals import explain_refusal
 from cluster.api.jobs.write_route_helpers import BULK_TIMEOUT_S, PART_JOBS, propose_in_parts
 from cluster.api.undo.begin_undoable_operation import open_undo
 from cluster.machine import views
 from cluster.machine.command_results import Rejected
 from cluster.machine.commands import CancelJobs, RetryJobs
 from cluster.machine.durable.cleanup_on_cancel import is_cleaning_up
-from cluster.machine.durable.steps_kept_on_retry import why_not_retryable
+from cluster.machine.durable.retry_obstacles import find_obstacle
 from cluster.machine.feature_level_support import LEVEL_10
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters import failed_steps_of
@@ -79,7 +80,11 @@ def failed_item(id_text: str, problem: ProblemError) -> ItemResult:
 
 
 async def per_job_results(
-    services: Services, selection: BulkSelection, codes: list[int], status: str
+    services: Services,
+    selection: BulkSelection,
+    codes: list[int],
+    status: str,
+    retry: RetryJobs | None = None,
 ) -> list[ItemResult]:
     """Builds one result per job. `codes` has the result codes of the valid ids, in order."""
     remaining_codes, items, slicer = iter(codes), list[ItemResult](), TimeSlicer(services.clock)
@@ -94,6 +99,8 @@ async def per_job_results(
         code = Rejected.UNKNOWN_JOB if job_id is None else next(remaining_codes)
         if code == Rejected.UNKNOWN_JOB:  # Hidden jobs get the same message as missing ones.
             items.append(failed_item(text, unknown_job(text)))
+        elif code == Rejected.STEPS_FOLLOWED and job_id is not None:
+            items.append(failed_item(text, explain_refusal(services, job_id, retry)))
         elif code:
             items.append(failed_item(text, problem_from_rejection(Rejected(code))))
         else:
@@ -112,7 +119,7 @@ async def _dry_run(
     for job_id in selection.valid_ids():
         await slicer.step()
         view = views.job(state, job_id)
-        if retry is not None and why_not_retryable(state, job_id, failed_steps_of(retry), together):
+        if retry is not None and find_obstacle(state, job_id, failed_steps_of(retry), together):
             continue
         if view is not None and (view.state == lifecycle.FAILED) == is_dead:
             items.append(ItemResult(str(job_id), True, lifecycle.STATUS[view.state]))
@@ -173,7 +180,7 @@ async def retry_jobs(call: ApiRequest[BulkRetryRequest, Query]) -> BulkAnswer:
         codes = await propose_in_parts(
             services, lambda part: replace(command, job_ids=part), job_ids
         )
-    items = await per_job_results(services, selection, codes, "pending")
+    items = await per_job_results(services, selection, codes, "pending", command)
     return BulkAnswer(items, selection.more, undo.response_id(codes))
 
 

@@ -1,0 +1,253 @@
+"""Finds what keeps a user from retrying a durable function, or the calls that it would continue."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterator
+from itertools import filterfalse
+from typing import TYPE_CHECKING, Literal, NamedTuple
+
+from msgspec.structs import replace
+
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14
+from cluster.machine.durable.step_journal import (
+    CANCELLED,
+    COMPLETED,
+    ENDED,
+    CallUndo,
+    CancelledCall,
+    Function,
+    Repair,
+    Wait,
+)
+from cluster.machine.durable.steps_kept_on_retry import (
+    KEEP,
+    REFUSE,
+    REPEAT,
+    has_unfinished_undo,
+    is_cancelled,
+    is_failure,
+    is_key_use,
+    is_repaired,
+    is_undo,
+    is_undone,
+    records_before_last_step,
+)
+from quorate.wire.compatibility import CONTINUED_CALLS, Mode
+
+if TYPE_CHECKING:
+    from cluster.machine.durable.child_call_table import Called
+    from cluster.machine.state import State
+
+Cause = Literal[
+    "unfinished_undo", "failed_undo", "half_done", "followed", "undone", "repaired", "compensated"
+]
+
+
+class RetryObstacle(NamedTuple):
+    """The step or call `name` of the function `job_id` is in the way. `other_job` is the called job
+    or its undo. If the function is a child, `call` is the retried job's call that leads to it."""
+
+    cause: Cause
+    job_id: int
+    name: bytes
+    other_job: int = 0
+    call: bytes = b""
+
+
+def find_obstacle(
+    state: State,
+    job_id: int,
+    failed_steps: int = REFUSE,
+    together: Container[int] = (),
+    keep_count: int | None = None,
+) -> RetryObstacle | None:
+    """Return why this dead letter cannot be retried, or None. That includes the failed calls that
+    it would continue, unless the same command retries them by a choice: `together` has the ids of
+    that command. `keep_count` is set for a retry from a step or with another payload."""
+    row = state.tables.functions.find(job_id)
+    if row is None or state.level < LEVEL_12:
+        return None
+    if state.level < LEVEL_14:
+        return _needed_choice(row, failed_steps) if keep_count is None else None
+    if keep_count is not None:
+        return _obstacle_to_repeating(state, row, failed_steps, keep_count)
+    if has_unfinished_undo(row) and failed_steps != KEEP:
+        return None if failed_steps == REFUSE or is_cancelled(row) else _unfinished_undo(row)
+    if is_cancelled(row):
+        return _needed_choice(row, failed_steps)
+    if obstacle := _obstacle_of_calls(state, row) or _needed_choice(row, failed_steps):
+        return obstacle
+    for call, child in _functions_to_continue(state, row, failed_steps):
+        if failed_steps == REFUSE or child.job_id not in together:
+            obstacle = obstacle_of_child(state, child)
+        if obstacle is None and failed_steps == REFUSE and not has_unfinished_undo(child):
+            obstacle = _needed_choice(child, REFUSE)
+        if obstacle is not None:
+            return obstacle._replace(call=call.name)
+    return None
+
+
+def _obstacle_to_repeating(
+    state: State, row: Function, failed_steps: int, keep_count: int
+) -> RetryObstacle | None:
+    """Return an undo that a retry from a step would drop. KEEP gives up the undos of steps."""
+    if all(is_undo(each) or each.is_note for each in row.records[keep_count:]) and (
+        keep_count and has_unfinished_undo(row)
+    ):
+        return None  # Only undos run again.
+    if obstacle := _failed_undo_obstacle(state, row):
+        return obstacle
+    if failed_steps == KEEP:
+        return None
+    if obstacle := _unfinished_undo(row):
+        return obstacle
+    for call, child in _functions_to_continue(state, row, REPEAT):
+        if obstacle := _unfinished_undo(child) or _failed_undo_obstacle(state, child):
+            return obstacle._replace(call=call.name)
+    return None
+
+
+def obstacle_of_child(state: State, row: Function) -> RetryObstacle | None:
+    """Return why no choice for its caller can continue this function, or None."""
+    if has_unfinished_undo(row):
+        return None
+    return _obstacle_of_calls(state, row) or _possible_compensation(row)
+
+
+def _obstacle_of_calls(state: State, row: Function) -> RetryObstacle | None:
+    if obstacle := _failed_undo_obstacle(state, row):
+        return obstacle
+    for call in half_done_calls(row):
+        return RetryObstacle("half_done", row.job_id, call.wait.name, call.wait.awaited_job)
+    return None
+
+
+def _failed_undo_obstacle(state: State, row: Function) -> RetryObstacle | None:
+    undo = failed_undo(state, row)
+    return undo and RetryObstacle("failed_undo", row.job_id, undo.wait.name, undo.job_id)
+
+
+def failed_undo(state: State, row: Function, stable_name: bytes = b"") -> CallUndo | None:
+    """Return an undo that is a dead letter, of the call with this name or else of any call."""
+    for undo in row.repair.call_undos if row.repair is not None else ():
+        if undo.job_id in state.tables.dead and stable_name in (b"", undo.wait.stable_name):
+            return undo
+    return None
+
+
+def half_done_calls(row: Function) -> list[CancelledCall]:
+    """Return the cancelled calls with possible effects that a retry would make again. If the code
+    went on after cancelling a call without a failure, as after a timeout, so does its replay."""
+    steps = (each for each in row.records if not (is_undo(each) or each.is_note))
+    last_began = max((each.began for each in steps if each.kind != CANCELLED), default=-1)
+    return [
+        call
+        for call in (row.repair or Repair()).half_done
+        if last_began < call.after or any(map(is_failure, row.records[: call.after]))
+    ]
+
+
+def _unfinished_undo(row: Function) -> RetryObstacle | None:
+    if not has_unfinished_undo(row):
+        return None
+    tries = [each for each in row.records if is_undo(each) and each.kind != COMPLETED]
+    return RetryObstacle("unfinished_undo", row.job_id, tries[-1].name)
+
+
+def _possible_compensation(row: Function) -> RetryObstacle | None:
+    """Return a failure that steps other than undos have followed."""
+    own_steps = [*filterfalse(is_undo, row.records)]
+    if row.cancellation() is not None:  # The function has noted where it was interrupted.
+        own_steps = [each for each in own_steps if not each.is_note]
+    followed = records_before_last_step(replace(row, records=tuple(own_steps)))
+    for record in row.records[:followed]:
+        if is_failure(record) or is_repaired(record):
+            return RetryObstacle("compensated", row.job_id, record.name)
+    return None
+
+
+def _needed_choice(row: Function, failed_steps: int) -> RetryObstacle | None:
+    if failed_steps == REPEAT:
+        return None
+    repeats_calls = failed_steps != KEEP and not is_cancelled(row)
+    for record in row.records[: records_before_last_step(row)]:
+        if repeats_calls and is_undone(record):
+            return RetryObstacle("undone", row.job_id, record.name)
+        if is_repaired(record):
+            return RetryObstacle("repaired", row.job_id, record.name)
+        if is_failure(record) and failed_steps != KEEP:
+            return RetryObstacle("followed", row.job_id, record.name)
+    return None
+
+
+# -- the calls that a retry continues --------------------------------------------------------------
+
+
+def _functions_to_continue(
+    state: State, top: Function, failed_steps: int
+) -> Iterator[tuple[Wait, Function]]:
+    """Yield the dead letters that a retry of this function would retry too, at any depth. Each
+    comes with the function's own call that leads to it."""
+    handled = top.records[: records_before_last_step(top)] if failed_steps == KEEP else ()
+    kept_names, seen = {each.name for each in handled}, {top.job_id}
+    to_visit = [(called.wait, child, called) for child, called in _failed_calls(state, top)]
+    while to_visit:
+        call, row, called = to_visit.pop()
+        if row.job_id in seen or call.name in kept_names:
+            continue
+        seen.add(row.job_id)
+        if function_to_continue(state, row.job_id, called) is None:
+            continue
+        yield call, row
+        if not has_unfinished_undo(row):
+            to_visit += [(call, *each) for each in _failed_calls(state, row)]
+
+
+def function_to_continue(state: State, job_id: int, called: Called) -> Function | None:
+    """Return the function of a call that is a dead letter, or None if the call gets a new job. The
+    retry of a cancelled function only finishes its undos."""
+    row = _failed_function(state, job_id, called)
+    if row is None or (is_cancelled(row) and not has_unfinished_undo(row)):
+        return None
+    if CONTINUED_CALLS.applies_to(Mode(named=called.is_named)):
+        return row
+    return row if any(_is_unsettled(state, each) for each in _with_calls(state, row)) else None
+
+
+def would_repeat_effects(state: State, row: Function) -> bool:
+    """Return whether a new job could repeat an effect of this dead letter."""
+    return any(
+        _is_unsettled(state, each) or each.may_have_effects() for each in _with_calls(state, row)
+    )
+
+
+def _is_unsettled(state: State, row: Function) -> bool:
+    """Return whether an effect is unknown or an undo is unfinished. A lost worker cannot save that
+    it has used a key."""
+    if any(map(is_key_use, row.records)) or has_unfinished_undo(row):
+        return True
+    is_lost = state.tables.dead.failure_of(row.job_id).error_type == "worker_lost"
+    return is_lost or _obstacle_of_calls(state, row) is not None
+
+
+def _with_calls(state: State, top: Function) -> Iterator[Function]:
+    """Yield a function, and those of its failed calls at any depth."""
+    to_visit, seen = [top], set[int]()
+    while to_visit:
+        row = to_visit.pop()
+        if row.job_id not in seen:
+            seen.add(row.job_id)
+            yield row
+            to_visit += [child for child, _ in _failed_calls(state, row)]
+
+
+def _failed_calls(state: State, row: Function) -> Iterator[tuple[Function, Called]]:
+    caller = state.tables.callers.find(row.job_id)
+    for job_id, called in caller.calls.items() if caller is not None else ():
+        if (child := _failed_function(state, job_id, called)) is not None:
+            yield child, called
+
+
+def _failed_function(state: State, job_id: int, called: Called) -> Function | None:
+    is_dead = called.is_own and called.is_resumable and job_id in state.tables.dead
+    return state.tables.functions.find(job_id) if is_dead else None
