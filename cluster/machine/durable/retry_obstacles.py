@@ -226,8 +226,19 @@ def _is_unsettled(state: State, row: Function) -> bool:
     it has used a key."""
     if any(map(is_key_use, row.records)) or has_unfinished_undo(row):
         return True
-    is_lost = state.tables.dead.failure_of(row.job_id).error_type == "worker_lost"
-    return is_lost or _obstacle_of_calls(state, row) is not None
+    failure = state.tables.dead.failure_of(row.job_id)
+    if failure.error_type == "worker_lost" or _obstacle_of_calls(state, row):
+        return True
+    return _has_retried_call(state, row, failure.finished_ms)
+
+
+def _has_retried_call(state: State, row: Function, failed_ms: int) -> bool:
+    """Return whether an operator has retried a failed call of this dead letter."""
+    caller = state.tables.callers.find(row.job_id)
+    for job_id, called in caller.calls.items() if caller is not None else ():
+        if called.is_resumable and job_id not in state.tables.dead:
+            return True
+    return any(each.kind == ENDED and each.at_ms > failed_ms for each in row.records)
 
 
 def _with_calls(state: State, top: Function) -> Iterator[Function]:

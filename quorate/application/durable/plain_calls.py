@@ -122,9 +122,8 @@ place. A name also covers the longer names that begin with it."""
     @property
     def step_key(self) -> str:
         """An idempotency key of the running step, for external systems. It is the same in every
-attempt and after a retry by hand. It changes if the step was undone, is repeated by a retry
-from a step, or gets other arguments from repeated work. Raises LookupError outside a
-step."""
+attempt and after a retry by hand. It changes if the step was undone, or if a retry from a
+step names it or drops its result. Raises LookupError outside a step."""
         ...
 
     @overload

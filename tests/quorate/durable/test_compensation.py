@@ -200,7 +200,7 @@ async def test_a_retry_after_an_undo_repeats_no_step_unless_it_is_told_to(
         job = await app.submit("order", 1)
         await world.run("10m")
         assert done == ["book", "charge", "check", "undo"]
-        with pytest.raises(QuorateError, match="--from STEP"):
+        with pytest.raises(QuorateError, match="--from book"):
             await app.client.jobs.retry(job.id)
         await app.client.jobs.retry(job.id, **how)
         await world.settle("1d")

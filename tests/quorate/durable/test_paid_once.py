@@ -54,6 +54,7 @@ class Orders:
     def __init__(self, name: str | None = "shop") -> None:
         self.app = app = Scheduler(name=name)
         self.provider = provider = Provider()
+        self._name = name
         self.parts: set[str] = set()
         self.amount = 5
         self.job_ids: dict[int, str] = {}  # by depth
@@ -115,6 +116,8 @@ class Orders:
             answer = await self.app.client.jobs.retry_many(job_ids, failed_steps=choice)
             if not (job_ids := [each.id for each in answer if not each.ok]):
                 break
+            if self._name is None and any(each.ok for each in answer):
+                break  # A new job may have replaced a refused one.
         await asyncio.sleep(3)
 
 
@@ -282,11 +285,10 @@ async def test_a_job_whose_workers_have_died_keeps_its_keys(
 
     async with simulated(app, nodes=1, workers=1) as world:
         job = await (order if is_called else pay).submit()
-        for _ in range(6):
+        for _ in range(2):
             await world.run("90s")
-            if await job.status() == "failed":
-                break
             world.kill_worker()
+        await world.settle("1h")
         seconds = 0
         await app.client.jobs.retry(job.id, failed_steps="repeat")
         await world.run("1m")

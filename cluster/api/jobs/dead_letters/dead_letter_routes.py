@@ -34,7 +34,7 @@ from cluster.api.jobs.many.replay_payload_patch import replay_merged
 from cluster.api.jobs.write_route_helpers import BULK_TIMEOUT_S, propose_in_parts
 from cluster.api.undo.begin_undoable_operation import UndoHandle, open_undo
 from cluster.machine import views
-from cluster.machine.commands import PurgeDead
+from cluster.machine.commands import PurgeDead, RetryJobs
 from cluster.machine.jobs import lifecycle
 from cluster.machine.views import JobFilter
 from quorate.wire import jobs as wire
@@ -133,9 +133,14 @@ async def _select_dead_letters(
 
 
 async def _bulk_answer(
-    services: Services, selection: BulkSelection, codes: list[int], status: str, undo: UndoHandle
+    services: Services,
+    selection: BulkSelection,
+    codes: list[int],
+    status: str,
+    undo: UndoHandle,
+    retry: RetryJobs | None = None,
 ) -> DeadAnswer:
-    items = await per_job_results(services, selection, codes, status)
+    items = await per_job_results(services, selection, codes, status, retry)
     next_cursor = encode_cursor(selection.valid_ids()[-1]) if selection.more else None
     count = sum(item.ok for item in items)
     return DeadAnswer(count, selection.more, items, undo.response_id(codes), next_cursor)
@@ -164,7 +169,7 @@ async def replay(call: ApiRequest[ReplayRequest, Query]) -> DeadAnswer:
             codes = await propose_in_parts(
                 services, lambda part: replace(command, job_ids=part), job_ids
             )
-    return await _bulk_answer(services, selection, codes, "pending", undo)
+    return await _bulk_answer(services, selection, codes, "pending", undo, command)
 
 
 @routes.add(
