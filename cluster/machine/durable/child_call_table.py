@@ -6,12 +6,13 @@ A call stays in the table for as long as it may have to be cancelled or undone (
 from __future__ import annotations
 
 from collections.abc import Callable
+from hashlib import blake2b
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.machine.base.reducer_registry import KeyedTable
-from cluster.machine.durable.step_journal import Wait
+from cluster.machine.durable.step_journal import Call, Wait
 from cluster.machine.jobs.links.commands import Callback
 from cluster.machine.jobs.links.notify_dependents_of_job_end import JobWatcher, WatcherIndex
 
@@ -168,3 +169,15 @@ class Callers(KeyedTable[int, Caller]):
                 assert is_watched or called.outcome, (
                     f"job {row.job_id} does not watch its call, job {job_id}"
                 )
+
+
+def with_payload_digest(move: Call) -> Call:
+    """The job's own payload cannot be compared later, because a restart replaces it."""
+    if move.wait.payload_digest:
+        return move
+    digest = digest_of(b"".join(move.groups[0].payloads))
+    return replace(move, wait=replace(move.wait, payload_digest=digest))
+
+
+def digest_of(payload: bytes) -> str:
+    return blake2b(payload, digest_size=8).hexdigest()

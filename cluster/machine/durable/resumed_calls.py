@@ -10,12 +10,10 @@ repeated work, or if a new job would repeat nothing.
 
 from __future__ import annotations
 
-from hashlib import blake2b
-
 from msgspec import Raw
 from msgspec.structs import replace
 
-from cluster.machine.durable.child_call_table import Called, Caller
+from cluster.machine.durable.child_call_table import Called, Caller, digest_of
 from cluster.machine.durable.retry_obstacles import (
     failed_undo,
     function_to_continue,
@@ -46,21 +44,6 @@ OTHER_ARGUMENTS = (
     "of the call."
 )
 FAILED_UNDO = "Job {id} has failed to undo the previous call. Retry that job, and then the caller."
-
-
-def with_payload_digest(move: Call) -> Call:
-    """The job's own payload cannot be compared later, because a restart replaces it."""
-    if move.wait.payload_digest:
-        return move
-    return replace(move, wait=replace(move.wait, payload_digest=_digest(_payload_of(move))))
-
-
-def _payload_of(move: Call) -> bytes:
-    return b"".join(move.groups[0].payloads)
-
-
-def _digest(payload: bytes) -> str:
-    return blake2b(payload, digest_size=8).hexdigest()
 
 
 def outcome_of(letter: DeadJob) -> bytes:
@@ -126,7 +109,7 @@ def _is_same_work(letter: DeadJob | None, called: Called, move: Call) -> bool:
     """A call from before feature level 14 has no digest."""
     if letter is None:
         return called.wait.payload_digest in ("", move.wait.payload_digest)
-    digest = called.wait.payload_digest or _digest(bytes(letter.job.payload))
+    digest = called.wait.payload_digest or digest_of(bytes(letter.job.payload))
     is_same_task = letter.spec_row.spec.name == move.groups[0].spec.name
     return is_same_task and digest == move.wait.payload_digest
 
