@@ -270,3 +270,21 @@ async def test_a_client_that_does_not_close_is_stuck(monkeypatch: pytest.MonkeyP
         async with simulated(app, faults=FAULTS) as world:
             monkeypatch.setattr(app.client, "close", asyncio.Event().wait)
     assert world.jobs == []
+
+
+@pytest.mark.slow
+async def test_a_job_without_retries_fails_when_its_killed_worker_has_not_returned() -> None:
+    app = Scheduler(name="shop")
+
+    @app.task(max_retries=0, timeout=7200)
+    async def work() -> None:
+        await asyncio.sleep(3600)
+
+    async with simulated(app, nodes=1, workers=1) as world:
+        job = await work.submit()
+        await world.run("10s")
+        world.kill_worker()
+        await world.run("170s")
+        assert await job.status() == "running"
+        await world.run("20s")
+        assert await job.status() == "failed"

@@ -275,7 +275,7 @@ class AppCluster(Cluster[LazyStorage]):
         if not self.loop.network.is_calm():
             return False
         if now_s - max(self._log_changed_s, self._topology_changed_s) > TIMEOUT_S:
-            return True
+            return not self._awaits_lost_worker()
         if now_s - self._topology_changed_s < AFTER_FAULT_S:
             return False
         leader = self.leader()
@@ -288,4 +288,12 @@ class AppCluster(Cluster[LazyStorage]):
         sessions = leader.registry.sessions
         return len(sessions) == len(leader.raft.state.tables.workers) == len(self.workers) and all(
             session.sink is not None for session in sessions.values()
+        )
+
+    def _awaits_lost_worker(self) -> bool:
+        """Returns whether the leader is waiting `worker_return_seconds` for a lost worker. Skipped
+        time does not count towards that wait."""
+        leader = self.leader()
+        return leader is not None and any(
+            session.is_awaited for session in leader.registry.sessions.values()
         )

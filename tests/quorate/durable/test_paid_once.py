@@ -262,12 +262,13 @@ async def test_a_retry_from_an_earlier_step_keeps_the_key_of_a_failed_step() -> 
         assert orders.provider.paid == [5]
 
 
+@pytest.mark.parametrize("name", ["shop", None])
 @pytest.mark.parametrize("is_called", [False, True])
 async def test_a_job_whose_workers_have_died_keeps_its_keys(
-    monkeypatch: pytest.MonkeyPatch, is_called: bool
+    monkeypatch: pytest.MonkeyPatch, name: str | None, is_called: bool
 ) -> None:
     monkeypatch.setattr(WorkerStepStore, "is_held", lambda *_: True)  # A check counts as progress.
-    app, keys, seconds = Scheduler(), set[str](), 9999
+    app, keys, seconds = Scheduler(name=name), set[str](), 9999
 
     async def charge() -> None:
         keys.add(current().step_key)
