@@ -4,7 +4,7 @@
     python -m bench.storage.full_node plain_jobs schedules
 
 When the node refuses more, its jobs fail and are replayed, with backups and a restart in between.
-The kernel must kill nothing, and each snapshot must fit while writes wait for it. Once the state is
+The kernel must kill nothing, and no snapshot may be abandoned. Once the state is
 gone, the node must accept work without a restart.
 """
 
@@ -35,7 +35,6 @@ CONNECTIONS_MAX, REPEATS_MAX = 100, 1_000
 BATCH = 1_000
 PHASE_S, POLL_S = 600.0, 0.5
 NO_ROOM = ("memory_full", "disk_full")
-# A snapshot that outlasts the pause of the writes has another message. It shows a slow machine.
 ABANDONED = "because it would have exceeded the memory limit:"
 QUEUE = {"name": "order", "queue": "failing"}
 JOB = QUEUE | {"max_retries": 1, "retry": {"strategy": "fixed", "base_seconds": 2}}

@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import fcntl
 import logging
-import math
 import os
 import resource
 from collections.abc import Callable, Generator, Iterator, Sequence
@@ -35,7 +34,6 @@ COPIED_BYTES_PER_ROW = 32 << 10
 ROWS_MIN = 100
 COPIED_BYTES_PER_S = 512 << 20  # how fast a busy node can change pages
 CHECK_S_MIN, CHECK_S_MAX = 0.01, 1.0
-PAUSE_S_MAX = 60.0
 EXIT_S_MAX = 5.0
 WAIT_POLL_S = 0.1
 
@@ -60,10 +58,13 @@ class ForkBrake:
 
     async def watch(self, pause_applying: Callable[[asyncio.Future[None]], None]) -> None:
         """Run until cancelled. Raises SnapshotError before the kernel would kill a process, which
-        in many containers ends the node too."""
+        in many containers ends the node too.
+
+        Once writes wait, they wait until the fork has ended. A time limit would only make them wait
+        again for the next attempt. The snapshotter ends a fork that makes no progress.
+        """
         vitals, budgets, loop = self._vitals, self._vitals.budgets, asyncio.get_running_loop()
         pause: asyncio.Future[None] | None = None
-        pause_ends_at = math.inf
         self.has_fork = True
         try:
             while vitals.memory.limit:
@@ -71,15 +72,13 @@ class ForkBrake:
                 if pause is None and free <= budgets.fork_brake_bytes:
                     log.info("writes wait for the snapshot, because the memory is nearly used up")
                     pause, self.is_on = loop.create_future(), True
-                    pause_ends_at = loop.time() + PAUSE_S_MAX
                     pause_applying(pause)
-                is_late = loop.time() >= pause_ends_at
-                needed = self._room_for_writes if is_late else budgets.copy_bytes
-                if free <= needed and vitals.is_limit_enforced:
+                if free <= budgets.copy_bytes and vitals.is_limit_enforced:
                     pause_applying(asyncio.create_task(self._until_forks_have_exited()))
-                    raise self._abandoned(is_late=is_late)
-                if is_late and pause is not None:
-                    pause.cancel()
+                    raise SnapshotError(
+                        "the snapshot was abandoned, because it would have exceeded the memory "
+                        f"limit: {vitals.memory.describe()}; make room or add memory"
+                    )
                 wait_s = (free - budgets.fork_brake_bytes) / COPIED_BYTES_PER_S
                 await asyncio.sleep(min(max(wait_s, CHECK_S_MIN), CHECK_S_MAX))
         finally:
@@ -87,25 +86,13 @@ class ForkBrake:
             if pause is not None:
                 pause.cancel()
 
-    @property
-    def _room_for_writes(self) -> int:
-        """The memory that writes beside a fork need. One large entry can copy that much before the
-        next check."""
-        return self._vitals.budgets.fork_brake_bytes // 2
-
     async def _until_forks_have_exited(self) -> None:
         """A killed fork shares the node's pages until it has exited, which takes CPU time."""
+        needed = self._vitals.budgets.fork_brake_bytes // 2
         with suppress(TimeoutError):
             async with asyncio.timeout(EXIT_S_MAX):
-                while self._vitals.free_memory() <= self._room_for_writes:  # noqa: ASYNC110
+                while self._vitals.free_memory() <= needed:  # noqa: ASYNC110
                     await asyncio.sleep(CHECK_S_MIN)
-
-    def _abandoned(self, *, is_late: bool) -> SnapshotError:
-        when = f" after writes had waited for {PAUSE_S_MAX:g} s" if is_late else ""
-        return SnapshotError(
-            "the snapshot was abandoned, because it would have exceeded the memory "
-            f"limit{when}: {self._vitals.memory.describe()}; make room or add memory"
-        )
 
 
 def encode_in_readers(

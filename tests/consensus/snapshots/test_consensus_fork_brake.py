@@ -49,19 +49,25 @@ async def test_the_brake_pauses_writes_and_then_gives_up(used: list[int]) -> Non
     assert all(pause.done() for pause in pauses) and not brake.is_on
 
 
-@pytest.mark.parametrize("used_mb", [160, 180])
-async def test_writes_continue_beside_a_slow_fork_only_with_room_for_an_entry(
-    used: list[int], used_mb: int
-) -> None:
+async def test_writes_wait_for_a_slow_fork_until_it_ends(used: list[int]) -> None:
     brake, pauses = ForkBrake(Vitals(budgets=Budgets(200 * MIB))), list[asyncio.Future[None]]()
     watch = asyncio.create_task(brake.watch(pauses.append))
-    used.append(used_mb * MIB)
-    await asyncio.sleep(61)
-    assert all(pause.done() for pause in pauses) == (used_mb == 160)
     used.append(180 * MIB)
-    with pytest.raises(SnapshotError, match="after writes had waited for 60 s"):
-        await watch
-    await asyncio.wait(pauses)  # They end even if the memory stays in use.
+    await asyncio.sleep(90)
+    assert not watch.done() and [pause.done() for pause in pauses] == [False]
+    watch.cancel()
+    await asyncio.wait(pauses)
+
+
+async def test_writes_continue_after_an_abandoned_snapshot_even_if_the_memory_stays_in_use(
+    used: list[int],
+) -> None:
+    brake, pauses = ForkBrake(Vitals(budgets=Budgets(200 * MIB))), list[asyncio.Future[None]]()
+    used.append(195 * MIB)
+    with pytest.raises(SnapshotError):
+        await brake.watch(pauses.append)
+    await asyncio.sleep(6)
+    assert all(pause.done() for pause in pauses)
 
 
 async def test_entries_wait_until_every_pause_has_ended(tmp_path: Path) -> None:
