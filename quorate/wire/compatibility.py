@@ -137,6 +137,13 @@ CONTINUED_CALLS = Behaviour(
     " only if an effect is unknown or an undo is unfinished.",
     "The failed job continues, with its completed steps and its keys.",
 )
+CANCELLED_CALLS = Behaviour(
+    "A retry of a function whose failure has cancelled a call that may have left effects",
+    "named",
+    "The call gets a new job with new keys. The retry needs `--failed-steps` only if the cancelled "
+    "job had a `(key used)` record.",
+    "The retry needs `--failed-steps`.",
+)
 TRUTH_OF_ANSWERS = Behaviour(
     "`if await ctx.ask(...)` when the answer is No",
     "strict",

@@ -64,7 +64,7 @@ from cluster.api.jobs.lookup_and_listing import (
     require_visible,
 )
 from cluster.api.jobs.request_to_job_groups import check_payload, payload_of, single_job_group
-from cluster.api.jobs.retry_refusals import explain_refusal, require_half_done_call_named
+from cluster.api.jobs.retry_refusals import explain_refusal
 from cluster.api.jobs.step_journal_queries import (
     add_waited_event,
     copy_steps_command,
@@ -414,7 +414,6 @@ async def retry_job(call: ApiRequest[JobRetryRequest, Query]) -> web.Response:
         keep_count = records_before_step(call.services, row, step)
         command = replace(command, keeps=keep_count)
         if row is not None and call.services.raft.feature_level >= LEVEL_14:
-            require_half_done_call_named(call.services, row, step)
             new_keys = records_with_new_keys(call.services, row, step, keep_count)
             command = RetryFunctions(**{**asdict(command), "new_keys": new_keys})
     async with reserve_job_quota(call.services, 1):

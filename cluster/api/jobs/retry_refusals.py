@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from shlex import quote
-from typing import Any
 
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
@@ -11,12 +10,12 @@ from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.errors import ProblemError, problem_from_rejection
 from cluster.api.jobs.step_journal_queries import decode_step_name
 from cluster.machine.command_results import Rejected
-from cluster.machine.durable.retry_obstacles import Cause, RetryObstacle, half_done_calls
-from cluster.machine.durable.step_journal import Function
+from cluster.machine.durable.retry_obstacles import Cause, half_done_calls
 from cluster.machine.jobs.dead_letters import RetryJobs, obstacle_of
 from quorate.wire.durable import name_text
 
 # `job` has the step or call `name`. It is the job that was `retried`, or one that this job called.
+# `chosen` is the job whose retry takes the choice.
 MESSAGES: dict[Cause, str] = {
     "unfinished_undo": (
         "The undo {name!r} of job {job} is unfinished, so its effect is unknown. Finish the undos "
@@ -26,24 +25,24 @@ MESSAGES: dict[Cause, str] = {
     "failed_undo": (
         "Job {other} has failed to undo the call {name!r} of job {job}, which a retry would make "
         "again. Finish the undo first with `quorate jobs retry {other}`. If it can never succeed, "
-        "give it up with `quorate dlq purge {other}`."
+        "reverse the call's effect yourself, because the retry will repeat that effect. Then give "
+        "the undo up with `quorate dlq purge {other}`."
     ),
     "half_done": (
-        "The call {name!r} of job {job} was cancelled, and its job {other} may have left effects. "
-        "A new job would repeat them with new keys. Check or reverse those effects, and then use "
-        "`quorate jobs retry {retried} --from {call}`."
+        "Job {job} needs a choice. To keep its completed steps and make its cancelled calls again, "
+        "use `quorate jobs retry {job} --failed-steps repeat`."
     ),
     "followed": (
         "Job {job} ran further steps or undos after {name!r} had failed. A retry could go on as if "
         "compensated work still held. Look at `quorate jobs steps {job}`. If only undos have "
-        "compensated, use `quorate jobs retry {retried} --failed-steps repeat` (`failed_steps` in "
+        "compensated, use `quorate jobs retry {chosen} --failed-steps repeat` (`failed_steps` in "
         "the API). To redo what other steps have compensated, use `quorate jobs retry {job} --from "
         "STEP`. To continue after the failure, use `quorate jobs retry {job} --failed-steps keep`."
     ),
     "undone": (
         "The call {name!r} of job {job} has been undone, and further steps may have used its "
         "result. To repeat those steps too, use `quorate jobs retry {job} --from {step}`. To keep "
-        "them, use `quorate jobs retry {retried} --failed-steps repeat`."
+        "them, use `quorate jobs retry {chosen} --failed-steps repeat`."
     ),
     "repaired": (
         "The call {name!r} of job {job} has completed since, but further steps had followed its "
@@ -57,40 +56,39 @@ MESSAGES: dict[Cause, str] = {
         "instead, use `quorate jobs retry {retried} --from {call}`."
     ),
 }
+# Follows every message, because every choice makes these calls again.
+HALF_DONE = (
+    " Before you retry job {job}, check or reverse the effects of its cancelled calls, because new "
+    "jobs will repeat them with new keys: {calls}."
+)
 
 
 def explain_refusal(services: Services, job_id: int, command: RetryJobs | None) -> ProblemError:
     """Returns a general message if the job has changed since it was refused."""
-    obstacle = obstacle_of(services.raft.state, job_id, command or RetryJobs([job_id]))
+    state = services.raft.state
+    obstacle = obstacle_of(state, job_id, command or RetryJobs([job_id]))
     if obstacle is None:
         return problem_from_rejection(Rejected.STEPS_FOLLOWED)
-    return _problem(services, job_id, obstacle)
-
-
-def require_half_done_call_named(services: Services, row: Function, from_step: Any) -> None:
-    """Raises ProblemError if a retry from a step would repeat a cancelled call unasked. Only the
-    API can tell, because names may be encrypted."""
-    waits = [call.wait for call in half_done_calls(row)]
-    if waits and all(_text(services, wait.name) != name_text(from_step) for wait in waits):
-        obstacle = RetryObstacle("half_done", row.job_id, waits[0].name, waits[0].awaited_job)
-        raise _problem(services, row.job_id, obstacle)
-
-
-def _problem(services: Services, job_id: int, obstacle: RetryObstacle) -> ProblemError:
-    name, call = "STEP", "CALL"
-    if PRINCIPAL.get().sees_payloads:
-        name = _text(services, obstacle.name)
-        call = _text(services, obstacle.call or obstacle.name)
+    calls = [
+        f"{_text(services, call.wait.name, 'CALL')!r} (job {call.wait.awaited_job})"
+        for call in half_done_calls(state.tables.functions.by_job[obstacle.job_id])
+    ]
+    name = _text(services, obstacle.name, "STEP")
     detail = MESSAGES[obstacle.cause].format(
         retried=job_id,
+        chosen=obstacle.job_id if calls else job_id,
         job=obstacle.job_id,
         other=obstacle.other_job,
         name=name,
         step=quote(name),
-        call=quote(call),
+        call=quote(_text(services, obstacle.call or obstacle.name, "CALL")),
     )
+    if calls:
+        detail += HALF_DONE.format(job=obstacle.job_id, calls=", ".join(calls))
     return ProblemError("not_retryable", detail)
 
 
-def _text(services: Services, name: bytes) -> str:
+def _text(services: Services, name: bytes, placeholder: str) -> str:
+    if not PRINCIPAL.get().sees_payloads:
+        return placeholder
     return name_text(decode_step_name(decrypt_payload(services, name)))

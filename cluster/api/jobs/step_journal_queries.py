@@ -31,8 +31,6 @@ from cluster.machine.durable.step_journal import (
     AdvanceFunctions,
     Begin,
     Function,
-    Record,
-    Wait,
 )
 from cluster.machine.jobs import lifecycle
 from cluster.machine.mailboxes.delivery import is_receive
@@ -70,16 +68,13 @@ async def find_step_journal(services: Services, view: JobView) -> Function | Non
 def records_before_step(services: Services, row: Function | None, wanted: Any) -> int:
     """Returns how many records had been saved when the step `wanted` began. The step is given by
     its name or its display text. Raises ProblemError, listing the existing names, if not found."""
-    records: list[Record | Wait] = [*row.records] if row is not None else []
-    record_count = len(records)
-    if row is not None and row.repair is not None:  # A cancelled call has no record.
-        records += [each.wait for each in row.repair.half_done]
+    records = row.records if row is not None else ()
     names = [decode_step_name(decrypt_payload(services, record.name)) for record in records]
     texts = [name_text(name) for name in names]
     matches = [n for n, name in enumerate(names) if name == wanted and type(name) is type(wanted)]
     matches = matches or [n for n, text in enumerate(texts) if text == wanted]
     if matches:
-        return min(record_count, *(records[n].began for n in matches))
+        return min(len(records), *(records[n].began for n in matches))
     detail = "the job has saved no steps"
     if texts and PRINCIPAL.get().sees_payloads:
         distinct_names = [*dict.fromkeys(texts)]

@@ -307,7 +307,7 @@ def _cancel(state: State, row: Caller, job_id: int, caller_outcome: str, effects
     may_need_undo = called.undo is not None and state.level >= LEVEL_12
     reason = f"job {row.job_id}, which called it, {caller_outcome}"
     if job is not None and function is not None and state.level >= LEVEL_14:
-        _note_half_done(state, function, called.wait)
+        _note_half_done(state, function, called)
     if job is not None and not begin_clean_up(state, job, reason, effects):
         if may_need_undo and job.state == lifecycle.RUNNING:
             ask_to_stop(state, job, effects)
@@ -320,16 +320,30 @@ def _cancel(state: State, row: Caller, job_id: int, caller_outcome: str, effects
         state.tables.callers.remove(row, job_id)
 
 
-def _note_half_done(state: State, caller: Function, wait: Wait) -> None:
+def _note_half_done(state: State, caller: Function, called: Called) -> None:
     """Remember that a called function is cancelled, because its journal ends with it. The note is
     removed if that function ends without effects, unless it is itself waiting for a function."""
     table = durable_functions(state)
-    if (child := table.find(wait.awaited_job)) is None:
+    if (child := table.find(called.wait.awaited_job)) is None:
         return
-    earlier = (caller.repair or Repair()).half_done
-    caller.note_repair(half_done=(*earlier, CancelledCall(wait, len(caller.records))))
-    if not any(table.find(each.awaited_job) for each in child.waits):
+    awaited = _with_awaited_functions(state, child)
+    has_used_key = any(each.has_used_key() for each in awaited)
+    call = CancelledCall(called.wait, len(caller.records), called.is_named, has_used_key)
+    caller.note_repair(half_done=(*(caller.repair or Repair()).half_done, call))
+    if len(awaited) == 1:
         child.note_repair(cancelled_by=caller.job_id)
+
+
+def _with_awaited_functions(state: State, top: Function) -> list[Function]:
+    """Return a function, and those that it waits for at any depth."""
+    rows, seen = [top], {top.job_id}
+    for row in rows:
+        for wait in row.waits:
+            child = durable_functions(state).find(wait.awaited_job)
+            if child is not None and child.job_id not in seen:
+                seen.add(child.job_id)
+                rows.append(child)
+    return rows
 
 
 def _transfer_ownership(state: State, row: Caller, job_id: int) -> bool:

@@ -16,7 +16,6 @@ from cluster.machine.durable.step_journal import (
     CallUndo,
     CancelledCall,
     Function,
-    Repair,
     Wait,
 )
 from cluster.machine.durable.steps_kept_on_retry import (
@@ -26,13 +25,12 @@ from cluster.machine.durable.steps_kept_on_retry import (
     has_unfinished_undo,
     is_cancelled,
     is_failure,
-    is_key_use,
     is_repaired,
     is_undo,
     is_undone,
     records_before_last_step,
 )
-from quorate.wire.compatibility import CONTINUED_CALLS, Mode
+from quorate.wire.compatibility import CANCELLED_CALLS, CONTINUED_CALLS, Mode
 
 if TYPE_CHECKING:
     from cluster.machine.durable.child_call_table import Called
@@ -44,8 +42,8 @@ Cause = Literal[
 
 
 class RetryObstacle(NamedTuple):
-    """The step or call `name` of the function `job_id` is in the way. `other_job` is the called job
-    or its undo. If the function is a child, `call` is the retried job's call that leads to it."""
+    """The step or call `name` of the function `job_id` is in the way. `other_job` is the undo of
+    the call. If the function is a child, `call` is the retried job's call that leads to it."""
 
     cause: Cause
     job_id: int
@@ -75,7 +73,7 @@ def find_obstacle(
         return None if failed_steps == REFUSE or is_cancelled(row) else _unfinished_undo(row)
     if is_cancelled(row):
         return _needed_choice(row, failed_steps)
-    if obstacle := _obstacle_of_calls(state, row) or _needed_choice(row, failed_steps):
+    if obstacle := _failed_undo_obstacle(state, row) or _needed_choice(row, failed_steps):
         return obstacle
     for call, child in _functions_to_continue(state, row, failed_steps):
         if failed_steps == REFUSE or child.job_id not in together:
@@ -111,20 +109,15 @@ def obstacle_of_child(state: State, row: Function) -> RetryObstacle | None:
     """Return why no choice for its caller can continue this function, or None."""
     if has_unfinished_undo(row):
         return None
-    return _obstacle_of_calls(state, row) or _possible_compensation(row)
-
-
-def _obstacle_of_calls(state: State, row: Function) -> RetryObstacle | None:
-    if obstacle := _failed_undo_obstacle(state, row):
+    if obstacle := _failed_undo_obstacle(state, row) or _possible_compensation(row):
         return obstacle
-    for call in half_done_calls(row):
-        return RetryObstacle("half_done", row.job_id, call.wait.name, call.wait.awaited_job)
-    return None
+    return _needed_choice(row, REFUSE) if half_done_calls(row) else None
 
 
 def _failed_undo_obstacle(state: State, row: Function) -> RetryObstacle | None:
-    undo = failed_undo(state, row)
-    return undo and RetryObstacle("failed_undo", row.job_id, undo.wait.name, undo.job_id)
+    if (undo := failed_undo(state, row)) is None:
+        return None
+    return RetryObstacle("failed_undo", row.job_id, undo.wait.name, undo.job_id)
 
 
 def failed_undo(state: State, row: Function, stable_name: bytes = b"") -> CallUndo | None:
@@ -138,11 +131,14 @@ def failed_undo(state: State, row: Function, stable_name: bytes = b"") -> CallUn
 def half_done_calls(row: Function) -> list[CancelledCall]:
     """Return the cancelled calls with possible effects that a retry would make again. If the code
     went on after cancelling a call without a failure, as after a timeout, so does its replay."""
+    if row.repair is None or is_cancelled(row):
+        return []
     steps = (each for each in row.records if not (is_undo(each) or each.is_note))
     last_began = max((each.began for each in steps if each.kind != CANCELLED), default=-1)
     return [
         call
-        for call in (row.repair or Repair()).half_done
+        for call in row.repair.half_done
+        if call.has_used_key or CANCELLED_CALLS.applies_to(Mode(named=call.is_named))
         if last_began < call.after or any(map(is_failure, row.records[: call.after]))
     ]
 
@@ -177,6 +173,8 @@ def _needed_choice(row: Function, failed_steps: int) -> RetryObstacle | None:
             return RetryObstacle("repaired", row.job_id, record.name)
         if is_failure(record) and failed_steps != KEEP:
             return RetryObstacle("followed", row.job_id, record.name)
+    if repeats_calls and (calls := half_done_calls(row)):
+        return RetryObstacle("half_done", row.job_id, calls[0].wait.name)
     return None
 
 
@@ -224,10 +222,10 @@ def would_repeat_effects(state: State, row: Function) -> bool:
 def _is_unsettled(state: State, row: Function) -> bool:
     """Return whether an effect is unknown or an undo is unfinished. A lost worker cannot save that
     it has used a key."""
-    if any(map(is_key_use, row.records)) or has_unfinished_undo(row):
+    if row.has_used_key() or has_unfinished_undo(row) or half_done_calls(row):
         return True
     failure = state.tables.dead.failure_of(row.job_id)
-    if failure.error_type == "worker_lost" or _obstacle_of_calls(state, row):
+    if failure.error_type == "worker_lost" or failed_undo(state, row):
         return True
     return _has_retried_call(state, row, failure.finished_ms)
 

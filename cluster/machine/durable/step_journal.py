@@ -139,10 +139,13 @@ class Repeated(Struct, array_like=True, frozen=True, gc=False):
 
 
 class CancelledCall(Struct, array_like=True, frozen=True, gc=False):
-    """A call of a function that was cancelled when its caller had `after` records."""
+    """A call of a function that was cancelled when its caller had `after` records. `is_named` is
+    as in `Called`. `has_used_key` is true for the function or for one that it was waiting for."""
 
     wait: Wait
     after: int
+    is_named: bool = False
+    has_used_key: bool = False
 
 
 class CallUndo(Struct, array_like=True, frozen=True, gc=False):
@@ -224,6 +227,15 @@ class Function(Struct, array_like=True, gc=False):
     def forget_half_done(self, is_forgotten: Callable[[Wait], bool]) -> None:
         if self.repair is not None and (calls := self.repair.half_done):
             self.note_repair(half_done=tuple(each for each in calls if not is_forgotten(each.wait)))
+
+    def has_used_key(self) -> bool:
+        """Return whether a try has read its step's key and got no result, here or in a cancelled
+        call."""
+        if self.repair is not None and any(each.has_used_key for each in self.repair.half_done):
+            return True
+        return any(
+            each.kind == COMPLETED and each.event_number == KEY_MARK for each in self.records
+        )
 
     def may_have_effects(self) -> bool:
         """Return whether a step or call may have had an effect that no undo has reversed."""

@@ -233,13 +233,23 @@ class Functions:
         if row is not None:
             self._count(row, -row.size)
             self._remove_large(row)
-            if row.repair is not None and row.repair.cancelled_by and not row.may_have_effects():
-                self._forget_half_done(row.repair.cancelled_by, job_id)
+            if row.repair is not None and row.repair.cancelled_by:
+                self._update_half_done(row.repair.cancelled_by, row)
         return row
 
-    def _forget_half_done(self, caller_id: int, job_id: int) -> None:
-        if (caller := self.by_job.get(caller_id)) is not None:
-            caller.forget_half_done(lambda wait: wait.awaited_job == job_id)
+    def _update_half_done(self, caller_id: int, child: Function) -> None:
+        """Tell a caller what the clean-up of its cancelled call has left."""
+        caller = self.by_job.get(caller_id)
+        if caller is None or caller.repair is None:
+            return
+        if not child.may_have_effects():
+            caller.forget_half_done(lambda wait: wait.awaited_job == child.job_id)
+        elif child.has_used_key():
+            calls = tuple(
+                replace(each, has_used_key=True) if each.wait.awaited_job == child.job_id else each
+                for each in caller.repair.half_done
+            )
+            caller.note_repair(half_done=calls)
 
     def is_woken(self, job_id: int, since_ms: int) -> bool:
         """Return whether something outside this function has ended one of its waits since

@@ -68,6 +68,15 @@ class Orders:
             if "unbook fails" in self.parts:
                 raise NonRetryable("down")
 
+        @app.task(name="look", max_retries=0)
+        async def look(ctx: Context) -> None:
+            await ctx.run("look up", asyncio.sleep, 0)
+            await ctx.sleep("wait", 1)
+
+        async def check_stock(ctx: Context) -> None:
+            await ctx.sleep("nap", 0.5)
+            await ctx.run("stock", provider.act, "stock")
+
         @app.task(name="order", max_retries=0)
         async def order(depth: int, amount: int, ctx: Context) -> None:
             self.job_ids[depth] = ctx.job_id
@@ -77,19 +86,25 @@ class Orders:
                 await asyncio.sleep(0.5)
             if f"book {depth}" in self.parts:
                 await ctx.call("book", book)
-            if depth and "sibling" in self.parts:
+            if f"sibling {depth}" in self.parts:
                 async with asyncio.TaskGroup() as group:
                     group.create_task(ctx.call("pay", order, depth - 1, self.amount))
-                    await ctx.sleep("nap", 0.5)
-                    await ctx.run("stock", provider.act, "stock")
+                    await check_stock(ctx)
                 return
             if depth:
                 await ctx.call("pay", order, depth - 1, self.amount)
                 return
             options: Any = {"undo": provider.refund, "undo_retries": 0}
             caller = ctx.with_options(**options if "undo" in self.parts else {})
+            if "step retries" in self.parts:
+                caller = ctx.with_options(max_retries=1)
             receipt = await caller.run("charge", provider.charge, amount)
-            if "sibling" in self.parts:
+            if "lookups" in self.parts:
+                async with asyncio.TaskGroup() as group:
+                    for number in range(2):
+                        group.create_task(ctx.call(f"look {number}", look))
+                    await check_stock(ctx)
+            if "settle" in self.parts:
                 await ctx.sleep("settle", 1)
             try:
                 await ctx.run("ship", provider.act, "ship")
@@ -230,7 +245,7 @@ async def test_a_call_is_not_made_again_while_its_undo_is_a_dead_letter() -> Non
         jobs = orders.app.client.jobs
         (undo,) = [each.id async for each in jobs.iterate(status="failed") if each.name != "order"]
         for how in ({}, {"failed_steps": "repeat"}, {"from_step": "book"}):
-            with pytest.raises(Conflict, match=f"'book'.*`quorate jobs retry {undo}`"):
+            with pytest.raises(Conflict, match=f"'book'.*`quorate jobs retry {undo}`.*reverse"):
                 await orders.retry(**how)
         orders.parts.remove("unbook fails")
         await jobs.retry(undo)
@@ -238,19 +253,49 @@ async def test_a_call_is_not_made_again_while_its_undo_is_a_dead_letter() -> Non
         assert await orders.retry(failed_steps="repeat") == "completed"
 
 
-@pytest.mark.parametrize("name", ["shop", None])
-@pytest.mark.parametrize("is_undone", [False, True])
-async def test_a_cancelled_call_that_has_paid_is_repeated_only_on_request(
-    name: str | None, is_undone: bool
+@pytest.mark.parametrize(
+    ("name", "parts", "fault", "is_refused", "payments"),
+    [
+        ("shop", {"undo"}, "", False, 1),
+        ("shop", set(), "", True, 2),
+        (None, set(), "", False, 2),
+        (None, {"step retries"}, "charge", True, 2),
+    ],
+)
+@pytest.mark.parametrize("depth", [1, 2])
+async def test_a_cancelled_call_that_has_paid_is_made_again(
+    name: str | None, parts: set[str], fault: str, is_refused: bool, payments: int, depth: int
 ) -> None:
     async with open_orders(name) as orders:
-        orders.parts = {"sibling", "undo"} if is_undone else {"sibling"}
-        await orders.begin(1, "stock")
-        for how in () if is_undone else ({}, {"failed_steps": "repeat"}, {"from_step": "stock"}):
-            with pytest.raises(Conflict, match=f"job {orders.job_ids[0]}.*--from pay"):
-                await orders.retry(**how)
-        assert await orders.retry(from_step=None if is_undone else "pay") == "completed"
-        assert orders.provider.paid == ([5] if is_undone else [5, 5])
+        orders.parts = {f"sibling {depth}", "settle", *parts}
+        await orders.begin(depth, "stock", fault)
+        is_refused |= name is not None and depth == 2  # The outer call ends before the inner one.
+        if is_refused:
+            with pytest.raises(Conflict, match=rf"'pay' \(job {orders.job_ids[depth - 1]}\)"):
+                await orders.retry()
+        assert await orders.retry(failed_steps="repeat" if is_refused else "refuse") == "completed"
+        assert orders.provider.paid == [5] * payments
+
+
+@pytest.mark.parametrize("depth", [0, 1])
+@pytest.mark.parametrize("has_undo", [False, True])
+@pytest.mark.parametrize("is_bulk", [False, True])
+async def test_a_refusal_lists_all_cancelled_calls_and_its_advice_keeps_the_payment(
+    depth: int, has_undo: bool, is_bulk: bool
+) -> None:
+    async with open_orders() as orders:
+        orders.parts = {"lookups", "reserve 0"} if has_undo else {"lookups"}
+        await orders.begin(depth, "stock")
+        payer = orders.job_ids[0]
+        for choice in ["refuse", "repeat"][: depth + 1]:
+            with pytest.raises(Conflict, match=r"'look 0' \(job .*'look 1' \(job ") as refusal:
+                await orders.retry(failed_steps=choice)
+            assert f"`quorate jobs retry {payer} --failed-steps repeat`" in str(refusal.value)
+            assert ("ran further steps" in str(refusal.value)) == has_undo
+        await orders.replay(sorted({orders.job.id, payer}) if is_bulk else [payer], ["repeat"])
+        if depth and not is_bulk:
+            await orders.retry()
+        assert (await orders.job.status(), orders.provider.paid) == ("completed", [5])
 
 
 async def test_a_retry_from_an_earlier_step_keeps_the_key_of_a_failed_step() -> None:
