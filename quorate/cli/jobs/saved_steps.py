@@ -88,7 +88,8 @@ def retry_from(args: Namespace, step: str) -> int:
         raise UsageError(
             "--from needs a step name and job ids, and cannot be combined with a filter"
         )
-    if failed_steps_of(args):
+    choice = failed_steps_of(args)
+    if choice.get("failed_steps") == "repeat":  # `keep` gives up unfinished undos.
         raise UsageError("--from already says which steps run again: leave out --failed-steps")
 
     release = release_from_args(args)
@@ -105,7 +106,7 @@ def retry_from(args: Namespace, step: str) -> int:
                 text = f"job {job_id} would repeat these steps: {names_text}"
                 print_done(args, f"{text}\n{NEW_KEYS_NOTE}", data)
                 return
-            await client.jobs.retry(job_id, from_step=step, **(release or {}))
+            await client.jobs.retry(job_id, from_step=step, **choice, **(release or {}))
             print_done(args, f"job {job_id} is retried and repeats these steps: {names_text}", data)
 
         return await run_for_each("job", args.ids, act)

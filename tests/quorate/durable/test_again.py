@@ -96,7 +96,8 @@ async def test_steps_are_listed_and_a_job_is_retried_or_cloned_from_a_step(
         code, out, _ = await cli("retry", job, "--from", mail, "--dry-run")
         assert (code, json.loads(out)["again"]) == (0, [["mail", "ann@example.org"], "book"])
         assert (await cli("retry", job, "--from", mail, "--queue", "x"))[0] == 2
-        assert (await cli("retry", job, "--from", mail))[0] == 0
+        assert (await cli("retry", job, "--from", mail, "--failed-steps", "repeat"))[0] == 2
+        assert (await cli("retry", job, "--from", mail, "--failed-steps", "keep"))[0] == 0
         assert (await client.jobs.get(job, wait=30)).output == "7"
         assert at.done == ["plan", "mail", "book", "book", "mail", "book"]
 
