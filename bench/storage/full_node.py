@@ -44,6 +44,7 @@ TTL_S, LOCK_TTL_S = 60, 180
 WIDE_CHARACTER = "\N{LOCK}"  # It takes four bytes, and so do the other characters of its text.
 FAILING_PLAIN_JOBS = RETRIED_JOBS_WITH_KEYS = 50_000
 COMMON_KINDS = ("process", "log", "jobs", "timers")  # They grow with most fillers.
+LASTING_KINDS = ("mailboxes",)  # Those of ended jobs stay for days, within their own limit.
 LEFTOVER_BYTES_MAX = MEMORY_MB * MIB // 8
 
 Request = tuple[str, str, object]
@@ -245,7 +246,8 @@ class FullNode(Run):
     async def _leftover_bytes(self, filler: Filler) -> int:
         """Return the memory of other kinds, such as finished workflows that are not evicted yet."""
         kinds = (await self._memory_account())["kinds"]
-        return sum([kinds[kind] for kind in kinds.keys() - {*COMMON_KINDS, *filler.kinds}])
+        others = kinds.keys() - {*COMMON_KINDS, *LASTING_KINDS, *filler.kinds}
+        return sum([kinds[kind] for kind in others])
 
     async def _has_room(self) -> bool:
         return bool((await self._memory_account())["fill_ratio"] < 1)
