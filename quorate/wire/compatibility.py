@@ -141,7 +141,7 @@ CANCELLED_CALLS = Behaviour(
     "A retry of a function whose failure has cancelled a call that may have left effects",
     "named",
     "The call gets a new job with new keys. The retry needs `--failed-steps` only if the cancelled "
-    "job had a `(key used)` record.",
+    "job had a `(key used)` record. A try that the cancellation interrupts leaves none.",
     "The retry needs `--failed-steps`.",
 )
 TRUTH_OF_ANSWERS = Behaviour(

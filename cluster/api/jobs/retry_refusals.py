@@ -46,8 +46,10 @@ MESSAGES: dict[Cause, str] = {
     ),
     "repaired": (
         "The call {name!r} of job {job} has completed since, but further steps had followed its "
-        "failure. To redo what they compensated, use `quorate jobs retry {job} --from STEP`. If "
-        "they compensated nothing, use `quorate jobs retry {job} --failed-steps repeat`."
+        "failure. If those were only undos, or compensated nothing, use `quorate jobs retry {job} "
+        "--failed-steps repeat`. To redo what other steps have compensated, use `quorate jobs "
+        "retry {job} --from STEP`. If STEP precedes the call, that makes the call again with new "
+        "keys."
     ),
     "compensated": (
         "The called job {job} ran further steps after {name!r} had failed, which may have "
