@@ -35,7 +35,7 @@ SPILLED_LOG_COPIES = 0.75  # One interval of the leader's log can be in scratch 
 COPY_DIVISOR = 32  # A fork that reads the state may copy this part of the memory limit.
 # A fork's buffers, and the pages of the interpreter that a busy node changes meanwhile. The
 # interpreter is no smaller on a small node.
-FORK_BYTES_MIN, FORK_BYTES_MAX, FORK_DIVISOR = 20 * MIB, 32 * MIB, 10
+FORK_BYTES_MIN, FORK_BYTES_MAX, FORK_DIVISOR = 24 * MIB, 32 * MIB, 10
 
 
 @dataclass(frozen=True)

@@ -18,7 +18,7 @@ from cluster.vitals.budgets import MIB, Budgets
 
 @pytest.mark.parametrize("limit_mb", [128, 200])
 def test_the_reserve_of_a_small_node_covers_a_copy_of_the_interpreter(limit_mb: int) -> None:
-    assert Budgets(limit_mb * MIB).snapshot_memory_bytes(0) == 20 * MIB
+    assert Budgets(limit_mb * MIB).snapshot_memory_bytes(0) == 24 * MIB
 
 
 @pytest.fixture
