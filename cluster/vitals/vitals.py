@@ -19,6 +19,7 @@ log = logging.getLogger("quorate.vitals")
 
 ROOT_LOGGER = "quorate"
 HARD_LIMIT_SHARE = 0.97  # Above this share of the memory limit, all new work is refused.
+TOLERATED_SHARE = 0.01  # See `ResourceUsage._tolerate_freed_memory`.
 LARGE_BYTES = 64 << 10  # Smaller requests skip the memory check.
 # Memory that a request needs, as multiples of its size: while it is handled, and afterwards.
 WORK_FACTOR, RETAINED_FACTOR = 6, 2
@@ -246,6 +247,7 @@ class ResourceUsage:
         self.reserved = 0  # Kept free, so it counts towards the thresholds.
         self.charged = 0  # Kept free too, for accepted work that may grow.
         self.reusable = 0  # The part of `used` that the process has freed and kept.
+        self._tolerated = self._reusable_when_tolerated = 0
         self.is_warned = False
         self.is_exhausted = False
         self._description = description
@@ -255,6 +257,7 @@ class ResourceUsage:
     def note(self, used: int) -> None:
         """Record the current use, and update `is_warned` and `is_exhausted`."""
         self.used = used
+        self._tolerate_freed_memory()
         share = self.share
         if share >= WARN_SHARE and not self.is_warned:
             self.is_warned = True
@@ -269,6 +272,19 @@ class ResourceUsage:
             log.error("%s: new work is refused until usage falls", self.describe())
         elif share < REFUSE_SHARE - HYSTERESIS_SHARE:
             self.is_exhausted = False
+
+    def _tolerate_freed_memory(self) -> None:
+        """An emptied process may be unable to return its memory, and would then refuse work for
+        ever. So whenever much more has been freed, new work may try to reuse it. The trial ends
+        when the use has grown a little further."""
+        step = round(TOLERATED_SHARE * self.limit)
+        if self.real_share < HARD_LIMIT_SHARE:
+            self._tolerated = self._reusable_when_tolerated = 0
+        elif self.reusable >= max(self.reserved, self._reusable_when_tolerated + step):
+            self._tolerated = min(self.used + step, self.limit - self.reserved * 3 // 4)
+            self._reusable_when_tolerated = self.reusable
+        else:
+            self._reusable_when_tolerated = min(self._reusable_when_tolerated, self.reusable)
 
     @property
     def share(self) -> float:
@@ -290,8 +306,8 @@ class ResourceUsage:
     @property
     def is_critical(self) -> bool:
         """Whether any more use would leave too little for a snapshot. This rests on what the kernel
-        counts, and not on the estimates `charged` and `reusable`."""
-        return self.real_share >= HARD_LIMIT_SHARE
+        counts, and not on the estimate `charged`."""
+        return self.real_share >= HARD_LIMIT_SHARE and self.used >= self._tolerated
 
     def describe(self) -> str:
         """Describe the current use and the limit in one sentence."""

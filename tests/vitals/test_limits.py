@@ -203,12 +203,28 @@ def test_crossing_both_thresholds_at_once_logs_both(caplog: pytest.LogCaptureFix
     assert "95 of 100 things are in use: new work is refused" in caplog.text
 
 
-@pytest.mark.parametrize(("used", "is_full"), [(80, False), (81, True)])
-def test_freed_memory_never_replaces_the_reserve_of_a_snapshot(used: int, is_full: bool) -> None:
-    usage = ResourceUsage("things", 1, 100, "get more")
-    usage.reserved, usage.reusable = 16, 30
+def is_full_at(usage: ResourceUsage, used: int, reusable: int) -> bool:
+    usage.reusable = reusable
     usage.note(used)
-    assert usage.is_critical == usage.is_exhausted == usage.is_warned == is_full
+    assert usage.is_critical == usage.is_exhausted == usage.is_warned
+    return usage.is_critical
+
+
+def test_growth_that_cannot_reuse_freed_memory_is_refused_near_the_reserve() -> None:
+    usage = ResourceUsage("things", 1, 1_000, "get more")
+    usage.reserved = 160
+    found = [is_full_at(usage, used, 300) for used in (809, 810, 819, 820, 830)]
+    assert found == [False, False, False, True, True]
+
+
+def test_an_emptied_node_accepts_work_although_it_cannot_return_its_memory() -> None:
+    usage = ResourceUsage("things", 1, 1_000, "get more")
+    usage.reserved = 160
+    assert is_full_at(usage, 820, 100)
+    assert not is_full_at(usage, 820, 300)
+    assert not is_full_at(usage, 835, 400)  # The rest of the backlog has ended.
+    assert is_full_at(usage, 845, 400)
+    assert is_full_at(usage, 880, 500)  # Most of the reserve must stay free in any case.
 
 
 def test_garbage_is_collected_once_after_the_state_has_shrunk(
