@@ -93,7 +93,7 @@ if TYPE_CHECKING:
     from .worker import Worker
     from .worker.embedding import Embedded, embedded
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 
 aliases.install()
 
