@@ -25,7 +25,7 @@ from cluster.consensus.public_types import ReadError, ReadFailure
 from cluster.consensus.read_only_views import RaftHealth, applied_members, health_of, regions_of
 from cluster.machine import snapshot as machine_snapshot
 from cluster.machine.apply import Strictness, apply_batch_in_steps
-from cluster.machine.audit.trail import NoteAct
+from cluster.machine.audit.trail import failover_notes
 from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14
 from cluster.machine.base.incremental_entry_decoding import LARGE_BYTES, decode_in_steps
 from cluster.machine.base.yielding_generators import Yielding, run_to_end
@@ -461,8 +461,8 @@ class RaftState:
             commands.append(RaiseLevel(level))
         commands += self.missing_secret(level)
         if is_founding:  # Only one batch opens a generation, so the failover is audited once.
-            failovers = (members.layout or NO_LAYOUT).describe_failovers_after(self.state.epoch)
-            commands += [NoteAct(operator, "fail over", text) for operator, text in failovers]
+            layout = members.layout or NO_LAYOUT
+            commands += failover_notes(layout.describe_failovers_after(self.state.epoch))
         self.propose_raw([msgspec.Raw(_encode(command)) for command in commands], on_outcome)
 
     def missing_secret(self, level: int) -> list[SetPublicIdSecret]:

@@ -78,6 +78,11 @@ class NoteAct(Struct, array_like=True, frozen=True, gc=False, tag=71):
     target: Annotated[str, Meta(max_length=1_000)] = ""
 
 
+def failover_notes(failovers: Iterable[tuple[str, str]]) -> list[NoteAct]:
+    """Return the commands that record failovers, given the operator and a description of each."""
+    return [NoteAct(operator, "fail over", description) for operator, description in failovers]
+
+
 def digest_of(entry: Entry, previous_digest: bytes) -> bytes:
     """Return an entry's digest, given the previous digest. Anyone who has the entries can compute
     it, as `quorate audit verify` does."""
