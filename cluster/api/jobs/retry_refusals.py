@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from shlex import quote
+from typing import TYPE_CHECKING
 
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
@@ -10,9 +11,11 @@ from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.errors import ProblemError, problem_from_rejection
 from cluster.api.jobs.step_journal_queries import decode_step_name
 from cluster.machine.command_results import Rejected
-from cluster.machine.durable.retry_obstacles import Cause, half_done_calls
 from cluster.machine.jobs.dead_letters import RetryJobs, obstacle_of
 from quorate.wire.durable import name_text
+
+if TYPE_CHECKING:
+    from cluster.machine.durable.retry_obstacles import Cause
 
 # `job` has the step or call `name`. It is the job that was `retried`, or one that this job called.
 # `chosen` is the job whose retry takes the choice.
@@ -67,6 +70,8 @@ HALF_DONE = (
 
 def explain_refusal(services: Services, job_id: int, command: RetryJobs | None) -> ProblemError:
     """Returns a general message if the job has changed since it was refused."""
+    from cluster.machine.durable.retry_obstacles import half_done_calls
+
     state = services.raft.state
     obstacle = obstacle_of(state, job_id, command or RetryJobs([job_id]))
     if obstacle is None:

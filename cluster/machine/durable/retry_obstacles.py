@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterator, Mapping
 from itertools import filterfalse
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
@@ -122,7 +122,9 @@ def _failed_undo_obstacle(state: State, row: Function) -> RetryObstacle | None:
 
 def failed_undo(state: State, row: Function, stable_name: bytes = b"") -> CallUndo | None:
     """Return an undo that is a dead letter, of the call with this name or else of any call."""
-    for undo in row.repair.call_undos if row.repair is not None else ():
+    if row.repair is None:
+        return None
+    for undo in row.repair.call_undos:
         if undo.job_id in state.tables.dead and stable_name in (b"", undo.wait.stable_name):
             return undo
     return None
@@ -232,8 +234,7 @@ def _is_unsettled(state: State, row: Function) -> bool:
 
 def _has_retried_call(state: State, row: Function, failed_ms: int) -> bool:
     """Return whether an operator has retried a failed call of this dead letter."""
-    caller = state.tables.callers.find(row.job_id)
-    for job_id, called in caller.calls.items() if caller is not None else ():
+    for job_id, called in _calls_of(state, row).items():
         if called.is_resumable and job_id not in state.tables.dead:
             return True
     return any(each.kind == ENDED and each.at_ms > failed_ms for each in row.records)
@@ -250,9 +251,13 @@ def _with_calls(state: State, top: Function) -> Iterator[Function]:
             to_visit += [child for child, _ in _failed_calls(state, row)]
 
 
-def _failed_calls(state: State, row: Function) -> Iterator[tuple[Function, Called]]:
+def _calls_of(state: State, row: Function) -> Mapping[int, Called]:
     caller = state.tables.callers.find(row.job_id)
-    for job_id, called in caller.calls.items() if caller is not None else ():
+    return {} if caller is None else caller.calls
+
+
+def _failed_calls(state: State, row: Function) -> Iterator[tuple[Function, Called]]:
+    for job_id, called in _calls_of(state, row).items():
         if (child := _failed_function(state, job_id, called)) is not None:
             yield child, called
 

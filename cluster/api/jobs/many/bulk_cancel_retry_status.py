@@ -44,7 +44,6 @@ from cluster.machine import views
 from cluster.machine.command_results import Rejected
 from cluster.machine.commands import CancelJobs, RetryJobs
 from cluster.machine.durable.cleanup_on_cancel import is_cleaning_up
-from cluster.machine.durable.retry_obstacles import find_obstacle
 from cluster.machine.feature_level_support import LEVEL_10
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters import failed_steps_of
@@ -113,6 +112,8 @@ async def _dry_run(
 ) -> BulkAnswer:
     """Answers a dry run: lists the dead letters that `retry` would run again or, without `retry`,
     the unfinished jobs."""
+    from cluster.machine.durable.retry_obstacles import find_obstacle
+
     state, is_dead = services.raft.state, retry is not None
     items, slicer = list[ItemResult](), TimeSlicer(services.clock)
     together = {*selection.valid_ids()}
