@@ -375,3 +375,67 @@ async def test_a_fake_server_is_a_context_manager() -> None:
             assert await reader.read() == b""
         with pytest.raises(ConnectionRefusedError):
             await asyncio.open_connection("127.0.0.1", 25)
+
+
+# -- waits for code that is not deployed -----------------------------------------------------------
+
+
+@pytest.mark.slow
+async def test_a_job_fails_when_its_release_has_had_no_worker_for_an_hour() -> None:
+    app = Scheduler()
+
+    @app.task(release="gone")
+    async def work() -> None:
+        pass
+
+    async with simulated(app, nodes=1, workers=1) as world:
+        job = await work.submit()
+        await world.run("59m")
+        assert await job.status() == "pending"
+        await world.run("3m")
+        assert await job.status() == "failed"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("is_restarted", "before", "margin"), [(True, "25s", "1m"), (False, "59m", "3m")]
+)
+async def test_a_step_that_the_code_lacks_fails_after_its_wait(
+    is_restarted: bool, before: str, margin: str
+) -> None:
+    """If the workers are newer than the run, the wait is `deploy_wait_seconds`."""
+    app = Scheduler(strict=True)
+
+    @app.workflow("sales").task()
+    async def load() -> None:
+        pass
+
+    async with simulated(app, nodes=1, workers=1) as world:
+        workflows = app.client.workflows
+        run = await workflows.submit("sales", [{"id": "gone", "name": "sales.gone"}])
+        if is_restarted:
+            world.kill_worker()
+        await world.run(before)
+        assert (await workflows.get(run.id)).status == "running"
+        await world.run(margin)
+        assert (await workflows.get(run.id)).status == "failed"
+
+
+@pytest.mark.slow
+async def test_a_function_whose_replay_has_stopped_is_tried_again() -> None:
+    app, steps = Scheduler(name="shop"), ["first"]
+
+    @app.task()
+    async def work(ctx: Context) -> None:
+        await ctx.run(steps[0], asyncio.sleep, 0)
+        await ctx.sleep("pause", "1h")
+
+    async with simulated(app, nodes=1, workers=1) as world:
+        job = await work.submit()
+        await world.run("1m")
+        steps[0] = "other"
+        await world.run("2h")
+        assert await job.status() == "pending"
+        steps[0] = "first"
+        await world.run("11m")
+        assert await job.status() == "completed"

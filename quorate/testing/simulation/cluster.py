@@ -254,7 +254,7 @@ class AppCluster(Cluster[LazyStorage]):
     def _seconds_to_next_timer(self) -> float:
         ahead_s = NEVER
         if (leader := self.leader()) is not None:
-            ahead_s = leader.next_s()
+            ahead_s = min(leader.next_s(), leader.storage.waits_for_code.next_s())
         for worker in self.workers.values():
             if worker._runner is not None:
                 ahead_s = min(ahead_s, worker._runner.next_stop_s())
@@ -263,6 +263,7 @@ class AppCluster(Cluster[LazyStorage]):
     def _on_time_skipped(self, ahead_s: float) -> None:
         if (leader := self.leader()) is not None:
             leader.leapt()
+            leader.storage.waits_for_code.leapt()
 
     def _is_steady(self) -> bool:
         """Returns whether the cluster is idle until its next timer, so that time can be skipped."""

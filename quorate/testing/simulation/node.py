@@ -24,6 +24,7 @@ from .patch_running_loop import NEVER
 from .process_task_tracking import SEES_SKIPPED_TIME, SimulatedProcess
 from .replicated_log import SimRaftGroup
 from .skip_replication_without_faults import LazyConsensus, LazyState
+from .waits_for_code import WaitsForCode
 
 if TYPE_CHECKING:
     from .cluster import Cluster
@@ -155,6 +156,8 @@ class LazyStorage(RaftGroupStorage):
     loses nothing that the node has applied, and all members share the single history in
     `histories`."""
 
+    waits_for_code: WaitsForCode
+
     def __init__(self, ledger: SimRaftGroup, histories: list[MemoryHistory]) -> None:
         super().__init__(ledger)
         self._histories = histories
@@ -176,6 +179,7 @@ class LazyStorage(RaftGroupStorage):
         node.clock = RightClock(node.wall)
         super().open()
         node.waiters.granted = _counting_skipped_time(node.waiters.granted)  # type: ignore[method-assign]
+        self.waits_for_code = WaitsForCode(node)
 
     def crash(self) -> None:
         self.snapshot = self.consensus.applied_index, list(self.node.raft.snapshot())
