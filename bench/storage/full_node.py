@@ -44,7 +44,6 @@ TTL_S, LOCK_TTL_S = 60, 180
 WIDE_CHARACTER = "\N{LOCK}"  # It takes four bytes, and so do the other characters of its text.
 FAILING_PLAIN_JOBS = RETRIED_JOBS_WITH_KEYS = 50_000
 COMMON_KINDS = ("process", "log", "jobs", "timers")  # They grow with most fillers.
-LASTING_KINDS = ("mailboxes",)  # Those of ended jobs stay for days, within their own limit.
 LEFTOVER_BYTES_MAX = MEMORY_MB * MIB // 8
 
 Request = tuple[str, str, object]
@@ -145,7 +144,7 @@ FILLERS = {
     "plain_jobs": Filler(("jobs", "undo"), _batches(_plain_job), 3_000),
     "tagged_jobs": Filler(("jobs",), _batches(lambda n: {"tags": [f"order-{n}"]}), 500),
     "expiring_jobs": Filler(("timers",), _batches(lambda n: EXPIRING), 250, is_bounded=True),
-    "mailboxes": Filler(("mailboxes",), _message, 10_000),
+    "mailboxes": Filler(("mailboxes",), _message, 10_000, is_bounded=True),
     "templates": Filler(("definitions",), _template, 10_000, removal=_deletion(_template)),
     "events": Filler(("events",), _event, 3_000, is_bounded=True),
     "celery_results": Filler(("celery_results",), _record, 3_000, is_bounded=True),
@@ -246,8 +245,7 @@ class FullNode(Run):
     async def _leftover_bytes(self, filler: Filler) -> int:
         """Return the memory of other kinds, such as finished workflows that are not evicted yet."""
         kinds = (await self._memory_account())["kinds"]
-        others = kinds.keys() - {*COMMON_KINDS, *LASTING_KINDS, *filler.kinds}
-        return sum([kinds[kind] for kind in others])
+        return sum([kinds[kind] for kind in kinds.keys() - {*COMMON_KINDS, *filler.kinds}])
 
     async def _has_room(self) -> bool:
         return bool((await self._memory_account())["fill_ratio"] < 1)

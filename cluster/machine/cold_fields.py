@@ -129,6 +129,8 @@ def _of_mailboxes(tables: Tables, job_ids: Iterable[int]) -> Iterator[ColdField]
         yield None
         if (mailbox := tables.mailboxes.by_job.get(job_id)) is not None:
             yield from zip([*mailbox.published.values()], repeat("payload"))
+            yield from zip([*mailbox.unread.values()], repeat("payload"))
+            yield from zip([*mailbox.received.values()], repeat("payload"))
             yield from zip([*mailbox.received.values()], repeat("reply"))
 
 

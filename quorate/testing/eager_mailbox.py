@@ -43,7 +43,7 @@ class NodeMailbox:
             message = delivery.take_message(self._node.state, self._job_id, topics)
         if message is None:
             return None
-        return ReceivedMessage(str(message.id), message.topic, Raw(message.payload))
+        return ReceivedMessage(str(message.id), message.topic, Raw(bytes(message.payload)))
 
     def apply(self, step_move: DurableRequest) -> MoveAnswer:
         request = Move(

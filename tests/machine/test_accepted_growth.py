@@ -139,6 +139,27 @@ def reply(state: State) -> Commands:
     yield AdvanceFunctions(1, [Reply(1, 1, 2, 2, LARGE)])
 
 
+def unread_message(state: State) -> Commands:
+    yield from start_job()
+    yield SendMessage(1, "default", "topic", LARGE)
+
+
+def received_message(state: State) -> Commands:
+    yield from unread_message(state)
+    yield AdvanceFunctions(1, [Await(1, 1, 1, Wait(1, b'"get"', 0, (TOPIC_PREFIX + "topic",)))])
+
+
+def message_received_at_once(state: State) -> Commands:
+    yield from start_job()
+    yield AdvanceFunctions(1, [Await(1, 1, 1, Wait(1, b'"get"', 0, (TOPIC_PREFIX + "topic",)))])
+    yield SendMessage(1, "default", "topic", LARGE)
+
+
+def message_of_ended_job(state: State) -> Commands:
+    yield from unread_message(state)
+    yield c.CompleteJobs(1, [1], [1], [b"1"])
+
+
 def restarted_function(state: State) -> Commands:
     yield from start_job()
     yield AdvanceFunctions(1, [Renew(1, 1, 1, LARGE)])
@@ -172,6 +193,7 @@ def memory_of(state: State) -> float:
         *(step_result, marked_step, waiting_items, cancelled_items, retried_items, purged_items),
         *(results_for_undo, started_undo, owed_teardown, cached_result),
         *(answer, published_state, reply, restarted_function),
+        *(unread_message, received_message, message_received_at_once, message_of_ended_job),
     ],
 )
 def test_a_large_value_leaves_the_memory(

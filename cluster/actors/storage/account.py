@@ -54,7 +54,10 @@ REMEDIES = {
     "celery_results": "shorten result_expires",
     "schedules": "delete schedules",
     "workflows": "start more workers or cancel workflows",
-    "mailboxes": "cancel the jobs that do not read their messages",
+    "mailboxes": (
+        "cancel the jobs that do not read their messages (up to 64 MiB of mailboxes stay for three "
+        "days after their jobs have ended)"
+    ),
     "history": "shorten the history's retention",
 }
 

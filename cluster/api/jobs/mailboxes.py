@@ -323,7 +323,7 @@ def _status(message: Message, *, is_live: bool) -> str:
 def _message_view(services: Services, job_id: int, message: Message) -> wire.MessageView:
     return wire.MessageView(
         str(message.id), str(job_id), message.topic,
-        _status(message, is_live=_is_live(services, job_id)), Raw(message.payload),
+        _status(message, is_live=_is_live(services, job_id)), Raw(bytes(message.payload)),
         Raw(bytes(message.reply) or EXPLICIT_NULL), message.expects_reply,
         time_field(message.sent_ms), time_field(message.received_ms),
         time_field(message.replied_ms),

@@ -112,6 +112,7 @@ def take_message(state: State, job_id: int, topics: Container[str]) -> Message |
     if message is not None:
         del mailbox.unread[message.id]
         mailbox.received[message.id] = replace(message, received_ms=max(state.now_ms, 1))
+        state.tables.warm.mailboxes.add(job_id)  # The spiller may be writing the replaced row.
     return message
 
 

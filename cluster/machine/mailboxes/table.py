@@ -53,7 +53,7 @@ class Message(Struct, array_like=True, frozen=True, gc=False):
 
     id: int
     topic: str
-    payload: bytes
+    payload: ColdBytes
     expects_reply: bool
     sent_ms: int
     received_ms: int = 0

@@ -14,6 +14,7 @@ from tenants_rig import Tenants
 from cluster.machine import invariants
 from cluster.machine.mailboxes import table
 from cluster.machine.snapshot import dump
+from cluster.state_memory.spilling import RESIDENT_BYTES, Spiller
 
 SECRET = "their-own-business"
 JOB = {"name": "t", "queue": "mail", "unique_key": "ann"}
@@ -62,6 +63,20 @@ async def test_contents_are_encrypted_and_stay_with_their_tenant(tenants: Tenant
     by_key = {"task": "t", "unique_key": "ann"}
     assert (await tenants("blue", "POST", "/v1/messages", by_key)).code == "unknown_job"
     assert (await tenants("blue", "POST", "/v1/messages", {"job": JOB})).json["is_new_job"]
+
+
+async def test_messages_are_read_from_disk(tenants: Tenants, tmp_path: Path) -> None:
+    text, state, spiller = "x" * 1_000, tenants.api.node.raft.state, Spiller(tmp_path)
+    job_id, _ = await running(tenants, text)
+    await tenants("red", "POST", f"/v1/jobs/{job_id}/messages", {"payload": text})
+    spiller.spill_now(state, RESIDENT_BYTES)
+    (unread,) = state.tables.mailboxes.by_job[int(job_id)].unread.values()
+    assert not isinstance(unread.payload, bytes)
+    listed = await tenants.get("red", f"/v1/jobs/{job_id}/messages")
+    assert [each["payload"] for each in listed["items"]] == [text, text]
+    receive = {"kind": "receive", "name": "s", "wait": 2, "events": ["default"]}
+    assert await moves(tenants, job_id, receive, first=2) == [""]
+    assert str(await tenants.get("red", f"/v1/jobs/{job_id}/steps")).count(text) == 2
 
 
 async def test_a_send_waits_for_the_end_and_the_message_stays_visible(tenants: Tenants) -> None:
