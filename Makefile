@@ -69,7 +69,7 @@ TESTS_rest = tests $(addprefix --ignore=,$(NAMED) tests/test_tidy.py)
 SCENARIO = tests/e2e/test_killed_leader.py
 
 # Each process spends seconds on imports, so two cores run `make test` in halves of equal duration.
-TESTS_half1 = tests/quorate $(TESTS_cluster)
+TESTS_half1 = tests/quorate tests/sim $(TESTS_cluster)
 TESTS_half2 = tests $(addprefix --ignore=,$(TESTS_half1) tests/test_tidy.py)
 
 # The longest parts come first.

@@ -105,7 +105,7 @@ class Replicas:
         return resident(self.state)
 
 
-@pytest.mark.matrix(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("level", [LEVEL_12, HIGHEST_LEVEL])
 @pytest.mark.parametrize("as_rows", [True, False])
 async def test_jobs_stay_on_disk_through_failures_replays_and_undo(
@@ -161,6 +161,7 @@ async def test_an_attempt_that_ends_during_a_write_is_kept(tmp_path: Path) -> No
     assert not await replicas.settle()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("as_rows", [True, False])
 async def test_a_few_survivors_do_not_hold_the_space_of_the_rest(
     tmp_path: Path, as_rows: bool

@@ -74,6 +74,7 @@ def test_the_estimates_are_within_a_fifth_of_the_real_sizes(spills: bool, tmp_pa
     assert sum(size.snapshot for size in sizes) == pytest.approx(written, rel=0.2)
 
 
+@pytest.mark.slow
 def test_pages_of_keys_leave_memory_and_are_still_found(tmp_path: Path) -> None:
     state = backlog(1_024)
     holders = {key: record.job_id for key, record in state.tables.uniques.items()}
@@ -83,6 +84,7 @@ def test_pages_of_keys_leave_memory_and_are_still_found(tmp_path: Path) -> None:
     assert {key: state.tables.uniques[key].job_id for key in holders} == holders
 
 
+@pytest.mark.slow
 def test_a_sample_finds_the_size_of_each_queue() -> None:
     state = backlog(8_000)
     run(state, c.SubmitJobs([c.JobGroup(JobSpec("t", "small"), [b"{}"])]))

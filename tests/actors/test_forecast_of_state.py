@@ -77,6 +77,7 @@ def test_a_workflow_that_is_being_undone_is_not_said_to_end_now() -> None:
     assert (run.end_ms, run.waits_for) == (None, "it is being undone")
 
 
+@pytest.mark.slow
 def test_a_late_run_reports_how_many_more_slots_it_needs() -> None:
     one, spec = (b"1",), JobSpec("send", "etl", 1)
     steps = (
@@ -95,6 +96,7 @@ def test_a_late_run_reports_how_many_more_slots_it_needs() -> None:
     assert run.more_slots == pytest.approx(20, abs=3)
 
 
+@pytest.mark.slow
 def test_workflows_of_one_name_are_reported_together_with_the_last_end() -> None:
     steps = (StepPlan("one", JobSpec("send", "etl"), (b"1",)),)
     late = SubmitWorkflow("late", steps, timeout_ms=HOUR_MS)
@@ -194,6 +196,7 @@ def keyed(state: State, whose: list[str], queue: str = "api") -> None:
     tell(state, jobs(queue, len(whose)), values)
 
 
+@pytest.mark.slow
 def test_each_customer_waits_for_its_own_limit() -> None:
     state = state_of(
         SetLimit("key", "customer", concurrency=1),
@@ -255,6 +258,7 @@ def test_a_small_customer_with_an_open_breaker_is_not_merged_with_the_others() -
     assert empty_ms("small") > empty_ms("nobody") + 20 * RUN_MS
 
 
+@pytest.mark.slow
 def test_a_lock_for_each_order_holds_up_no_other(kinds: list[int]) -> None:
     spec = JobSpec("send", "mail")
     orders = [LinkedGroup(spec, [b"1"] * 2, locks=(f"order{n}",)) for n in range(600)]

@@ -207,6 +207,7 @@ def test_a_function_waits_for_what_it_calls(nights: Nights) -> None:
     assert (run.in_time, run.guesses) == (False, [])
 
 
+@pytest.mark.slow
 def test_a_run_that_long_outlasted_its_children_is_only_assumed_to_wait(nights: Nights) -> None:
     nights.ran(keyed, then_ms=60_000)
     run = nights.told()

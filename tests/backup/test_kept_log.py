@@ -150,6 +150,7 @@ def test_an_idle_log_file_is_pruned_and_its_writer_starts_a_new_one(tmp_path: Pa
     assert replayed_to(replayed(4), 40, ReplayTarget(backup_folder.folder)) == (2, 60)
 
 
+@pytest.mark.slow
 def test_more_files_of_kept_log_than_may_be_open(tmp_path: Path) -> None:
     state = State()
     for number, batch in enumerate(batches(200), 1):

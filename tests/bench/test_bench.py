@@ -229,6 +229,7 @@ def test_machine_report_shows_speed_sync_latency_and_steal_time() -> None:
     assert "25.0% of the CPU time" in text
 
 
+@pytest.mark.slow
 def test_machine_probe_measures_loop_and_sync_times(tmp_path: Path) -> None:
     seen = machine.weather(tmp_path)
     assert seen.loop_ms > 0 and 0 < seen.sync_p50_ms <= seen.sync_p99_ms

@@ -208,6 +208,7 @@ async def test_sign_ons_are_copied_and_removed(cells: Cells) -> None:
     assert await names_are("people")
 
 
+@pytest.mark.slow
 async def test_a_new_key_is_not_called_invalid_by_a_cell_that_is_behind(
     cells: Cells, monkeypatch: pytest.MonkeyPatch
 ) -> None:

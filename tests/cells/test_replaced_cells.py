@@ -48,7 +48,7 @@ async def assert_replaced(cells: Cells, node: Node, key: str) -> None:
     assert (await cells.call(url, "POST", "/v1/cells/confirm")).status == 409
 
 
-@pytest.mark.matrix(2)
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize(("cell", "via"), [("c2", "home"), ("home", "c2")])
 async def test_an_emptied_cell_takes_no_forwarded_request(
     cells: Cells, cell: str, via: str

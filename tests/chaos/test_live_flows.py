@@ -27,7 +27,7 @@ class Calm(flows.Stage):
         """Kills nothing."""
 
 
-@pytest.mark.matrix(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "scale", "says"),
     [

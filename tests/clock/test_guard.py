@@ -230,6 +230,7 @@ def test_agreement_finds_the_time_of_a_majority(
     assert agreement(own, ClockVotes(others, voters, own_votes), 10) == expected
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.integers(-30, 30), max_size=4),
     st.integers(-30, 30),

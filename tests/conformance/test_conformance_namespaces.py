@@ -73,7 +73,7 @@ async def callers_of(site: Site, tenant: str) -> list[Caller]:
     return [*whole, await limited(site, tenant, "mail"), await limited(site, tenant, "mail", "x")]
 
 
-@pytest.mark.matrix(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("tenant", ["", ENCRYPTED])
 async def test_all_callers_of_a_queue_share_its_keys(site: Site, tenant: str) -> None:
     callers = await callers_of(site, tenant)
@@ -99,6 +99,7 @@ async def test_tenants_and_limited_keys_of_other_queues_share_nothing(site: Site
         assert [await use(each, key) for each in order] == ids, name
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize("tenant", ["", "red"])
 async def test_every_caller_reaches_one_mailbox_and_repeats_no_message(
     site: Site, tenant: str

@@ -236,7 +236,7 @@ async def share_faults(
     return faults
 
 
-@pytest.mark.matrix(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("section", "filling"), fillings(), ids=[f"{name}: {each.route}" for name, each in fillings()]
 )
@@ -364,6 +364,7 @@ async def test_a_deleted_tenant_leaves_nothing_that_undo_brings_back(
     require_none(await deletion_faults(site, tenant))
 
 
+@pytest.mark.slow
 async def test_a_schedule_without_a_tenant_keeps_the_tenant_of_its_queue(site: Site) -> None:
     await site.tenant("red")
     schedule = {"name": "t", "queue": "red.mail", "schedule": "0 0 29 2 *"}

@@ -123,7 +123,7 @@ def fates(seed: int) -> list[Fate | None]:
     return [None, Nothing(), Everything(), *whims]
 
 
-@pytest.mark.matrix(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_a_power_loss_at_any_operation_loses_nothing_acknowledged(name: str) -> None:
     earlier, script = SCRIPTS[name]

@@ -109,6 +109,7 @@ def decode_all(data: bytes, cuts: list[int]) -> list[tuple[RaftMessage, bytes]]:
 # The decoder --------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @quick
 @given(st.binary(max_size=300), st.lists(st.integers(0, 300), max_size=5))
 def test_arbitrary_bytes_are_a_frame_error_or_nothing(data: bytes, cuts: list[int]) -> None:
@@ -221,6 +222,7 @@ def test_any_blob_is_exactly_its_entries_or_refused(blob: bytes, count: int, fir
 # The handshake ------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @quick
 @given(st.lists(st.binary(max_size=80), max_size=8), st.booleans())
 def test_arbitrary_bytes_never_complete_a_handshake(pieces: list[bytes], is_dialer: bool) -> None:
@@ -234,6 +236,7 @@ def test_arbitrary_bytes_never_complete_a_handshake(pieces: list[bytes], is_dial
     assert handshake.rest is None
 
 
+@pytest.mark.slow
 @quick
 @given(st.binary(max_size=150), st.integers(0, GREETING_BYTES + PROOF_BYTES), st.integers(1, 255))
 def test_a_changed_byte_ends_the_handshake(tail: bytes, position: int, flip: int) -> None:

@@ -62,6 +62,7 @@ def proposing(world: World, *entries: bytes) -> list[tuple[ProposalOutcome, obje
 # The switch itself ------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_no_setting_can_disable_a_guard() -> None:
     """Only tests and simulations, which build their own ConsensusConfig, can disable a guard."""
     assert not [name for name in Settings.__struct_fields__ if "guard" in name]

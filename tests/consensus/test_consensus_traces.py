@@ -111,6 +111,7 @@ def test_figure_8_an_entry_of_an_old_term_is_not_committed_by_counting(
         assert "committed entry 3" in net["a"].fatal[0]
 
 
+@pytest.mark.slow
 def test_figure_8_an_entry_of_the_own_term_commits_all_before_it(make: MakeNet) -> None:
     """Figure 8 (e): once a majority has an entry of term 4, node e cannot be elected."""
     net = make(

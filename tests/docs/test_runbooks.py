@@ -120,6 +120,7 @@ def test_the_commands_of_a_page_parse(page: Path) -> None:
             pytest.fail(f"{page.name}: {line}")
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_a_node_accepts_the_settings_of_a_page(page: Path) -> None:
     assert refused_flags(page.read_text(encoding="utf-8")) == []

@@ -189,6 +189,7 @@ async def test_a_member_that_missed_the_keys_learns_of_them_from_another(
         assert (await client.fail_over("us"))["failover"]["generation"] == 1
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize("has_keys", [False, True])
 async def test_a_node_that_receives_no_entries_asks_the_leader(
     site: Site, monkeypatch: pytest.MonkeyPatch, has_keys: bool

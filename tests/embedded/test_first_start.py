@@ -99,6 +99,7 @@ async def test_a_present_founder_limits_the_level_even_while_it_is_away_later(
     assert await founders.level() == EARLIER
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("limit", "reason"),
     [
@@ -119,6 +120,7 @@ async def test_a_late_founder_with_a_lower_level_stops_until_it_is_corrected(
     await until(lambda: int(job.id) in late.raft.state.tables.jobs)
 
 
+@pytest.mark.slow
 async def test_a_cap_below_the_level_does_not_stop_an_established_member(
     founders: Founders,
 ) -> None:

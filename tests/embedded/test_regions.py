@@ -153,6 +153,7 @@ async def test_the_blocking_client_reports_a_refused_failover_or_switchover(site
             await asyncio.to_thread(client.switch_over, "mars")
 
 
+@pytest.mark.slow
 async def test_a_failover_needs_a_majority_of_the_standby(site: Site) -> None:
     primary, _, other = [await site.start(region) for region in ("eu", "us", "us")]
     await until(lambda: len({node.raft.members_epoch for node in site.nodes}) == 1)
@@ -270,6 +271,7 @@ async def test_only_the_successor_counts_for_the_lease(site: Site) -> None:
     await until(lambda: primary.raft.lacks_lease)
 
 
+@pytest.mark.slow
 async def test_a_standby_below_its_feature_level_is_reported(site: Site) -> None:
     primary = await site.start("eu", feature_level_max=11)
     assert not warnings_of(primary)
@@ -693,6 +695,7 @@ async def test_a_standby_outwaits_the_lease_by_a_tenth_and_then_fences_the_prima
     await start_and_be_fenced(site, primary)
 
 
+@pytest.mark.slow
 async def test_the_lease_needs_a_majority_of_the_standby_and_ends_on_time(site: Site) -> None:
     primary, first, second, _ = [await site.start(each) for each in ("eu", "us", "us", "us")]
     await first.stop()

@@ -205,7 +205,7 @@ async def test_messages_are_small_and_an_entry_may_take_several(nodes: Nodes) ->
     assert await content(target) == await content(source)
 
 
-@pytest.mark.matrix(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("where", [0, 31, 32, 40, -1])
 async def test_a_damaged_message_is_refused_and_nothing_of_it_is_written(
     nodes: Nodes, where: int
@@ -358,6 +358,7 @@ async def test_a_gap_that_is_too_old_is_forgotten(nodes: Nodes) -> None:
     assert target.is_complete
 
 
+@pytest.mark.slow
 async def test_a_peer_does_not_serve_a_range_that_it_lacks(nodes: Nodes) -> None:
     entries = rows_of(5)
     peer = nodes.history("peer")
@@ -458,6 +459,7 @@ async def test_a_chunk_never_gets_the_number_of_one_that_was_dropped(nodes: Node
     assert await history.lookup(1) is None
 
 
+@pytest.mark.slow
 async def test_the_steps_of_functions_come_with_their_jobs(nodes: Nodes) -> None:
     source, rng = nodes.history("source"), random.Random(1)
     steps = {

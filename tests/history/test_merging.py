@@ -93,7 +93,7 @@ def merge(path: Path, store: HistoryDatabase, span_ms: int = HOUR_MS) -> ChunkMe
     return merger
 
 
-@pytest.mark.matrix(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_many_small_chunks_become_a_few_with_the_same_rows(
     path: Path, store: HistoryDatabase, seed: int
@@ -117,6 +117,7 @@ def test_many_small_chunks_become_a_few_with_the_same_rows(
         assert listed(store, query) == wanted
 
 
+@pytest.mark.slow
 def test_merged_chunks_are_not_read_or_merged_again(
     path: Path, store: HistoryDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -126,6 +127,7 @@ def test_merged_chunks_are_not_read_or_merged_again(
     assert merge(path, store).chunks_merged == 0
 
 
+@pytest.mark.slow
 def test_jobs_of_many_bands_are_merged_by_the_second_pass(
     path: Path, store: HistoryDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -140,6 +142,7 @@ def test_jobs_of_many_bands_are_merged_by_the_second_pass(
     assert listed(store) == sorted(rows, key=lambda row: -row.job_id)
 
 
+@pytest.mark.slow
 def test_a_merged_chunk_spans_a_limited_time(path: Path, store: HistoryDatabase) -> None:
     """Otherwise one younger job would keep all the old jobs of its chunk from being pruned."""
     at_an_ordinary_pace(store, 200, every_ms=HOUR_MS // 20)

@@ -135,6 +135,7 @@ def fill_up(folder: Path) -> None:
     assert shutil.disk_usage(folder).free == 0
 
 
+@pytest.mark.slow
 async def test_within_the_budget_nothing_goes_early(site: Site) -> None:
     await site.fill(4)
     site.prune(16)
@@ -320,6 +321,7 @@ async def test_a_backup_reads_the_same_bytes_twice_while_jobs_finish_and_expire(
         assert [*frozen.stored_chunks()] == first
 
 
+@pytest.mark.slow
 async def test_a_backup_may_exceed_the_budget_a_little_and_then_gives_way(site: Site) -> None:
     await site.fill(4)
     assert site.history.pruner.space.checkpoint()
@@ -336,6 +338,7 @@ async def test_a_backup_may_exceed_the_budget_a_little_and_then_gives_way(site: 
         [*frozen.stored_chunks()]
 
 
+@pytest.mark.slow
 async def test_the_floor_is_for_jobs_and_not_for_the_ballast(site: Site) -> None:
     await site.fill(10)
     ballast_of(site.path).write_bytes(b"x" * BALLAST_BYTES)
@@ -366,6 +369,7 @@ def test_the_history_leaves_a_share_of_the_volume_free(others: int, history: int
     assert budgets.history_bytes == budgets.kept_log_bytes == history * gib
 
 
+@pytest.mark.slow
 async def test_a_dropped_success_does_not_uncover_an_earlier_failure(site: Site) -> None:
     await site.finish((9_000, "failed"), (9_001, "failed"))
     await site.finish((9_000, "completed"))
@@ -424,7 +428,7 @@ async def test_a_new_member_learns_what_its_source_dropped(site: Site, tmp_path:
     await new.history.close()
 
 
-@pytest.mark.matrix(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("file", ["new", "old", "converted"])
 async def test_expired_jobs_return_their_space(site: Site, file: str) -> None:
     await site.fill(8)

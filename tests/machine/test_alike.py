@@ -163,6 +163,7 @@ def test_random_bulk_actions_match_the_plain_path(monkeypatch: pytest.MonkeyPatc
         assert story.seen == Story(seed).seen, f"seed {seed}"
 
 
+@pytest.mark.slow
 def test_an_undone_purge_restores_the_jobs_into_blocks() -> None:
     state = begun()
     tell(state, c.SubmitJobs([c.JobGroup(JobSpec("mail"), [b"%d" % n for n in range(3_000)])]))

@@ -59,6 +59,7 @@ def test_a_dead_letter_on_disk_takes_as_little_memory_as_a_waiting_job(tmp_path:
         tracemalloc.stop()
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize("limit", ["expires_at_ms", "deadline_ms"])
 def test_a_backlog_that_expires_at_once_gets_no_rows(limit: str) -> None:
     state, subscribers, count = State(), EffectSubscribers(), 8_000
@@ -111,6 +112,7 @@ def test_jobs_expire_in_their_blocks_as_they_do_alone(
     assert outcomes[0] == outcomes[1] and len(outcomes[0][1]) == 67
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_letters_in_pages_are_found_in_any_order(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int

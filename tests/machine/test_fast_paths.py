@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from machine_moves import batch_of
 from machine_replicas import Script, book, dump
@@ -50,6 +51,7 @@ def submit(count: int, queue: str = "default", run_at_ms: int = 0) -> c.SubmitJo
     return c.SubmitJobs([c.JobGroup(JobSpec("work", queue), [b"1"] * count, run_at_ms)])
 
 
+@pytest.mark.slow
 @settings(hunt, max_examples=EXAMPLES // 3)
 @given(script=scripts)
 def test_any_log_has_the_same_outcome(script: Script) -> None:

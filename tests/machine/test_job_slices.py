@@ -129,7 +129,7 @@ def _check_taken(state: State, taken: list[Job], *, is_looked_at: bool) -> None:
         assert jobs.get(job.id) is job or lifecycle.is_finished(job.state)
 
 
-@pytest.mark.matrix(2)
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize("seed", nightly.first(4, range(12)))
 def test_slices_behave_like_rows_whenever_they_are_accessed(
     monkeypatch: pytest.MonkeyPatch, seed: int

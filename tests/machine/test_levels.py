@@ -31,11 +31,13 @@ from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 
 
+@pytest.mark.slow
 def test_released_levels_are_frozen() -> None:
     if changes := changes_to_released_levels():
         pytest.fail(changes, pytrace=False)
 
 
+@pytest.mark.slow
 def test_every_declared_level_is_valid() -> None:
     assert set(COMMAND_LEVELS) == set(get_args(c.Command))
     assert sorted(feature_level_support.LEVELS) == [*range(BASE_LEVEL, HIGHEST_LEVEL + 1)]
@@ -70,6 +72,7 @@ def released_row(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(released_formats, "released_lines", lambda: released)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("released_row")
 @pytest.mark.parametrize(
     ("fields", "declared", "new_row"),
@@ -92,6 +95,7 @@ def test_an_addition_to_a_nested_row_needs_the_open_level(
         assert level_needed(msgspec.convert([999, row], command)) == level
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("released_row")
 @pytest.mark.parametrize("fields", [[("shade", int), NAME], [("name", str)], [(*NAME, "red")], []])
 def test_a_released_field_keeps_its_position_type_and_default(

@@ -52,6 +52,7 @@ def test_pages_behave_like_a_dict() -> None:
     assert all(pages.by_number.values())
 
 
+@pytest.mark.slow
 def test_a_million_rows_are_stored_in_dicts_of_bounded_size() -> None:
     pages = PagedJobMap()
     row = _row(0)

@@ -274,6 +274,7 @@ def test_jobs_share_equal_timestamps_in_memory_after_a_restart() -> None:
     assert len({id(job.spec_row) for job in jobs}) == 1
 
 
+@pytest.mark.slow
 def test_ten_thousand_jobs_survive_with_order_and_counts() -> None:
     state = State()
     for n in range(50):

@@ -153,6 +153,7 @@ def test_a_listener_for_leaders_is_skipped_while_the_node_follows() -> None:
         assert [each.listener for each in subscriptions] == expected
 
 
+@pytest.mark.slow
 def test_firing_thousands_of_timers_within_one_second_yields() -> None:
     """The timers have different due times, but start out in the same slot of the timer wheel."""
     state, count = State(), 2 * CASCADED_PER_YIELD

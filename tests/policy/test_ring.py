@@ -23,7 +23,7 @@ def homes(ring: HashRing) -> dict[str, int]:
     return {key: ring.nearest(key)[0][1] for key in KEYS}
 
 
-@pytest.mark.matrix(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_only_the_keys_of_a_joining_or_leaving_worker_move(seed: int) -> None:
     rng = random.Random(seed)
@@ -42,7 +42,7 @@ def test_only_the_keys_of_a_joining_or_leaving_worker_move(seed: int) -> None:
     assert {before[key] for key in moved} == {gone}
 
 
-@pytest.mark.matrix(5)
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize("seed", range(10))
 def test_keys_are_spread_evenly(seed: int) -> None:
     rng = random.Random(seed)

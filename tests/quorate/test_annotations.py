@@ -441,7 +441,7 @@ UNLISTED = [
 ]
 
 
-@pytest.mark.matrix(5)
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.parametrize(("kind", "value"), UNLISTED)
 def test_an_unlisted_conversion_is_refused_in_a_named_application(
@@ -548,6 +548,7 @@ FORMS = [
 ]
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize("form", FORMS, ids=lambda form: type(form).__name__)
 def test_a_mapping_arrives_as_its_items_show_it(form: Any) -> None:
     items = {"status": "paid"}
@@ -612,7 +613,7 @@ def test_calls_by_name_and_checkpoints_get_the_items_of_a_form() -> None:
     assert arrived == [{"status": "paid"}] * 2
 
 
-@pytest.mark.matrix(2)
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize("route", ROUTES)
 def test_a_form_keeps_its_lists_in_an_application_without_a_name(route: str, caplog: Log) -> None:
     assert send(route, dict, FORMS[0], name="shop") == {"status": "paid"}

@@ -36,6 +36,7 @@ def test_a_named_application_is_strict_unless_it_says_otherwise() -> None:
         Scheduler(name="red.shop")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_own_queues", [True, False])
 async def test_two_applications_each_keep_their_schedule_and_rule(
     site: Site, has_own_queues: bool
@@ -85,6 +86,7 @@ async def test_nobody_else_replaces_or_deletes_a_definition_or_a_task_default(si
     assert (job.queue, job.max_retries) == ("low", 7)
 
 
+@pytest.mark.slow
 async def test_an_application_that_gets_its_name_adopts_its_definitions(site: Site) -> None:
     def release(name: str | None) -> Scheduler:
         app = site.ticking("tick", name, queue="low")
@@ -135,6 +137,7 @@ async def test_a_deleted_application_leaves_its_definitions_to_others(site: Site
 # -- versions --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_the_current_version_follows_the_live_workers(site: Site) -> None:
     one, two = site.ticking("one", payload=1), site.ticking("two", payload=2)
     old = await site.start(one, release="1")
@@ -155,6 +158,7 @@ async def test_the_current_version_follows_the_live_workers(site: Site) -> None:
     assert [each.release for each in deploys] == ["2", "1", "2", "1"]
 
 
+@pytest.mark.slow
 async def test_a_pin_keeps_a_canary_from_becoming_current(site: Site) -> None:
     await site.start(site.ticking("one", payload=1), release="1")
     await site.client.apps.pin("shop")
@@ -167,6 +171,7 @@ async def test_a_pin_keeps_a_canary_from_becoming_current(site: Site) -> None:
     assert await site.release() == "1"
 
 
+@pytest.mark.slow
 async def test_a_rollback_brings_back_what_had_left_the_code(site: Site) -> None:
     one = site.ticking("one")
     one.on("x", id="rule")(one.tasks["cleanup"])
@@ -190,6 +195,7 @@ async def test_a_rollback_leaves_an_operators_pause(site: Site) -> None:
     assert not await site.during(6)
 
 
+@pytest.mark.slow
 async def test_a_version_with_one_bad_declaration_changes_nothing(site: Site) -> None:
     await site.start(site.ticking("one"), release="1")
     two = site.ticking("two", payload=2)
@@ -200,6 +206,7 @@ async def test_a_version_with_one_bad_declaration_changes_nothing(site: Site) ->
     assert {*await site.during(3)} == {"one"}
 
 
+@pytest.mark.slow
 async def test_attempts_and_failure_rates_have_their_version(site: Site) -> None:
     app = site.app()
 
@@ -223,6 +230,7 @@ async def test_attempts_and_failure_rates_have_their_version(site: Site) -> None
 # -- stored work -----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["shop", None])
 @pytest.mark.parametrize("change", [{"queue": "maintenance"}, {"queue": "low", "task": "sweep"}])
 async def test_a_waiting_run_follows_a_renamed_queue_or_task(
@@ -251,6 +259,7 @@ async def test_a_run_that_is_handed_back_after_the_switch_follows_too(site: Site
     assert (await site.during(7))["new"] >= 3
 
 
+@pytest.mark.slow
 async def test_a_waiting_run_gets_the_new_payload_unless_it_was_triggered_with_its_own(
     site: Site,
 ) -> None:
@@ -306,6 +315,7 @@ async def test_a_run_stops_before_a_changed_step_and_a_rerun_uses_the_current_gr
     assert site.ran[1:] == [("stage", 5), "dedupe", ("publish", "v1")]
 
 
+@pytest.mark.slow
 async def test_a_run_continues_on_its_own_version_or_with_an_unchanged_rest(site: Site) -> None:
     old, before = pipeline(site)
     new, after = pipeline(site, "v2")
@@ -587,6 +597,7 @@ async def test_a_plan_names_future_jobs_whose_arguments_may_not_fit(site: Site) 
     assert not (await plan_deploy(new, client)).affected  # This deploy would change nothing.
 
 
+@pytest.mark.slow
 async def test_a_run_of_a_renamed_workflow_does_not_continue(site: Site) -> None:
     def release(name: str) -> Flow:
         flow = site.app().workflow(name)
@@ -613,6 +624,7 @@ async def test_a_plan_warns_if_a_new_name_comes_with_a_renamed_queue(site: Site)
     assert "would run beside the new one" in doubt.problem
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_changed", [False, True])
 async def test_a_plan_replays_a_scheduled_function_that_moves_to_a_renamed_queue(
     site: Site, is_changed: bool
@@ -638,6 +650,7 @@ async def test_a_plan_replays_a_scheduled_function_that_moves_to_a_renamed_queue
     assert ((await site.client.jobs.get(job_id)).status == "completed") != is_changed
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize("uses_default_queue", [False, True])
 async def test_an_application_adopts_nothing_from_a_service_in_another_queue(
     site: Site, uses_default_queue: bool
@@ -666,6 +679,7 @@ async def test_an_application_adopts_nothing_from_a_service_in_another_queue(
     assert {*site.ran} == {"web", "mail", "web forgets", "mail forgets"}
 
 
+@pytest.mark.slow
 async def test_a_worker_that_would_run_another_services_schedule_is_refused(site: Site) -> None:
     await site.start(site.ticking("web", None))
     mail = site.ticking("mail", "mail", queue="mail")

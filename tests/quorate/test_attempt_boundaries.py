@@ -178,6 +178,7 @@ def test_hooks_surround_the_awaited_result_under_eager(task: str) -> None:
     assert said in (around(error="CancelledError"), [])  # A stall may use up the timeout first.
 
 
+@pytest.mark.slow
 @simulation()
 async def test_a_decorated_durable_function_is_resumed_inside_its_hooks(
     cluster: ObservedCluster,

@@ -155,6 +155,7 @@ def test_a_redelivered_task_does_not_repeat_its_next_step(
     assert (len(runs), names.count("count"), names.count("callback")) == (3, 1, 1)
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize("refused", ["callback", "same", "celery.chord_unlock"])
 def test_a_task_that_has_returned_waits_for_the_quota_outside_its_time_limit(
     refused: str, app: Celery, jobs: SubmittedJobs, monkeypatch: Any
@@ -219,6 +220,7 @@ def test_each_retry_can_add_to_its_chord(app: Celery, jobs: SubmittedJobs) -> No
     assert chord([grow.s()])(app.signature("same")).get(SECONDS) == ["own", 0, 1]
 
 
+@pytest.mark.slow
 def test_a_revoked_member_fails_its_chord(app: Celery, jobs: SubmittedJobs) -> None:
     same = app.signature("same")
     with jobs.held():
@@ -290,6 +292,7 @@ def test_a_workflow_of_an_earlier_release_finishes(app: Celery, jobs: SubmittedJ
     assert app.AsyncResult("old-4").get(SECONDS) == ["old-3", "ZeroDivisionError"]
 
 
+@pytest.mark.slow
 def test_an_earlier_worker_cannot_drop_a_chain_silently(app: Celery, jobs: SubmittedJobs) -> None:
     class EarlierMessage(msgspec.Struct):
         args: list[Any] = []

@@ -67,7 +67,7 @@ async def until_step(run: Run, step: str, reason: str) -> None:
             await run._workflows.get(run.id, wait=0.02)
 
 
-@pytest.mark.matrix(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "protocol", "difference", "rows"),
     [
@@ -99,6 +99,7 @@ async def test_a_step_fails_with_both_versions_and_is_rerun_with_the_current_gra
             assert (await run.view()).graph_version == after.version
 
 
+@pytest.mark.slow
 async def test_without_strict_a_step_runs_with_the_inputs_of_its_run() -> None:
     async with releases("", "dedupe", strict=False) as ((_, before), (new, _)), Worker(new):
         run = await before.submit()
@@ -106,6 +107,7 @@ async def test_without_strict_a_step_runs_with_the_inputs_of_its_run() -> None:
         assert await run.result(60) == [1, 1, 2]
 
 
+@pytest.mark.slow
 async def test_without_strict_a_removed_step_waits_for_a_rollback() -> None:
     async with releases("", "rename", strict=False) as ((old, before), (new, after)):
         old.cron("0 2 1 1 *")(before)
@@ -129,6 +131,7 @@ async def test_a_change_that_leaves_the_inputs_alone_lets_a_run_continue() -> No
             await run.rerun(graph="current")
 
 
+@pytest.mark.slow
 async def test_during_a_rolling_deploy_each_step_gets_a_worker_that_fits() -> None:
     async with releases("", "dedupe") as ((old, before), (new, after)), Worker(old), Worker(new):
         for flow, rows in [(before, [1, 1, 2]), (after, [1, 2])] * 4:
@@ -155,6 +158,7 @@ async def test_a_run_that_is_newer_than_the_workers_waits_for_its_code() -> None
             assert (await early.result(60))["completed"] == 2
 
 
+@pytest.mark.slow
 async def test_all_items_of_a_step_fail_if_its_code_was_replaced() -> None:
     async with releases("items", "dedupe") as ((_, before), (new, _)):
         run = await before.submit()

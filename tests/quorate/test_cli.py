@@ -264,6 +264,7 @@ async def test_a_member_stays_until_the_others_have_its_finished_jobs(
     assert forced.err.startswith("quorate: the node was removed by force: n:2 does not answer")
 
 
+@pytest.mark.slow
 async def test_the_feature_level_is_raised(
     observed: ObservedNode, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -409,6 +410,7 @@ async def test_the_worker_points_the_application_at_its_own_nodes(
     assert list(schedules) == ["often"]
 
 
+@pytest.mark.slow
 async def test_jobs_are_cancelled_and_retried_by_filter(capsys: pytest.CaptureFixture[str]) -> None:
     async def cli(*argv: str) -> tuple[int, Any]:
         code = await asyncio.to_thread(main, [*argv, "--json", "--nodes", url])
@@ -426,6 +428,7 @@ async def test_jobs_are_cancelled_and_retried_by_filter(capsys: pytest.CaptureFi
         assert (await client.stats())["jobs_by_status"]["pending"] == 1
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize("command", ["backup list x", "tls show x", "worker"])
 def test_common_options_are_accepted_everywhere_and_shown_where_they_matter(command, capsys):
     """Scripts and service files give them to every command."""
@@ -437,7 +440,7 @@ def test_common_options_are_accepted_everywhere_and_shown_where_they_matter(comm
     assert "--retry-seconds" not in capsys.readouterr().out
 
 
-@pytest.mark.matrix(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("variable", "argv", "is_json"),
     [

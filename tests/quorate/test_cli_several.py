@@ -43,6 +43,7 @@ def cli(url: str, capsys: pytest.CaptureFixture[str]) -> Cli:
     return run
 
 
+@pytest.mark.slow
 async def test_jobs_behind_an_unknown_one_are_cancelled_too(url: str, cli: Cli) -> None:
     async with Client(url) as client:
         first, second = [(await client.submit("t")).id for _ in range(2)]
@@ -137,6 +138,7 @@ async def test_an_outage_skips_the_remaining_ids(capsys: pytest.CaptureFixture[s
     assert err.endswith("; not tried: 2, 3\n")
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize("verb", ["replay", "purge"])
 async def test_unknown_dead_letters_are_reported(cli: Cli, verb: str) -> None:
     code, rows, err = await cli("dlq", verb, "9999", "x")
@@ -181,6 +183,7 @@ async def test_a_file_with_a_bad_schedule_changes_nothing(
         assert await client.schedules.list() == []
 
 
+@pytest.mark.slow
 async def test_a_schedule_refused_when_stored_does_not_block_the_others(
     cli: Cli, tmp_path: Path
 ) -> None:
@@ -191,6 +194,7 @@ async def test_a_schedule_refused_when_stored_does_not_block_the_others(
     assert "quorate: schedule b: " in err
 
 
+@pytest.mark.slow
 async def test_a_stored_schedule_whose_time_has_passed_may_stand_in_the_file(
     cli: Cli, tmp_path: Path
 ) -> None:
@@ -211,6 +215,7 @@ async def test_a_duplicate_id_in_a_file_is_refused(
     assert capsys.readouterr().err == f"quorate: {file}: two schedules have the id a\n"
 
 
+@pytest.mark.slow
 async def test_an_entry_without_an_id_is_named(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

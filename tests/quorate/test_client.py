@@ -195,6 +195,7 @@ async def test_the_client_asks_the_leader_itself(cluster: ObservedCluster, app: 
     assert cluster.asked == [0, 2, 2, 1]
 
 
+@pytest.mark.slow
 @simulation(nodes=3)
 async def test_a_leader_out_of_reach_is_not_asked_again_and_again(
     cluster: ObservedCluster, app: Scheduler
@@ -346,6 +347,7 @@ async def test_a_crowd_of_waiters_shares_requests(cluster: ObservedCluster, app:
     assert {view.status for view in views} == {"completed"}
 
 
+@pytest.mark.slow
 @simulation()
 async def test_one_of_many_waiters_can_give_up(cluster: ObservedCluster, app: Scheduler) -> None:
     handles = await app.submit_many([("simulate", None)] * 80)
@@ -485,6 +487,7 @@ async def test_a_wait_ends_at_its_timeout_after_several_polls(
     assert loop.time() - began_s == pytest.approx(45, abs=0.5)  # in virtual time
 
 
+@pytest.mark.slow
 @simulation()
 async def test_a_purge_in_parts_counts_all_its_jobs(
     cluster: ObservedCluster, app: Scheduler

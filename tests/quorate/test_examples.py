@@ -15,7 +15,7 @@ from quorate.testing import local_node, survives_interruptions
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
-@pytest.mark.matrix(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "prints"),
     [
@@ -56,6 +56,7 @@ async def test_the_daily_pipeline_is_backfilled_and_rerun(
         assert database.execute("SELECT count(*), sum(cents) FROM sales").fetchone() == (6, 13_350)
 
 
+@pytest.mark.slow
 async def test_an_agent_pays_its_model_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -384,6 +384,7 @@ async def test_http_keeps_the_beginning_of_a_long_answer(
     assert 50_000 < len(msgspec.json.encode(output)) < 64 * 1024
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     ("kind", "encoding", "read"),
     [
@@ -405,6 +406,7 @@ async def test_http_reads_an_answer_in_the_encoding_that_it_names(
     assert (await started(tools, "http", asked))["body"] == read
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     ("code", "final"),
     [

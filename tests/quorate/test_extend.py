@@ -73,6 +73,7 @@ def plugin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         sys.modules.pop(name, None)
 
 
+@pytest.mark.slow
 async def test_the_example_of_the_manual_runs(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -163,6 +164,7 @@ async def test_a_later_attempt_reads_the_step_records_of_an_earlier_one() -> Non
     assert result == [["run", 1], '"remote-7"', {"team": "data"}]
 
 
+@pytest.mark.slow
 async def test_a_command_uses_the_global_options_through_the_helpers(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -203,6 +205,7 @@ async def test_the_options_of_an_added_task_apply_to_jobs_submitted_by_name(has_
         assert (job.status, job.max_retries, job.timeout_seconds) == ("completed", 0, 70)
 
 
+@pytest.mark.slow
 async def test_a_replaced_or_excluded_task_declares_no_options() -> None:
     extend.add_task("acme_plugin:once")
     async with local_node() as url, Client(url) as client:

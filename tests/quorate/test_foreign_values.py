@@ -163,7 +163,7 @@ def by_path(value: list[Path]) -> Any: ...
 def by_host(value: IPv4Address) -> Any: ...
 
 
-@pytest.mark.matrix(4)
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     ("function", "value"),
     [
@@ -225,6 +225,7 @@ def test_a_masked_pydantic_secret_is_logged_once(caplog: pytest.LogCaptureFixtur
     assert message.startswith("Login has a SecretStr")
 
 
+@pytest.mark.slow
 async def test_a_result_comes_back_as_it_was() -> None:
     app = Scheduler("http://127.0.0.1:1")
     results: list[tuple[Any, Any]] = [

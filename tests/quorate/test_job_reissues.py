@@ -55,6 +55,7 @@ async def test_a_timeout_counts_from_the_delivery(
     assert starts == [1, 2]
 
 
+@pytest.mark.slow
 @simulation()
 async def test_a_dropped_attempt_uses_a_retry(cluster: ObservedCluster) -> None:
     worker, runs = await register(cluster, speaks=[]), 0
@@ -75,6 +76,7 @@ async def test_a_lost_poll_response_uses_no_retry(cluster: ObservedCluster, spea
     assert (jobs[0]["attempt"], jobs[0]["failures"]) == (2, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_deployed", [False, True])
 @simulation()
 async def test_releases_are_bounded_except_in_deployments(
@@ -93,6 +95,7 @@ async def test_releases_are_bounded_except_in_deployments(
     assert (job["status"], job["error_type"]) == expected
 
 
+@pytest.mark.slow
 @simulation()
 async def test_an_undeclared_worker_may_release_a_job_without_limit(
     cluster: ObservedCluster, caplog: pytest.LogCaptureFixture
@@ -136,6 +139,7 @@ async def test_an_undeclared_worker_gets_secrets_unless_a_declared_worker_can_re
     assert (len(await poll(cluster, worker)), len(await poll(cluster, declared))) == (0, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "needs", "other"),
     [

@@ -70,6 +70,7 @@ def test_a_mock_of_asyncio_sleep_sees_only_the_calls_of_the_task() -> None:
     assert sleep.await_args_list == [call(3600)]
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     "target",
     [

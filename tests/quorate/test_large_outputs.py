@@ -440,6 +440,7 @@ def test_references_to_anything_but_the_stores_outputs_are_refused(
         outputs.fill(json.dumps([{**good, "bytes": STORED_BYTES_MAX // 2 + 1}] * 2).encode())
 
 
+@pytest.mark.slow
 def test_decoding_a_large_value_waits_for_no_garbage_collection() -> None:
     """The collector would scan the decoded objects again and again, and block the event loop."""
     text = b"[" + b'{"a":[]},' * 200_000 + b"{}]"

@@ -149,6 +149,7 @@ async def test_a_task_that_the_holder_starts_shares_the_lock_unless_strict(
     assert caplog.text.count("shares that block's lock") == (not strict)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_lost", [False, True])
 async def test_a_shared_lock_is_held_until_its_last_block_ends(is_lost: bool) -> None:
     async with local_node() as url:

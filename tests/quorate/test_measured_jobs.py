@@ -45,6 +45,7 @@ def in_a_process(size: int) -> None:
     assert len(held) == size
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 async def test_jobs_without_a_slot_do_not_pay(
     tmp_path: Path, protocol: Literal["stream", "poll"]

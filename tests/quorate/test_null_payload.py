@@ -85,6 +85,7 @@ async def _told(url: str, path: str, body: Any) -> Any:
         return await answer.json()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 async def test_null_arrives_whichever_way_it_goes(protocol: Literal["stream", "poll"]) -> None:
     async with local_node() as url:

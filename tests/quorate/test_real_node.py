@@ -20,6 +20,7 @@ async def app() -> AsyncIterator[Scheduler]:
         await scheduler.close()
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 async def test_jobs_end_in_every_way(app: Scheduler, protocol: Literal["stream", "poll"]) -> None:
     started = asyncio.Event()

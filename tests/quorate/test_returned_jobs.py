@@ -38,6 +38,7 @@ def cut_off(cluster: ObservedCluster, worker: ObservedWorker) -> Iterator[None]:
         network.is_cut = is_cut
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["stop", "kill", "stop, and a new leader"])
 @simulation(nodes=3)
 async def test_returned_jobs_start_before_the_backlog(cluster: ObservedCluster, end: str) -> None:
@@ -70,6 +71,7 @@ async def test_a_returned_job_has_its_whole_queue_timeout_each_time(
     assert cluster.job(handle.id)["error_type"] == "expired"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "position"), [("shop", 1), (None, 20)])
 @simulation()
 async def test_the_queues_of_a_named_application_take_turns(
@@ -88,6 +90,7 @@ async def test_the_queues_of_a_named_application_take_turns(
     await cluster.app.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 @pytest.mark.parametrize("seconds", [[40], [8], [8, 40]], ids=["running", "finished", "both"])
 @simulation()
@@ -110,6 +113,7 @@ async def test_a_returning_worker_keeps_its_attempts(
     assert [job["started_at"] for job in jobs] == started_at
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 @pytest.mark.parametrize("seconds", [8, 100], ids=["finished", "running"])
 @pytest.mark.parametrize("has_new_leader", [False, True], ids=["same leader", "new leader"])
@@ -156,6 +160,7 @@ async def test_the_last_of_several_attempts_outlasts_a_silence(cluster: Observed
     await cluster.app.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 @pytest.mark.parametrize(("name", "status"), [("shop", "running"), (None, "failed")])
 @simulation(worker_return_seconds=60)
@@ -196,6 +201,7 @@ async def test_a_last_attempt_does_not_wait_for_a_worker_that_has_exited(
     await cluster.app.close()
 
 
+@pytest.mark.matrix(3)
 @pytest.mark.parametrize("seconds", [8, 40], ids=["finished", "running"])
 @pytest.mark.parametrize(("names", "size"), [("a", 1), ("ab", 1), ("abc", 2)])
 @simulation()
@@ -217,6 +223,7 @@ async def test_a_returning_worker_keeps_an_attempt_whose_lock_has_stayed_free(
     assert [await handle.result() for handle in handles] == starts == [*names]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("meanwhile", ["held", "held and released", "edited"])
 @pytest.mark.parametrize("names", ["a", "ab"])
 @simulation()
@@ -245,6 +252,7 @@ async def test_a_returning_worker_drops_an_attempt_whose_lock_or_job_has_moved_o
     assert cluster.job(handles[0].id)["attempt"] == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("meanwhile", ["started elsewhere", "edited"])
 @simulation()
 async def test_a_returning_worker_drops_an_attempt_whose_job_has_moved_on(
@@ -265,6 +273,7 @@ async def test_a_returning_worker_drops_an_attempt_whose_job_has_moved_on(
     assert (len(starts), cluster.job(handle.id)["attempt"]) == (2, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay", [1, 30], ids=["due again", "in its backoff"])
 @pytest.mark.parametrize("kind", ["plain", "locked", "edited"])
 @simulation()
@@ -293,6 +302,7 @@ async def test_a_job_that_has_lost_a_worker_outlasts_the_silence_of_the_next(
     await cluster.app.close()
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 @pytest.mark.parametrize("step_seconds", [5, 13, 40])
 @simulation()

@@ -191,6 +191,7 @@ async def test_an_invalid_boolean_variable_fails_only_commands_that_use_it(
     assert bodies(observed) == []
 
 
+@pytest.mark.slow
 async def test_flags_take_every_spelling_of_times_and_durations(
     observed: ObservedNode, cli: Cli, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -92,6 +92,7 @@ async def test_flags_become_the_fields_of_the_request(observed: ObservedNode, cl
     )
 
 
+@pytest.mark.slow
 async def test_apply_and_change(observed: ObservedNode, cli: Cli) -> None:
     assert await cli("apply", "x", "t", "--every", "5m", "--window", "off_peak") == (
         0,
@@ -110,6 +111,7 @@ async def test_apply_and_change(observed: ObservedNode, cli: Cli) -> None:
     assert (code, "version 3" in out) == (1, True)
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize("kind", ["toml", "json"])
 async def test_files_are_applied(
     observed: ObservedNode, cli: Cli, tmp_path: Path, kind: str

@@ -35,6 +35,7 @@ async def test_jobs_that_fit_alone_are_taken_however_many_come_at_once() -> None
         assert (await client.queues.get("default")).ready == 806
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize("text", [b'{"a":', b"", b"\xff", b"[" * 950 + b"]" * 950])
 async def test_invalid_json_fails_only_its_own_job(text: bytes) -> None:
     async with local_node() as url, Client(url, retry_seconds=5) as client:
@@ -100,6 +101,7 @@ async def test_invalid_json_in_a_batch_is_reported_by_its_index(text: bytes) -> 
         assert [job.payload for job in found] == [*range(5)]
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     "text",
     [b'1},{"name":"other"', b'1,"queue":"other"', b"1,2", b'{"n":1}},{"name":"other","tags":["a"]'],

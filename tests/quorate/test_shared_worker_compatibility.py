@@ -116,6 +116,7 @@ async def test_only_keys_from_before_the_upgrade_lead_outside(tmp_path: Path, ca
             await site.run(lambda _: result(site.where.submit(queue="blue.default")))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strict", [False, True])
 async def test_a_job_stays_in_the_tenant_if_it_can_run_there(tmp_path: Path, strict: bool) -> None:
     async with running(tmp_path, strict=strict) as site:
@@ -269,7 +270,7 @@ async def test_finished_keys_and_mailboxes_in_a_shared_queue(tmp_path: Path, cap
                 assert [await site.run(body, queue) for queue in ("red.x", "blue.x")] == found[:2]
 
 
-@pytest.mark.matrix(2)
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize("policy", ["replace", "after", "reject"])
 async def test_a_conflict_policy_spares_other_tenants(tmp_path: Path, policy: Any) -> None:
     async with running(tmp_path) as site:

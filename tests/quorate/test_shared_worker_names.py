@@ -33,6 +33,7 @@ async def site(
         yield site
 
 
+@pytest.mark.slow
 async def test_a_paused_queue_holds_what_a_tenants_job_submits(site: Site, caplog: Log) -> None:
     await site.admin.queues.pause("billing")
 
@@ -90,6 +91,7 @@ async def test_work_without_a_tenant_is_shared(site: Site) -> None:
     assert {await site.workflow("k", queue) for queue in TENANTS} == {flow}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_tenant", [False, True])
 async def test_equal_keys_of_two_tenants_stay_apart(site: Site, in_tenant: bool) -> None:
     async def use(ctx: Context) -> Any:
@@ -137,6 +139,7 @@ async def test_jobs_and_mailboxes_that_release_030_has_moved_are_found(site: Sit
     assert [await site.deposit("ann", queue) for queue in TENANTS] == ["red.default", "default"]
 
 
+@pytest.mark.slow
 async def test_a_key_of_a_caller_without_a_tenant_covers_all_queues_of_one_tenant(
     site: Site,
 ) -> None:

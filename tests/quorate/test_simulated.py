@@ -94,6 +94,7 @@ async def live(seed: int, days: int) -> tuple[Shop, list[str], dict[str, str]]:
         return shop, [*world.story], ended
 
 
+@pytest.mark.slow
 async def test_every_order_is_paid_once_whoever_dies() -> None:
     shop, story, ended = await live(7, 12)
     assert ended == {str(day): "refused" if day % 2 else "shipped" for day in range(12)}
@@ -239,6 +240,7 @@ async def test_killed_functions_leave_no_errors_behind(caplog: pytest.LogCapture
     assert [record for record in caplog.records if record.name == "asyncio"] == []
 
 
+@pytest.mark.slow
 async def test_a_killed_task_logs_nothing(caplog: pytest.LogCaptureFixture) -> None:
     app = Scheduler()
 
@@ -290,6 +292,7 @@ async def test_a_killed_task_is_closed_inside_an_async_generator_too() -> None:
         assert closed
 
 
+@pytest.mark.slow
 async def test_a_job_that_hangs_times_out() -> None:
     app = Scheduler()
 
@@ -368,6 +371,7 @@ async def test_a_clock_that_was_imported_during_a_simulation_is_real_afterwards(
     assert datetime.fromtimestamp(imported_time(), UTC).year > 2001
 
 
+@pytest.mark.slow
 async def test_a_fake_server_is_a_context_manager() -> None:
     async with simulated(Scheduler(), nodes=1, workers=1):
         async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 25):

@@ -264,6 +264,7 @@ async def test_a_test_that_is_stuck_once_more_while_it_cleans_up_ends() -> None:
     assert task is not None and not task.cancelling()
 
 
+@pytest.mark.slow
 async def test_a_client_that_does_not_close_is_stuck(monkeypatch: pytest.MonkeyPatch) -> None:
     app = nightly("submits")
     with pytest.raises(Stuck, match="the block has ended, but the application's client does not"):

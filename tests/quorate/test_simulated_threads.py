@@ -273,6 +273,7 @@ async def test_endless_waits_raise_stuck_with_the_cause(monkeypatch: pytest.Monk
                 await work()
 
 
+@pytest.mark.slow
 async def test_a_sleeping_function_is_interrupted_under_coverage_or_a_debugger() -> None:
     app, previous = Scheduler(), sys.gettrace()
 

@@ -274,6 +274,7 @@ async def test_values_cross_a_real_node_and_worker() -> None:
         await app.client.close()
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize("value", [Refused(Decimal(1)), Declined(order=1), Patch(name="Ann")])
 async def test_a_message_and_its_reply_keep_their_class(value: Any) -> None:
     kind: Any = Paid | Refused if isinstance(value, Refused) else Approved | Declined | Patch

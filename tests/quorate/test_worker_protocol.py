@@ -248,6 +248,7 @@ async def test_a_removed_worker_drops_its_job_and_registers_again(
     assert (await observed.finished(job_id))["worker_id"] == "w2"
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.counts_work
 @pytest.mark.parametrize("cause", ["signal", "drain"])
 async def test_a_stopping_worker_finishes_its_job_and_deregisters(
@@ -329,6 +330,7 @@ async def test_an_output_above_a_proxys_size_limit_fails_its_job(
     assert (job["error_type"], job["attempt"]) == ("output_too_large", 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("worker", ["poll"], indirect=True)
 async def test_a_proxy_loses_no_checkpoint(worker: Subject, observed: ObservedNode) -> None:
     job_id = await observed.add("resumes", max_retries=1)

@@ -61,7 +61,7 @@ async def statuses(app: Scheduler, flow: Flow) -> set[str]:
         return {(await Run(workflows, run.id).wait()).status for run in runs}
 
 
-@pytest.mark.matrix(2)
+@pytest.mark.slow
 @both_modes
 @pytest.mark.parametrize("level", [13, 14])
 async def test_the_mode_decides_whether_a_step_is_a_fallback(strict: bool, level: int) -> None:
@@ -69,6 +69,7 @@ async def test_the_mode_decides_whether_a_step_is_a_fallback(strict: bool, level
         assert await statuses(app, order(app)) == {"failed" if strict else "completed"}
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize(("release", "level"), [("0.2.0", 12), ("0.3.0", 12), ("0.3.0", 13)])
 async def test_a_fallback_stays_a_fallback_on_an_older_node(
     monkeypatch: pytest.MonkeyPatch, release: str, level: int
@@ -156,6 +157,7 @@ async def test_a_parameter_beside_the_item_keeps_its_default_without_strict(stri
     assert seen == [9 if strict else 1]
 
 
+@pytest.mark.matrix(2)
 @both_modes
 @pytest.mark.parametrize("reads", ["summary", "results"])
 async def test_without_strict_a_mark_may_pass_on_a_partial_summary(

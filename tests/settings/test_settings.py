@@ -50,7 +50,7 @@ def test_the_file_may_be_named_by_a_variable(tmp_path: Path) -> None:
     assert load(QUORATE_CONFIG=toml(tmp_path, 'name = "n1"')).name == "n1"
 
 
-@pytest.mark.matrix(9)
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize("key", [info.name for info in msgspec.structs.fields(Settings)])
 def test_every_setting_has_a_flag_a_variable_and_a_key(key: str, tmp_path: Path) -> None:
     secret_file, key_file = tmp_path / "secret", tmp_path / "key"

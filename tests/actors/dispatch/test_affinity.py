@@ -162,7 +162,7 @@ async def test_only_the_keys_of_a_departed_worker_move() -> None:
     await rig.resign()
 
 
-@pytest.mark.matrix(2)
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize("seed", range(5))
 def test_no_slot_stays_free_while_a_job_may_start(seed: int) -> None:
     """Jobs arrive and complete in random order. The key c1 is limited to two running jobs."""

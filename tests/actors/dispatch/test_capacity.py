@@ -177,6 +177,7 @@ async def test_a_leader_that_resigned_has_nobody_to_give_jobs_to() -> None:
     assert pick(rig.registry.capacity, "default", "work") is None
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_round_costs_the_same_however_many_workers_are_idle() -> None:
     async def cost(idle: int) -> tuple[int, int]:

@@ -12,7 +12,7 @@ from cluster.machine.limits.table import SetLimit, rate_of
 from cluster.machine.queue_and_task_controls import SetControl
 
 
-@pytest.mark.matrix(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "subject",
     [("queue", "default"), ("task", "work"), ("key", "customer"), ("key", "customer", "a")],

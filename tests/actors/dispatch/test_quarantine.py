@@ -104,7 +104,7 @@ async def all_ended(rig: Rig) -> None:
     raise AssertionError(f"{len(rig.raft.state.tables.jobs)} jobs never end")
 
 
-@pytest.mark.matrix(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("hosts", [1, 3])
 @pytest.mark.parametrize("runs_s", nightly.first(2, [0.5, 30.0, 300.0]))
 @pytest.mark.parametrize("kills_after_s", [0.0, 1.0, 12.0])
@@ -181,6 +181,7 @@ async def test_a_job_that_runs_longer_than_any_worker_lives_still_ends() -> None
     assert not len(rig.raft.state.tables.jobs)
 
 
+@pytest.mark.slow
 @virtual
 async def test_no_job_is_blamed_for_workers_that_crash_together() -> None:
     """Each job runs alone on its machine, and all machines repeatedly crash at the same time."""

@@ -133,6 +133,7 @@ def test_cancelled_jobs_do_not_count_as_jobs_ahead(key: str) -> None:
     assert node.ready.jobs_ahead(node.state.tables.jobs[62]) == 19 + 29
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rules", [{"aging_ms": 5 * MINUTE_MS}, {"by_deadline": True}])
 def test_jobs_ahead_is_exact_in_a_long_queue(rules: dict[str, Any]) -> None:
     node = Node()

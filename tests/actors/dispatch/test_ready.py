@@ -237,6 +237,7 @@ def test_cancelled_rows_behind_a_waiting_head_are_not_kept(node: Node) -> None:
     assert node.take_ids() == [1]
 
 
+@pytest.mark.slow
 def test_empty_lanes_are_pruned_when_there_are_many(node: Node) -> None:
     for number in range(1_500):
         node.submit(1, name=f"once-{number}")
@@ -437,6 +438,7 @@ def test_thousands_of_jobs_of_different_queues_are_enqueued_over_several_rounds(
     assert rounds > 1 and ready.room_for_new(JobSpec("mail", "new"))
 
 
+@pytest.mark.slow
 def test_the_jobs_of_a_removed_worker_are_requeued_in_portions() -> None:
     node, count = Node(), 2 * PLAIN_AT_ONCE + 1
     node.submit(count)

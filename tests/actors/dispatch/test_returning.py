@@ -147,7 +147,7 @@ def test_no_job_passes_an_older_one_of_its_customer(settings: str, seed: int) ->
     )
 
 
-@pytest.mark.matrix(2)
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize("seed", range(10))
 def test_jobs_with_one_deadline_start_in_order_when_their_ranges_overlap(seed: int) -> None:
     """An undo returns jobs into the middle of their batch, or around other jobs of it."""

@@ -77,7 +77,7 @@ def test_an_idle_key_saves_up_no_share() -> None:
     assert shares.burst_size("b", shares.virtual_time("a"), 1) <= 2
 
 
-@pytest.mark.matrix(10)
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize("seed", range(20))
 def test_jobs_that_end_together_are_charged_as_if_they_ended_one_by_one(seed: int) -> None:
     rng, together, apart = random.Random(seed), FairShares(), FairShares()
@@ -99,6 +99,7 @@ def test_jobs_that_end_together_are_charged_as_if_they_ended_one_by_one(seed: in
             assert abs(together.burst_size(each, 10**6, 1) - apart.burst_size(each, 10**6, 1)) <= 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("weight", "wanted"), [(0, 30), (4, 60)])
 @virtual
 async def test_tenants_share_workers(weight: int, wanted: int) -> None:

@@ -15,7 +15,7 @@ from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.shared_value_types import JobSpec
 
 
-@pytest.mark.matrix(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("is_keyed", [False, True])
 @virtual
 async def test_a_queue_gets_running_time_in_proportion_to_its_weight(is_keyed: bool) -> None:

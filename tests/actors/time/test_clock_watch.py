@@ -208,6 +208,7 @@ async def test_clocks_that_jump_together_are_not_followed_at_once_and_followed_b
     await rig.stop()
 
 
+@pytest.mark.slow
 @virtual
 async def test_nodes_on_one_host_count_as_one_clock() -> None:
     rig = Rig()

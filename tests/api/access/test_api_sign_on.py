@@ -130,6 +130,7 @@ async def closed(api: Api, issuer: Issuer) -> dict[str, str]:
     return admin
 
 
+@pytest.mark.slow
 async def test_signing_on_again_does_not_reset_the_submission_rate_limit(
     api: Api, closed: dict[str, str], issuer: Issuer
 ) -> None:
@@ -163,6 +164,7 @@ async def test_a_token_is_exchanged_for_a_key_with_the_granted_role(
     assert (entry["action"], entry["by"]) == ("create", f"repo:acme/shop (acme.{made['id']})")
 
 
+@pytest.mark.slow
 async def test_invalid_or_unauthorized_tokens_are_refused(
     api: Api, closed: dict[str, str], issuer: Issuer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

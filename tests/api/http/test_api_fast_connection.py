@@ -281,6 +281,7 @@ HOST = b"POST /v1/jobs HTTP/1.1\r\nHost: h\r\n"
 BATCH_HOST = b"POST /v1/jobs/batch HTTP/1.1\r\nHost: h\r\n"
 
 
+@pytest.mark.matrix(5)
 @pytest.mark.parametrize(
     ("head", "length"),
     [

@@ -211,7 +211,7 @@ async def test_each_request_has_its_own_idempotency_key(pair: Pair) -> None:
     assert (mismatch[2]["code"], pair.jobs) == ("idempotency_mismatch", 3)
 
 
-@pytest.mark.matrix(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "path", "change", "accepted", "code"),
     [
@@ -236,6 +236,7 @@ async def test_a_change_after_the_followers_check_applies(
     assert (refusals, pair.jobs) == ([code] * (3 - accepted), 5 + accepted)
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize("defaults", [{"max_retries": 9}, {"metadata": {"team": "a"}}])
 async def test_the_leaders_task_defaults_apply(pair: Pair, defaults: dict[str, Any]) -> None:
     held = await pair.hold([submission(), submission(b'{"name":"t","metadata":{"team":"a"}}')])
@@ -310,6 +311,7 @@ def set_load(node: Node, load: float) -> None:
     signal.sample()
 
 
+@pytest.mark.slow
 async def test_a_member_of_another_release_forwards_and_is_not_offered(
     any_number_is_many: None, alone: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:

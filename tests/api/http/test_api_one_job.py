@@ -71,6 +71,7 @@ JOBS = [
 ]
 
 
+@pytest.mark.slow
 async def test_a_planned_job_is_the_job_that_the_ordinary_server_creates(served: Served) -> None:
     for job in JOBS:
         found = []

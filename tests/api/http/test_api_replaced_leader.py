@@ -112,6 +112,7 @@ SCHEDULE = "/v1/schedules/x"
 A, B = NEVER, {**NEVER, "payload": "b"}
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     ("method", "path", "body", "match", "status", "told"),
     [

@@ -59,6 +59,7 @@ async def test_an_error_in_the_first_line_does_not_hide_ndjson(api, node, media)
     assert "write one job per line" in answer.json["detail"]
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     "text",
     [
@@ -134,6 +135,7 @@ async def test_query_parameters_accept_the_same_spellings_as_cli_flags(api, quer
     assert answer["next"][0]["utc"].startswith(first)
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize(
     ("query", "pointer"),
     [

@@ -26,6 +26,7 @@ async def source() -> AsyncIterator[PeerHistoryClient]:
     await client.close()
 
 
+@pytest.mark.slow
 async def test_a_node_that_skipped_entries_fetches_what_they_finished(
     pair: tuple[Api, Api], source: PeerHistoryClient
 ) -> None:

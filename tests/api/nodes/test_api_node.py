@@ -261,6 +261,7 @@ async def test_the_document_is_valid_and_complete(api):
     assert (again.status, again.raw) == (304, b"")
 
 
+@pytest.mark.slow
 async def test_the_document_says_what_the_decoder_enforces(api):
     document = await api.get("/openapi.json")
     job = document["components"]["schemas"]["JobRequest"]
@@ -282,6 +283,7 @@ async def test_the_document_says_what_the_decoder_enforces(api):
     assert "application/x-ndjson" in batch["requestBody"]["content"]
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     ("method", "path", "status", "answers"),
     [
@@ -301,6 +303,7 @@ async def test_the_document_knows_every_success(api, method, path, status, answe
     assert [ref.rpartition("/")[2] for ref in refs] == answers
 
 
+@pytest.mark.slow
 async def test_the_document_knows_the_type_of_every_answer(api):
     paths = (await api.get("/openapi.json"))["paths"]
     for path in ("/metrics", "/docs", "/openapi.json"):

@@ -337,6 +337,7 @@ async def test_an_output_beyond_the_limit_is_refused(api, node):
     assert (await api.get(f"/v1/jobs/{job_id}"))["status"] == "running"
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize(
     ("method", "action"),
     [("GET", ""), ("DELETE", ""), ("POST", "/drain"), ("POST", "/poll"), ("POST", "/heartbeat")],

@@ -119,6 +119,7 @@ async def test_a_node_left_over_from_a_cluster_that_began_anew_is_refused(tmp_pa
         await commit(second, b"unharmed")
 
 
+@pytest.mark.slow
 async def test_a_restored_node_without_an_incarnation_joins_any(tmp_path: Path) -> None:
     async with running(tmp_path, 3) as cluster:
         await stop(cluster, 0, 1, 2)
@@ -220,7 +221,7 @@ class RestoredNet(Net):
         raise AssertionError("nobody leads")
 
 
-@pytest.mark.matrix(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [16, 18, 24, 28, 30, 38])
 def test_no_order_of_messages_and_writes_mixes_two_incarnations(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, seed: int

@@ -29,7 +29,7 @@ def leaders(net: Net) -> list[NetNode]:
     return [node for node in net.nodes.values() if node.role is Role.LEADER]
 
 
-@pytest.mark.matrix(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [3, 5])
 @guarded_or_not
 def test_c2_a_node_that_was_cut_off_for_a_minute_disturbs_nobody(
@@ -115,6 +115,7 @@ def test_c2_check_quorum_a_cut_off_leader_knows_it(make: MakeNet, guarded: bool)
     assert len([node for node in leaders(net) if node is not a]) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cut", ["majority", "halves"])
 def test_five_partitioned_nodes_have_at_most_one_leader_and_heal(make: MakeNet, cut: str) -> None:
     net = make(5)

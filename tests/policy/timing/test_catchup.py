@@ -133,6 +133,7 @@ def test_an_interval_is_counted_exactly_however_long_it_was() -> None:
     assert steps < 200
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize("catchup", ["skip", "one", "all"])
 @pytest.mark.parametrize(
     "outage_ms", [59_000, 61_000, 3 * HOUR_MS, pytest.param(5 * DAY_MS + 1, marks=pytest.mark.slow)]

@@ -166,6 +166,7 @@ def shop(done: list[str]) -> Scheduler:
     return app
 
 
+@pytest.mark.slow
 async def test_a_retry_continues_the_clean_up_after_calls_were_undone() -> None:
     done: list[str] = []
     app = shop(done)
@@ -181,7 +182,7 @@ async def test_a_retry_continues_the_clean_up_after_calls_were_undone() -> None:
     assert done[5:] == ["check"]
 
 
-@pytest.mark.matrix(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("how", "again"),
     [
@@ -208,6 +209,7 @@ async def test_a_retry_after_an_undo_repeats_no_step_unless_it_is_told_to(
     assert done[4:] == again
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_left", [False, True])
 async def test_the_clean_up_waits_for_a_cancelled_call_that_has_an_undo(has_left: bool) -> None:
     app, done = Scheduler(), list[str]()
@@ -241,6 +243,7 @@ async def test_the_clean_up_waits_for_a_cancelled_call_that_has_an_undo(has_left
     assert done.count("undo") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 async def test_a_plain_call_with_an_undo_is_not_interrupted(
     protocol: Any, monkeypatch: pytest.MonkeyPatch

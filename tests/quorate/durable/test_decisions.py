@@ -58,7 +58,7 @@ async def redeploy(world: World) -> None:
     await world.run("30s")
 
 
-@pytest.mark.matrix(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", LIMITS)
 async def test_a_deadline_that_has_passed_stays_passed(limit: Limit) -> None:
     """The replay does not wait for the timer again, although the event has come meanwhile."""
@@ -458,7 +458,7 @@ async def by_sleep(work: Awaitable[Any], seconds: float) -> None:
         raise TimeoutError
 
 
-@pytest.mark.matrix(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("paid_after", ["20s", "50s"])
 @pytest.mark.parametrize(
     "limit", [until_flag, until_semaphore, by_as_completed, by_call_later, by_sleep]
@@ -487,6 +487,7 @@ async def test_a_timer_that_is_not_around_the_call_decides_the_same_way(
     assert done == (["ship"] if paid_after == "20s" else ["refund"])
 
 
+@pytest.mark.slow
 async def test_a_replay_goes_on_after_a_deploy_has_removed_such_a_timer() -> None:
     app, done, has_timer = Scheduler(), list[str](), [True]
 

@@ -102,6 +102,7 @@ async def until_receiving(handle: Handle[Any], topic: str = "default") -> None:
             pass  # No sleep is needed, because each request takes some time.
 
 
+@pytest.mark.slow
 async def test_requests_state_and_rejections(live: Scheduler) -> None:
     handle = await live.submit(account.name, key="ann")
     await handle.send(Deposit(5))
@@ -158,6 +159,7 @@ async def test_plain_and_process_tasks_receive_in_order(live: Scheduler) -> None
             assert await handle.result(60) == [1, 2, 3]
 
 
+@pytest.mark.slow
 async def test_a_waiting_sender_is_told_of_the_end_and_undo_keeps_messages(live: Scheduler) -> None:
     handle = await live.submit(account.name)
     with pytest.raises(ResultTimeout, match="stays in the mailbox"):
@@ -198,6 +200,7 @@ async def test_a_retry_keeps_messages_and_one_from_a_step_gets_them_again(live: 
     assert seen == [["x", "y"]] * 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("then", ["receives", "begins again", "returns"])
 async def test_a_cancelled_receive_consumes_nothing(live: Scheduler, then: str) -> None:
     """The node has given the message to the receive, which is cancelled before it returns."""
@@ -337,6 +340,7 @@ async def test_a_wrong_message_for_a_cancelled_receive_does_not_fail_the_job(
     assert await statuses(handle) == ["rejected", "received"]
 
 
+@pytest.mark.slow
 async def test_a_wrong_message_beside_a_step_does_not_fail_the_job(live: Scheduler) -> None:
     """The worker saves the step of another branch, but not the rejection."""
     stalled, worked = list[asyncio.Event](), asyncio.Event()
@@ -361,7 +365,7 @@ async def test_a_wrong_message_beside_a_step_does_not_fail_the_job(live: Schedul
         assert await handle.result(30) == 7
 
 
-@pytest.mark.matrix(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("stays", [True, False])
 @pytest.mark.parametrize("receives", [None, "loser", "other"])
 async def test_a_cancelled_job_reports_the_message_of_a_cancelled_receive(
@@ -485,6 +489,7 @@ async def test_the_command_line(live: Scheduler, capsys: pytest.CaptureFixture[s
 # -- the test kit ----------------------------------------------------------------------------------
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize("runner", [run_task, survives_interruptions])
 async def test_a_stub_has_a_mailbox(runner: Callable[..., Any]) -> None:
     stub = ContextStub()
@@ -533,6 +538,7 @@ def test_the_blocking_client_under_eager() -> None:
         assert handle.result() == [1, 2]
 
 
+@pytest.mark.slow
 async def test_the_examples_of_the_manual() -> None:
     page = (Path(__file__).parents[3] / "docs/use/mailboxes.md").read_text(encoding="utf-8")
     files = dict(re.findall(r"```python\n# (\w+)\.py\n(.*?)```", page, re.DOTALL))

@@ -74,7 +74,7 @@ async def with_io(ctx: Context, done: list[str], pause: str) -> None:
         await ctx.run("unlock", done.append, "unlock")
 
 
-@pytest.mark.matrix(3)
+@pytest.mark.slow
 @both
 @pytest.mark.parametrize(
     ("body", "pause"),
@@ -147,7 +147,7 @@ async def test_a_cancellation_does_not_wait_for_a_loop_a_fallback_or_a_task_grou
 # -- a cancellation without clean-up ---------------------------------------------------------------
 
 
-@pytest.mark.matrix(3)
+@pytest.mark.matrix(1)
 @both
 @pytest.mark.parametrize("when", ["10s", "10m", "70m", "3610s"])
 @pytest.mark.parametrize("is_plain", [False, True])
@@ -181,7 +181,7 @@ async def test_a_function_without_clean_up_ends_at_once_unless_strict(
         assert strict or (await task.submit(key="ann")).id != job.id
 
 
-@pytest.mark.matrix(3)
+@pytest.mark.slow
 @pytest.mark.parametrize("level", [12, 13, 14])
 @pytest.mark.parametrize("where", ["before", "sleep", "io", "undo"])
 async def test_clean_up_that_a_function_reaches_later_runs(where: str, level: int) -> None:
@@ -245,6 +245,7 @@ async def test_a_job_is_retried_after_a_step_in_its_handler_unless_strict(
     assert caplog.text.count("The job is retried, although") == (not strict)
 
 
+@pytest.mark.matrix(1)
 @both
 async def test_a_job_continues_without_its_patch_unless_strict(
     strict: bool, caplog: pytest.LogCaptureFixture

@@ -74,6 +74,7 @@ async def test_only_an_explicit_option_skips_the_clean_up(how: str, seconds: flo
     assert done == (["charge", "refund"] if how == "default" else ["charge"])
 
 
+@pytest.mark.slow
 async def test_a_task_without_clean_up_is_not_resumed_for_its_deadline() -> None:
     done: list[str] = []
     app = shop(done, clean_up=False, total_timeout="1h")
@@ -174,6 +175,7 @@ async def test_below_level_13_a_record_announces_the_clean_up() -> None:
     assert done == ["charge", "refund"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("selection", ["1", "--name=order"])
 async def test_the_command_line_can_skip_a_clean_up_that_waits(
     selection: str, capsys: pytest.CaptureFixture[str]
@@ -193,6 +195,7 @@ async def test_the_command_line_can_skip_a_clean_up_that_waits(
         await app.close()
 
 
+@pytest.mark.matrix(3)
 @pytest.mark.parametrize("level", [12, 13])
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 async def test_no_step_starts_if_the_job_was_cancelled_before_it_began(

@@ -335,6 +335,7 @@ def test_a_dry_run_includes_manual_changes() -> None:
     assert import_runner._timing(step) == {"schedule": "0 3 * * *", **stored}
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     ("folder", "command"), [("deploy/cron", "php x"), ("spool/cron", "www-data php x")]
 )

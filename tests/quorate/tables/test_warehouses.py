@@ -34,6 +34,7 @@ def read(file: CSV | Path, folder: Path) -> list[Any]:
     return rows_of(folder / "read.db", "FROM rows")
 
 
+@pytest.mark.slow
 def test_loose_types_of_sqlite_become_strict_ones(shop: Shop, tmp_path: Path) -> None:
     shop.database.execute(
         "CREATE TABLE loose (id INTEGER PRIMARY KEY, paid BOOLEAN, price DECIMAL(9, 2), n, "
