@@ -1,10 +1,11 @@
 # Alerting rules for a Quorate cluster. Add this file to `rule_files`. Every node must be scraped
-# by a job with the name "quorate".
+# by a job with the name "quorate". The targets of different clusters must differ in the label
+# `namespace`, `service` or `cell`. Otherwise a healthy cluster hides the outage of another.
 groups:
   - name: quorate
     rules:
       - alert: QuorateNoLeader
-        expr: min by (job, cell) (quorate_no_leader_seconds) > 5
+        expr: min by (job, namespace, service, cell) (quorate_no_leader_seconds) > 5
         for: 15s
         labels: {severity: critical}
         annotations:
@@ -14,19 +15,21 @@ groups:
       # Standbys are scraped too but do not vote, so a node that knows a leader overrules the count.
       - alert: QuorateMajorityLost
         expr: >-
-          sum by (job, cell) (up{job="quorate"}) * 2 <= count by (job, cell) (up{job="quorate"})
-          unless min by (job, cell) (quorate_no_leader_seconds) <= 5
+          sum by (job, namespace, service, cell) (up{job="quorate"}) * 2
+          <= count by (job, namespace, service, cell) (up{job="quorate"})
+          unless min by (job, namespace, service, cell) (quorate_no_leader_seconds) <= 5
         for: 30s
         labels: {severity: critical}
         annotations:
           summary: At least half of the nodes do not answer, so the cluster cannot accept or start jobs
           description: Start the nodes again. If their data is gone, follow the runbook "Lost majority".
 
-      # Deleted pods are no targets, so `up` is not even 0. The second part finds one missing cell.
+      # Deleted pods are no targets, so `up` is not even 0. The second part finds one missing cluster or cell.
       - alert: QuorateNodesMissing
         expr: >-
           absent(up{job="quorate"})
-          or (count by (job, cell) (max_over_time(up{job="quorate"}[6h])) unless count by (job, cell) (up{job="quorate"}))
+          or (count by (job, namespace, service, cell) (max_over_time(up{job="quorate"}[6h]))
+          unless count by (job, namespace, service, cell) (up{job="quorate"}))
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -66,14 +69,14 @@ groups:
           description: Repair the standby or fail over to it. If it is down, run `quorate cluster lease off`.
 
       - alert: QuorateDeadLettersGrow
-        expr: max by (job, cell) (delta(dead_letters_total[15m])) > 0
+        expr: max by (job, namespace, service, cell) (delta(dead_letters_total[15m])) > 0
         labels: {severity: warning}
         annotations:
           summary: Jobs have failed permanently and are in the dead-letter queue
           description: "Run `quorate dlq list` to see the errors, and `quorate dlq replay` to run the jobs again."
 
       - alert: QuorateJobsWait
-        expr: max by (job, cell, queue) (quorate_oldest_ready_seconds) > 600
+        expr: max by (job, namespace, service, cell, queue) (quorate_oldest_ready_seconds) > 600
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -83,7 +86,7 @@ groups:
       - alert: QuorateScheduleWithoutSuccess
         # A schedule that has never succeeded is measured from its creation.
         expr: >-
-          time() - max by (job, cell, schedule) (quorate_schedule_last_success_timestamp_seconds != 0
+          time() - max by (job, namespace, service, cell, schedule) (quorate_schedule_last_success_timestamp_seconds != 0
           or quorate_schedule_created_timestamp_seconds) > 90000
         for: 1m
         labels: {severity: warning}
@@ -126,14 +129,14 @@ groups:
           description: Free some space. The node then recovers automatically.
 
       - alert: QuorateEventsNearlyFull
-        expr: max by (job, cell) (quorate_events_usage_ratio) > 0.8
+        expr: max by (job, namespace, service, cell) (quorate_events_usage_ratio) > 0.8
         labels: {severity: warning}
         annotations:
           summary: Kept events have used most of their room
           description: Senders will soon get 409. Send events with a shorter ttl.
 
       - alert: QuorateStepResultsNearlyFull
-        expr: max by (job, cell) (quorate_step_results_fill_ratio) > 0.8
+        expr: max by (job, namespace, service, cell) (quorate_step_results_fill_ratio) > 0.8
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -141,7 +144,7 @@ groups:
           description: New functions will soon wait. Cancel functions, or purge dead letters.
 
       - alert: QuorateStepResultsFull
-        expr: max by (job, cell) (quorate_step_results_fill_ratio) >= 1
+        expr: max by (job, namespace, service, cell) (quorate_step_results_fill_ratio) >= 1
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -149,7 +152,7 @@ groups:
           description: Other jobs are not affected. Cancel functions, or purge dead letters.
 
       - alert: QuorateFunctionsDiverged
-        expr: max by (job, cell) (quorate_functions_diverged) > 0
+        expr: max by (job, namespace, service, cell) (quorate_functions_diverged) > 0
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -157,7 +160,7 @@ groups:
           description: Search the workers' logs for ReplayDiverged, and fix or roll back the code.
 
       - alert: QuorateWorkersLost
-        expr: max by (job, cell) (increase(workers_lost_total[15m])) > 0
+        expr: max by (job, namespace, service, cell) (increase(workers_lost_total[15m])) > 0
         labels: {severity: warning}
         annotations:
           summary: Workers were lost without a clean shutdown

@@ -331,3 +331,36 @@ tests:
             exp_annotations:
               summary: The certificate of a expires in 1 days
               description: Replace the certificate files. The node reloads them without a restart.
+
+  # The Prometheus Operator gives each target the labels `namespace` and `service`.
+  - name: healthy releases in the same and in another namespace hide no outage
+    interval: 1m
+    input_series:
+      - {series: 'up{job="quorate",namespace="prod",service="q",instance="a"}', values: "1x4 0x9 stale"}
+      - {series: 'quorate_no_leader_seconds{job="quorate",namespace="prod",service="q",instance="a"}', values: "60x4 stale"}
+      - {series: 'up{job="quorate",namespace="prod",service="other",instance="b"}', values: "1x19"}
+      - {series: 'quorate_no_leader_seconds{job="quorate",namespace="prod",service="other",instance="b"}', values: "0x19"}
+      - {series: 'up{job="quorate",namespace="staging",service="q",instance="c"}', values: "1x19"}
+      - {series: 'quorate_no_leader_seconds{job="quorate",namespace="staging",service="q",instance="c"}', values: "0x19"}
+    alert_rule_test:
+      - alertname: QuorateNoLeader
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: &production {severity: critical, job: quorate, namespace: prod, service: q}
+            exp_annotations:
+              summary: The cluster has no leader, so it cannot accept or start jobs
+              description: Check that a majority of the nodes are running and can reach each other.
+      - alertname: QuorateMajorityLost
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: *production
+            exp_annotations:
+              summary: At least half of the nodes do not answer, so the cluster cannot accept or start jobs
+              description: Start the nodes again. If their data is gone, follow the runbook "Lost majority".
+      - alertname: QuorateNodesMissing
+        eval_time: 18m
+        exp_alerts:
+          - exp_labels: *production
+            exp_annotations:
+              summary: Prometheus finds no node of the cluster
+              description: Check that the nodes exist, and that a scrape job with the name "quorate" selects them.
