@@ -11,7 +11,7 @@
 
 FROM python:3.13-slim
 
-COPY pyproject.toml README.md /src/
+COPY pyproject.toml README.md LICENSE /src/
 COPY quorate /src/quorate
 COPY quorate-stubs /src/quorate-stubs
 COPY cluster /src/cluster

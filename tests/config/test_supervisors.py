@@ -6,6 +6,7 @@ import re
 import shlex
 import shutil
 import subprocess
+import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -73,6 +74,14 @@ def test_the_image_has_what_a_backup_to_s3_needs() -> None:
     text = (CONFIG / "docker/Dockerfile").read_text()
     assert re.search(r"^RUN pip install .*\bstores\b.* \$STORE_PACKAGES", text, re.MULTILINE)
     assert "ARG STORE_PACKAGES=s3fs" in text.splitlines()
+
+
+def test_the_image_is_built_from_all_files_that_pyproject_names() -> None:
+    pyproject = tomllib.loads((CONFIG.parent / "pyproject.toml").read_text())
+    project, wheel = pyproject["project"], pyproject["tool"]["hatch"]["build"]["targets"]["wheel"]
+    text = (CONFIG / "docker/Dockerfile").read_text()
+    copied = " ".join(re.findall(r"^COPY (.*) /src/", text, re.MULTILINE)).split()
+    assert {project["readme"], *project["license-files"], *wheel["packages"]} <= {*copied}
 
 
 def test_the_systemd_node_can_access_the_paths_in_production_toml() -> None:
