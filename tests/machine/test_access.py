@@ -16,6 +16,7 @@ from cluster.machine.access.secrets import SetSecret
 from cluster.machine.access.tenant_records import TenantRecord, tenant_names
 from cluster.machine.access.tenants import CopyTenants, DropTenant, SetQuotas, Tenant
 from cluster.machine.access.trusted_sso_issuers import Grant, SetSignOn, SignOn
+from cluster.machine.access.views import has_tenants, is_tenant
 from cluster.machine.alerts.channels import Channel, SetChannel
 from cluster.machine.alerts.table import Alert, SetAlert
 from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14
@@ -197,6 +198,15 @@ def test_a_tenant_exists_until_it_is_deleted() -> None:
     tell(state, *map(DropTenant, ("red", "blue", "acme")))
     assert not tenant_names(state)
     assert not state.tables.tenant_records
+
+
+@pytest.mark.parametrize("level", [LEVEL_13, LEVEL_14])
+def test_a_deleted_tenant_that_was_encrypted_is_no_tenant(level: int) -> None:
+    state = opened(level)
+    tell(state, SetPayloadKey("red", b"box", is_used=False))
+    assert (is_tenant(state, "red"), has_tenants(state)) == (True, True)
+    tell(state, DropTenant("red"))
+    assert (is_tenant(state, "red"), has_tenants(state)) == (False, False)
 
 
 def test_the_upgrade_creates_the_records_of_existing_tenants() -> None:

@@ -61,11 +61,10 @@ async def put_encryption(call: ApiRequest[EncryptionRequest, Query]) -> Encrypti
 
 
 def _unencrypted_queues(services: Services) -> list[str]:
-    state = services.raft.state
-    tenants = {NO_TENANT, *views.keys(state).tenants}
-    tenants |= {row.tenant for row in access_views.payload_keys(state).rows() if row.is_used}
-    names = (queue.name for queue in views.queues(state))
-    return sorted(name for name in names if tenant_of(name) not in tenants)
+    """Returns the queues that belong to no tenant, but that the key of `default` does not cover."""
+    names = (queue.name for queue in views.queues(services.raft.state))
+    with_prefix = (name for name in names if tenant_of(name) != NO_TENANT)
+    return sorted(name for name in with_prefix if services.data_keys.owner_of(name) == NO_TENANT)
 
 
 def _wrapped_data_key(services: Services, tenant: str, box: bytes) -> bytes:

@@ -112,13 +112,12 @@ def tenant_names(state: State) -> Collection[str]:
 
 
 def has_settings(state: State, name: str) -> bool:
-    """Return whether this cell has a quota or a data key under this name."""
+    """Return whether this cell has a quota or a usable data key under this name."""
     tables = state.tables
-    return (
-        tables.payload_keys.find(name) is not None
-        or name in tables.tenants
-        or name in tables.limits.tenants
-    )
+    key = tables.payload_keys.find(name)
+    if key is not None and key.box:  # A deleted tenant leaves a row without a key.
+        return True
+    return name in tables.tenants or name in tables.limits.tenants
 
 
 def names_with_settings(state: State) -> set[str]:

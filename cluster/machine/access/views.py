@@ -41,7 +41,7 @@ def has_tenants(state: State) -> bool:
     if not (tables.payload_keys or tables.tenants or tables.limits.tenants):
         return False
     names = chain(
-        (row.tenant for row in tables.payload_keys.rows()),
+        (row.tenant for row in tables.payload_keys.rows() if row.box),
         (row.name for row in tables.tenants.rows()),
         tables.limits.tenants,
     )

@@ -44,6 +44,9 @@ async def test_encrypting_the_default_tenant_lists_the_queues_left_plain(api: Ap
     assert (await api("PUT", "/v1/tenants/red/encryption", {})).json["left_plain"] == []
     told = await api("PUT", "/v1/tenants/default/encryption", {})
     assert told.json["left_plain"] == ["blue.mail", "mail.high"]
+    assert (await api("PUT", "/v1/tenants/blue", {"jobs": 5})).status == 200
+    told = await api("PUT", "/v1/tenants/default/encryption", {})
+    assert told.json["left_plain"] == ["mail.high"], "a tenant needs no API key"
 
 
 async def test_a_workflow_condition_on_an_encrypted_output_is_refused(api: Api) -> None:
