@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import ssl
-from datetime import datetime
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -28,14 +28,21 @@ VERIFY_NO_CHECK_TIME = 0x200000  # OpenSSL's X509_V_FLAG_NO_CHECK_TIME
 
 
 class ServerCertificate(CertificateFiles):
-    """The API's certificate. `context` is for the listener."""
+    """The API's certificate. `context` is for the listener.
+
+    A certificate that other nodes would refuse never replaces one that they accept. Otherwise it is
+    used, because clients may trust CAs that the node does not know.
+    """
 
     error_type = NodeStartError
     used_by = "the API"
 
-    def __init__(self, cert: Path, key: Path) -> None:
+    def __init__(self, cert: Path, key: Path, authority: Path | None = None) -> None:
         self._cert, self._key = cert, key
-        super().__init__({"http_tls_cert": cert, "http_tls_key": key})
+        self._authorities = None if authority is None else PeerAuthorities(authority)
+        self._was_accepted = False  # whether the current certificate passed `_verify` when loaded
+        paths = {"http_tls_cert": cert, "http_tls_key": key}
+        super().__init__(paths if authority is None else {**paths, "http_tls_ca": authority})
         # The listener keeps one context. Loading a certificate with another key type into it would
         # add to the old one instead of replacing it, so each certificate gets its own context.
         self.context = self._current
@@ -45,7 +52,7 @@ class ServerCertificate(CertificateFiles):
     def of(cls, settings: Settings) -> ServerCertificate | None:
         if settings.http_tls_cert is None or settings.http_tls_key is None:
             return None
-        return cls(settings.http_tls_cert, settings.http_tls_key)
+        return cls(settings.http_tls_cert, settings.http_tls_key, _authority_of(settings))
 
     def gauges(self) -> dict[str, float]:
         days_left = self.days_left()
@@ -68,18 +75,50 @@ class ServerCertificate(CertificateFiles):
                 f"certificate and its key in PEM form ({ssl_error_text(error)}): give two that "
                 "were made together"
             ) from error
+        try:
+            expires: datetime | None = self._verify(context)
+            self._was_accepted = True
+        except OSError as error:
+            if self._is_accepted():
+                raise NodeStartError(
+                    f"http_tls_cert = '{self._cert}' would be refused: {ssl_error_text(error)}; "
+                    "give a valid certificate, and add its CA to http_tls_ca if you use that"
+                ) from error
+            expires = self._read_expiry(context)
+            self._was_accepted = False
         self._current: ssl.SSLContext = context
-        return self._read_expiry()
+        return expires
 
-    def _read_expiry(self) -> datetime | None:
-        """The ssl module decodes only a certificate that it has verified, so this client trusts the
-        certificate itself, whatever its dates are."""
+    def _is_accepted(self) -> bool:
+        return self._was_accepted and self.expires is not None and self.expires > datetime.now(UTC)
+
+    def _verify(self, server: ssl.SSLContext) -> datetime:
+        """Verifies a certificate as other nodes do, apart from its host names, and returns its
+        expiry. Without a configured CA, any issuer passes. Raises OSError."""
+        if self._authorities is None:
+            return expiry_of(handshake_in_memory(server, self._trusting_client()))
+        self._authorities.refresh()
+        client = self._authorities.context
+        client.check_hostname = False
+        return expiry_of(handshake_in_memory(server, client))
+
+    def _trusting_client(self) -> ssl.SSLContext:
+        """Returns a client that trusts the certificates in `http_tls_cert` themselves."""
         client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         client.check_hostname = False
-        client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN | VERIFY_NO_CHECK_TIME
+        client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        client.load_verify_locations(self._cert)
+        return client
+
+    def _read_expiry(self, server: ssl.SSLContext) -> datetime | None:
+        """Returns the expiry of a certificate that has failed `_verify`. The ssl module decodes
+        only certificates that it has verified, so this client ignores their dates."""
         try:
-            client.load_verify_locations(self._cert)
-            return expiry_of(handshake_in_memory(self._current, client))
+            client = self._trusting_client()
+            client.verify_flags |= VERIFY_NO_CHECK_TIME
+            if self._authorities is not None:
+                client.load_verify_locations(self._authorities.path)
+            return expiry_of(handshake_in_memory(server, client))
         except OSError as error:
             log.warning(
                 "clients may refuse http_tls_cert = '%s', and this node cannot warn of its "
@@ -97,16 +136,16 @@ class PeerAuthorities(CertificateFiles):
     used_by = "the client for other nodes' APIs"
 
     def __init__(self, authority: Path) -> None:
-        self._authority = authority
+        self.path = authority
         super().__init__({"http_tls_ca": authority})
 
     def _load(self) -> None:
         context = ssl.create_default_context()
         try:
-            context.load_verify_locations(self._authority)
+            context.load_verify_locations(self.path)
         except (OSError, ValueError) as error:
             raise NodeStartError(
-                f"http_tls_ca = '{self._authority}' holds no certificate in PEM form: give the "
+                f"http_tls_ca = '{self.path}' holds no certificate in PEM form: give the "
                 "ca.crt that quorate tls ca has made"
             ) from error
         self.context = context
@@ -123,9 +162,13 @@ class _PeerContext(ssl.SSLContext):
         return self.authorities.context.wrap_bio(*arguments, **options)
 
 
+def _authority_of(settings: Settings) -> Path | None:
+    return settings.http_tls_ca or settings.raft_tls_ca
+
+
 def peer_ssl_context(settings: Settings) -> ssl.SSLContext | bool:
     """Returns aiohttp's `ssl` argument for requests to other nodes. Raises NodeStartError."""
-    authority = settings.http_tls_ca or settings.raft_tls_ca
+    authority = _authority_of(settings)
     if settings.http_tls_cert is None or authority is None:
         return True
     context = _PeerContext(ssl.PROTOCOL_TLS_CLIENT)

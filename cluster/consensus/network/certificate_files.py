@@ -6,7 +6,7 @@ import logging
 import re
 import ssl
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, ClassVar
@@ -17,6 +17,7 @@ EXPIRY_WARNING = timedelta(days=21)
 DAY = timedelta(days=1)
 
 Stamps = list[tuple[int, int, int]]
+Chain = Sequence[Mapping[str, Any]]  # A certificate and then its CAs, in the form of `getpeercert`.
 
 
 class CertificateFiles(ABC):
@@ -93,13 +94,13 @@ def expiry_warnings(used_by: str, days_left: float | None) -> list[str]:
         return []
     when = f"expires in {days_left:.1f} days" if days_left > 0 else "has expired"
     return [
-        f"The TLS certificate of {used_by} {when}. Replace its files. The node reloads them "
-        "without a restart."
+        f"The TLS certificate of {used_by} {when}. Replace its files, and those of its CA if that "
+        "expires first. The node reloads them without a restart."
     ]
 
 
-def handshake_in_memory(server: ssl.SSLContext, client: ssl.SSLContext) -> dict[str, Any]:
-    """Return the server's certificate as the client has verified it. Raises SSLError."""
+def handshake_in_memory(server: ssl.SSLContext, client: ssl.SSLContext) -> Chain:
+    """Return the server's certificates as the client has verified them. Raises SSLError."""
     up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
     dialer = client.wrap_bio(down, up, server_side=False)
     waiting = [dialer, server.wrap_bio(up, down, server_side=True)]
@@ -110,13 +111,15 @@ def handshake_in_memory(server: ssl.SSLContext, client: ssl.SSLContext) -> dict[
             except ssl.SSLWantReadError:
                 continue
             waiting.remove(side)
-    certificate = dialer.getpeercert()
-    assert certificate is not None
-    return certificate
+    # The public method exists only from Python 3.13 on, and does not decode the certificates.
+    chain = dialer._sslobj.get_verified_chain()  # type: ignore[attr-defined]
+    return [certificate.get_info() for certificate in chain]
 
 
-def expiry_of(certificate: Mapping[str, Any]) -> datetime:
-    return datetime.fromtimestamp(ssl.cert_time_to_seconds(certificate["notAfter"]), UTC)
+def expiry_of(chain: Chain) -> datetime:
+    """Return when the first certificate of the chain expires."""
+    seconds = min(ssl.cert_time_to_seconds(certificate["notAfter"]) for certificate in chain)
+    return datetime.fromtimestamp(seconds, UTC)
 
 
 def refuse_password() -> str:

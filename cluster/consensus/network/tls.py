@@ -16,6 +16,7 @@ from urllib.parse import quote, unquote
 
 from cluster.consensus.network.certificate_files import (
     CertificateFiles,
+    Chain,
     expiry_of,
     handshake_in_memory,
     refuse_password,
@@ -91,7 +92,8 @@ class TlsContexts(CertificateFiles):
     def _load(self) -> datetime:
         server = self._context(ssl.PROTOCOL_TLS_SERVER)
         client = self._context(ssl.PROTOCOL_TLS_CLIENT)
-        certificate = self._handshake_with_self(server, client)
+        chain = self._handshake_with_self(server, client)
+        certificate = chain[0]
         if self._node_id not in certificate_node_ids(certificate):
             certificate_ids = ", ".join(sorted(certificate_node_ids(certificate))) or "no node"
             raise ConsensusStartError(
@@ -103,7 +105,7 @@ class TlsContexts(CertificateFiles):
                 "%s can be read by every user of this machine: chmod 600 it", self._files.key
             )
         self._server, self._client = server, client
-        return expiry_of(certificate)
+        return expiry_of(chain)
 
     def _context(self, protocol: int) -> ssl.SSLContext:
         context = ssl.SSLContext(protocol)
@@ -142,9 +144,7 @@ class TlsContexts(CertificateFiles):
             f"certificate and its key in PEM form ({text})"
         )
 
-    def _handshake_with_self(
-        self, server: ssl.SSLContext, client: ssl.SSLContext
-    ) -> dict[str, Any]:
+    def _handshake_with_self(self, server: ssl.SSLContext, client: ssl.SSLContext) -> Chain:
         """Run a handshake with this node's own contexts, in memory, to find what peers would
         reject."""
         try:

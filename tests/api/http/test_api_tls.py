@@ -17,6 +17,8 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from cluster.api.http.tls import ServerCertificate, peer_ssl_context
+from cluster.consensus.network.tls import TlsContexts
+from cluster.consensus.public_types import TlsFiles
 from cluster.settings import Settings, SettingsError
 from cluster.startup.preflight import NodeStartError
 from quorate import Client
@@ -174,3 +176,77 @@ def test_the_expiry_of_an_expired_certificate_is_known(tmp_path: Path) -> None:
     expires = ServerCertificate(cert, key).expires
     assert expires is not None
     assert expires < datetime.now(UTC)
+
+
+def with_validity(authority: Pair, days: int) -> bytes:
+    """Returns another certificate for the CA's key. `issue` refuses to outlive a CA."""
+    old = authority.certificate
+    builder = x509.CertificateBuilder(
+        old.issuer, old.subject, old.public_key(), x509.random_serial_number(),
+        old.not_valid_before_utc, datetime.now(UTC) + timedelta(days=days), [*old.extensions],
+    )  # fmt: skip
+    return builder.sign(authority.key, hashes.SHA256()).public_bytes(Encoding.PEM)
+
+
+def api_certificate(cert: Path, key: Path, ca: Path | None) -> ServerCertificate:
+    made = ServerCertificate.of(Settings(http_tls_cert=cert, http_tls_key=key, http_tls_ca=ca))
+    assert made is not None
+    return made
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("used_by", ["the API", "Raft"])
+def test_a_certificate_expires_with_its_ca(tmp_path: Path, used_by: str) -> None:
+    authority, ca = make_authority(YEAR), tmp_path / "ca.crt"
+    unused = make_authority(timedelta(days=1)).certificate_pem()
+    ca.write_bytes(unused + with_validity(authority, days=3))
+    cert, key = write(tmp_path, authority)
+    held = (
+        TlsContexts(TlsFiles(ca=ca, cert=cert, key=key), "127.0.0.1:7001")
+        if used_by == "Raft"
+        else api_certificate(cert, key, ca)
+    )
+    assert held.days_left() == pytest.approx(3, abs=0.1)
+    assert held.warn_of_expiry()
+    ca.write_bytes(authority.certificate_pem())
+    assert held.refresh()
+    assert held.days_left() == pytest.approx(30, abs=0.1)
+
+
+@pytest.mark.parametrize("has_ca", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_an_expired_certificate_does_not_replace_a_valid_one(
+    tmp_path: Path, has_ca: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    authority, ca = make_authority(YEAR), tmp_path / "ca.crt"
+    ca.write_bytes(authority.certificate_pem())
+    held = api_certificate(*write(tmp_path, authority), ca if has_ca else None)
+    before = held.expires
+    write(tmp_path, authority, days=-0.001)
+    assert not held.refresh()
+    assert held.expires == before
+    assert "certificate has expired" in caplog.text
+
+
+@pytest.mark.slow
+def test_a_certificate_of_another_ca_is_used_once_that_ca_is_trusted(tmp_path: Path) -> None:
+    old, new, ca = make_authority(YEAR), make_authority(YEAR), tmp_path / "ca.crt"
+    ca.write_bytes(old.certificate_pem())
+    held = api_certificate(*write(tmp_path, old), ca)
+    write(tmp_path, new)
+    assert not held.refresh()
+    ca.write_bytes(old.certificate_pem() + new.certificate_pem())
+    assert held.refresh()
+
+
+@pytest.mark.slow
+def test_any_certificate_replaces_one_that_is_untrusted_or_has_expired(tmp_path: Path) -> None:
+    trusted, other, ca = make_authority(YEAR), make_authority(YEAR), tmp_path / "ca.crt"
+    ca.write_bytes(trusted.certificate_pem())
+    held = api_certificate(*write(tmp_path, other), ca)
+    for authority in (other, trusted):
+        write(tmp_path, authority)
+        os.utime(tmp_path / "n.crt", (1, 1 + (authority is trusted)))
+        assert held.refresh()
+    held.expires = datetime.now(UTC) - timedelta(days=1)
+    write(tmp_path, other)
+    assert held.refresh()
