@@ -33,6 +33,7 @@ PROGRESS = "It advances accepted work, which was charged at its admission or has
 FILTERED = "The worker registry leaves out the items that `RoomGate.fits_checkpoint` refuses."
 ATTACHMENT = "It belongs to another command, which is admitted or refused for both."
 UPKEEP = "The cluster needs it to run jobs, to alert or to be repaired, and its table is bounded."
+WORKERS = "A full node needs workers to drain. Their table has no limit, but drops lost workers."
 
 
 def _jobs_of_groups(command: Any) -> Mapping[str, int]:
@@ -151,7 +152,7 @@ GROWTH: dict[str, Growth | str] = {
     "RaiseLevel": NOTHING,
     "ReclaimAttempts": PROGRESS,
     "RecordCellClusters": UPKEEP,
-    "RegisterWorker": UPKEEP,
+    "RegisterWorker": WORKERS,
     "ReleaseJobs": PROGRESS,
     "ReleaseLock": NOTHING,
     "RemakeJobs": Growth("jobs"),
@@ -206,5 +207,5 @@ GROWTH: dict[str, Growth | str] = {
     "TriggerSchedule": Growth("jobs"),
     "Undo": Growth("jobs"),
     "UpdateRuns": PROGRESS,
-    "UpdateWorker": UPKEEP,
+    "UpdateWorker": WORKERS,
 }
