@@ -72,6 +72,7 @@ KINDS: dict[str, ErrorCodeInfo] = {
     "cross_origin": ErrorCodeInfo(403, "Pages of other origins may not call this API"),
     "https_required": ErrorCodeInfo(403, "Secrets travel over https only"),
     "not_found": ErrorCodeInfo(404, "The resource does not exist"),
+    "unknown_tenant": ErrorCodeInfo(404, "No such tenant"),
     "unknown_lock": ErrorCodeInfo(404, "Nobody holds this lock"),
     "locked": ErrorCodeInfo(409, "Another owner holds the lock", 1),
     "lock_lost": ErrorCodeInfo(409, "The caller does not hold the lock"),

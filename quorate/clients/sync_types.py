@@ -93,7 +93,7 @@ class SyncAccess:
         """Deletes a single sign-on provider. Keys that it issued stay valid until they expire."""
         ...
     def tenants(self) -> Sequence[TenantView]:
-        """Returns the tenants that have keys or quotas."""
+        """Returns the tenants with their quotas and usage."""
         ...
     def tenant(self, name: str) -> TenantView:
         """Returns a tenant's quotas and usage."""

@@ -360,6 +360,13 @@ WAITS_OF_WORKFLOWS = Behaviour(
     "They keep their names, so they belong to no tenant.",
     "They belong to that tenant.",
 )
+UNKNOWN_TENANTS = Behaviour(
+    "`access.delete_tenant(name)` if no tenant has that name",
+    "named",
+    "The dead letters, finished jobs and settings with the prefix `name.` are deleted, and the SDK "
+    "warns once.",
+    "The call raises `NotFound`, and deletes nothing.",
+)
 
 # -- workers ---------------------------------------------------------------------------------------
 

@@ -12,3 +12,4 @@ NAMES_AS_WRITTEN = "names-as-written"  # No name in this request of a job gets t
 KEYS_PER_QUEUE = "keys-per-queue"
 EXPIRED_KEYS = "expired-keys"
 WAITS_IN_TENANT = "waits-in-tenant"  # A workflow in a tenant's queues waits for its events.
+EXISTING_TENANT = "existing-tenant"  # The deletion of a tenant is refused if none has the name.

@@ -15,12 +15,14 @@ from typing import Any
 import pytest
 from msgspec.structs import fields
 
-from quorate import Client
+from quorate import Client, Scheduler
 from quorate.cli import command_helpers as irreversible
 from quorate.cli import main
 from quorate.cli.schedules.definition_file import READ_ONLY_FIELDS
+from quorate.errors import NotFound
 from quorate.testing import local_node
 from quorate.wire.schedules import ScheduleRequest, ScheduleView
+from quorate.wire.tenants import Quotas
 
 Cli = Callable[..., Awaitable[tuple[int, list[Any], str]]]
 
@@ -95,6 +97,45 @@ async def test_bulk_cancellation_shows_the_count_and_can_be_aborted(
         ]
         assert await run(*cancel, "--yes") == (0, "cancelled 0 jobs\n")
         assert await run(*purge, "--yes") == (0, "cancelled 0 jobs of queue q\n")
+
+
+async def test_deleting_a_name_that_is_no_tenant_can_be_aborted(
+    url: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for stream in (sys.stdin, sys.stdout):
+        monkeypatch.setattr(stream, "isatty", lambda: True)
+
+    def press_ctrl_c(seconds: float) -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(irreversible.time, "sleep", press_ctrl_c)
+
+    async def delete(*argv: str) -> int:
+        return await asyncio.to_thread(main, ["access", "delete", *argv, "--nodes", url])
+
+    async with Client(url) as client:
+        job = await client.submit("t", queue="billing.high")
+        await job.cancel()
+        assert await delete("billing") == 1
+        assert "no tenant is named billing" in capsys.readouterr().err
+        assert await job.status() == "cancelled"
+        await client.access.set_quotas("red", Quotas(jobs=5))
+        assert await delete("red") == 0
+        assert await client.access.tenants() == []
+        assert await delete("billing", "--yes") == 0
+        with pytest.raises(NotFound):
+            await client.jobs.get(job.id)
+
+
+async def test_only_a_named_application_refuses_to_delete_an_unknown_tenant(url: str) -> None:
+    named, strict = Scheduler(url, name="shop"), Scheduler(url, strict=True)
+    await named.client.access.set_quotas("red", Quotas(jobs=5))
+    await named.client.access.delete_tenant("red")
+    with pytest.raises(NotFound, match="no tenant is named red"):
+        await named.client.access.delete_tenant("red")
+    await strict.client.access.delete_tenant("red")
+    await named.close()
+    await strict.close()
 
 
 async def test_submit_tells_a_terminal_why_the_job_cannot_start(

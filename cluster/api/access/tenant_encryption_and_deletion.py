@@ -6,6 +6,8 @@ from collections.abc import Iterable
 from itertools import islice
 from secrets import token_bytes
 
+from aiohttp import web
+
 from cluster.actors.payloads.encryption_at_rest import CannotEncrypt, Encryption
 from cluster.actors.payloads.encryption_envelopes import KEY_BYTES
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT, associated_data_of, tenant_of
@@ -15,12 +17,14 @@ from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import prefix_for_tenant
 from cluster.api.access.quota_enforcement import count_pending_jobs
 from cluster.api.access.role_permissions import ADMIN
+from cluster.api.access.sending_job import stated_meanings
 from cluster.api.broker.broadcasts import BroadcastBuffer
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError, require_level
+from cluster.api.http.stated_meaning import warning_headers
 from cluster.api.jobs.write_route_helpers import propose, propose_in_parts
 from cluster.api.workers.stream_websocket import CONNECTIONS
-from cluster.machine import views
+from cluster.machine import cells, views
 from cluster.machine.access import views as access_views
 from cluster.machine.access.payload_encryption_keys import SetPayloadKey
 from cluster.machine.access.role_types import TenantName
@@ -30,6 +34,7 @@ from cluster.machine.feature_level_support import LEVEL_6
 from cluster.machine.queue_and_task_controls import QueueSet
 from cluster.machine.views import JobFilter
 from cluster.machine.workflows import views as workflow_views
+from quorate.wire.request_meanings import EXISTING_TENANT
 from quorate.wire.tenants import EncryptionAnswer, EncryptionRequest
 
 routes = Routes("access", {"name": TenantName})
@@ -150,23 +155,39 @@ async def _purge_dead_letters(services: Services, tenant: str) -> None:
     SIGNER.reset(signer_token)
 
 
+def _check_exists(call: ApiRequest[None, Query], name: str) -> str:
+    """Returns a warning if no tenant has the name, or raises if the request asks for that. Released
+    programs delete prefixes that never had an API key, and repeat deletions."""
+    state = call.services.raft.state
+    is_placed = cells.cell_of(state, name) != cells.HOME  # A deletion removes the placement last.
+    if is_placed or access_views.is_tenant(state, name):
+        return ""
+    text = f"no tenant is named {name}"
+    if EXISTING_TENANT in stated_meanings(call.request):
+        raise ProblemError("unknown_tenant", f"{text}, so nothing was deleted")
+    return f"{text}, but any dead letters, finished jobs and settings of {name}.* were deleted"
+
+
 @routes.add(
     "DELETE",
     "/v1/tenants/{name}",
     "Delete a tenant with its API keys, quotas, secrets, settings, dead letters and data key",
     need=ADMIN,
-    problems=("validation", "conflict", "feature_level"),
+    status=204,
+    problems=("validation", "conflict", "feature_level", "unknown_tenant"),
 )
-async def delete_tenant(call: ApiRequest[None, Query]) -> None:
+async def delete_tenant(call: ApiRequest[None, Query]) -> web.Response:
     """The tenant must have no schedules and no unfinished jobs or workflows. Its finished jobs
     leave the history within minutes. Its encrypted data in backups becomes permanently unreadable
-    once you also remove its line from `encryption_key_file`."""
+    once you also remove its line from `encryption_key_file`. If no tenant has the name, the data
+    with its prefix is deleted all the same, except with `X-Quorate-Meaning: existing-tenant`."""
     services, name = call.services, call.path("name")
     require_level(services.raft.feature_level, LEVEL_6, "tenants need")
     if name == NO_TENANT:
         raise ProblemError(
             "conflict", f"{name} stands for everything without a tenant and cannot be deleted"
         )
+    warning = _check_exists(call, name)
     jobs = count_pending_jobs(services, name) + access_views.tenant_running_count(
         services.raft.state, name
     )
@@ -190,3 +211,4 @@ async def delete_tenant(call: ApiRequest[None, Query]) -> None:
     call.singleton(BroadcastBuffer).forget(prefix_for_tenant(name))
     for connection in list(call.request.app[CONNECTIONS]):
         connection.check_api_key()
+    return web.Response(status=204, headers=warning_headers(warning))

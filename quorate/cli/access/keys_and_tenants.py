@@ -8,14 +8,18 @@ from argparse import Namespace
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from ...errors import NotFound
 from ...wire.api_keys import ROLES
 from ..command_helpers import (
     Printer,
     add_client_command,
+    add_yes_option,
+    is_interactive,
     item_printer,
     table_printer,
     text_printer,
     to_dicts,
+    wait_for_abort,
 )
 from ..options import Subparsers, UsageError, add_subcommand, parse_size_flag, seconds, with_client
 from ..output import complain, json_choice, print_done, print_item
@@ -137,9 +141,10 @@ def add(verbs: Subparsers) -> None:
         verbs, "encrypt", run_encrypt, "encrypt the payloads, outputs and logs of a tenant's jobs"
     )
     encrypt.add_argument("--off", action="store_true", help="stop encrypting the tenant's new data")
-    delete = add_client_command(
+    delete = add_subcommand(
         verbs, "delete", run_delete, "delete a tenant: its keys, secrets, settings and jobs"
     )
+    add_yes_option(delete)
     for parser in (encrypt, delete):
         parser.add_argument("tenant")
     rotate = add_subcommand(
@@ -275,14 +280,29 @@ def run_encrypt(args: Namespace) -> int:
     return 0
 
 
-async def run_delete(client: Client, args: Namespace) -> Printer:
+def run_delete(args: Namespace) -> int:
     """Runs `quorate access delete`."""
-    await client.access.delete_tenant(args.tenant)
+    name = args.tenant
+
+    def delete(*, must_exist: bool) -> None:
+        with_client(args, lambda client: client.access._delete_tenant(name, must_exist=must_exist))
+
+    try:
+        delete(must_exist=is_interactive(args))
+    except NotFound as error:
+        if error.code != "unknown_tenant":
+            raise
+        complain(f"no tenant is named {name}")
+        if not wait_for_abort(f"delete the dead letters, finished jobs and settings of {name}.*"):
+            print("nothing was changed")
+            return 1
+        delete(must_exist=False)
     message = (
-        f"tenant {args.tenant} is deleted: if its payloads were encrypted, remove its "
+        f"tenant {name} is deleted: if its payloads were encrypted, remove its "
         "line from encryption_key_file, so that they cannot be recovered from a backup"
     )
-    return text_printer(message, {"name": args.tenant, "deleted": True})
+    print_done(args, message, {"name": name, "deleted": True})
+    return 0
 
 
 def run_rotate(args: Namespace) -> int:

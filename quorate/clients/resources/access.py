@@ -19,7 +19,9 @@ from ...wire.api_keys import (
     Role,
     RotateRequest,
 )
+from ...wire.compatibility import UNKNOWN_TENANTS
 from ...wire.oidc_issuers import Grant, SignOn, SignOnView
+from ...wire.request_meanings import EXISTING_TENANT, MEANING_HEADER
 from ...wire.tenants import EncryptionAnswer, EncryptionRequest, Quotas, TenantView
 from ..connection.url_paths import path_of
 from ..durations import Duration, to_seconds
@@ -73,7 +75,7 @@ class _SignOns(Listable[SignOnView], Deletable[SignOnView]):
     path, view = "sign-on", SignOnView
 
 
-class _Tenants(Listable[TenantView], Readable[TenantView], Deletable[TenantView]):
+class _Tenants(Listable[TenantView], Readable[TenantView]):
     path, view = "tenants", TenantView
 
 
@@ -169,7 +171,7 @@ class Access(Resource[AccessView]):
         await self._sign_ons.delete(name)
 
     async def tenants(self) -> Sequence[TenantView]:
-        """Returns the tenants that have keys or quotas."""
+        """Returns the tenants with their quotas and usage."""
         return await self._tenants.list()
 
     async def tenant(self, name: str) -> TenantView:
@@ -197,8 +199,17 @@ class Access(Resource[AccessView]):
 
     async def delete_tenant(self, tenant: str) -> None:
         """Deletes a tenant's API keys, quotas, secrets, dead letters and encryption keys. Its
-        finished jobs are removed from the history within minutes."""
-        await self._tenants.delete(tenant)
+        finished jobs are removed from the history within minutes.
+
+        If no tenant has the name, a named application gets `NotFound`. For other callers, the data
+        with the prefix `tenant.` is deleted all the same.
+        """
+        must_exist = UNKNOWN_TENANTS.applies_to(self._transport._mode)
+        await self._delete_tenant(tenant, must_exist=must_exist)
+
+    async def _delete_tenant(self, tenant: str, *, must_exist: bool) -> None:
+        headers = {MEANING_HEADER: EXISTING_TENANT} if must_exist else None
+        await self._transport.request("DELETE", path_of("tenants", tenant), headers=headers)
 
     async def audit(
         self, *, page_size: int = 500, tenant: str | None = None

@@ -226,7 +226,12 @@ async def test_the_history_of_a_tenant_is_also_erased_without_api_keys(api: Any)
     for queue in ("red.mail", "mail"):
         ids[queue] = (await api("POST", "/v1/jobs", {"name": "t", "queue": queue})).json["id"]
         await api("POST", f"/v1/jobs/{ids[queue]}/cancel")
-    assert (await api("DELETE", "/v1/tenants/red")).status == 204
+    refused = await api("DELETE", "/v1/tenants/red", **{"X-Quorate-Meaning": "existing-tenant"})
+    assert (refused.status, refused.code) == (404, "unknown_tenant")
+    assert (await api("GET", f"/v1/jobs/{ids['red.mail']}")).status == 200
+    deleted = await api("DELETE", "/v1/tenants/red")
+    assert deleted.status == 204
+    assert "no tenant is named red" in deleted.headers["X-Quorate-Job-Warnings"]
     assert (await api("GET", f"/v1/jobs/{ids['red.mail']}")).code == "unknown_job"
     assert (await api("GET", f"/v1/jobs/{ids['mail']}")).status == 200
 
