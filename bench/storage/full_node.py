@@ -239,7 +239,7 @@ class FullNode(Run):
         return accepted
 
     async def _memory_account(self) -> dict[str, Any]:
-        account: dict[str, Any] = (await self.cluster.get("/v1/cluster"))["storage"]["memory"]
+        account: dict[str, Any] = (await self.storage())["memory"]
         return account
 
     async def _leftover_bytes(self, filler: Filler) -> int:

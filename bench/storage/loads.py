@@ -111,10 +111,15 @@ class Run:
         await asyncio.gather(*(node.start() for node in self.cluster.nodes))
         await self.cluster.ready(TIMEOUT_S)
 
-    async def account(self) -> dict[str, Any]:
-        """Print and return the first node's own account."""
+    async def storage(self) -> dict[str, Any]:
+        """Return the first node's own account, which it lacks for a moment after its start."""
         while (storage := (await self.cluster.get("/v1/cluster"))["storage"]) is None:  # noqa: ASYNC110
             await asyncio.sleep(0.5)
+        return dict(storage)
+
+    async def account(self) -> dict[str, Any]:
+        """Print and return the sizes in the first node's own account."""
+        storage = await self.storage()
         for name, space in storage.items():
             kinds = {k: size for k, size in space["kinds"].items() if k != "other_files"}
             sizes = [f"{kind} {size / MIB:.0f}" for kind, size in kinds.items() if size >= MIB]

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 RETENTION_MS = 3 * 86_400_000
 WAITING_BYTES_MAX = 128 << 20  # limit of the write buffer
 ERASE_BATCH_ROWS = 1_000
-PAGE_ROWS, PAGE_BYTES = 2_000, 4 << 20  # read at a time for a backup
+PAGE_ROWS, PAGE_BYTES = 2_000, 256 << 10  # read at a time for a backup
 COMPRESSION_LEVEL = 1  # zlib level; the data is mostly text, and some is encrypted
 
 SCHEMA = """

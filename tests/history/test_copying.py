@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+import tracemalloc
 from collections.abc import Iterable
 from pathlib import Path
 from types import SimpleNamespace
@@ -11,8 +13,9 @@ import pytest
 from history_rig import ended, job
 
 from cluster.backup.job_history_backup import FrozenHistory, HistoryRestorer, read_history
+from cluster.backup.tar_format import measure_chunks
 from cluster.clock import ManualClock
-from cluster.history import FinishedJob, History
+from cluster.history import FinishedJob, History, step_journals
 from cluster.history.chunks import merging
 from cluster.history.hourly_and_daily_totals import DAY_MS
 from cluster.history.record_types import HistoryDamagedError
@@ -85,6 +88,27 @@ def test_a_damaged_chunk_is_not_copied(store: HistoryDatabase) -> None:
     with pytest.raises(HistoryDamagedError) as caught:
         read_chunk_copies(store, 0, 99)
     assert caught.value.chunk_id == 3
+
+
+async def test_a_backup_holds_little_of_the_history_in_memory(tmp_path: Path) -> None:
+    """A full node has only the reserve of its snapshots left."""
+    store, noise = HistoryDatabase(tmp_path / "history.sqlite"), random.Random(1).randbytes(100_000)
+    for n in range(1, 41):
+        store.write(ended([job(n, n, payload=noise)]), n, durable=False)
+        step_journals.import_rows(store.db, [step_journals.StoredSteps(n, "default", 9, noise)])
+    store.close()
+    history = History.open(tmp_path / "history.sqlite", 0, ManualClock(9))
+    frozen = FrozenHistory(history, 99)
+    tracemalloc.start()
+    try:
+        sizes = [measure_chunks(part()).bytes for part in (frozen.stored_chunks, frozen.steps)]
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+        frozen.close()
+        await history.close()
+    assert min(sizes) > 4_000_000
+    assert peak < 2_500_000
 
 
 @pytest.mark.parametrize("as_stored", [True, False])

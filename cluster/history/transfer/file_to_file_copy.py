@@ -18,7 +18,8 @@ from cluster.history.schema import transaction
 from cluster.history.sqlite_store import HistoryDatabase
 from cluster.history.transfer.send_and_receive_thread import insert_new
 
-BYTES_MAX = 4 << 20  # per batch; a single chunk may be larger
+# Per batch; a single chunk may be larger. A backup holds about seven copies of a batch.
+BYTES_MAX = 256 << 10
 
 
 class ChunkCopy(msgspec.Struct, array_like=True, frozen=True):
