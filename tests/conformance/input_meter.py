@@ -12,6 +12,8 @@ import tracemalloc
 from asyncio import BaseEventLoop
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import repeat
+from operator import length_hint
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -19,7 +21,9 @@ from typing import Any
 LINES_PER_MS = 10_000  # Roughly what an ordinary machine executes.
 TURN = BaseEventLoop._run_once.__code__  # type: ignore[attr-defined]
 # The work of these packages does not depend on the values in a request.
-NOT_COUNTED = frozenset(("aiohttp", "asyncio", "importlib", "selectors", "yarl", "input_node"))
+NOT_COUNTED = frozenset(
+    ("aiohttp", "asyncio", "importlib", "selectors", "yarl", "input_node", "input_meter")
+)
 
 
 class Meter:
@@ -33,37 +37,45 @@ class Meter:
         self._held_bytes = 0
         self._lines_max = lines_max
         self._counted: dict[str, bool] = {}  # by file name
-        self._total = [0]
+        self._earlier_lines = 0  # of the turns that have ended
+        # Counts down without allocating an int for each line, which tracemalloc would trace.
+        self._lines_left = repeat(True, lines_max)
+        self._excess_lines = 0
 
     def monotonic_ms(self) -> int:
         """A clock for code that yields to the loop after some milliseconds of work."""
-        return self._total[0] // LINES_PER_MS
+        return (self._earlier_lines + self._lines_of_turn()) // LINES_PER_MS
+
+    def _lines_of_turn(self) -> int:
+        return self._lines_max - length_hint(self._lines_left) + self._excess_lines
+
+    def _end_turn(self) -> None:
+        lines = self._lines_of_turn()
+        self.lines = max(self.lines, lines)
+        self._earlier_lines += lines
+        self._lines_left, self._excess_lines = repeat(True, self._lines_max), 0
 
     @contextmanager
     def counting_lines(self) -> Iterator[None]:
-        total, counted = self._total, self._counted
-        began = total[0]
+        counted = self._counted
         self.lines, self.where = 0, ""
 
         def line(frame: FrameType, event: str, argument: Any) -> Any:
-            total[0] += 1
+            if not next(self._lines_left, False):
+                self._excess_lines += 1
+                self.where = self.where or _stack(frame)
             return line
 
         def call(frame: FrameType, event: str, argument: Any) -> Any:
-            nonlocal began
             code = frame.f_code
             if code is TURN:
-                self.lines, began = max(self.lines, total[0] - began), total[0]
+                self._end_turn()
                 return None
             is_counted = counted.get(code.co_filename)
             if is_counted is None:
                 package = str(frame.f_globals.get("__name__")).partition(".")[0]
                 is_counted = counted[code.co_filename] = package not in NOT_COUNTED
-            if not is_counted:
-                return None
-            if total[0] - began > self._lines_max and not self.where:
-                self.where = _stack(frame)
-            return line
+            return line if is_counted else None
 
         # The collector would run the finalizers of what earlier requests have left.
         before, collects = sys.gettrace(), gc.isenabled()
@@ -73,7 +85,7 @@ class Meter:
             yield
         finally:
             sys.settrace(before)
-            self.lines = max(self.lines, total[0] - began)
+            self._end_turn()
             if collects:
                 gc.enable()
 

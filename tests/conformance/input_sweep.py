@@ -34,7 +34,7 @@ LINES_MAX = 1_000_000
 MEMORY_FACTOR, MEMORY_BYTES = 100, 8 << 20
 LARGE_BYTES = 1_000  # From this size on, and for large numbers, memory is traced.
 URL_CHARACTERS = 2_000  # Also as emoji, a text fits the 8 kB that a request line may have.
-SLOW_TO_TRACE = re.compile(r" deep$|^\d{4,} (equal|different) items$")
+SLOW_TO_TRACE = re.compile(r" deep$|^\d{4,} (equal|different) items$|^\d{5,} entries$")
 # These take seconds each. A field gets them once per route, although follow-up jobs repeat it.
 LARGEST = re.compile(r"\d{3} deep$|^\d{5,} (entries|\w+ items)$|^a long list$")
 AWKWARD_NAMES = (" a", "a\tb", "a b", "\u65e5", "a" * 128, "a" * 600)
