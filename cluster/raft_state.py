@@ -115,6 +115,7 @@ class RaftState:
         self.copy_allowance: Callable[[], int] = int  # for a fork that reads the state; 0: no bound
         self.fork_brake: ForkBrake | None = None
         self.spiller = Spiller(config.data_dir, self._on_disk_broken)
+        self.state.spill = self.spiller.note_added
         self._has_stopped_applying = self._is_broken = False
         self.node_id = config.node_id
         self._applied_index = 0
@@ -238,7 +239,7 @@ class RaftState:
             self._adopt_level()
         if self._has_stopped_applying:
             return None
-        self.spiller.after_entry(self.state, len(entry))
+        self.spiller.note_added(self.state, len(entry))
         self._applied_index = index
         at_once, is_leader = self._entry_boundary.is_set(), self.is_leader
         for delivery in self._listeners.deliveries(effects, at_once=at_once, is_leader=is_leader):
@@ -388,7 +389,7 @@ class RaftState:
         """Load a snapshot into a new state, in any thread. The returned function installs that
         state on the event loop, and in turn returns a function that frees the old state."""
         state = machine_snapshot.load(chunks, self.support.highest, self.spiller.spill_now)
-        state.data_folder = self._own_folder
+        state.data_folder, state.spill = self._own_folder, self.spiller.note_added
         if not self._fast_paths:
             state.switch_off_fast_paths()
         installers = [prepare(state) for prepare in self._projection_builders]

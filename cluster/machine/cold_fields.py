@@ -8,7 +8,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, repeat
 
-from cluster.machine.base.cold_values import ColdElement, ColdField
+from msgspec import Struct
+
+from cluster.machine.base.cold_values import ColdBytes, ColdElement, ColdField
 from cluster.machine.broker_records import BrokerRecords
 from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
 from cluster.machine.jobs.description_and_metadata import NOTES_PER_GROUP
@@ -31,6 +33,7 @@ def take_warm_fields(state: State) -> Iterator[ColdField]:
         _of_jobs(tables, chain(new_jobs, sorted(warm.jobs))),
         tables.dead.cold_fields(warm.jobs),
         _of_functions(tables, warm.functions),
+        _of_callers(tables, sorted(warm.callers)),
         _of_records(tables, warm.records),
         _of_events(tables, warm.events),
         _of_item_blocks(tables, warm.item_blocks),
@@ -39,7 +42,7 @@ def take_warm_fields(state: State) -> Iterator[ColdField]:
         _of_undo_pages(tables, warm.undo_pages),
         *[_of_key_pages(keys.pages, keys.take_new_pages()) for keys in tables.key_tables.values()],
     )
-    warm.records = set()
+    warm.records, warm.callers = set(), set()
     warm.size, warm.first_new_job = 0, state.next_job_id
     warm.jobs, warm.functions, warm.events, warm.undo_pages = set(), {}, set(), set()
     warm.item_blocks, warm.workflows, warm.mailboxes = set(), set(), set()
@@ -53,6 +56,7 @@ def all_fields(state: State) -> Iterator[ColdField]:
     yield from _of_jobs(tables, [*filter(tables.dead.__contains__, tables.job_notes.by_job)])
     yield from _of_records(tables, [*tables[BrokerRecords].by_name])
     yield from _of_functions(tables, dict.fromkeys(tables.functions.by_job, 0))
+    yield from _of_callers(tables, [row.job_id for row in tables.callers.rows()])
     yield from _of_events(tables, {*tables.events.by_name, *tables[Backlogs].by_name})
     for keys in tables.key_tables.values():
         yield from _of_key_pages(keys.pages, [*keys.pages])
@@ -85,6 +89,13 @@ def _of_functions(tables: Tables, first_index_by_job: Mapping[int, int]) -> Iter
             yield from zip(row.records[first:], repeat("value"))
 
 
+def _of_callers(tables: Tables, job_ids: Iterable[int]) -> Iterator[ColdField]:
+    for job_id in job_ids:
+        yield None
+        if (row := tables.callers.find(job_id)) is not None:
+            yield from zip([*row.calls.values()], repeat("outcome"))
+
+
 def _of_records(tables: Tables, names: Iterable[str]) -> Iterator[ColdField]:
     rows = map(tables[BrokerRecords].by_name.get, names)
     return (None if row is None else (row, "payload") for row in rows)
@@ -113,10 +124,28 @@ def _of_workflows(tables: Tables, workflow_ids: Iterable[int]) -> Iterator[ColdF
                 yield from _of_step(step)
 
 
+class _FramePart(Struct, gc=False):
+    """Presents a part of a step's frame as the field `value`. A removed part is None."""
+
+    step: Step
+    index: int
+
+    @property
+    def value(self) -> ColdBytes | None:
+        return self.step.frame[self.index] if self.index < len(self.step.frame) else None
+
+    @value.setter
+    def value(self, handle: ColdBytes) -> None:
+        frame = self.step.frame
+        self.step.frame = (*frame[: self.index], handle, *frame[self.index + 1 :])
+
+
 def _of_step(step: Step) -> Iterator[ColdField]:
     yield step, "outcome"
     if step.owed_payload is not None:
         yield step, "owed_payload"
+    for index in range(len(step.frame)):
+        yield _FramePart(step, index), "value"
     for values in (step.items, step.bare_items, step.done):
         for index in range(len(values)):
             yield ColdElement(values, index), "value"

@@ -10,7 +10,8 @@ import struct
 import zlib
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import Any
+from hashlib import blake2b
+from typing import Any, TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -39,6 +40,7 @@ from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
     UNIQUE,
     arm_packed_keys,
 )
+from cluster.machine.jobs.links.tables import Callbacks
 from cluster.machine.jobs.storage.snapshot import JobLoader, job_sections
 from cluster.machine.jobs.storage.snapshot_columns import JOB_SECTIONS
 from cluster.machine.schedules.snapshot_format import ScheduleEntry, schedule_entry, schedule_row
@@ -51,6 +53,7 @@ from cluster.machine.time.replicated_timers import (
     SCHEDULE,
 )
 from cluster.machine.workflows.commands import ItemAllowance
+from cluster.machine.workflows.table import Workflow
 from cluster.utils.dict_cursor import ValuePositions
 from cluster.utils.fast_zlib import compress, decompress
 
@@ -242,8 +245,10 @@ def load(
 ) -> State:
     """Rebuild a state from a snapshot. Raises ValueError if a section is malformed or the feature
     level is too high. `spill(state, size)` is called after each record with its size, and may
-    move the values that were loaded so far out of memory."""
+    move the values that were loaded so far out of memory. It also becomes `State.spill`."""
     loader = SnapshotLoader(highest_level)
+    if spill is not None:
+        loader.partial_state.spill = spill
     for section, body, size in _sections(chunks):
         try:
             loader.load_record(section, body)
@@ -320,6 +325,9 @@ def _complete_records(chunks: Iterable[bytes]) -> Iterator[bytes]:
 # Timers are created last, when all rows exist. The loader refuses any inconsistency, because a
 # replica that diverges is worse than a node that does not start.
 
+SHARED_BYTES_MIN = 1_000
+Frozen = TypeVar("Frozen")
+
 
 class SnapshotLoader:
     """Loads one snapshot. Call `load_record` for every section in order, and then `finish`. Both
@@ -332,6 +340,7 @@ class SnapshotLoader:
         self._specs: list[SpecRow] = []
         self._jobs = JobLoader(self._state, self._specs)
         self._section = -1
+        self._shared_by_digest: dict[bytes, Any] = {}
         self._section_loaders: dict[str, Callable[[Any], None]] = {
             "header": self._header,
             "queues": self._queues,
@@ -344,6 +353,8 @@ class SnapshotLoader:
             **{name: table.load for name, table in self._state.tables.standalone.items()},
             "job_keys": partial(self._side_rows, self._state.tables.job_keys),
             "job_notes": partial(self._side_rows, self._state.tables.job_notes),
+            "callbacks": self._callbacks,
+            "workflows": self._workflows,
             "end": self._end,
         }
 
@@ -445,6 +456,26 @@ class SnapshotLoader:
             row if job is None else msgspec.structs.replace(row, id=job.id)
             for row, job in zip(rows, jobs, strict=True)
         )
+
+    def _shared(self, value: Frozen) -> Frozen:
+        """Return the first loaded value that equals this one. Many rows can share a definition
+        with a large payload, and the snapshot has a copy for each."""
+        encoded = encode_with_values(value)
+        if len(encoded) < SHARED_BYTES_MIN:
+            return value
+        shared: Frozen = self._shared_by_digest.setdefault(blake2b(encoded).digest(), value)
+        return shared
+
+    def _callbacks(self, rows: list[Callbacks]) -> None:
+        for row in rows:
+            on_success, on_failure = self._shared(row.on_success), self._shared(row.on_failure)
+            shared = msgspec.structs.replace(row, on_success=on_success, on_failure=on_failure)
+            self._state.tables.callbacks.put(shared)
+
+    def _workflows(self, rows: list[Workflow]) -> None:
+        for row in rows:
+            row.plans = tuple(map(self._shared, row.plans))
+        self._state.tables.workflows.load(rows)
 
     def _uniques(self, entries: list[UniqueEntry]) -> None:
         holders = self._state.tables.jobs.row_of_each([u.job_id for u in entries])

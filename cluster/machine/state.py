@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 
+from cluster.machine.base.feature_levels import LEVEL_14
 from cluster.machine.command_results import Result, Submitted
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.feature_level_support import (
@@ -35,6 +36,10 @@ def _no_folder() -> None:
     """Do nothing, because a replay outside a node has no data folder."""
 
 
+def _keep_in_memory(state: State, added_bytes: int) -> None:
+    state.tables.warm.size += added_bytes
+
+
 class State:
     """The replicated state: tables, timers, replicated time and id counters.
 
@@ -52,6 +57,7 @@ class State:
         self.digest = 0
         self._wants_fast_paths = True  # a setting of this node, so it is not replicated
         self.data_folder: Callable[[], str | None] = _no_folder  # this node's: see `SplitOff`
+        self.spill: Callable[[State, int], None] = _keep_in_memory  # this node's: see `note_built`
         self.is_splitting = False  # tenants are leaving, and the node has not reacted yet
         self.is_split_off = False  # this replica is to found a new cell, and applies nothing more
         # Only in the replay of `cluster.recovery`: the outcome that each new follow-up job got.
@@ -112,6 +118,7 @@ class State:
         self.tables.controls.knows_tenants = self.tables.limits.knows_tenants = level >= LEVEL_9
         self.tables.starts.catches_up = level >= LEVEL_11
         self.tables.workflows.has_shares = level >= LEVEL_12
+        self.tables.workflows.splits_rows = level >= LEVEL_14
         if level >= LEVEL_13:
             self.tables.workflows.keep_failures(self.tables.dead)
         # Below LEVEL_12, a few results depend on how a job is stored, so all replicas must store
@@ -152,6 +159,11 @@ class State:
         successor."""
         if self.level >= LEVEL_5:
             self.max_deleted_version = max(self.max_deleted_version, version)
+
+    def note_built(self, size: int) -> None:
+        """Count the bytes of cold values that a reducer has built and stored, such as copies of a
+        result. One entry may build more than the memory holds, so the node may spill right now."""
+        self.spill(self, size)
 
     def make_ready(self, job: Job, state_after: int, effects: Effects) -> None:
         """Move a job to a ready state and announce that it may be assigned."""

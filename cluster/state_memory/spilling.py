@@ -218,10 +218,11 @@ class Spiller:
 
     # -- the state of a running node -------------------------------------------------------------
 
-    def after_entry(self, state: State, entry_bytes: int) -> None:
-        """Count a log entry that was just applied, and end the generation if it is full."""
+    def note_added(self, state: State, added_bytes: int) -> None:
+        """Count a log entry that was just applied, or values that a reducer has built, and end the
+        generation if it is full."""
         warm = state.tables.warm
-        warm.size += entry_bytes
+        warm.size += added_bytes
         if warm.total_bytes() >= self.generation_bytes:
             self.end_generation(state)
 

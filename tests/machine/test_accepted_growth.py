@@ -30,7 +30,7 @@ from cluster.machine.mailboxes.delivery import SendMessage
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
-from cluster.machine.workflows import advancing, views
+from cluster.machine.workflows import advancing, table, views
 from cluster.machine.workflows.commands import (
     CancelWorkflow,
     MarkStep,
@@ -209,6 +209,20 @@ def test_a_large_value_leaves_the_memory(
     while replicas.plain.tables.jobs and replicas.plain.tables.workflows:
         replicas.tell(complete_next(replicas.plain, b"1"))
     assert views.workflow(replicas.state, 1) == views.workflow(replicas.plain, 1)
+
+
+@pytest.mark.parametrize(
+    "story", [step_result, cancelled_items, retried_items, results_for_undo, owed_teardown]
+)
+def test_a_snapshot_restores_a_workflow_from_its_parts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, story: Callable[[State], Commands]
+) -> None:
+    monkeypatch.setattr(table, "RECORD_BYTES_TARGET", 0)
+    replicas = Replicas(tmp_path)
+    replicas.tell(story(replicas.plain))
+    loaded = snapshot.load(snapshot.dump(replicas.state))
+    invariants.check_invariants(loaded)
+    assert loaded.tables.workflows.by_id == replicas.plain.tables.workflows.by_id
 
 
 @pytest.mark.parametrize("items_bytes_max", [advancing.ITEMS_BYTES_MAX, 4_000])

@@ -165,7 +165,7 @@ def test_a_retry_after_a_cancel_runs_failed_items_before_the_rest() -> None:
 
 def test_the_stored_format_of_a_partly_read_list_is_stable() -> None:
     """Every later release must be able to read this snapshot format."""
-    state = raised()
+    state = raised(13)
     each = StepPlan(
         "each",
         JobSpec("each"),

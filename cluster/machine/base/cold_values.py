@@ -1,10 +1,10 @@
 """The types of values that a node may move from memory to its scratch files.
 
 A field with one of these types holds either the value or a handle to it, and
-`cluster.state_memory.spilling` may exchange them whenever the event loop runs. Each node decides
-for itself, so no result may depend on the form. `len()` and slicing need no disk. `bytes()` and
-`str()` may read from it, so reducers pass values on without reading them where they can. Encode
-rows with `encode_with_values`.
+`cluster.state_memory.spilling` may exchange them whenever the event loop runs, and in
+`State.note_built`. Each node decides for itself, so no result may depend on the form. `len()` and
+slicing need no disk. `bytes()` and `str()` may read from it, so reducers pass values on without
+reading them where they can. Encode rows with `encode_with_values`.
 """
 
 from __future__ import annotations
@@ -83,6 +83,7 @@ class WarmRows:
         self.records: set[str] = set()
         self.jobs: set[int] = set()  # live jobs and dead letters
         self.functions: dict[int, int] = {}  # job id -> index of its first new large record
+        self.callers: set[int] = set()  # job ids
         self.events: set[str] = set()
         self.undo_pages: set[tuple[int, int]] = set()
         self.item_blocks: set[tuple[int, str, int]] = set()  # workflow, step and block

@@ -11,6 +11,7 @@ from hashlib import blake2b
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster.machine.base.cold_values import ColdBytes, WarmRows
 from cluster.machine.base.reducer_registry import KeyedTable
 from cluster.machine.durable.step_journal import Call, Wait
 from cluster.machine.jobs.links.commands import Callback
@@ -37,7 +38,7 @@ class Called(Struct, array_like=True, frozen=True, gc=False):
     wait: Wait
     is_own: bool
     undo: Callback | None = None
-    outcome: bytes = b""
+    outcome: ColdBytes = b""
     has_failed: bool = False
     is_named: bool = False
     has_new_inputs: bool = False
@@ -78,6 +79,7 @@ class Callers(KeyedTable[int, Caller]):
     def __init__(self, watched: WatcherIndex) -> None:
         super().__init__()
         self._watched = watched
+        self.warm = WarmRows()  # shared with `Tables`
 
     def find(self, job_id: int) -> Caller | None:
         return self._rows.get(job_id)
@@ -122,6 +124,8 @@ class Callers(KeyedTable[int, Caller]):
             self._watched.add(row.job_id, JobWatcher(kind, row.job_id))
         for job_id in row.calls:
             self._watched.add(job_id, JobWatcher(CALLS, row.job_id))
+        if row.calls:
+            self.warm.callers.add(row.job_id)
 
     def add(self, caller: int, job_id: int, called: Called) -> None:
         if caller not in self._rows:
@@ -138,6 +142,7 @@ class Callers(KeyedTable[int, Caller]):
         self.remove(row, job_id)
         if called.undo is not None:
             row.calls[job_id] = replace(called, outcome=outcome)
+            self.warm.callers.add(row.job_id)
 
     def fail(self, row: Caller, job_id: int) -> None:
         """Mark a call as failed. The job stays watched, because a dead letter can be retried."""

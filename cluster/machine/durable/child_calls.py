@@ -17,6 +17,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from cluster.machine.applications.tables import WorkerVersions
+from cluster.machine.base.cold_values import ColdBytes
 from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14
 from cluster.machine.base.yielding_generators import Yielding, as_yielding, run_to_end
 from cluster.machine.command_results import Rejected, Submitted
@@ -173,12 +174,16 @@ def _create_child(state: State, job: Job, move: Call, effects: Effects) -> int |
 
 @on_end(CALLS)
 def call_ended(state: State, watcher: JobWatcher, finished: Finished, effects: Effects) -> None:
-    callers, job = state.tables.callers, finished.job
-    row = callers.get(watcher.id)
-    called, outcome = row.calls[job.id], outcome_json(finished)
-    if called.is_abandoned:
-        _abandoned_ended(state, row, finished, effects)
-        return
+    row, outcome = state.tables.callers.get(watcher.id), outcome_json(finished)
+    if row.calls[finished.job.id].is_abandoned:
+        _abandoned_ended(state, row, finished.job, outcome, effects)
+    else:
+        _save_outcome(state, row, finished.job, outcome, effects)
+    state.note_built(len(outcome))  # Each caller of a job with a unique key gets a copy.
+
+
+def _save_outcome(state: State, row: Caller, job: Job, outcome: bytes, effects: Effects) -> None:
+    callers, called = state.tables.callers, row.calls[job.id]
     kind = ENDED if job.state == lifecycle.COMPLETED else JOB_UNSUCCESSFUL
     if kind == ENDED:
         callers.complete(row, job.id, outcome)
@@ -186,7 +191,7 @@ def call_ended(state: State, watcher: JobWatcher, finished: Finished, effects: E
         callers.fail(row, job.id)
     else:
         callers.remove(row, job.id)
-    function = durable_functions(state).find(watcher.id)
+    function = durable_functions(state).find(row.job_id)
     if function is None:
         return
     waits = [wait for wait in function.waits if wait.awaited_job == job.id]
@@ -198,15 +203,16 @@ def call_ended(state: State, watcher: JobWatcher, finished: Finished, effects: E
     if state.level >= LEVEL_14 and (called.has_new_inputs or not has_record):
         # The caller was retried, and has yet to make the call again.
         row.calls[job.id] = replace(called, outcome=outcome)
-    elif watcher.id in state.tables.dead:
+        state.tables.warm.callers.add(row.job_id)
+    elif row.job_id in state.tables.dead:
         _replace_failure_record(state, function, called, outcome)
 
 
-def _abandoned_ended(state: State, row: Caller, finished: Finished, effects: Effects) -> None:
-    if finished.job.state == lifecycle.COMPLETED:
-        state.tables.callers.complete(row, finished.job.id, outcome_json(finished))
+def _abandoned_ended(state: State, row: Caller, job: Job, outcome: bytes, effects: Effects) -> None:
+    if job.state == lifecycle.COMPLETED:
+        state.tables.callers.complete(row, job.id, outcome)
     else:
-        state.tables.callers.remove(row, finished.job.id)
+        state.tables.callers.remove(row, job.id)
     _undo_abandoned(state, row, effects)
 
 
@@ -246,7 +252,7 @@ def _replace_failure_record(state: State, row: Function, called: Called, outcome
 
 
 @on_purge(CALLS)
-def forget_call(state: State, watcher: JobWatcher, job_id: int, payload: bytes) -> None:
+def forget_call(state: State, watcher: JobWatcher, job_id: int, payload: ColdBytes) -> None:
     callers = state.tables.callers
     callers.remove(callers.get(watcher.id), job_id)
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from heapq import heappop, heappush
-from itertools import pairwise
+from itertools import chain, pairwise
 
 import msgspec
 from msgspec import Raw
@@ -36,6 +37,7 @@ from cluster.machine.jobs.links.notify_dependents_of_job_end import (
     on_purge,
     on_revival,
 )
+from cluster.machine.jobs.storage.create_delay_discard import payloads_in_parts
 from cluster.machine.jobs.storage.submit_commands import JobGroup
 from cluster.machine.schedules.lineage import on_step_reset, on_workflow_restarted
 from cluster.machine.schedules.run_outcome_tracking import on_workflow_ended, on_workflow_reopened
@@ -344,16 +346,16 @@ def _deadline_ms(state: State, flow: Workflow, plan: StepPlan) -> int:
 
 
 def _create_jobs(
-    state: State, flow: Workflow, plan: StepPlan, payloads: list[bytes], effects: Effects
+    state: State, flow: Workflow, plan: StepPlan, payloads: Iterable[bytes], effects: Effects
 ) -> range:
     now_ms, queue_timeout_ms = state.now_ms, plan.queue_timeout_ms
-    group = JobGroup(
+    options = JobGroup(
         with_workflow_tags(plan.spec, flow, plan),
-        payloads,
+        [],
         expires_at_ms=now_ms + queue_timeout_ms if queue_timeout_ms else 0,
         deadline_ms=_deadline_ms(state, flow, plan),
     )
-    return create_follow_ups(state, group, plan.needs, effects, flow.logical)
+    return create_follow_ups(state, options, payloads, plan.needs, effects, flow.logical)
 
 
 @on_end(WORKFLOWS)
@@ -523,7 +525,7 @@ def _item_ended(
         if step.keeps_items:
             _keep_result(state, flow, step_index, finished)
     else:
-        step.bad[job.id] = b"" if job.state == FAILED else bytes(job.payload)
+        step.bad[job.id] = b"" if job.state == FAILED else job.payload
         state.tables.warm.note_workflow(flow.id, len(step.bad[job.id]))
         if job.state == FAILED:
             watched.add(job.id, JobWatcher(WORKFLOWS, flow.id, step_index))
@@ -622,7 +624,7 @@ def _advance_compensation(state: State, flow: Workflow, effects: Effects) -> boo
         step.undo = COMPLETED
         compensate_items(state, flow, step_index, effects)
         return _advance_compensation(state, flow, effects)
-    (step.undo_id,) = create_undo_jobs(state, flow, plan, [bytes(step.outcome)], effects)
+    (step.undo_id,) = create_undo_jobs(state, flow, plan, [step.outcome], effects)
     step.undo = RUNNING
     state.tables.watched.add(step.undo_id, JobWatcher(WORKFLOWS, flow.id, ~step_index))
     return True
@@ -747,7 +749,7 @@ def reopen(state: State, flow: Workflow) -> None:
 
 
 @on_purge(WORKFLOWS)
-def dead_letter_purged(state: State, watcher: JobWatcher, job_id: int, payload: bytes) -> None:
+def dead_letter_purged(state: State, watcher: JobWatcher, job_id: int, payload: ColdBytes) -> None:
     """Update a workflow when one of its dead letters is purged. The payload of a map step's item is
     kept, because a retry of the workflow needs it."""
     flow = state.tables.workflows.by_id[watcher.id]
@@ -771,9 +773,9 @@ def dead_letter_purged(state: State, watcher: JobWatcher, job_id: int, payload: 
 # If the earlier step is itself a map step, the items are its results, and `Step.cuts` has the
 # numbers of their blocks.
 #
-# The *frame* is what all payloads share, such as an earlier result. From level 14 on, its copies
-# may exceed ITEMS_BYTES_MAX. Such a step decodes its items into `Step.bare_items`, and limits the
-# jobs that exist at once.
+# The *frame* is what all payloads share, such as an earlier result. From level 14 on, a step
+# decodes its items into `Step.bare_items`, and copies the frame only into jobs. If a copy for each
+# item would exceed ITEMS_BYTES_MAX, the step limits the jobs that exist at once.
 
 ITEMS_BYTES_MAX = 64 << 20
 OPEN_FRAMES_BYTES_MAX = 16 << 20
@@ -818,6 +820,7 @@ def prepare_map_items(state: State, flow: Workflow, step_index: int) -> Yielding
     if items:
         step.unread, step.frame = len(items), frame
         step.cuts = (yield from _chunk_offsets(flow, plan, items))[::-1]
+        _note_built(state, flow, frame)
     return size
 
 
@@ -834,7 +837,13 @@ def _prepare_mapped_results(
     size = _starting_size(state.level, frame_bytes, (len(frame) - 1) * source.output_bytes)
     step.total = step.unread = source.completed
     step.frame, step.cuts = frame, [max(blocks) + 1, *sorted(blocks, reverse=True)]
+    _note_built(state, flow, frame)
     return size
+
+
+def _note_built(state: State, flow: Workflow, values: Iterable[bytes]) -> None:
+    state.tables.warm.note_workflow(flow.id)
+    state.note_built(sum(map(len, values)))
 
 
 def _starting_size(level: int, frame_bytes: int, item_bytes: int) -> int:
@@ -901,16 +910,29 @@ def _chunk_offsets(flow: Workflow, plan: StepPlan, items: list[Raw]) -> Yielding
     return offsets
 
 
-def take_payloads(state: State, flow: Workflow, step_index: int, count: int) -> list[bytes]:
-    """Remove the next `count` items from the step and return their payloads."""
+def take_payloads(state: State, flow: Workflow, step_index: int, count: int) -> Iterator[bytes]:
+    """Remove the next `count` items from the step. The iterator builds their payloads."""
     step = flow.steps[step_index]
     while len(step.items) + len(step.bare_items) < count and step.unread:
         _decode_next_chunk(state, flow, step_index)
-    payloads = [*map(bytes, step.items[: -count - 1 : -1])]
-    del step.items[-count:]
-    for _ in range(count - len(payloads)):
-        payloads.append(bytes(step.bare_items.pop()).join(step.frame))
-    return payloads
+    payloads = _take_last(step.items, count)
+    bare_items = _take_last(step.bare_items, count - len(payloads))
+    frame = [*map(bytes, step.frame)] if bare_items else []
+    _drop_unneeded_frame(step)
+    return chain(map(bytes, payloads), (bytes(item).join(frame) for item in bare_items))
+
+
+def _take_last(values: list[ColdBytes], count: int) -> list[ColdBytes]:
+    """Remove up to `count` values from the end of the list, and return them, the last first."""
+    taken = values[: -count - 1 : -1]
+    del values[len(values) - len(taken) :]
+    return taken
+
+
+def _drop_unneeded_frame(step: Step) -> None:
+    """A large frame stays, because it also limits the jobs of a retry."""
+    if not (step.unread or step.bare_items or _large_frame_bytes(step)):
+        step.frame = ()
 
 
 def _decode_next_chunk(state: State, flow: Workflow, step_index: int) -> None:
@@ -925,16 +947,18 @@ def _decode_next_chunk(state: State, flow: Workflow, step_index: int) -> None:
     items = _decode(
         b"[%b]" % (text if plan.each is None else escape_for_payload(state.level, text))
     )
-    is_large = bool(_large_frame_bytes(step))
-    if is_large:
+    if state.level >= LEVEL_14:
         step.bare_items = [*map(bytes, reversed(items)), *step.bare_items]
+        _note_built(state, flow, [text])
     else:
-        payloads = [bytes(item).join(step.frame) for item in reversed(items)]
-        step.items = [*payloads, *step.items]
-    state.tables.warm.note_workflow(flow.id, len(text) if is_large else sum(map(len, payloads)))
+        frame = [*map(bytes, step.frame)]
+        for part in payloads_in_parts(bytes(item).join(frame) for item in items):
+            step.items = [*reversed(part), *step.items]
+            _note_built(state, flow, part)
     step.unread -= len(items)
     if not step.unread:
-        step.frame, step.cuts = step.frame if is_large else (), []
+        step.cuts = []
+        _drop_unneeded_frame(step)
 
 
 def copy_unread_items(

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from cluster.machine.base.cold_values import ColdBytes
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.outcome_json_for_dependents import outcome_json
@@ -46,7 +47,7 @@ def keep_for_undo(plan: StepPlan, step: Step, finished: Finished) -> None:
 
 
 def create_undo_jobs(
-    state: State, flow: Workflow, plan: StepPlan, outcomes: list[bytes], effects: Effects
+    state: State, flow: Workflow, plan: StepPlan, outcomes: list[ColdBytes], effects: Effects
 ) -> range:
     """Create one undo job for each of these outcomes of a step."""
     assert plan.undo is not None
@@ -59,7 +60,7 @@ def compensate_items(state: State, flow: Workflow, step_index: int, effects: Eff
     """Create the next batch of compensation jobs for a map step's completed items, if any are
     left."""
     step = flow.steps[step_index]
-    outcomes = [*map(bytes, step.done[: -UNDO_BATCH_SIZE - 1 : -1])]
+    outcomes = step.done[: -UNDO_BATCH_SIZE - 1 : -1]
     if not outcomes:
         return
     del step.done[-len(outcomes) :]

@@ -81,6 +81,7 @@ RESOURCE_TYPE = ResourceType(
             *(LimitFanOuts, "Header.item_allowance"),
             *("StepPlan.failure_rule", "Step.bare_items", "Header.stopped_at_level_13"),
             *("Step.created_jobs", "Step.first_items", "Workflow.replaced_graphs"),
+            "Workflow.continued_step",
         ),
     },
     counts_as="workflows",

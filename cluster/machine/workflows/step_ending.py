@@ -78,5 +78,5 @@ def complete_step(state: State, flow: Workflow, step_index: int, output: bytes) 
     """Complete a step that has no job, with this output."""
     job_end = JobEnd("", flow.plans[step_index].id, "completed", 0, None, None, msgspec.Raw(output))
     flow.steps[step_index].outcome = encode_outcome(job_end)
-    state.tables.warm.size += len(output)
     end_step(state, flow, step_index, lifecycle.COMPLETED, "")
+    state.note_built(len(output))

@@ -214,7 +214,7 @@ def _retry_items(state: State, flow: Workflow, step_index: int, effects: Effects
             tables.watched.add(job_id, JobWatcher(WORKFLOWS, flow.id, step_index))
             continue
         dead = delete_dead_letter(state, job_id)
-        step.items.append(payload if dead is None else bytes(dead.job.payload))
+        step.items.append(payload if dead is None else dead.job.payload)
         tables.warm.note_workflow(flow.id, len(step.items[-1]))
         if step.keeps_items:
             step.retried.append(step.indexes.pop(job_id))

@@ -7,9 +7,17 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from cluster.machine.base.cold_values import ColdBytes, WarmRows
-from cluster.machine.base.snapshot_record_splitting import DictRows
+from cluster.machine.base.snapshot_record_splitting import (
+    RECORD_BYTES_TARGET,
+    DictRecords,
+    DictRows,
+    RecordsInParts,
+    chunks_by_weight,
+    encoded_rows,
+)
 from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.notify_dependents_of_job_end import JobWatcher, WatcherIndex
@@ -42,7 +50,7 @@ class Step(Struct, array_like=True, gc=False):
 
     A map step also uses these fields:
 
-    * `items`: the payloads of the next items that have no job yet.
+    * `items`: the payloads of the next items that have no job yet; see also `bare_items`.
     * `open`: the number of unfinished jobs.
     * `runs`: the id ranges of these jobs, as first id -> (created, still open).
     * `bad`: the jobs that did not complete, with the payload unless a dead letter has it.
@@ -78,7 +86,7 @@ class Step(Struct, array_like=True, gc=False):
     # offsets in reverse order, and the constant parts of the payload.
     unread: int = 0
     cuts: list[int] = []
-    frame: tuple[bytes, ...] = ()
+    frame: tuple[ColdBytes, ...] = ()
     marked: bool = False  # A user set the state by hand; from level 12 on.
     # From level 13 on, for a map step that a later step reads: see `item_results`.
     keeps_items: bool = False
@@ -91,7 +99,7 @@ class Step(Struct, array_like=True, gc=False):
     runs_again: bool = False  # An earlier step was replayed, so this step is reset when it ends.
     has_old_inputs: bool = False  # A step that it read was rerun or marked after it had started.
     owed_payload: ColdBytes | None = None  # for a teardown that is owed; see `teardowns`
-    # From level 14 on: the next items of a map step with a large frame, without that frame.
+    # From level 14 on: the next items of a map step, without the frame.
     bare_items: list[ColdBytes] = []
     # From level 14 on: how many jobs a map step has created, and how many before each of `runs`.
     created_jobs: int = 0
@@ -142,6 +150,7 @@ class Workflow(Struct, array_like=True, gc=False):
     # From level 13 on: earlier runs of its date whose attempts were stopping when it was created.
     awaited_runs: tuple[int, ...] = ()
     replaced_graphs: int = 0  # how many reruns have changed its graph; from level 14 on
+    continued_step: int | None = None  # only in snapshots, from level 14 on; see `_snapshot_rows`
 
     @property
     def owner(self) -> str:
@@ -171,6 +180,47 @@ class Workflow(Struct, array_like=True, gc=False):
             + 4 * step.next_index
             for step in self.steps
         )
+
+
+def _snapshot_rows(flow: Workflow) -> Iterator[Workflow]:
+    """Yield the rows for a workflow in a snapshot, which reads and writes each row in memory. A
+    large workflow is written without its cold values. They follow in rows with a `continued_step`,
+    each of which has some values of that step."""
+    if flow.size() <= RECORD_BYTES_TARGET:
+        yield flow
+        return
+    yield replace(flow, steps=[*map(_without_values, flow.steps)])
+    for step_index, step in enumerate(flow.steps):
+        for part in _values_in_parts(step):
+            yield Workflow(flow.id, "", "", (), [part], 0, continued_step=step_index)
+
+
+def _without_values(step: Step) -> Step:
+    bare = replace(step, outcome=b"", owed_payload=None, frame=(), items=[], bare_items=[], done=[])
+    return replace(bare, bad=dict.fromkeys(step.bad, b""))
+
+
+def _values_in_parts(step: Step) -> Iterator[Step]:
+    def size_of(values: Iterable[ColdBytes]) -> int:
+        return sum(map(len, values))
+
+    if step.outcome or step.owed_payload is not None or step.frame:
+        yield Step(outcome=step.outcome, owed_payload=step.owed_payload, frame=step.frame)
+    yield from (Step(items=part) for part in chunks_by_weight(step.items, size_of))
+    yield from (Step(bare_items=part) for part in chunks_by_weight(step.bare_items, size_of))
+    yield from (Step(done=part) for part in chunks_by_weight(step.done, size_of))
+    for job_ids in chunks_by_weight(step.bad, lambda ids: size_of(step.bad[i] for i in ids)):
+        yield Step(bad={job_id: step.bad[job_id] for job_id in job_ids})
+
+
+def _add_values(step: Step, part: Step) -> None:
+    step.outcome, step.frame = part.outcome or step.outcome, part.frame or step.frame
+    if part.owed_payload is not None:
+        step.owed_payload = part.owed_payload
+    step.items += part.items
+    step.bare_items += part.bare_items
+    step.done += part.done
+    step.bad |= part.bad
 
 
 def _owner_of(plans: Sequence[StepPlan]) -> str:
@@ -249,6 +299,7 @@ class WorkflowTable:
         self.usage = TenantUsage()  # counts running workflows
         self.has_shares = False  # True from level 12 on
         self.keeps_failures = False  # True from level 13 on
+        self.splits_rows = False  # True from level 14 on; see `_snapshot_rows`
         self.held: dict[int, None] = {}
         self._dead: Container[int] = ()
         self.with_failed_undo: dict[
@@ -278,9 +329,15 @@ class WorkflowTable:
         is_stopping = self._stopping.has_workflow
         return is_stopping(row.id) or any(map(is_stopping, row.awaited_runs))
 
-    def records_in_parts(self) -> DictRows:
+    def records_in_parts(self) -> RecordsInParts:
         others = dict.fromkeys(sorted(self.by_id.keys() - self._finished_sizes.keys()))
+        if self.splits_rows:
+            return DictRecords([self._finished_sizes, others], self._records_of)
         return DictRows([self._finished_sizes, others], lambda key, _: self.by_id[key])
+
+    def _records_of(self, workflow_ids: Iterable[int]) -> Iterable[object]:
+        flows = map(self.by_id.__getitem__, workflow_ids)
+        return encoded_rows(chain.from_iterable(map(_snapshot_rows, flows)))
 
     def rows(self) -> Iterator[Workflow]:
         """Yield all workflows: first the evictable ones in order of their end, then the rest."""
@@ -295,6 +352,12 @@ class WorkflowTable:
 
     def load(self, rows: Iterable[Any]) -> None:
         for row in rows:
+            if row.continued_step is not None:
+                flow = self.by_id[row.id]
+                _add_values(flow.steps[row.continued_step], row.steps[0])
+                self.update_size(flow)
+                self.warm.note_workflow(flow.id)
+                continue
             self.add(row)
             for step_index, step in enumerate(row.steps):
                 watcher = JobWatcher(WORKFLOWS, row.id, step_index)

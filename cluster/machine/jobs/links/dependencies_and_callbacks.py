@@ -11,6 +11,7 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
+from cluster.machine.base.cold_values import ColdBytes
 from cluster.machine.base.feature_levels import LEVEL_10
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding, as_yielding, run_to_end
@@ -54,6 +55,7 @@ from cluster.machine.jobs.links.tables import (
     Callbacks,
     Dependents,
 )
+from cluster.machine.jobs.storage.create_delay_discard import payloads_in_parts
 from cluster.machine.jobs.storage.submit_commands import JobGroup, SubmitJobs
 from cluster.machine.jobs.submit_and_cancel import submit_jobs
 from cluster.machine.state import NO_JOBS, State
@@ -190,7 +192,7 @@ def predecessor_ended(
 
 
 @on_purge(IN_ORDER)
-def predecessor_purged(state: State, watcher: JobWatcher, job_id: int, payload: bytes) -> None:
+def predecessor_purged(state: State, watcher: JobWatcher, job_id: int, payload: ColdBytes) -> None:
     """Release the job that was queued behind a purged dead letter."""
     row = state.tables.dependents.get(watcher.id)
     due_ms = max(row.run_at_ms, state.now_ms + 1)  # in the future, so that no effect is needed here
@@ -256,16 +258,21 @@ def skip_dependents(state: State, row: Dependents, reason: str, effects: Effects
 
 def create_follow_ups(
     state: State,
-    group: JobGroup,
+    options: JobGroup,
+    payloads: Iterable[bytes],
     needs: Needs | None,
     effects: Effects,
     logical: LogicalTime | None = None,
 ) -> range:
-    """Create follow-up jobs with their locks, keys, notes and logical time."""
+    """Create follow-up jobs with their locks, keys, notes and logical time. The payloads may all
+    repeat one large value, so pass an iterator that builds each when it is needed."""
     if needs is not None and needs.locks:
-        group = replace(group, run_at_ms=lifecycle.BLOCKED_DUE_MS)
-    ids = create_group(state, group, effects)
-    state.tables.warm.size += sum(map(len, group.payloads))
+        options = replace(options, run_at_ms=lifecycle.BLOCKED_DUE_MS)
+    first_id = state.next_job_id
+    for part in payloads_in_parts(payloads):
+        create_group(state, replace(options, payloads=part), effects)
+        state.note_built(sum(map(len, part)))
+    ids = range(first_id, state.next_job_id)
     if logical is not None:
         attach_logical_time(state, ids, logical)
     if needs is None:
@@ -323,40 +330,44 @@ def start_callback(
 def create_callbacks(
     state: State,
     callback: Callback,
-    outcomes: Iterable[bytes],
+    outcomes: Iterable[ColdBytes],
     effects: Effects,
     logical: LogicalTime | None = None,
 ) -> range:
     """Create one callback job per outcome, with the outcome in its payload."""
-    group = _group_of(state, callback, outcomes)
-    return create_follow_ups(state, group, callback.needs, effects, logical)
+    options, payloads = _options_of(state, callback), _payloads_of(state, callback, outcomes)
+    return create_follow_ups(state, options, payloads, callback.needs, effects, logical)
 
 
-def _group_of(state: State, callback: Callback, outcomes: Iterable[bytes]) -> JobGroup:
+def _payloads_of(
+    state: State, callback: Callback, outcomes: Iterable[ColdBytes]
+) -> Iterator[bytes]:
+    for job_id, outcome in enumerate(map(bytes, outcomes), state.next_job_id):
+        if state.follow_up_causes is not None:
+            state.follow_up_causes[job_id] = outcome
+        yield b'%b"job":%b}' % (callback.opening, escape_for_payload(state.level, outcome))
+
+
+def _options_of(state: State, callback: Callback) -> JobGroup:
     now_ms, wait_ms, total_ms = state.now_ms, callback.queue_timeout_ms, callback.total_timeout_ms
-    if state.follow_up_causes is not None:
-        outcomes = [*outcomes]
-        state.follow_up_causes.update(enumerate(outcomes, state.next_job_id))
     return JobGroup(
         callback.spec,
-        [
-            b'%b"job":%b}' % (callback.opening, escape_for_payload(state.level, each))
-            for each in outcomes
-        ],
+        [],
         expires_at_ms=now_ms + wait_ms if wait_ms else 0,
         deadline_ms=now_ms + total_ms if total_ms else 0,
     )
 
 
 def create_after(
-    state: State, predecessor_id: int, callback: Callback, outcome: bytes, effects: Effects
+    state: State, predecessor_id: int, callback: Callback, outcome: ColdBytes, effects: Effects
 ) -> int:
     """Create a callback job that starts after the job `predecessor_id` has ended with any
     outcome."""
-    group = replace(
-        _group_of(state, callback, [outcome]), run_at_ms=lifecycle.BLOCKED_DUE_MS, expires_at_ms=0
+    options = replace(
+        _options_of(state, callback), run_at_ms=lifecycle.BLOCKED_DUE_MS, expires_at_ms=0
     )
-    (job_id,) = create_group(state, group, effects)
+    payloads = _payloads_of(state, callback, [outcome])
+    (job_id,) = create_follow_ups(state, options, payloads, None, effects)
     if callback.needs is not None:
         _attach_needs(state, job_id, callback.needs)
     wait_ms = callback.queue_timeout_ms
@@ -366,6 +377,6 @@ def create_after(
 
 
 @on_purge(CALLBACKS)
-def forget_callbacks(state: State, watcher: JobWatcher, job_id: int, payload: bytes) -> None:
+def forget_callbacks(state: State, watcher: JobWatcher, job_id: int, payload: ColdBytes) -> None:
     row = state.tables.callbacks.get(watcher.id)
     state.tables.callbacks.put(replace(row, left=row.left - 1))

@@ -100,7 +100,7 @@ class WatcherIndex:
 
 
 EndHandler = Callable[["State", JobWatcher, "Finished", "Effects"], "Yielding[None] | None"]
-PurgeHandler = Callable[["State", JobWatcher, int, bytes], None]
+PurgeHandler = Callable[["State", JobWatcher, int, "ColdBytes"], None]
 RevivalHandler = Callable[["State", JobWatcher, int, "Effects | None"], None]
 END_HANDLERS: dict[str, EndHandler] = {}
 PURGE_HANDLERS: dict[str, PurgeHandler] = {}
@@ -172,7 +172,7 @@ def notify_purged(state: State, job_id: int, payload: ColdBytes) -> None:
     """Notify the watchers of a dead letter that it was purged."""
     for watcher in state.tables.watched.of(job_id):
         if watcher.kind in PURGE_HANDLERS:
-            PURGE_HANDLERS[watcher.kind](state, watcher, job_id, bytes(payload))
+            PURGE_HANDLERS[watcher.kind](state, watcher, job_id, payload)
 
 
 def retry_veto(state: State, job_id: int) -> Rejected | None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from copy import copy
 from itertools import pairwise
 from typing import TYPE_CHECKING
@@ -47,6 +47,20 @@ def create(state: State, template: Job, payloads: list[bytes], effects: Effects)
         jobs.add_all(ids, rows)
         entries += rows
     return entries
+
+
+def payloads_in_parts(payloads: Iterable[bytes]) -> Iterator[list[bytes]]:
+    """Split payloads where `create` would, without reading far ahead. Creating each part by itself
+    therefore gives the same results as creating all at once."""
+    part, size = list[bytes](), 0
+    for payload in payloads:
+        size += len(payload)
+        if part and (size > blocks.BLOCK_BYTES_MAX or len(part) == blocks.BLOCK_JOBS_MAX):
+            yield part
+            part, size = [], len(payload)
+        part.append(payload)
+    if part:
+        yield part
 
 
 def ready_individually(state: State, effects: Effects, start: int) -> list[int]:
