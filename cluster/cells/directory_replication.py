@@ -39,7 +39,7 @@ from cluster.machine.commands import Command
 from cluster.machine.state import State
 
 LONG_POLL_SECONDS = 1.0  # Short, so that a cell soon notices a node of `home` that has gone silent.
-COPY_SECONDS = 2.0  # How long a change of keys waits for the cells.
+COPY_SECONDS = 2.0  # How long a change of keys or encryption waits for the other cells.
 ABSENT_SECONDS = 5.0  # A change does not wait for a cell that has not polled for this long.
 
 Propose = Callable[[Command], Awaitable[object]]
@@ -180,6 +180,8 @@ class DirectorySubscriber:
         self._newer_cells: list[Cell] = []
         self._newer_placements: list[Placement] = []
         self._newer_tenants: list[TenantRecord] = []
+        self._tenants_at_home: dict[str, TenantRecord] = {}  # `home` has these or newer records.
+        self._progressed = asyncio.Event()
         self.synced_s = _now_s()  # When the copy was last known to be current.
         self.is_stuck = False  # The copies differ, and neither has the higher version.
 
@@ -220,7 +222,20 @@ class DirectorySubscriber:
         self._receipt = answer.receipt
         if answer.receipt:
             self.synced_s = _now_s()
+            self._tenants_at_home = self._directory.tenants_except(difference.tenants)
+            progressed, self._progressed = self._progressed, asyncio.Event()
+            progressed.set()
         return bool(answer.receipt) and answer.is_confirmed
+
+    async def await_copy(self, record: TenantRecord) -> bool:
+        """Wait until `home` has a tenant's record, at most for COPY_SECONDS. Return whether it has.
+        A `home` below feature level 14 stores no records, so any answer from it ends the wait."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(COPY_SECONDS):
+                while _supersedes(record, self._tenants_at_home.get(record.name)):
+                    await self._progressed.wait()
+                return True
+        return False
 
 
 # -- directory diff --------------------------------------------------------------------------------
@@ -332,6 +347,12 @@ class Directory:
     @property
     def tenant_checksums(self) -> bytes | None:
         return _CHECKSUMS.pack(*self._tenant_checksums) if self._has_records else None
+
+    def tenants_except(self, excluded: Iterable[TenantRecord]) -> dict[str, TenantRecord]:
+        records = self._rows_by_type[TenantRecord].copy()
+        for record in excluded:
+            del records[record.name]
+        return records
 
     def refresh(self, state: State) -> Yielding[None]:
         """Update the buckets from the replicated state. Only the rows that changed are hashed

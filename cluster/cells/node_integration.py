@@ -40,6 +40,7 @@ from cluster.cells.directory_replication import (
 )
 from cluster.cells.peer_cell_client import CellResponse, PeerCellClient, own_urls
 from cluster.cells.router import (
+    ENCRYPTION_ROUTE,
     FILTER_ROUTES,
     OMITS_CELLS,
     ROUTED_TO,
@@ -56,6 +57,7 @@ from cluster.cells.stranded_work import (
     split_towards,
 )
 from cluster.machine import cells as tables
+from cluster.machine.access.tenant_records import TenantRecord
 from cluster.machine.cell_split_table import DropMoved, splits
 from cluster.machine.cells import HOME, ConfirmDirectory, CopyDirectory, PlaceTenant, PutCell
 from cluster.machine.commands import Command
@@ -186,6 +188,8 @@ class CellRuntime:
             return partial(self._add_cell_header, handler)
         if endpoint.path in FILTER_ROUTES:
             return partial(self._name_omitted_cells, handler)
+        if endpoint.path == ENCRYPTION_ROUTE and self._raft.is_leader:  # A follower only forwards.
+            return partial(self._share_encryption, handler)
         if self.publisher is None or not changes_directory(endpoint):
             return handler
         if endpoint.path == TENANT_ROUTE:
@@ -228,6 +232,32 @@ class CellRuntime:
         ):
             response.headers[BEHIND_HEADER] = ", ".join(lagging_cells)
         return response
+
+    async def _share_encryption(self, handler: Handler, request: web.Request) -> web.StreamResponse:
+        """Hold back the response to a change of encryption until another cell has the tenant's
+        record, from which a restore of this cell gets the change back. Warn if none has it."""
+        response = await handler(request)
+        record = self._raft.state.tables.tenant_records.find(request.match_info["name"])
+        if response.status >= 400 or record is None or await self._await_other_copy(record):
+            return response
+        text = (
+            f"The encryption setting of {record.name} is in effect in the cell {self.name}, but no "
+            f"other cell has confirmed a copy of it. If you restore {self.name} from an older "
+            "backup now, the setting is lost and payloads may be stored in plain text. Check "
+            "`quorate cells list`, and repeat this request until it no longer warns."
+        )
+        warnings = json.loads(response.headers.get(WARNINGS_HEADER, "[]"))
+        response.headers[WARNINGS_HEADER] = json.dumps([*warnings, text])
+        return response
+
+    async def _await_other_copy(self, record: TenantRecord) -> bool:
+        """Return False if there are other cells, and none confirms a copy of the record in time."""
+        if self._subscriber is not None:
+            return await self._subscriber.await_copy(record)
+        if self.publisher is None or not (others := self.publisher.other_cells()):
+            return len(tables.cells(self._raft.state).active()) < 2
+        lagging_cells = await self.publisher.await_copies()
+        return any(cell not in lagging_cells for cell in others)
 
     async def _delete_tenant(self, handler: Handler, request: web.Request) -> web.StreamResponse:
         """Delete a tenant's data in its cell, and its keys in `home`. Every step can be repeated.

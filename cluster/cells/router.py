@@ -266,6 +266,7 @@ HOME_ROUTES = ("/v1/keys", "/v1/sign-on", "/v1/access/", "/v1/placements")
 CELL_ROUTE = "/v1/cells/{name}"
 SPLIT_ROUTE = "/v1/cells/{name}/split"
 TENANT_ROUTE = "/v1/tenants/{name}"
+ENCRYPTION_ROUTE = "/v1/tenants/{name}/encryption"
 # These routes are about the cluster that receives the request.
 CLUSTER_ROUTES = ("/v1/cluster", "/v1/debug", "/metrics", "/v1/cells")
 # Clients and workers find their nodes through these routes.

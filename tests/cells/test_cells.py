@@ -354,6 +354,11 @@ async def test_a_cell_of_three_nodes_is_followed_through_a_change_of_leader(
         await cells.must("home", "PUT", "/v1/cells/c2", {"nodes": [nodes[0].raft.own_url]})
         red = await cells.tenant("red", "c2")
         await cells.must("home", "POST", "/v1/jobs", JOB, red)
+        follower = next(node for node in nodes if not node.raft.is_leader)
+        await until(lambda: follower.raft.state.tables.tenant_records.find("red"))
+        encrypted = await cells.call(follower.raft.own_url, "PUT", "/v1/tenants/red/encryption", {})
+        assert encrypted.status == 200
+        assert "X-Quorate-Job-Warnings" not in encrypted.headers
         await next(node for node in nodes if node.raft.is_leader).stop()
 
         async def is_served() -> bool:

@@ -12,6 +12,7 @@ from cell_rig import Cells, running_cells, until
 
 from cluster.machine import views
 from cluster.machine.access.tenant_records import tenant_names
+from quorate.wire.cluster import WARNINGS_HEADER
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
 pytestmark = pytest.mark.slow
@@ -97,3 +98,39 @@ async def test_cells_at_different_levels_agree(tmp_path: Path, levels: tuple[int
         await asyncio.sleep(COPY_SECONDS)
         runtime: Any = c2.services.cells
         assert runtime.warnings() == []
+
+
+@pytest.mark.parametrize("cell", ["c2", "home"])
+async def test_encryption_survives_a_restore_right_after_the_response(
+    cells: Cells, cell: str
+) -> None:
+    key = await cells.tenant("red", cell)
+    await cells.must("home", "PUT", "/v1/tenants/red", QUOTAS)
+    backup = await cells.backup(cell)
+    for _ in range(2):  # The second request changes nothing.
+        answer = await cells.call("home", "PUT", "/v1/tenants/red/encryption", {})
+        assert answer.status == 200
+        assert WARNINGS_HEADER not in answer.headers
+    await restore(cells, cell, backup)
+    await assert_is_set_up(cells, cell, key)
+
+
+@pytest.mark.parametrize(("cell", "other"), [("c2", "home"), ("home", "c2")])
+async def test_a_change_of_encryption_warns_until_another_cell_has_it(
+    cells: Cells, cell: str, other: str
+) -> None:
+    await cells.tenant("red", cell)
+    await cells.nodes[other].stop()
+    for _ in range(2):
+        answer = await cells.call(cell, "PUT", "/v1/tenants/red/encryption", {})
+        assert answer.json["enabled"]
+        assert "no other cell has confirmed" in answer.headers[WARNINGS_HEADER]
+    cells.nodes[other] = await cells.start(cells.nodes[other].settings)
+
+    async def is_confirmed() -> bool:
+        answer = await cells.call(cell, "PUT", "/v1/tenants/red/encryption", {})
+        return answer.status == 200 and WARNINGS_HEADER not in answer.headers
+
+    await until(is_confirmed)
+    record = cells.nodes[other].raft.state.tables.tenant_records.find("red")
+    assert record is not None and record.is_encrypted
