@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from aiohttp import web
 from canned_node import (
     LOST,
     NO_CONTENT,
@@ -774,6 +775,29 @@ async def test_only_an_intact_backup_replaces_the_file(
         {"history": "true", "consistency": "stale"},
         {"history": "false"},
     ]
+
+
+@pytest.mark.parametrize("history", [True, False])
+@pytest.mark.parametrize("sent", [0, 100])
+async def test_a_backup_that_the_node_breaks_off_says_what_to_do(
+    canned: CannedNode, client: Client, tmp_path: Path, history: bool, sent: int
+) -> None:
+    async def break_off(request: web.BaseRequest) -> web.StreamResponse:
+        response = web.StreamResponse(headers={"Content-Length": "1000"})
+        await response.prepare(request)
+        await response.write(b"x" * sent)
+        await asyncio.sleep(0.01)
+        assert request.transport is not None
+        request.transport.close()
+        return response
+
+    path = tmp_path / "backup.tar"
+    path.write_bytes(b"earlier")
+    canned.on("POST cluster/backup", break_off)
+    with pytest.raises(errors.Unavailable, match=f"{canned.url} broke off the download") as raised:
+        await client.backups.save(path, history=history)
+    assert ("enlarge the node's volume" in str(raised.value)) == history
+    assert [each.read_bytes() for each in tmp_path.iterdir()] == [b"earlier"]
 
 
 async def test_a_backup_is_uploaded_without_the_clusters_key(

@@ -56,7 +56,7 @@ class Backups:
         The file is written atomically, and only its owner can read it.
 
         Raises:
-            Unavailable: No node provided a backup.
+            Unavailable: No node provided a backup, or the node broke off the download.
             QuorateError: The backup arrived damaged.
             OSError: The file cannot be written.
         """
@@ -188,10 +188,27 @@ class Backups:
                         yield chunk
                     return
             except (aiohttp.ClientError, TimeoutError, OSError) as error:
-                last_error = Unavailable(f"{node}: {str(error) or type(error).__name__}")
+                has_history = params.get("history") == "true"
+                last_error = _download_error(node, error, has_history=has_history)
                 if has_received:
                     raise last_error from error
         raise last_error
+
+
+def _download_error(node: str, error: Exception, *, has_history: bool) -> Unavailable:
+    """Explains a failed download. A node that has sent its status cannot send a reason any more."""
+    if not isinstance(error, aiohttp.ClientPayloadError):
+        return Unavailable(f"{node}: {str(error) or type(error).__name__}")
+    if has_history:
+        advice = (
+            "A node does that if so many jobs finish during the backup that its history needs the "
+            "disk space, and its log then says so. Take the backup when fewer jobs run, take it "
+            "without history, or enlarge the node's volume. If the node stopped or the connection "
+            "was lost instead, try again."
+        )
+    else:
+        advice = "The node may have stopped, or the connection was lost. See its log and try again."
+    return Unavailable(f"the node {node} broke off the download. {advice}")
 
 
 def verify_backup(path: Path) -> dict[str, Any]:
