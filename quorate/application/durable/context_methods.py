@@ -40,6 +40,22 @@ R = TypeVar("R")
 SHIELDED: ContextVar[bool] = ContextVar("quorate_shielded", default=False)
 
 
+class NotACondition:
+    """The result of a declaration such as `ctx.added`. With None, the step under
+    `if ctx.added(...):` would silently never run. The methods are still typed as returning None,
+    so that type checkers report the mistake too."""
+
+    def __init__(self, method: str) -> None:
+        self._method = method
+
+    def __bool__(self) -> bool:
+        raise TypeError(
+            f"ctx.{self._method}() is not a condition. Call it on a line of its own, without `if`. "
+            "To run a step only in new jobs, write `if await ctx.patched(name):`, or "
+            "`if ctx.patched(name):` in a plain function."
+        )
+
+
 @blocks_in_threads
 class DurableMethods:
     """The durable methods of `Context`. Code between these calls runs again in every attempt."""
@@ -215,28 +231,37 @@ class DurableMethods:
         """Declares that a step or wait was renamed, so that code with either name finds its
         result. Call it before the step."""
         keys = names.key_of(old), names.key_of(new)
-        self._declare(lambda function: function.journal.rename(*keys))
+        function = self._declare(lambda function: function.journal.rename(*keys))
+        is_named = function.rule.covers_all_releases  # Released programs may rely on None.
+        return typing.cast(None, NotACondition("renamed") if is_named else None)
 
     def added(self, *names_: Name) -> None:
         """Declares new steps or waits, which then also run in jobs that have passed this point.
         Call it before them. A name also covers the longer names that begin with it."""
         keys = [*map(names.key_of, names_)]
         self._declare(lambda function: function.rule.added.extend(keys))
+        return typing.cast(None, NotACondition("added"))
 
     def removed(self, *names_: Name) -> None:
         """Declares that steps or waits were removed, together with their undos. Call it in their
         place. A name also covers the longer names that begin with it."""
         keys = [*map(names.key_of, names_)]
         self._declare(lambda function: function.rule.removed.extend(keys))
+        return typing.cast(None, NotACondition("removed"))
 
-    def _declare(self, change: Callable[[Function], None]) -> None:
-        async def declare() -> None:
-            change(self.function())
+    def _declare(self, change: Callable[[Function], None]) -> Function:
+        def declare() -> Function:
+            function = self.function()
+            change(function)
+            return function
+
+        async def declare_on_loop() -> Function:
+            return declare()
 
         if asyncio._get_running_loop() is None:  # The function lives on the worker's event loop.
-            ThreadWait(typing.cast("Context", self), declare).value()
-        else:
-            change(self.function())
+            wait = ThreadWait(typing.cast("Context", self), declare_on_loop)
+            return typing.cast("Function", wait.value())
+        return declare()
 
     @property
     def step_key(self) -> str:

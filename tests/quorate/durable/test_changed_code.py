@@ -26,7 +26,7 @@ from quorate import (
 )
 from quorate.cli.apps import _plan_lines
 from quorate.cli.command_line import run
-from quorate.errors import Conflict
+from quorate.errors import Conflict, JobFailed
 from quorate.extend import StepRecords
 from quorate.testing import local_node
 from quorate.testing.deploy_plan import plan_deploy
@@ -137,6 +137,39 @@ async def test_a_plain_function_declares_changes(named: Shop) -> None:
     await named.deploy(function)
     await named.send()
     assert (named.done, await named.job.status()) == (["charge", "audit"], "completed")
+
+
+@pytest.mark.parametrize("is_plain", [False, True])
+@pytest.mark.parametrize("line", ["added audit", "removed audit", "renamed check audit"])
+async def test_a_declaration_is_not_a_condition(shop: Shop, line: str, is_plain: bool) -> None:
+    verb, *words = line.split()
+
+    def plain(ctx: SyncContext) -> None:
+        if getattr(ctx, verb)(*words):
+            ctx.run("audit", shop.effect, "audit")
+
+    async def function(ctx: Context) -> None:
+        if getattr(ctx, verb)(*words):
+            await shop.step("audit")
+
+    await shop.begin(plain if is_plain else function, max_retries=0)
+    if verb == "renamed" and shop.name is None:  # Released programs get None.
+        assert await shop.job.status() == "completed"
+    else:
+        with pytest.raises(JobFailed, match=rf"ctx\.{verb}\(\) is not a condition.*ctx\.patched"):
+            await shop.job.result(timeout=1)
+
+
+async def test_the_plan_finds_a_declaration_that_is_used_as_a_condition(named: Shop) -> None:
+    async def function(ctx: Context) -> None:
+        await named.step("charge")
+        if ctx.added("audit"):  # type: ignore[func-returns-value]
+            await named.step("audit")
+        await named.wait()
+
+    await named.begin(order_of(named, "charge", "go"))
+    plan = await plan_deploy(named.app(function), named.site.client)
+    assert "ctx.added() is not a condition" in str(plan.affected)
 
 
 async def test_a_check_goes_on_past_an_added_step_without_a_result(named: Shop) -> None:
