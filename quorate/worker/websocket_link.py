@@ -423,6 +423,21 @@ class LeaderRoute(NamedTuple):
         return self.url != self.leader
 
 
+def _tls_advice(node: str, error: Exception) -> str:
+    """Returns a sentence to append if wrong TLS settings could explain the error, or else ""."""
+    if isinstance(error, aiohttp.ClientConnectorCertificateError):
+        return (
+            f". A certificate was refused: {error.certificate_error}. "
+            "For a private authority, set QUORATE_TLS_CA or --tls-ca"
+        )
+    if isinstance(error, aiohttp.ClientConnectorError) or not node.startswith("http:"):
+        return ""
+    # An https server accepts the connection, and closes it when it reads plain HTTP.
+    if isinstance(error, aiohttp.ServerDisconnectedError | aiohttp.ClientOSError):
+        return ". If the nodes use https, write https:// in their addresses"
+    return ""
+
+
 class LeaderFinder:
     """Finds the leader among the configured nodes and the members that the cluster named last.
 
@@ -444,11 +459,13 @@ class LeaderFinder:
         if hint and not self._is_unreachable(hint) and hint not in self.addresses.superseded:
             return LeaderRoute(hint, hint)
         reachable: str | None = None
+        tls_advice = ""
         candidates = self._nodes_by_preference()
         for node in candidates:
             try:
                 leader = await self._ask_for_leader(node, CONNECT_SECONDS)
-            except (aiohttp.ClientError, TimeoutError, OSError, ValueError):
+            except (aiohttp.ClientError, TimeoutError, OSError, ValueError) as error:
+                tls_advice = tls_advice or _tls_advice(node, error)
                 continue
             if leader is not None:
                 is_relayed = leader != node.rstrip("/") and self._is_unreachable(leader)
@@ -457,7 +474,7 @@ class LeaderFinder:
         if reachable is None:
             raise ClusterUnreachable(
                 f"the worker cannot reach the cluster: none of {', '.join(sorted(candidates))} "
-                "answers as a current Quorate node"
+                f"answers as a current Quorate node{tls_advice}"
             )
         # This node knows no leader, but may have become the leader when the worker connects.
         return LeaderRoute(reachable, reachable)

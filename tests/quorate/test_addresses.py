@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 
+import aiohttp
 import pytest
 from canned_node import INVALID, NO_QUORUM, CannedNode, Reply, canned_node
 
@@ -12,6 +13,7 @@ from quorate import Client
 from quorate.clients.connection import member_discovery
 from quorate.clients.connection.addresses import GENERATION_SECONDS, MEMBERS_MAX, NodeAddresses
 from quorate.errors import Unavailable
+from quorate.worker.websocket_link import ClusterUnreachable, LeaderFinder
 
 A, B, C, D = (f"http://10.0.0.{n}:8000" for n in range(1, 5))
 
@@ -148,6 +150,25 @@ async def test_an_http_url_for_an_https_server_gets_a_clear_error(
             with pytest.raises(Unavailable) as refused:
                 await client.submit("task")
     assert refused.value.message == f"http://{place} speaks https: write https://{place}"
+
+
+@pytest.mark.parametrize(
+    ("scheme", "hint"), [("http", "write https://"), ("https", "set QUORATE_TLS_CA")]
+)
+async def test_a_worker_is_told_what_an_https_server_needs(
+    own_certificate: ssl.SSLContext, scheme: str, hint: str
+) -> None:
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.close()
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0, ssl=own_certificate) as server:
+        finder = LeaderFinder([f"{scheme}://127.0.0.1:{server.sockets[0].getsockname()[1]}"])
+        async with aiohttp.ClientSession() as finder.session:
+            with pytest.raises(ClusterUnreachable, match=hint):
+                await finder.leader()
+            server.close()
+            with pytest.raises(ClusterUnreachable, match=r"Quorate node$"):
+                await finder.leader()
 
 
 def after_a_failover() -> NodeAddresses:
