@@ -109,6 +109,7 @@ nav:
       - Advanced:
           - use/values.md
           - use/task-defaults.md
+          - use/versions.md
           - use/locks.md
           - use/outbox.md
           - use/templates.md

@@ -81,3 +81,54 @@ async def test_a_release_is_planned_deployed_and_rolled_back(
     await site.stop(old_worker)
     await old.app.close()
     await new.app.close()
+
+
+@pytest.mark.slow
+async def test_a_canary_gets_a_share_or_the_jobs_that_name_its_release(site: Site) -> None:
+    old, same_tasks, more_tasks = site.app(), site.app(), site.app()
+    ship = site.task(old, "ship", "old")
+    site.task(same_tasks, "ship", "canary")
+    site.task(more_tasks, "ship", "canary")
+    site.task(more_tasks, "digest", "canary")
+
+    async def workers_of_four_jobs(**options: str) -> set[str]:
+        site.ran.clear()
+        for _ in range(4):
+            await ship.submit(**options)
+            await asyncio.sleep(0.5)
+        return set(site.ran)
+
+    await site.start(old, release="v1")
+    await site.client.apps.pin("shop")
+    canary = await site.start(same_tasks, release="v2")
+    assert await workers_of_four_jobs() == {"old", "canary"}
+    await site.stop(canary)
+    await site.start(more_tasks, release="v3")
+    assert await workers_of_four_jobs(release="v3") == {"canary"}
+
+
+@pytest.mark.slow
+async def test_a_newer_worker_finishes_its_jobs_after_a_rollback(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old, new = site.app(), site.app()
+
+    @old.task(name="ship")
+    async def old_ship(order: int, address: str) -> None: ...
+
+    @new.task(name="ship")
+    async def new_ship(order: int, address: str, carrier: str = "post") -> str:
+        return carrier
+
+    site.task(new, "digest", "new")
+    await site.start(old, release="v1")
+    job = await new_ship.submit(1, "1 Main Street", "air")
+    await asyncio.sleep(5)
+    assert "older release" in (await job.why()).explanation
+
+    await site.client.apps.pin("shop", "v1")
+    await site.start(new, release="v2")
+    monkeypatch.setenv("QUORATE_NODES", site.url)
+    (command,) = re.findall(r"(?m)^quorate (jobs change [^#\n]*)", PAGE)
+    assert await asyncio.to_thread(main, command.replace("17", job.id).split()) == 0
+    assert (await job.result(timeout="2m"), await site.release()) == ("air", "v1")
