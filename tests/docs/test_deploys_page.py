@@ -91,7 +91,7 @@ async def test_a_canary_gets_a_share_or_the_jobs_that_name_its_release(site: Sit
     site.task(more_tasks, "ship", "canary")
     site.task(more_tasks, "digest", "canary")
 
-    async def workers_of_four_jobs(**options: str) -> set[str]:
+    async def workers_of_four_jobs(**options: object) -> set[str]:
         site.ran.clear()
         for _ in range(4):
             await ship.submit(**options)
@@ -104,6 +104,8 @@ async def test_a_canary_gets_a_share_or_the_jobs_that_name_its_release(site: Sit
     assert await workers_of_four_jobs() == {"old", "canary"}
     await site.stop(canary)
     await site.start(more_tasks, release="v3")
+    assert await workers_of_four_jobs() == {"old", "canary"}
+    assert await workers_of_four_jobs(delay=0.1) == {"old", "canary"}
     assert await workers_of_four_jobs(release="v3") == {"canary"}
 
 

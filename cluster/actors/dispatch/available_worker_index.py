@@ -258,7 +258,7 @@ def pools_with_most_credit(groups: Sequence[PoolGroup], wanted: int) -> list[Dis
     if len(groups) == 1:
         return [pool for _, _, pool in groups[0].best_pool_entries(wanted)]
     entries = chain.from_iterable(group.best_pool_entries(wanted) for group in groups)
-    return [pool for _, _, pool in nsmallest(wanted, entries, key=lambda entry: entry[0])]
+    return nsmallest(wanted, [pool for _, _, pool in entries], key=DispatchPool.rank)
 
 
 # -- available worker index ------------------------------------------------------------------------
@@ -276,6 +276,7 @@ class PoolSignature(NamedTuple):
 
 
 PoolOrGroup = TypeVar("PoolOrGroup", "DispatchPool", PoolGroup)
+_TURNS = count()  # Orders workers by waiting time, across pools.
 
 
 class DispatchPool:
@@ -310,6 +311,7 @@ class DispatchPool:
             same_credit = self._by_credit[credit] = OrderedDict()
             heappush(self._credits, -credit)
         same_credit[session] = None
+        session.turn = next(_TURNS)
         self.size += 1
         if self.pool_index is not None:
             self.pool_index.on_worker_available(self, credit)
@@ -337,6 +339,11 @@ class DispatchPool:
             heappop(self._credits)
             del self._by_credit[credit]
         return None
+
+    def rank(self) -> tuple[int, int]:
+        """Return a key that is lowest for the pool whose best worker should get the next job."""
+        first = self.best_worker()
+        return (0, 0) if first is None else (-first.credit, first.turn)
 
     def free_workers(self) -> Iterator[Session]:
         """Yield the workers with credit, highest credit first."""
@@ -599,10 +606,7 @@ def _prefer_normal(pools: list[PoolOrGroup]) -> list[PoolOrGroup]:
 def _worker_with_most_credit(pools: list[DispatchPool]) -> tuple[Session, DispatchPool]:
     """Return the worker with the most credit, and its pool. At least one worker must have
     credit."""
-    best: tuple[Session, DispatchPool] | None = None
-    for pool in pools:
-        first = pool.best_worker()
-        if first is not None and (best is None or first.credit > best[0].credit):
-            best = first, pool
-    assert best is not None
-    return best
+    pool = pools[0] if len(pools) == 1 else min(pools, key=DispatchPool.rank)
+    session = pool.best_worker()
+    assert session is not None
+    return session, pool

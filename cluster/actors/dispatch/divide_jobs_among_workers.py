@@ -54,8 +54,8 @@ class _WorkerPass:
     def shares(self, jobs_max: int) -> list[WorkerShare]:
         if not self._pools:
             return []
-        heads = [  # Most credit first. The pool's index breaks ties.
-            (-first.credit, pool_position)
+        heads = [  # Most credit first, and then the longest wait.
+            (-first.credit, first.turn, pool_position)
             for pool_position, (pool, _) in enumerate(self._pools)
             if (first := pool.best_worker()) is not None
         ]
@@ -63,7 +63,7 @@ class _WorkerPass:
         shares: list[WorkerShare] = []
         try:
             while heads and len(shares) < self._shares_max and self._jobs_taken < self._taken_max:
-                _, pool_position = heappop(heads)
+                _, _, pool_position = heappop(heads)
                 other_pools_credit = -heads[0][0] if heads else 0
                 recipients = self._next_recipients(
                     pool_position, other_pools_credit, jobs_max, self._shares_max - len(shares)
@@ -78,7 +78,7 @@ class _WorkerPass:
                     continue
                 shares += _distribute(recipients, jobs)
                 if len(lane_heaps) and (next_worker := pool.best_worker()) is not None:
-                    heappush(heads, (-next_worker.credit, pool_position))
+                    heappush(heads, (-next_worker.credit, next_worker.turn, pool_position))
         finally:
             for session, pool in self._served_workers:
                 session.set_pool(pool)

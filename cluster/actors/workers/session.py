@@ -40,6 +40,7 @@ class Session:
         "pool",
         "seen_ms",
         "sink",
+        "turn",
         "unresolved",
         "usage",
         "version",
@@ -51,6 +52,7 @@ class Session:
         self.sink = sink
         self._credit = 0
         self.pool: DispatchPool | None = None  # see `set_pool`
+        self.turn = 0  # Of workers with equal credit, the one with the lowest turn gets a job.
         self.draining = False
         self.seen_ms = now_ms
         self.disconnected_at_ms = now_ms if sink is None else 0

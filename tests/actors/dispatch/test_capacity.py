@@ -70,6 +70,23 @@ def test_the_worker_with_most_credit_is_picked_and_ties_go_to_the_longest_waitin
     assert pick(capacity, "default", "send") is third
 
 
+@pytest.mark.parametrize("many_pools", [32, 0])
+def test_equally_free_workers_take_turns_although_their_tasks_differ(
+    many_pools: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A canary often has one task more than the other workers."""
+    monkeypatch.setattr(capacity_module, "MANY_POOLS", many_pools)
+    capacity, picked = DispatchPools(), []
+    for worker_id, spec in enumerate([offer("work"), offer("work"), offer("work", "send")]):
+        able(capacity, worker_id, spec, 4)
+    for _ in range(6):
+        session = pick(capacity, "default", "work")
+        picked.append(session.worker_id)
+        session.credit -= 1
+        session.credit += 1
+    assert picked == [0, 1, 2, 0, 1, 2]
+
+
 def test_new_jobs_are_split_among_eligible_workers_with_one_share_each() -> None:
     capacity = DispatchPools()
     few = able(capacity, 1, offer("work"), 2)
