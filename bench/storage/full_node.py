@@ -32,7 +32,7 @@ from .tasks import text
 
 MEMORY_MB, VOLUME_MB = 200, 1_024
 CONNECTIONS_MAX, REPEATS_MAX = 100, 1_000
-BATCH = 1_000
+BATCH, LARGE_BATCH = 1_000, 10
 PHASE_S, POLL_S = 600.0, 0.5
 NO_ROOM = ("memory_full", "disk_full")
 ABANDONED = "because it would have exceeded the memory limit:"
@@ -91,6 +91,11 @@ def _job_with_key(number: int) -> dict[str, Any]:
     return {"unique_key": text(number, 240), "max_retries": int(number < RETRIED_JOBS_WITH_KEYS)}
 
 
+def _large_jobs(number: int) -> Request:
+    numbers = range(number * LARGE_BATCH, (number + 1) * LARGE_BATCH)
+    return "POST", "/v1/jobs/batch", [JOB | {"payload": text(n, 200_000)} for n in numbers]
+
+
 def _schedule(number: int) -> Request:
     body = QUEUE | {"schedule": "0 0 29 2 *", "payload": text(number, 20_000)}
     return "PUT", f"/v1/schedules/plan-{number}", body
@@ -142,6 +147,8 @@ FILLERS = {
     # Failing and expiring jobs fit while they wait, and would not fit if they all had rows.
     "failing_jobs": Filler(("dead_letters",), _batches(lambda n: {}), 250, is_bounded=True),
     "plain_jobs": Filler(("jobs", "undo"), _batches(_plain_job), 3_000),
+    # Their payloads fit only on disk, and the worker asks for all of them at once.
+    "large_jobs": Filler(("jobs",), _large_jobs, 80, is_bounded=True),
     "tagged_jobs": Filler(("jobs",), _batches(lambda n: {"tags": [f"order-{n}"]}), 500),
     "expiring_jobs": Filler(("timers",), _batches(lambda n: EXPIRING), 250, is_bounded=True),
     "mailboxes": Filler(("mailboxes",), _message, 10_000, is_bounded=True),

@@ -25,7 +25,7 @@ from cluster.api.jobs.finished_job_peer_lookup import (
     AppliedButNotLocalError,
     NotInLocalHistoryError,
 )
-from cluster.api.jobs.lookup_and_listing import find_job, list_jobs_page, parse_job_id
+from cluster.api.jobs.lookup_and_listing import find_job, list_jobs_page, parse_job_id, view_bytes
 from cluster.api.jobs.request_to_job_groups import definition_payload, empty_group_for
 from cluster.api.jobs.write_route_helpers import IDEMPOTENCY_KEY, request_key, submit, submitted_ids
 from cluster.api.nodes.counts_and_metrics import encode_stats
@@ -58,6 +58,7 @@ from quorate.wire.workers import WorkerView
 routes = Routes("lab")
 
 LIST_MAX = 500
+LIST_BYTES_MAX = 16 << 20  # This list has no cursor, so it may be larger than a page.
 TASK = "simulate"
 TYPES = ("immediate", "delayed", "recurring")
 RETRY = RetryRequest(base_seconds=2, jitter=False)  # 2 to the power of the attempt
@@ -333,8 +334,14 @@ async def _submit_recurring(
 @routes.add("GET", "/jobs", "List jobs, newest first", need=READ_PAYLOADS, reads_history=True)
 async def list_lab_jobs(call: ApiRequest[None, LabQuery]) -> list[LabJob]:
     job_filter = JobFilter(call.query.status)
-    found, _ = await list_jobs_page(call.services, job_filter, 0, call.query.limit)
-    return [_lab_job(call.services, view) for view in found]
+    jobs, before_id, size = list[LabJob](), 0, 0
+    while True:
+        room = call.query.limit - len(jobs)
+        found, before_id = await list_jobs_page(call.services, job_filter, before_id, room)
+        jobs += [_lab_job(call.services, view) for view in found]
+        size += sum(map(view_bytes, found))
+        if not before_id or len(found) == room or size > LIST_BYTES_MAX:
+            return jobs
 
 
 @routes.add("GET", "/jobs/{job_id}", "Show a job or schedule", need=READ_PAYLOADS)

@@ -46,6 +46,8 @@ from cluster.history.record_types import (
     HistoryError,
     HistoryQuery,
     ScheduleEventRecord,
+    exceeds,
+    until_exceeding,
 )
 from cluster.history.retention.policy import Retention
 from cluster.history.retention.pruner import WRITE_BYTES
@@ -338,11 +340,12 @@ class History:
         queues: QueueSet | None = None,
         notes: Search | None = None,
         keys_and_dates: KeysAndDates | None = None,
+        bytes_max: int = 0,
     ) -> list[FinishedJob]:
         """Returns up to `limit` matching rows with ids below `before_id`, highest id first.
 
-        A shorter list means that there are no more. Raises HistoryError when the file cannot be
-        read.
+        A shorter list means that there are no more, unless it `exceeds` `bytes_max`. Raises
+        HistoryError when the file cannot be read.
         """
         query = HistoryQuery(status, queue, name, tag, queues, notes, keys_and_dates)
         end_id = ID_MAX if before_id is None else before_id
@@ -354,16 +357,24 @@ class History:
         next_id: int | None = end_id
         while next_id is not None and len(stored) < limit:
             page = functools.partial(
-                HistoryDatabase.page, query=query, before_id=next_id, limit=limit
+                HistoryDatabase.page,
+                query=query,
+                before_id=next_id,
+                limit=limit,
+                bytes_max=bytes_max,
             )
             rows, next_id = await self._readers.search(page)
             for row in rows:
                 newer = buffered.find(row.job_id)
                 if (newer is None or newer.index <= row.index) and self.visible(row):
                     stored[row.job_id] = row
-        for row in itertools.islice(filter(self.visible, buffered.newest(query, end_id)), limit):
+            if exceeds(stored.values(), bytes_max):
+                break
+        newest = itertools.islice(filter(self.visible, buffered.newest(query, end_id)), limit)
+        for row in until_exceeding(newest, bytes_max):
             stored.setdefault(row.job_id, row)
-        return [stored[job_id] for job_id in sorted(stored, reverse=True)[:limit]]
+        job_ids = sorted(stored, reverse=True)[:limit]
+        return until_exceeding(map(stored.__getitem__, job_ids), bytes_max)
 
     async def runs(
         self,

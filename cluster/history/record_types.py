@@ -4,7 +4,7 @@ Fields may only be appended, with defaults, so that old rows stay readable. Time
 milliseconds, and 0 means none. Payload and output are opaque.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import msgspec
 
@@ -131,3 +131,25 @@ class HistoryQuery(msgspec.Struct, frozen=True):
             and (self.queues is None or self.queues.includes(queue))
             and (self.notes is None or self.notes.fits(notes))
         )
+
+
+def row_bytes(row: FinishedJob) -> int:
+    """Returns the size of a row's payload, output, logs and errors."""
+    size = len(row.payload) + len(row.output or b"") + len(row.log) + len(row.error_message)
+    return size + sum(len(each.log) + len(each.error_message) for each in row.attempts)
+
+
+def exceeds(rows: Iterable[FinishedJob], bytes_max: int) -> bool:
+    """Returns whether the rows are larger than `bytes_max`. 0 sets no limit."""
+    return bytes_max > 0 and sum(map(row_bytes, rows)) > bytes_max
+
+
+def until_exceeding(rows: Iterable[FinishedJob], bytes_max: int) -> list[FinishedJob]:
+    """Returns the leading rows, up to and including the row with which they exceed `bytes_max`."""
+    taken, size = list[FinishedJob](), 0
+    for row in rows:
+        taken.append(row)
+        size += row_bytes(row)
+        if 0 < bytes_max < size:
+            break
+    return taken

@@ -58,6 +58,7 @@ from cluster.history.record_types import (
     HistoryError,
     HistoryQuery,
     ScheduleEventRecord,
+    row_bytes,
 )
 from cluster.history.schema import (
     check_integrity,
@@ -236,14 +237,16 @@ class HistoryDatabase:
         return None if latest is None else self._row(*latest)
 
     def page(
-        self, query: HistoryQuery, before_id: int, limit: int
+        self, query: HistoryQuery, before_id: int, limit: int, bytes_max: int = 0
     ) -> tuple[list[FinishedJob], int | None]:
         """Returns up to `limit` rows with ids below `before_id`, newest first, and the next
         `before_id` (None at the end).
 
         The search is limited in chunks and time, so a page before the end may be short or empty.
+        The page also ends once its rows exceed `bytes_max`, unless that is 0.
         """
         found: list[FinishedJob] = []
+        size = 0
         deadline_s = time.monotonic() + PAGE_SECONDS
         with self.read_transaction(), contextlib.ExitStack() as stack:
             plan = self._plan_search(query)
@@ -259,7 +262,8 @@ class HistoryDatabase:
                     chunk_outlines, self.chunk, query, before_id
                 ):
                     found.append(self._row(chunk, position))
-                    if len(found) == limit:
+                    size += row_bytes(found[-1])
+                    if len(found) == limit or 0 < bytes_max < size:
                         return found, found[-1].job_id
                 if time.monotonic() > deadline_s:
                     return found, band << BAND_BITS

@@ -6,7 +6,7 @@ API builds the views of other finished jobs from the node's history.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 
 from msgspec import Struct
@@ -289,15 +289,16 @@ def views_by_id(
     return views
 
 
-def dead_jobs(state: State, job_filter: JobFilter, before_id: int, limit: int) -> list[JobView]:
-    """Return the dead letters with ids below `before_id` (0: from the newest), newest first."""
-    views, dead = [], state.tables.dead
-    for job_id in dead.ids_below(before_id):
-        if job_filter.matches(lifecycle.FAILED, dead.spec_row_of(job_id).spec):
-            views.append(_dead_view(dead[job_id]))
-            if len(views) >= limit:
-                break
-    return views
+def dead_jobs(state: State, job_filter: JobFilter, before_id: int, limit: int) -> Iterator[JobView]:
+    """Return the dead letters with ids below `before_id` (0: from the newest), newest first. Each
+    is read when it is consumed, which must happen before the state changes."""
+    dead = state.tables.dead
+    matching = (
+        job_id
+        for job_id in dead.ids_below(before_id)
+        if job_filter.matches(lifecycle.FAILED, dead.spec_row_of(job_id).spec)
+    )
+    return (_dead_view(dead[job_id]) for job_id in islice(matching, limit))
 
 
 def dead_with_keys_and_dates(state: State, ids: Iterable[int], wanted: KeysAndDates) -> list[int]:

@@ -9,7 +9,12 @@ from functools import cache, partial
 from itertools import chain
 from typing import Any
 
-from cluster.actors.dispatch.assignment_wire_format import AssignedColumns, AssignedJobs
+from cluster.actors.dispatch.assignment_wire_format import (
+    PART_BYTES_MAX,
+    AssignedColumns,
+    AssignedJobs,
+    in_parts,
+)
 from cluster.actors.dispatch.deployed_graphs import mismatched_jobs
 from cluster.actors.dispatch.unresolvable_payloads import (
     has_worker_for_secrets,
@@ -46,6 +51,9 @@ SECRETS_WARNING = "gets jobs with secrets: list `secrets` there only if the work
 
 
 def _may_have_references(jobs: AssignedJobs) -> bool:
+    if jobs.payload_bytes > PART_BYTES_MAX and jobs.has_large_payloads():
+        parts = in_parts(jobs.unread(), PART_BYTES_MAX)
+        return any(may_have_references([job.read().payload for job in part]) for part in parts)
     groups, rows = jobs.columns()
     columns = [*(group.payloads for group in groups), [row.payload for row in rows]]
     return any(map(may_have_references, columns))
@@ -193,9 +201,9 @@ class AssignmentSender:
         resolvable, commands = list[Job](), list[Command]()
         is_undeclared = self._registry.is_undeclared(session.worker_id)
         has_other = cache(partial(has_worker_for_secrets, self._raft.state))
-        for job, row in zip(jobs, assigned.rows(), strict=True):
+        for job, unread in zip(jobs, assigned.unread(), strict=True):
             spec = job.spec_row.spec
-            labels = labels_to_avoid(spec, row.payload, self._registry.granted_secrets)
+            labels = labels_to_avoid(spec, unread.read().payload, self._registry.granted_secrets)
             if is_undeclared and labels == [LACKS_SECRETS] and not has_other(spec.queue, spec.name):
                 self._registry.warn_once(session.worker_id, SECRETS_WARNING)
                 resolvable.append(job)

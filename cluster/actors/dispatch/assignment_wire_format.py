@@ -1,14 +1,17 @@
 """Converts the jobs that one commit assigned to a worker into their wire format.
 
 Jobs with the same spec are sent as columns under one header. Jobs with a deadline, a logical time,
-a checkpoint or saved steps, and small groups, are sent as individual rows.
+a checkpoint or saved steps, and small groups, are sent as individual rows. Payloads may be on
+disk, so jobs that are large together are kept as `UnreadAssignment`s and read in parts.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from operator import attrgetter
 from typing import TYPE_CHECKING
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.utils.scratch_files import read_all
@@ -16,12 +19,46 @@ from quorate.wire.frames.from_node import Assignment, HomogeneousJobs
 
 if TYPE_CHECKING:
     from cluster.actors.payloads.tenant_key_cache import DataKeys
+    from cluster.machine.base.cold_values import ColdBytes
     from cluster.machine.durable.table import Functions
     from cluster.machine.jobs.checkpoints import Checkpoints
     from cluster.machine.jobs.storage.running_jobs import StartedJobs
     from cluster.machine.tables import Job, SpecRow
 
 HOMOGENEOUS_MIN = 4  # Smaller groups are not worth a header.
+PART_BYTES_MAX = 256 << 10  # The payloads that are read at a time for one worker.
+# Smaller payloads are read together, because columns are faster. An assignment has at most 1,000.
+LARGE_PAYLOAD_BYTES = 4_000
+
+_payload_of = attrgetter("payload")
+
+
+class UnreadAssignment(Struct, gc=False):
+    """An assignment whose payload may still be on disk. It does not change with the state."""
+
+    job_id: int
+    attempt: int
+    row: Assignment  # without the payload
+    payload: ColdBytes
+    data_keys: DataKeys | None
+
+    def read(self) -> Assignment:
+        return _as_sent(replace(self.row, payload=bytes(self.payload)), self.data_keys)
+
+
+def in_parts(jobs: Iterable[UnreadAssignment], bytes_max: int) -> Iterator[list[UnreadAssignment]]:
+    """Split jobs, in order, into parts of at most `bytes_max`, or of a single job."""
+    part: list[UnreadAssignment] = []
+    size = 0
+    for job in jobs:
+        job_bytes = len(job.payload) + len(job.row.checkpoint)
+        if part and size + job_bytes > bytes_max:
+            yield part
+            part, size = [], 0
+        part.append(job)
+        size += job_bytes
+    if part:
+        yield part
 
 
 class AssignedJobs:
@@ -45,9 +82,20 @@ class AssignedJobs:
         self._have_extras = have_extras
         self._data_keys = data_keys
         self._checkpoints = checkpoints or None  # None if the table is empty, as it usually is.
+        self.payload_bytes = sum(map(len, map(_payload_of, jobs)))
+
+    def has_large_payloads(self) -> bool:
+        return self.payload_bytes > LARGE_PAYLOAD_BYTES * self._count()
+
+    def _count(self) -> int:
+        return len(self._jobs)
 
     def rows(self) -> list[Assignment]:
         return [self._row(job) for job in self._jobs]
+
+    def unread(self) -> list[UnreadAssignment]:
+        """Return the jobs without reading their payloads."""
+        return [*map(self._unread, self._jobs)]
 
     def columns(self) -> tuple[list[HomogeneousJobs], list[Assignment]]:
         """Return columns for the groups of jobs with the same spec, and rows for all other jobs."""
@@ -59,7 +107,7 @@ class AssignedJobs:
             special = [job for job in jobs if self._needs_own_row(job)]
             jobs = [job for job in jobs if not self._needs_own_row(job)]
         homogeneous, ungrouped = _by_spec(jobs)
-        rows = [_row(job) for job in ungrouped]
+        rows = [_row(job, bytes(job.payload)) for job in ungrouped]
         columns = [_columns(spec_row, jobs) for spec_row, jobs in homogeneous]
         if self._data_keys is not None:
             rows = [replace(row, payload=self._decrypt(row.payload, row.queue)) for row in rows]
@@ -93,14 +141,14 @@ class AssignedJobs:
         return self._checkpoints.find(job.id) if self._checkpoints is not None else b""
 
     def _row(self, job: Job) -> Assignment:
-        row = _row(job, self._checkpoint(job), has_steps=self._has_steps(job))
-        if self._data_keys is not None:
-            row = replace(row, payload=self._decrypt(row.payload, row.queue))
-            if row.checkpoint:
-                row = replace(row, checkpoint=self._decrypt(row.checkpoint, row.queue))
-        if job.extra is not None and (logical := job.extra.logical) is not None:
-            row = replace(row, payload=logical.filled(row.payload), logical=logical)
-        return row
+        row = _row(job, bytes(job.payload), self._checkpoint(job), has_steps=self._has_steps(job))
+        if self._data_keys is None and row.logical is None:
+            return row
+        return _as_sent(row, self._data_keys)
+
+    def _unread(self, job: Job) -> UnreadAssignment:
+        row = _row(job, b"", self._checkpoint(job), has_steps=self._has_steps(job))
+        return UnreadAssignment(job.id, job.attempt, row, job.payload, self._data_keys)
 
     def _decrypt(self, text: bytes, queue: str) -> bytes:
         assert self._data_keys is not None
@@ -113,6 +161,13 @@ class AssignedColumns(AssignedJobs):
     def __init__(self, started: StartedJobs) -> None:
         super().__init__([])
         self._started = started
+        self.payload_bytes = started.payload_bytes()
+
+    def _count(self) -> int:
+        return self._started.count()
+
+    def unread(self) -> list[UnreadAssignment]:
+        return AssignedJobs(self._started.rows(), have_extras=False).unread()
 
     def rows(self) -> list[Assignment]:
         return AssignedJobs(self._started.rows(), have_extras=False).rows()
@@ -163,11 +218,26 @@ def _columns(spec_row: SpecRow, jobs: Sequence[Job]) -> HomogeneousJobs:
     )
 
 
-def _row(job: Job, checkpoint: bytes = b"", *, has_steps: bool = False) -> Assignment:
+def _as_sent(row: Assignment, data_keys: DataKeys | None) -> Assignment:
+    """Decrypt an assignment, and fill its logical time into its payload."""
+    if data_keys is not None:
+        owner = data_keys.owner_of(row.queue)
+        row = replace(row, payload=data_keys.decrypt(row.payload, owner))
+        if row.checkpoint:
+            row = replace(row, checkpoint=data_keys.decrypt(row.checkpoint, owner))
+    if row.logical is not None:
+        row = replace(row, payload=row.logical.filled(row.payload))
+    return row
+
+
+def _row(
+    job: Job, payload: bytes, checkpoint: bytes = b"", *, has_steps: bool = False
+) -> Assignment:
     """Build one job's assignment. The timeout is capped at the time left until the job's deadline,
     so that the worker needs no wall clock."""
     spec, timeout_ms = job.spec_row.spec, job.spec_row.spec.timeout_ms
-    deadline_ms = job.extra.deadline_ms if job.extra is not None else 0
+    extra = job.extra
+    deadline_ms, logical = (0, None) if extra is None else (extra.deadline_ms, extra.logical)
     if deadline_ms:
         left_ms = max(deadline_ms - job.started_ms, 1)
         timeout_ms = min(timeout_ms or left_ms, left_ms)
@@ -176,11 +246,12 @@ def _row(job: Job, checkpoint: bytes = b"", *, has_steps: bool = False) -> Assig
         job.attempt,
         spec.name,
         spec.queue,
-        bytes(job.payload),
+        payload,
         timeout_ms,
         deadline_ms,
         job.failures,
         spec.max_retries,
         checkpoint,
         has_steps,
+        logical,
     )

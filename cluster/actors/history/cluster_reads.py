@@ -15,7 +15,7 @@ from msgspec import Meta, Struct
 
 from cluster.actors.history.gap_fetcher import PeerRequestError
 from cluster.history import FinishedJob, History, HistoryError, ScheduleEventRecord
-from cluster.history.record_types import HistoryQuery
+from cluster.history.record_types import HistoryQuery, exceeds, until_exceeding
 from cluster.history.step_journals import StoredSteps
 from cluster.history.transfer.gaps import complete_ranges, subtract_ranges
 from quorate.wire import decoders
@@ -46,6 +46,7 @@ class HistoryRead(Struct, frozen=True):
     between_ms: tuple[Number, Number] = (0, 0)
     before: Number = 0
     limit: Annotated[int, Meta(ge=1, le=100_000)] = 1
+    bytes_max: Number = 0  # A "list" ends with the row that exceeds this size. 0 sets no limit.
 
 
 class Found(Struct):
@@ -78,7 +79,7 @@ async def _read_locally(history: History, read: HistoryRead) -> Found:
             function = await history.step_journals.find(read.job_id)
             return Found(steps=StoredSteps.of(read.job_id, "", 0, function) if function else None)
         case "list":
-            filters = msgspec.structs.asdict(read.query)
+            filters = msgspec.structs.asdict(read.query) | {"bytes_max": read.bytes_max}
             return Found(rows=await history.list(before_id=before, limit=limit, **filters))
         case "runs":
             return Found(rows=await history.runs(schedule_id, read.nominal_ms, before, limit))
@@ -126,6 +127,7 @@ def _may_lack_dropped(history: History, read: HistoryRead, found: Found) -> bool
     if not (dropped_ms and any(history.retention_reached_ms())):
         return False
     is_short = len(found.rows) + len(found.events) < read.limit
+    is_short = is_short and not exceeds(found.rows, read.bytes_max)
     return is_short or (read.kind != "job" and any(r.created_ms <= dropped_ms for r in found.rows))
 
 
@@ -141,6 +143,6 @@ def _merge(history: History, read: HistoryRead, found: Found, other: Found, gaps
     by_date = read.kind == "runs_by_date"
     rows = sorted(latest.values(), key=lambda row: (row.nominal_ms * by_date, row.job_id))
     events = {event.seq: event for event in (*found.events, *other.events)}
-    found.rows = rows[::-1][: read.limit]
+    found.rows = until_exceeding(rows[::-1][: read.limit], read.bytes_max)
     found.events = [events[seq] for seq in sorted(events, reverse=True)[: read.limit]]
     found.steps = found.steps or other.steps

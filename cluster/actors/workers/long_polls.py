@@ -1,7 +1,8 @@
 """Serves workers that fetch jobs by long polling instead of over a WebSocket.
 
 A poll grants credit while it waits, and withdraws the credit when it ends. Jobs that are assigned
-between polls wait in the sink for the next poll. Both polls and heartbeats keep a worker alive.
+between polls wait in the sink for the next poll, and so do jobs that did not fit in a response.
+Both polls and heartbeats keep a worker alive.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
+from cluster.actors.dispatch.assignment_wire_format import AssignedJobs, UnreadAssignment, in_parts
 from cluster.actors.errors import NotLeader
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.actors.workers.connection_types import AttemptError
@@ -23,6 +24,7 @@ from cluster.raft_state import RaftState
 from quorate.wire.frames import AWAITED_LABEL
 from quorate.wire.frames.from_node import Assignment
 
+POLL_BYTES_MAX = 4 << 20  # limits the payloads and checkpoints in one response
 DROPPED_TEXT = (
     "the worker was given this attempt, but neither reported its end nor listed it in its "
     "heartbeats: look for a refused report in the worker's log"
@@ -44,7 +46,8 @@ class PollSink:
     milliseconds."""
 
     def __init__(self) -> None:
-        self.jobs: list[Assignment] = []
+        self.jobs: list[UnreadAssignment] = []
+        self.was_response_full = False  # The last poll left jobs behind because of their size.
         self.fetched_ms: dict[tuple[int, int], int] = {}  # when each attempt was handed out
         # The attempts that the last heartbeat omitted, and since when they are missing.
         self.missing_ms: dict[tuple[int, int], int] = {}
@@ -59,7 +62,7 @@ class PollSink:
         self._arrived = asyncio.Event()
 
     def send_jobs(self, jobs: AssignedJobs) -> None:
-        self.jobs += jobs.rows()
+        self.jobs += jobs.unread()
         self._arrived.set()
 
     def send_cancel(self, attempts: Attempts) -> None:
@@ -88,7 +91,11 @@ class PollSink:
         self._arrived.set()
 
     def fetch(self, maximum: int, now_ms: int) -> list[Assignment]:
-        taken, self.jobs = self.jobs[:maximum], self.jobs[maximum:]
+        """Hand out up to `maximum` jobs, as far as they fit in one response."""
+        wanted = self.jobs[:maximum]
+        taken = [job.read() for job in next(in_parts(wanted, POLL_BYTES_MAX), [])]
+        self.jobs = self.jobs[len(taken) :]
+        self.was_response_full = len(taken) < len(wanted)
         for job in taken:
             key = job.job_id, job.attempt
             self.fetched_ms[key] = now_ms
@@ -259,6 +266,9 @@ class PollingWorkers:
         fetched = sink.fetched_ms = {
             key: at_ms for key, at_ms in sink.fetched_ms.items() if held.get(key[0]) == key[1]
         }
+        if claimed and sink.was_response_full:
+            # The busy worker has asked for these jobs. Repeated releases would make them fail.
+            claimed = claimed | {(job.job_id, job.attempt) for job in sink.jobs}
         sink.missing_ms = {
             key: sink.missing_ms.get(key, fetched.get(key, now_ms))
             for key in held.items()

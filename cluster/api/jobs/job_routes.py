@@ -212,13 +212,13 @@ async def list_jobs(call: ApiRequest[None, JobsQuery]) -> Page[wire.JobView]:
     found, before_id = list[JobView](), 0
     if wants_holder := bool(query.unique_key and query.name and not query.cursor):
         found = await _jobs_with_unique_key(services, job_filter, query.unique_key)
+        cut_to_preview(services, found, query.preview)
     if not found and (not wants_holder or EXPIRED_KEYS in MEANINGS.get()):
         found, before_id = await list_jobs_page(
-            services, job_filter, decode_cursor(query.cursor), query.limit
+            services, job_filter, decode_cursor(query.cursor), query.limit, query.preview
         )
     if query.unique_key:
         found = [view for view in found if not is_of_other_tenant(view.spec)]
-    cut_to_preview(services, found, query.preview)
     if (count := count_fitting_page(found)) < len(found):
         found, before_id = found[:count], found[count - 1].id
     if is_of_workflow and not before_id:

@@ -34,7 +34,7 @@ from cluster.api.jobs.finished_job_peer_lookup import NotInLocalHistoryError
 from cluster.api.shared_query_types import JobsQuery
 from cluster.history import FinishedJob
 from cluster.history.job_rows_to_records import decode_needs, job_cost
-from cluster.history.record_types import HistoryQuery
+from cluster.history.record_types import HistoryQuery, exceeds
 from cluster.machine import views
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.key_and_date_filter import END_MS, KeysAndDates
@@ -253,6 +253,30 @@ def count_fitting_page(found: Sequence[JobView]) -> int:
     return len(found)
 
 
+def view_bytes(view: JobView) -> int:
+    """Returns the size of a job's payload, output, logs and errors."""
+    size = len(view.payload) + len(view.output or b"") + len(view.log) + len(view.error_message)
+    return size + sum(len(each.log) + len(each.error_message) for each in view.attempts or ())
+
+
+class PageBuilder:
+    """Collects jobs until they reach `limit` or exceed PAGE_BYTES_MAX, so that a list reads no more
+    payloads than it can return. `preview` is as in `cut_to_preview`."""
+
+    def __init__(self, services: Services, limit: int, preview: int = 0) -> None:
+        self.jobs: list[JobView] = []
+        self.room = limit  # in jobs; 0 if the page is full
+        self._services = services
+        self._preview = preview
+        self._size = 0
+
+    def add(self, view: JobView) -> None:
+        cut_to_preview(self._services, [view], self._preview)
+        self.jobs.append(view)
+        self._size += view_bytes(view)
+        self.room = 0 if self._size > PAGE_BYTES_MAX else self.room - 1
+
+
 async def items_fitting_page(services: Services, answers: Iterable[T]) -> list[T]:
     """Returns the leading items that fit in one page by encoded size. It serves items that can be
     large without a payload, such as a worker with thousands of tasks. It consumes `answers` lazily
@@ -335,20 +359,17 @@ async def matching_specs(services: Services, job_filter: JobFilter) -> MatchingS
 
 
 async def list_jobs_page(
-    services: Services, job_filter: JobFilter, before_id: int, limit: int
+    services: Services, job_filter: JobFilter, before_id: int, limit: int, preview: int = 0
 ) -> tuple[list[JobView], int]:
     """Returns up to `limit` jobs with ids below `before_id` (0: all), newest first, and the
-    `before_id` of the next page (0 if there is none)."""
+    `before_id` of the next page (0 if there is none). A page of large jobs is shorter."""
     job_filter = restrict_to_visible(job_filter)
     kinds = await matching_specs(services, job_filter)
-    found: list[JobView] = []
+    page = PageBuilder(services, limit, preview)
     while True:
-        part, before_id = await _merge_page(
-            services, job_filter, kinds, before_id, limit - len(found)
-        )
-        found += part
-        if not before_id or len(found) >= limit:
-            return found, before_id
+        before_id = await _merge_page(services, job_filter, kinds, before_id, page)
+        if not before_id or not page.room:
+            return page.jobs, before_id
 
 
 async def dead_ids(
@@ -387,15 +408,21 @@ async def live_ids(
 
 
 async def _merge_page(
-    services: Services, job_filter: JobFilter, kinds: MatchingSpecs, before_id: int, limit: int
-) -> tuple[list[JobView], int]:
-    """Reads one page from each source (dead letters, live jobs, history) and merges them.
+    services: Services,
+    job_filter: JobFilter,
+    kinds: MatchingSpecs,
+    before_id: int,
+    page: PageBuilder,
+) -> int:
+    """Reads one page from each source (dead letters, live jobs, history), merges them into `page`,
+    and returns the `before_id` to continue with (0 at the end).
 
     A source that filled its page may have more below its last id, so the result is complete only
     from that id up. Jobs move from dead letters to live jobs to the history. The sources are read
     in that order, and jobs that ended meanwhile are looked up, so no job is missed.
     """
-    state, status = services.raft.state, job_filter.status
+    state, status, limit = services.raft.state, job_filter.status, page.room
+    floor = 0
     ids_by_source, finished = list[list[int]](), dict[int, JobView | None]()
     # Clients poll for the holder of a task's key. If the key is free, the backlog is not scanned.
     wanted = job_filter.keys_and_dates
@@ -405,7 +432,7 @@ async def _merge_page(
     if status in LIVE_STATUSES and (scans_state or status):
         ids_by_source.append(await live_ids(services, job_filter, kinds, before_id, limit + 1))
     if status in FINISHED_STATUSES:
-        finished = await _list_history(services, job_filter, before_id, limit + 1)
+        finished, floor = await _list_history(services, job_filter, before_id, limit + 1)
         ids_by_source.append([*finished])
         while ended := [
             i
@@ -417,20 +444,24 @@ async def _merge_page(
                 row = await services.history.lookup(job_id)
                 finished[job_id] = None if row is None else finished_view(row)
     # There is no await from here on, so the page shows one consistent state.
-    by_id = finished | views.views_by_id(
-        state, {*chain(*ids_by_source)}, job_filter
-    )  # some may have been retried
-    floor = max((ids[-1] for ids in ids_by_source if len(ids) > limit), default=0)
-    complete = sorted((i for i, view in by_id.items() if view and i >= floor), reverse=True)
-    page_jobs = [view for i in complete[:limit] if (view := by_id[i])]
-    if len(complete) > limit:
-        return page_jobs, page_jobs[-1].id
-    return page_jobs, floor
+    floor = max([floor, *(ids[-1] for ids in ids_by_source if len(ids) > limit)])
+    for job_id in sorted({*chain(*ids_by_source)}, reverse=True):
+        if job_id < floor:
+            break
+        # The state takes precedence, because the job may have been retried.
+        view = views.views_by_id(state, [job_id], job_filter).get(job_id, finished.get(job_id))
+        if view is None:
+            continue
+        if not page.room:
+            return page.jobs[-1].id
+        page.add(view)
+    return floor
 
 
 async def _list_history(
     services: Services, job_filter: JobFilter, before_id: int, limit: int
-) -> dict[int, JobView | None]:
+) -> tuple[dict[int, JobView | None], int]:
+    """Returns finished jobs by id, and the last id if their size has ended the list, or else 0."""
     await services.raft.between_entries()
     query = HistoryQuery(
         job_filter.status or None,
@@ -441,6 +472,7 @@ async def _list_history(
         job_filter.notes,
         job_filter.keys_and_dates,
     )
-    read = HistoryRead("list", query=query, before=before_id, limit=limit)
+    read = HistoryRead("list", query=query, before=before_id, limit=limit, bytes_max=PAGE_BYTES_MAX)
     rows = (await read_history(services, read)).rows
-    return {row.job_id: finished_view(row) for row in rows}
+    floor = rows[-1].job_id if exceeds(rows, PAGE_BYTES_MAX) else 0
+    return {row.job_id: finished_view(row) for row in rows}, floor

@@ -5,6 +5,7 @@ Both merge the replicated state (unfinished jobs) with this node's history, newe
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
 from heapq import nlargest
 from typing import NamedTuple
 
@@ -21,6 +22,7 @@ from cluster.api.endpoint_framework import ApiRequest, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.lookup_and_listing import (
+    PageBuilder,
     count_fitting_page,
     decode_cursor,
     encode_cursor,
@@ -57,10 +59,26 @@ KINDS = {
 }
 
 
+RUNS_AT_ONCE = 32  # Each run is read with its payload and output.
+
+
 async def runs_of(
     services: Services, schedule_id: str, nominal_ms: int | None, before_id: int, limit: int
+) -> AsyncIterator[JobView]:
+    """Yields up to `limit` runs with ids below `before_id` (0 for no bound), newest first."""
+    for start in range(0, limit, RUNS_AT_ONCE):
+        count = min(RUNS_AT_ONCE, limit - start)
+        runs = await _read_runs(services, schedule_id, nominal_ms, before_id, count)
+        for run in runs:
+            yield run
+        if len(runs) < count:
+            return
+        before_id = runs[-1].id
+
+
+async def _read_runs(
+    services: Services, schedule_id: str, nominal_ms: int | None, before_id: int, limit: int
 ) -> list[JobView]:
-    """Returns up to `limit` runs with ids below `before_id` (0 for no bound), newest first."""
     state = services.raft.state
     # Read the state before and after the history, so that a run that finishes in between is not
     # missed.
@@ -124,10 +142,14 @@ async def list_runs(call: ApiRequest[None, RunsQuery]) -> wire.RunsPage:
     services, query, schedule_id = call.services, call.query, call.path("schedule_id")
     nominal_ms = None if query.nominal is None else to_epoch_ms(query.nominal, "/nominal")
     before_id = decode_cursor(query.cursor)
-    found = await runs_of(services, schedule_id, nominal_ms, before_id, query.limit + 1)
-    _require_known(services, schedule_id, found)
-    page_runs = found[: count_fitting_page(found[: query.limit])]
-    more = len(found) > len(page_runs)
+    page, more = PageBuilder(services, query.limit), False
+    async for run in runs_of(services, schedule_id, nominal_ms, before_id, query.limit + 1):
+        if more := not page.room:
+            break
+        page.add(run)
+    _require_known(services, schedule_id, page.jobs)
+    page_runs = page.jobs[: count_fitting_page(page.jobs)]
+    more = more or len(page_runs) < len(page.jobs)
     return wire.RunsPage(
         [job_response(services, view) for view in page_runs],
         encode_cursor(page_runs[-1].id) if more else None,
@@ -183,10 +205,11 @@ async def schedule_timeline(call: ApiRequest[None, TimelineQuery]) -> wire.Sched
     position = TimelineCursor.read(call.query.cursor)
     read = HistoryRead("events", schedule_id=schedule_id, before=position.seq, limit=limit + 1)
     events = (await read_history(services, read)).events
-    runs = await runs_of(services, schedule_id, None, position.job_id, limit + 1)
+    runs = runs_of(services, schedule_id, None, position.job_id, limit + 1)
     view = views.schedule(services.raft.state, schedule_id)
     resource = "job" if view is None or view.workflow is None else "workflow"
-    entries = [_of_event(event) for event in events] + [_of_run(run, resource) for run in runs]
+    entries = [_of_event(event) for event in events]
+    entries += [_of_run(run, resource) async for run in runs]
     if not events and not call.query.cursor and view is not None:
         # A node that joined recently has no history yet.
         entries += [_of_recent_event(event) for event in view.events]

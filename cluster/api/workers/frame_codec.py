@@ -259,31 +259,4 @@ def _null_as_absent(payload: bytes) -> bytes:
     return NO_PAYLOAD if payload == EXPLICIT_NULL else payload
 
 
-def to_assignments(group: HomogeneousJobs) -> list[Assignment]:
-    """Expands a columnar group into one `Assignment` per job."""
-    failures = group.failures or [0] * len(group.job_ids)
-    job_columns = zip(group.job_ids, group.attempts, group.payloads, failures, strict=True)
-    return [
-        Assignment(
-            job_id, attempt, group.name, group.queue, payload, group.timeout_ms, 0, failure_count,
-            group.max_retries,
-        )
-        for job_id, attempt, payload, failure_count in job_columns
-    ]  # fmt: skip
-
-
-def split_assignments(assignments: list[Assignment]) -> Iterator[list[Assignment]]:
-    """Splits assignments, in order, into lists that each fit in one frame."""
-    part: list[Assignment] = []
-    size = 0
-    for job in assignments:
-        size += len(job.payload)
-        if part and size > JOBS_BYTES_MAX:
-            yield part
-            part, size = [], len(job.payload)
-        part.append(job)
-    if part:
-        yield part
-
-
 HEARTBEAT = encode(Heartbeat())

@@ -10,14 +10,19 @@ import asyncio
 import contextlib
 import logging
 from collections import deque
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Iterator
 from functools import partial
 from typing import Any, TypeVar
 
 from aiohttp import WSMsgType, web
 from msgspec.structs import replace
 
-from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
+from cluster.actors.dispatch.assignment_wire_format import (
+    PART_BYTES_MAX,
+    AssignedJobs,
+    UnreadAssignment,
+    in_parts,
+)
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.services_for_api import Services
 from cluster.actors.workers.registry import REDIRECT_DELAY_S, outlast_stall
@@ -145,22 +150,32 @@ class WorkerConnection:
 
     def send_jobs(self, jobs: AssignedJobs) -> None:
         """Sends assigned jobs to the worker, which receives them in `WebSocketLink._read`."""
-        groups, rows = self._adapt_to_worker(jobs)
+        size = jobs.payload_bytes + self._send_queue.queued_bytes
+        if size > frame_codec.JOBS_BYTES_MAX or (
+            size > PART_BYTES_MAX and jobs.has_large_payloads()
+        ):
+            self._send_in_parts(jobs.unread())
+            return
+        groups, rows = jobs.columns() if self._accepts_columns else ([], jobs.rows())
+        groups, rows = self._adapt_to_worker(groups, rows)
         if self._needs_public_ids:
             self._send_public_ids(groups, rows)
         for group in groups:
-            if sum(map(len, group.payloads)) <= frame_codec.JOBS_BYTES_MAX:
-                self._send_queue.put(encode(group))
-            else:
-                rows += frame_codec.to_assignments(group)
-        if sum(len(row.payload) for row in rows) <= frame_codec.JOBS_BYTES_MAX:
+            self._send_queue.put(encode(group))
+        if rows:
+            self._send_queue.put(frame_codec.encode_jobs(rows))
+
+    def _send_in_parts(self, jobs: list[UnreadAssignment]) -> None:
+        """Queues jobs whose payloads are read only when the socket has room for them."""
+        if self._needs_public_ids:
+            self._send_public_ids([], [job.row for job in jobs])
+        self._send_queue.put_later(self._job_frames(jobs))
+
+    def _job_frames(self, jobs: list[UnreadAssignment]) -> Iterator[bytes]:
+        for part in in_parts(jobs, min(PART_BYTES_MAX, frame_codec.JOBS_BYTES_MAX)):
+            _, rows = self._adapt_to_worker([], [job.read() for job in part])
             if rows:
-                self._send_queue.put(frame_codec.encode_jobs(rows))
-            return
-        for part in frame_codec.split_assignments(
-            rows
-        ):  # encoded on sending, to avoid copies in the queue
-            self._send_queue.put_later(partial(frame_codec.encode_jobs, part))
+                yield frame_codec.encode_jobs(rows)
 
     def _send_public_ids(
         self, groups: list[from_node.HomogeneousJobs], rows: list[from_node.Assignment]
@@ -183,11 +198,10 @@ class WorkerConnection:
         self._send_queue.put(encode(from_node.PublicIds(by_job)))
 
     def _adapt_to_worker(
-        self, jobs: AssignedJobs
+        self, groups: list[from_node.HomogeneousJobs], rows: list[from_node.Assignment]
     ) -> tuple[list[from_node.HomogeneousJobs], list[from_node.Assignment]]:
-        """Returns the jobs as groups of similar jobs and as single jobs, adapted to the worker's
-        tenant and to what its release understands."""
-        groups, rows = jobs.columns() if self._accepts_columns else ([], jobs.rows())
+        """Adapts groups of similar jobs and single jobs to the worker's tenant and to what its
+        release understands."""
         if not self._accepts_woken:
             rows = self._without_functions(rows)
         if self._prefix:
@@ -632,8 +646,8 @@ class FrameQueue:
         self._transport = transport
         self._socket = socket
         self._ttl_s = ttl_s
-        self._queue: deque[bytes | Callable[[], bytes]] = deque()
-        self._bytes = 0
+        self._queue: deque[bytes | Iterator[bytes]] = deque()
+        self.queued_bytes = 0
         self._wake = asyncio.Event()
         self._loop = asyncio.get_running_loop()
         self._last_frame_s = self._loop.time()
@@ -648,11 +662,11 @@ class FrameQueue:
             return
         if self._is_idle and len(frame) <= SEND_NOW_BYTES_MAX and self._send_now(frame):
             return
-        if len(self._queue) >= FRAMES_MAX or self._bytes + len(frame) > BYTES_MAX:
+        if len(self._queue) >= FRAMES_MAX or self.queued_bytes + len(frame) > BYTES_MAX:
             self._drop_and_close()
             return
         self._queue.append(frame)
-        self._bytes += len(frame)
+        self.queued_bytes += len(frame)
         self._is_quiet = False
         self._wake.set()
 
@@ -674,14 +688,14 @@ class FrameQueue:
         self._drop_and_close()  # The worker is gone, or the send blocked unexpectedly.
         return True
 
-    def put_later(self, build_frame: Callable[[], bytes]) -> None:
-        """Queues a function that builds a large frame just before it is sent, to save memory."""
+    def put_later(self, frames: Iterator[bytes]) -> None:
+        """Queues frames that are built just before each is sent, to save memory."""
         if self.closing:
             return
         if len(self._queue) >= FRAMES_MAX:
             self._drop_and_close()
             return
-        self._queue.append(build_frame)
+        self._queue.append(frames)
         self._is_quiet = False
         self._wake.set()
 
@@ -689,7 +703,7 @@ class FrameQueue:
         """Queues a frame ahead of all others."""
         if not self.closing:
             self._queue.appendleft(frame)
-            self._bytes += len(frame)
+            self.queued_bytes += len(frame)
             self._wake.set()
 
     def note_activity(self) -> None:
@@ -759,9 +773,12 @@ class FrameQueue:
         while queue:
             frame = queue.popleft()
             if isinstance(frame, bytes):
-                self._bytes = max(self._bytes - len(frame), 0)
+                self.queued_bytes = max(self.queued_bytes - len(frame), 0)
+            elif (built := next(frame, None)) is not None:
+                queue.appendleft(frame)
+                frame = built
             else:
-                frame = frame()
+                continue
             self._send_started_s = self._loop.time()
             await self._socket.send_bytes(frame)
             self._send_started_s = 0.0

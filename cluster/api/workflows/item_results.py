@@ -177,14 +177,20 @@ async def jobs_in_item_order(
             query=HistoryQuery("completed", tag=tag),
             before=max(missing) + 1,
             limit=len(missing),
+            bytes_max=listing.PAGE_BYTES_MAX,
         )
         for row in (await read_history(services, read)).rows:
             if row.job_id in missing:
                 rows[row.job_id] = listing.finished_view(row)
+                listing.cut_to_preview(services, [rows[row.job_id]], query.preview)
         if max(missing) not in rows:
             raise _incomplete(flow, step_id)
+        size = sum(map(listing.view_bytes, rows.values()))
+        while size > listing.PAGE_BYTES_MAX and len(ids) > 1:  # A later page has the last items.
+            has_more = True
+            if (dropped := rows.pop(ids.pop(), None)) is not None:
+                size -= listing.view_bytes(dropped)
     jobs = [rows[each] for each in ids]
-    listing.cut_to_preview(services, jobs, query.preview)
     count = listing.count_fitting_page(jobs)
     cursor = _cursor_after(results[count - 1], reruns) if has_more or count < len(jobs) else None
     return Page([listing.job_response(services, job) for job in jobs[:count]], cursor)

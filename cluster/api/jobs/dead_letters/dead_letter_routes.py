@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
+
 import msgspec
 from msgspec.structs import replace
 
@@ -17,8 +19,8 @@ from cluster.api.jobs.dead_letters import grouping_by_cause as failures
 from cluster.api.jobs.dead_letters.grouping_by_cause import DeadLettersQuery, dead_letter_filter
 from cluster.api.jobs.job_routes import retry_command, with_failed_steps
 from cluster.api.jobs.lookup_and_listing import (
+    PageBuilder,
     count_fitting_page,
-    cut_to_preview,
     decode_cursor,
     encode_cursor,
     job_response,
@@ -59,29 +61,30 @@ class GroupsQuery(DeadLettersQuery, forbid_unknown_fields=True, frozen=True):
 @routes.add("GET", "/v1/dlq", "List dead letters, newest first", need=READ_QUEUE)
 async def list_dead(call: ApiRequest[None, DeadLettersQuery]) -> Page[wire.JobView]:
     query, services = call.query, call.services
-    before_id = decode_cursor(query.cursor)
-    if dead_letter_filter(query) != DeadFilterRequest() or PRINCIPAL.get().queues:
-        found = await _matching_dead_letters(services, query, before_id)
-    else:
-        found = views.dead_jobs(services.raft.state, JobFilter(), before_id, query.limit + 1)
-    cut_to_preview(services, found, query.preview)
-    page_jobs = found[: count_fitting_page(found[: query.limit])]
+    page, has_more = PageBuilder(services, query.limit, query.preview), False
+    async for view in _dead_letters(services, query, decode_cursor(query.cursor)):
+        if has_more := not page.room:
+            break
+        page.add(view)
+    page_jobs = page.jobs[: count_fitting_page(page.jobs)]
+    has_more = has_more or len(page_jobs) < len(page.jobs)
     views.add_gate_facts(services.raft.state, page_jobs)
     items = [job_response(services, view) for view in page_jobs]
-    return Page(items, encode_cursor(page_jobs[-1].id) if len(page_jobs) < len(found) else None)
+    return Page(items, encode_cursor(page_jobs[-1].id) if has_more else None)
 
 
-async def _matching_dead_letters(
+async def _dead_letters(
     services: Services, query: DeadLettersQuery, before_id: int
-) -> list[views.JobView]:
-    found: list[views.JobView] = []
+) -> AsyncIterator[views.JobView]:
+    """Yields the matching dead letters, and reads each only when it is asked for."""
+    if dead_letter_filter(query) == DeadFilterRequest() and not PRINCIPAL.get().queues:
+        for letter in views.dead_jobs(services.raft.state, JobFilter(), before_id, query.limit + 1):
+            yield letter
+        return
     async for failure in failures.matching_failures(services, dead_letter_filter(query), before_id):
         view = views.job(services.raft.state, failure.id)
         if view is not None and view.state == lifecycle.FAILED:
-            found.append(view)
-        if len(found) > query.limit:
-            break
-    return found
+            yield view
 
 
 @routes.add("GET", "/v1/dlq/groups", "Group dead letters by cause", need=READ_QUEUE)

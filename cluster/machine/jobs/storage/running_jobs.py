@@ -56,6 +56,13 @@ class StartedJobs(Struct, gc=False):
 
     slices: Sequence[Slice]
 
+    def count(self) -> int:
+        return sum([len(job_slice.ids) for job_slice in self.slices])
+
+    def payload_bytes(self) -> int:
+        """Return the total length of the payloads, without reading them."""
+        return sum([len(job_slice.payloads) for job_slice in self.slices])
+
     def rows(self) -> list[Job]:
         """Build a temporary row for each job."""
         return [job for job_slice in self.slices for job in job_slice.rows(job_slice.ids, RUNNING)]

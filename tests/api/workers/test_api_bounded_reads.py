@@ -1,0 +1,203 @@
+"""A request reads only a bounded part of a backlog whose payloads are on disk."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aiohttp import web
+from api_fakes import Api
+from worker_stream_link import linked
+
+from cluster.actors.dispatch import assignment_delivery
+from cluster.actors.workers.connection_types import AttemptError
+from cluster.machine import views
+from cluster.state_memory.spilling import RESIDENT_BYTES, Spiller
+from cluster.utils import scratch_files
+
+JOBS, PAYLOAD_BYTES, PAGE_BYTES = 40, 10_000, 45_000
+READ_BYTES_MAX = 2 * PAGE_BYTES
+HEARTBEAT_MS = 3_000
+WORKER = {"slots": JOBS, "queues": ["default"], "tasks": ["t"], "speaks": []}
+
+
+def payload_of(job_id: int | str) -> str:
+    return f"{job_id:x>{PAYLOAD_BYTES}}"
+
+
+class Disk:
+    """Moves a node's payloads to disk, and counts the bytes that it reads back."""
+
+    def __init__(self, api: Api, folder: Path) -> None:
+        self.read_bytes = 0
+        self._api, self._spiller = api, Spiller(folder)
+
+    def spill(self) -> None:
+        self._spiller.spill_now(self._api.node.raft.state, RESIDENT_BYTES)
+        self.read_bytes = 0
+
+
+@pytest.fixture
+def disk(api: Api, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Disk:
+    disk, read = Disk(api, tmp_path), scratch_files._File.read
+
+    def counted(file: Any, offset: int, length: int) -> bytes:
+        disk.read_bytes += length
+        return read(file, offset, length)
+
+    monkeypatch.setattr(scratch_files._File, "read", counted)
+    for limit in (
+        "cluster.api.jobs.lookup_and_listing.PAGE_BYTES_MAX",
+        "cluster.actors.workers.long_polls.POLL_BYTES_MAX",
+        "cluster.actors.dispatch.assignment_delivery.PART_BYTES_MAX",
+        "cluster.api.workers.stream_websocket.PART_BYTES_MAX",
+    ):
+        monkeypatch.setattr(limit, PAGE_BYTES, raising=False)
+    return disk
+
+
+@pytest.fixture(autouse=True)
+async def backlog(api: Api, disk: Disk) -> None:
+    jobs = [{"name": "t", "payload": payload_of(n), "max_retries": 0} for n in range(1, JOBS + 1)]
+    assert (await api("POST", "/v1/jobs/batch", jobs)).status < 300
+    disk.spill()
+
+
+async def listed_ids(api: Api, disk: Disk, path: str) -> list[int]:
+    """Follows all pages, and checks what each of them reads."""
+    ids, cursor = list[int](), ""
+    while cursor is not None:
+        disk.read_bytes = 0
+        page = await api.get(f"{path}?limit=500&cursor={cursor}")
+        assert 0 < disk.read_bytes <= READ_BYTES_MAX
+        assert all(job["payload"] == payload_of(job["job_id"]) for job in page["items"])
+        ids += [int(job["job_id"]) for job in page["items"]]
+        cursor = page["next_cursor"]
+    return ids
+
+
+async def test_a_list_of_jobs_reads_one_page(api: Api, disk: Disk) -> None:
+    assert await listed_ids(api, disk, "/v1/jobs") == [*range(JOBS, 0, -1)]
+
+
+@pytest.mark.parametrize("path", ["/v1/dlq", "/v1/jobs"])
+async def test_a_list_of_dead_letters_reads_one_page(api: Api, disk: Disk, path: str) -> None:
+    worker = await api.worker()
+    errors = [AttemptError(job.job_id, 1, "E", "no good") for job in await worker.take()]
+    await api.node.registry.fail(worker.id, errors)
+    await api.node.services.history.flushed(api.node.raft.applied_index)
+    disk.spill()
+    assert await listed_ids(api, disk, path) == [*range(JOBS, 0, -1)]
+
+
+@pytest.mark.parametrize("is_written", [False, True])
+async def test_the_history_returns_rows_up_to_a_size(api: Api, is_written: bool) -> None:
+    history = api.node.services.history
+    await api("POST", "/v1/jobs/cancel", {"ids": [str(n) for n in range(2, JOBS)]})
+    if is_written:
+        await history.flushed(api.node.raft.applied_index)
+    rows = await history.list(limit=500, bytes_max=PAGE_BYTES)
+    assert [row.job_id for row in rows] == [*range(JOBS - 1, JOBS - 6, -1)]
+    previews = await api.get("/v1/jobs?limit=500&preview=20")
+    assert [int(job["job_id"]) for job in previews["items"]] == [*range(JOBS, 0, -1)]
+    assert {job["payload"] for job in previews["items"]} == {'"' + "x" * 19 + " ..."}
+
+
+async def test_the_runs_of_a_schedule_are_read_in_parts(
+    api: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    counts, read = list[int](), views.schedule_runs
+
+    def counted(*arguments: Any) -> list[views.JobView]:
+        counts.append(len(runs := read(*arguments)))
+        return runs
+
+    plan = {"name": "t", "schedule": "0 0 29 2 *", "payload": payload_of(0), "overlap": "allow_all"}
+    assert (await api("PUT", "/v1/schedules/s", plan)).status < 300
+    for _ in range(10):
+        assert (await api("POST", "/v1/schedules/s/trigger", {})).status < 300
+    monkeypatch.setattr(views, "schedule_runs", counted)
+    monkeypatch.setattr("cluster.api.schedules.run_history.RUNS_AT_ONCE", 3, raising=False)
+    first = await api.get("/v1/schedules/s/runs")
+    second = await api.get(f"/v1/schedules/s/runs?limit=3&cursor={first['next_cursor']}")
+    ids = [int(run["job_id"]) for run in first["items"] + second["items"]]
+    assert ids == [*range(JOBS + 10, JOBS + 3, -1)]
+    timeline = await api.get("/v1/schedules/s/timeline")
+    assert all(f"'{JOBS + n}'" in str(timeline) for n in range(1, 11))
+    assert max(counts) == 3
+
+
+async def register(api: Api) -> str:
+    return "/v1/workers/" + (await api("POST", "/v1/workers", WORKER)).json["worker_id"]
+
+
+async def poll(api: Api, worker: str) -> list[dict[str, Any]]:
+    return (await api("POST", f"{worker}/poll", {"max": JOBS, "wait": 1})).json["jobs"]
+
+
+async def test_a_slow_worker_polls_large_jobs_in_parts_and_none_is_taken_back(api: Api) -> None:
+    worker, jobs = await register(api), list[dict[str, Any]]()
+    while part := await poll(api, worker):
+        assert len(part) * PAYLOAD_BYTES <= PAGE_BYTES
+        running = [{"job_id": job["job_id"], "attempt": 1} for job in part]
+        for _ in range(0 if jobs else 5):
+            await api("POST", f"{worker}/heartbeat", {"running": running})
+            api.node.wall.advance(HEARTBEAT_MS)
+        jobs += part
+    expected = [(str(n), 1, payload_of(n)) for n in range(1, JOBS + 1)]
+    assert [(job["job_id"], job["attempt"], job["payload"]) for job in jobs] == expected
+
+
+async def test_the_jobs_that_a_poll_left_behind_return_if_the_worker_idles(api: Api) -> None:
+    worker = await register(api)
+    assert len(await poll(api, worker)) < JOBS
+    for _ in range(5):
+        await api("POST", f"{worker}/heartbeat", {"running": []})
+        api.node.wall.advance(HEARTBEAT_MS)
+    assert (await api.get(f"/v1/jobs/{JOBS}"))["status"] == "pending"
+
+
+async def test_the_jobs_that_a_poll_left_behind_return_if_the_worker_leaves(api: Api) -> None:
+    worker = await register(api)
+    assert len(await poll(api, worker)) < JOBS
+    await api("DELETE", worker)
+    assert (await api.get(f"/v1/jobs/{JOBS}"))["status"] == "pending"
+
+
+async def test_the_search_for_references_reads_in_parts(
+    api: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sizes, search = list[int](), assignment_delivery.may_have_references
+
+    def counted(payloads: list[bytes]) -> bool:
+        sizes.append(sum(map(len, payloads)))
+        return search(payloads)
+
+    monkeypatch.setattr(assignment_delivery, "may_have_references", counted)
+    await poll(api, await register(api))
+    assert 0 < max(sizes) <= PAGE_BYTES
+
+
+@pytest.mark.parametrize("speaks", [[], ["columns"]])
+async def test_the_stream_reads_a_payload_when_it_sends_it(
+    api: Api, disk: Disk, monkeypatch: pytest.MonkeyPatch, speaks: list[str]
+) -> None:
+    read_per_frame, send = list[int](), web.WebSocketResponse.send_bytes
+
+    async def counted(socket: web.WebSocketResponse, frame: bytes) -> None:
+        read_per_frame.append(disk.read_bytes)
+        disk.read_bytes = 0
+        await send(socket, frame)
+
+    monkeypatch.setattr(web.WebSocketResponse, "send_bytes", counted)
+    async with linked(api) as link:
+        await link.register(slots=JOBS, speaks=[*speaks, "secrets", "stored"])
+        await link.send("credit", JOBS)
+        rows = list[Any]()
+        while len(rows) < JOBS:
+            frame = await link.next()
+            assert 0 < max(read_per_frame) <= PAGE_BYTES
+            rows += frame[1]
+    expected = [(n, f'"{payload_of(n)}"'.encode()) for n in range(1, JOBS + 1)]
+    assert [(row[0], row[4]) for row in rows] == expected
