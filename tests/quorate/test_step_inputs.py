@@ -82,6 +82,28 @@ async def test_results_arrive_once_and_in_item_order_after_a_retry(rig: Rig, cou
     assert (await run.view()).graph_version == flow.version
 
 
+async def test_items_that_exceed_a_page_arrive_in_order(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cluster.api.jobs.lookup_and_listing.PAGE_BYTES_MAX", 3_500)
+    rig.broken = {1}
+
+    @rig.flow.task(each=range(9), max_retries=0)
+    async def page(number: int) -> str:
+        assert number not in rig.broken
+        return str(number).ljust(1_000)
+
+    @rig.flow.task()
+    async def by_tag(page: dict[str, Any]) -> list[int]:
+        jobs = rig.app.client.jobs.iterate(tag=page["tag"], status="completed")
+        return [int(job.output) async for job in jobs]
+
+    run = await rig.flow.submit()
+    rig.repair()
+    await run.retry()
+    assert await run.result() == [*range(9)]
+
+
 async def test_a_stream_has_more_than_fits_into_a_list() -> None:
     async with local_node() as url:
         app = Scheduler(url)
