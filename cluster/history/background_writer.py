@@ -37,6 +37,7 @@ from cluster.history.job_rows_to_records import (
     FinishedBatch,
     job_ids_of,
     size_bytes,
+    spilled_bytes,
     to_history_record,
 )
 from cluster.history.pool_size_samples import WorkerCountHistory
@@ -540,10 +541,13 @@ class History:
             self._missing.note_received(index)
 
     def _spare_bytes(self) -> int:
-        """Returns how much more may wait in memory."""
+        """Returns how much more may wait in memory. Payloads in scratch files count only while
+        writing fails, because they then keep disk space for an unknown time."""
         share = self.pruner.retention.budgets.memory_limit // BUFFER_MEMORY_DIVISOR
         with self._changed:
             waiting = self._buffer.size() + self._writing.size() + 200 * len(self._events)
+            if not self._failing:
+                waiting -= self._buffer.spilled_size() + self._writing.spilled_size()
         return min(share or BUFFER_BYTES_MAX, BUFFER_BYTES_MAX) - waiting
 
     def _has_room(self, index: int, finished: Sequence[Finished], events: int = 0) -> bool:
@@ -753,6 +757,7 @@ class WriteBuffer:
         self._indexed = 0
         self.check_at = LAG_CHECK_ROWS  # the number of rows at which `add` looks for lag
         self._size = self._sized = 0  # the bytes of the first `_sized` lists
+        self._spilled_size = self._checked = 0  # of the first `_checked` lists
 
     def add(self, index: int, finished: Sequence[Finished]) -> None:
         count = len(finished)
@@ -766,6 +771,13 @@ class WriteBuffer:
         self._size += sum(size_bytes(finished) for _, finished in self.batches[self._sized :])
         self._sized = len(self.batches)
         return self._size
+
+    def spilled_size(self) -> int:
+        """Returns the part of `size` that is in scratch files."""
+        unchecked = self.batches[self._checked :]
+        self._spilled_size += sum(spilled_bytes(finished) for _, finished in unchecked)
+        self._checked += len(unchecked)
+        return self._spilled_size
 
     def split(self, bytes_max: int, journals: dict[int, int]) -> list[_Entries]:
         """Divides the rows into one or more parts of at most `bytes_max`, or of a single job.

@@ -27,7 +27,7 @@ from cluster.machine.jobs.storage.rows import JobTiming
 from cluster.machine.shared_value_types import Attempt, JobSpec, text_length
 from cluster.machine.tables import Job, JobExtra, QueueRow, SpecRow
 from cluster.machine.workers.attempt_cost import Spent
-from cluster.utils.scratch_files import read_all
+from cluster.utils.scratch_files import SpilledBytes, read_all
 
 NO_EXTRA = JobExtra()
 UNKNOWN_COST = Spent(-1)
@@ -391,7 +391,7 @@ def _attempt(past: PastAttempt) -> Attempt:
 
 
 def size_bytes(finished: Sequence[Finished]) -> int:
-    """Estimates the memory that these jobs use."""
+    """Estimates the memory that these jobs use once their values are read."""
     size = 0
     for rows, lazy_run in _segments(finished):
         if isinstance(lazy_run, EndedRun):
@@ -401,6 +401,17 @@ def size_bytes(finished: Sequence[Finished]) -> int:
             size += len(each.job.payload) + len(each.output or b"") + len(each.log) + ROW_BYTES
             if (extra := each.job.extra) is not None and extra.attempts:
                 size += text_length(extra.attempts)
+    return size
+
+
+def spilled_bytes(finished: Sequence[Finished]) -> int:
+    """Returns the part of `size_bytes` that consists of payloads in scratch files."""
+    size = 0
+    for rows, lazy_run in _segments(finished):
+        if isinstance(lazy_run, EndedRun) and isinstance(lazy_run.some.payloads, SpilledBytes):
+            size += lazy_run.some.payload_bytes(lazy_run.ids)
+        payloads = [each.job.payload for each in rows]
+        size += sum(len(each) for each in payloads if isinstance(each, SpilledBytes))
     return size
 
 

@@ -8,11 +8,14 @@ from typing import Any
 import pytest
 from aiohttp import web
 from api_fakes import Api
+from msgspec.structs import replace
 from worker_stream_link import linked
 
 from cluster.actors.dispatch import assignment_delivery
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.machine import views
+from cluster.machine.effects import Finished
+from cluster.machine.jobs.lifecycle import CANCELLED
 from cluster.state_memory.spilling import RESIDENT_BYTES, Spiller
 from cluster.utils import scratch_files
 
@@ -102,6 +105,17 @@ async def test_the_history_returns_rows_up_to_a_size(api: Api, is_written: bool)
     previews = await api.get("/v1/jobs?limit=500&preview=20")
     assert [int(job["job_id"]) for job in previews["items"]] == [*range(JOBS, 0, -1)]
     assert {job["payload"] for job in previews["items"]} == {'"' + "x" * 19 + " ..."}
+
+
+async def test_a_lagging_history_keeps_the_jobs_whose_payloads_are_on_disk(
+    api: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    history, jobs = api.node.services.history, api.node.raft.state.tables.jobs
+    monkeypatch.setattr("cluster.history.background_writer.BUFFER_BYTES_MAX", PAGE_BYTES)
+    history._is_behind = True
+    for job in map(jobs.get, range(1, JOBS + 1)):
+        history.add(100 + job.id, [Finished(replace(job, state=CANCELLED), 1)])
+    assert all(map(history.get, range(1, JOBS + 1)))
 
 
 async def test_the_runs_of_a_schedule_are_read_in_parts(
