@@ -58,7 +58,7 @@ from quorate.wire.workers import WorkerView
 routes = Routes("lab")
 
 LIST_MAX = 500
-LIST_BYTES_MAX = 16 << 20  # This list has no cursor, so it may be larger than a page.
+LIST_MEMORY_DIVISOR = 32  # The list has no cursor, so only a memory limit shortens it.
 TASK = "simulate"
 TYPES = ("immediate", "delayed", "recurring")
 RETRY = RetryRequest(base_seconds=2, jitter=False)  # 2 to the power of the attempt
@@ -334,13 +334,14 @@ async def _submit_recurring(
 @routes.add("GET", "/jobs", "List jobs, newest first", need=READ_PAYLOADS, reads_history=True)
 async def list_lab_jobs(call: ApiRequest[None, LabQuery]) -> list[LabJob]:
     job_filter = JobFilter(call.query.status)
+    bytes_max = call.services.vitals.memory.limit // LIST_MEMORY_DIVISOR
     jobs, before_id, size = list[LabJob](), 0, 0
     while True:
         room = call.query.limit - len(jobs)
         found, before_id = await list_jobs_page(call.services, job_filter, before_id, room)
         jobs += [_lab_job(call.services, view) for view in found]
         size += sum(map(view_bytes, found))
-        if not before_id or len(found) == room or size > LIST_BYTES_MAX:
+        if not before_id or len(found) == room or 0 < bytes_max < size:
             return jobs
 
 

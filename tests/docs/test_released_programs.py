@@ -17,9 +17,14 @@ from tests.releases import install_wheel, lay_out_release, run
 
 pytestmark = [pytest.mark.nightly, pytest.mark.real, pytest.mark.timeout(1_800)]
 
-# The tests that apply to each release. The first had no daily pipeline, and its page on table loads
-# had only fragments, which the test of the snippets covers.
-SELECTIONS = {"d1abf51f": "not daily_pipeline and not example_of_the_manual", "cca27a22": ""}
+# The tests that apply to each release. None had the Flask example or public ids. The first had no
+# daily pipeline, and its page on table loads had only fragments, which the snippets' test covers.
+RELEASED = "not test_flask and not public_ids"
+SELECTIONS = {
+    "d1abf51f": f"{RELEASED} and not daily_pipeline and not example_of_the_manual",
+    "cca27a22": RELEASED,
+    "93097543a": RELEASED,
+}
 TESTS_OF_EXAMPLES = (
     "tests/quorate/test_examples.py",
     "tests/quorate/test_framework_examples.py",

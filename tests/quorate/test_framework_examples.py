@@ -134,8 +134,18 @@ async def test_fastapi(observed: ObservedNode, start_worker: StartWorker) -> Non
     await start_worker(service.app)
     async with service.lifespan(service.api):
         job_id = (await service.order(service.Report(year=2026)))["job"]
-        number = (await service.app.handle(job_id).wait(30)).id
+        await service.app.handle(job_id).wait(30)
         assert (await service.look(job_id))["report"] == "report-2026.pdf"
+
+
+@pytest.mark.slow
+async def test_fastapi_accepts_only_public_ids(observed: ObservedNode) -> None:
+    pytest.importorskip("fastapi")
+    service = importlib.import_module("fastapi_service")
+    service.app.use_nodes(observed.urls)
+    async with service.lifespan(service.api):
+        public_id = (await service.order(service.Report(year=2026)))["job"]
+        number = (await service.app.handle(public_id).job()).id
         with pytest.raises(service.fastapi.HTTPException, match="404"):
             await service.look(number)
 

@@ -61,6 +61,15 @@ async def test_lists_are_plain(api):
     assert (await api.get("/stats"))["jobs_by_status"]["pending"] == 1
 
 
+async def test_only_a_memory_limit_shortens_a_list_of_large_jobs(api, node, monkeypatch):
+    monkeypatch.setattr("cluster.api.jobs.lookup_and_listing.PAGE_BYTES_MAX", 1_000)
+    for _ in range(6):
+        await api("POST", "/jobs", {"name": "large", "payload": "x" * 2_000})
+    assert len(await api.get("/jobs")) == 6
+    node.services.vitals.memory.limit = 32 * 5_000
+    assert [job["job_id"] for job in await api.get("/jobs")] == ["6", "5", "4"]
+
+
 NAMED = {"name": "my-first-job", "job_type": "immediate"}
 
 
