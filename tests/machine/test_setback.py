@@ -12,13 +12,16 @@ from machine_values import NUMBER_MAX, Move
 
 from cluster.machine import commands as c
 from cluster.machine import invariants
+from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14
 from cluster.machine.base.schedule_timing_types import MissedRange, TimingPlan, Trigger
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
+from cluster.machine.schedules.commands import FireDatedSchedule
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job, ScheduleRow
+from cluster.machine.time import state_timestamp_correction
 from cluster.machine.time.replicated_timers import OVERDUE_GRACE_MS
 from cluster.machine.time.state_timestamp_correction import split_off_early_runs
 
@@ -70,10 +73,10 @@ WRONG_MS = RIGHT_MS + 3 * DAY_MS
 class Cluster:
     """A state machine together with its leader's clock."""
 
-    def __init__(self) -> None:
+    def __init__(self, level: int = HIGHEST_LEVEL) -> None:
         self.state = State()
         self.now_ms = RIGHT_MS
-        self.does(c.RaiseLevel(HIGHEST_LEVEL), c.RegisterWorker(WorkerSpec("w", 9, ("q",), ("t",))))
+        self.does(c.RaiseLevel(level), c.RegisterWorker(WorkerSpec("w", 9, ("q",), ("t",))))
 
     def does(self, *commands: c.Command) -> list[Result]:
         batch = c.Batch(1, self.now_ms, list(commands), self.state.setbacks)
@@ -299,6 +302,44 @@ def test_buffered_occurrences_do_not_count_as_early_runs() -> None:
     cluster.comes_back(0)
     ran = first_ms + 36 * 60_000
     assert split_off_early_runs(row, [ran, *waiting]) == (waiting, [ran])
+
+
+def skips_two_of_many_early_runs(cluster: Cluster) -> tuple[ScheduleRow, list[int]]:
+    """Fires 25 occurrences after a jump, and sets the time back. The third and the fourth are
+    skipped, because the second is still running. Returns the schedule and the nominal times."""
+    row = nightly(cluster, "skip")
+    cluster.leaps()
+    times = [cluster.now_ms + number * 1_000 for number in range(25)]
+    for number, at_ms in enumerate(times):
+        cluster.now_ms, next_ms = at_ms, at_ms + 1_000
+        fire = FireDatedSchedule(
+            "n", row.next_fire_ms, next_ms, 0, next_ms, [at_ms], starts=[at_ms - 1_000]
+        )
+        cluster.does(fire)
+        if number not in (1, 2):
+            (job,) = cluster.state.tables.jobs
+            cluster.does(c.AssignJobs(1, [job]), c.CompleteJobs(1, [job], [1]))
+    assert row.run_count == 23
+    cluster.comes_back(0)
+    return row, times
+
+
+def test_skipped_occurrences_do_not_count_as_early_runs() -> None:
+    row, times = skips_two_of_many_early_runs(Cluster(LEVEL_14))
+    assert split_off_early_runs(row, times) == (times[2:4], times[:2] + times[4:])
+
+
+def test_skipped_occurrences_count_as_early_runs_at_feature_level_13() -> None:
+    row, times = skips_two_of_many_early_runs(Cluster(LEVEL_13))
+    assert split_off_early_runs(row, times) == ([], times)
+
+
+def test_no_early_run_is_repeated_if_skips_need_too_many_spans(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(state_timestamp_correction, "NARROWED_SPANS_MAX", 1)
+    row, times = skips_two_of_many_early_runs(Cluster(LEVEL_14))
+    assert split_off_early_runs(row, times) == ([], times)
 
 
 def test_an_interval_defined_during_the_jump_has_its_anchor_corrected() -> None:

@@ -54,6 +54,7 @@ TRIGGERED = "triggered"
 WAITING, IN_BACKFILL, SUPERSEDED = "waiting", "backfill", "superseded"
 CHANGED, UNRECORDED, FORGOTTEN = "changed", "unrecorded", "forgotten"
 NOT_DROPPED = frozenset((WAITING, IN_BACKFILL, SUPERSEDED, UNRECORDED, "paused", "ran_ahead"))
+MAY_HAVE_RUN = frozenset((SUPERSEDED, UNRECORDED, FORGOTTEN, "ran_ahead"))
 SKIPPED_OLD_DATE = "skipped"  # A trimmed interval loses its earlier reason.
 UNKNOWN_EVENT = "*"  # in the assumed inputs of a trimmed interval
 
@@ -195,6 +196,11 @@ class Interval(Struct, array_like=True, gc=False):
     @property
     def may_have_data(self) -> bool:
         return self.run_id > 0 or self.is_trimmed_range
+
+    @property
+    def never_ran(self) -> bool:
+        """Whether it has no run, and its reason rules out an earlier run."""
+        return self.state == MISSING and self.reason not in MAY_HAVE_RUN
 
     @property
     def was_passed_over(self) -> bool:

@@ -13,13 +13,13 @@ early do not run again. All timers are recreated, because the timer wheel only m
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import LEVEL_10
+from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_14
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.checkins import rearm_checkins
@@ -30,6 +30,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import arm_packed_keys
 from cluster.machine.jobs.storage import create_delay_discard
 from cluster.machine.schedules.launching import EXHAUSTED
+from cluster.machine.schedules.ledger import Ledger
 from cluster.machine.schedules.recent_history import OUTCOMES_MAX, outcomes, shift_outcomes
 from cluster.machine.schedules.run_outcome_tracking import run_nominal_ms
 from cluster.machine.state import State
@@ -257,6 +258,7 @@ def set_time_back(state: State, command: SetTimeBack, effects: Effects) -> Resul
 
 EARLY_RUN_RETENTION_MS = 31 * 86_400_000
 SPANS_MAX = 1_000  # the earliest are kept; only waiting backfills produce this many
+NARROWED_SPANS_MAX = SPANS_MAX // 2  # leaves room, because a dropped span would run again
 
 
 def set_schedule_back(state: State, row: ScheduleRow, shift: ClockCorrection) -> None:
@@ -319,9 +321,22 @@ def _merge_early_runs(
     state: State, row: ScheduleRow, shift: ClockCorrection, after_ms: int
 ) -> array[int] | None:
     """Return the ranges of nominal times after `after_ms` that have run or are about to run."""
+    known = list(_known_runs(state, row))
+    assumed = list(_assumed_runs(row, shift, after_ms))
+    bounds = _merged_bounds(known + assumed, after_ms)
+    ledger = state.tables.ledgers.by_id.get(row.id)
+    if assumed and ledger is not None and state.level >= LEVEL_14:
+        narrowed = _merged_bounds(chain(known, _without_missed(assumed, ledger)), after_ms)
+        if len(narrowed) <= 2 * NARROWED_SPANS_MAX:
+            bounds = narrowed
+    return nominal_times(bounds[: 2 * SPANS_MAX]) if bounds else None
+
+
+def _merged_bounds(ranges: Iterable[tuple[int, int]], after_ms: int) -> list[int]:
+    """Merge the ranges' parts after `after_ms`. Return the first and last time of each."""
     spans = sorted(
         (max(first_ms, after_ms + 1), last_ms)
-        for first_ms, last_ms in _accounted_intervals(state, row, shift, after_ms)
+        for first_ms, last_ms in ranges
         if last_ms > after_ms and last_ms >= first_ms
     )
     bounds: list[int] = []
@@ -330,15 +345,12 @@ def _merge_early_runs(
             bounds[-1] = max(bounds[-1], last_ms)
         else:
             bounds += (first_ms, last_ms)
-    return nominal_times(bounds[: 2 * SPANS_MAX]) if bounds else None
+    return bounds
 
 
-def _accounted_intervals(
-    state: State, row: ScheduleRow, shift: ClockCorrection, after_ms: int
-) -> Iterator[tuple[int, int]]:
+def _known_runs(state: State, row: ScheduleRow) -> Iterator[tuple[int, int]]:
     yield from _early_run_spans(row)
-    recent_outcomes = list(outcomes(row))
-    for _, _, nominal_ms, _ in recent_outcomes:
+    for _, _, nominal_ms, _ in outcomes(row):
         yield nominal_ms, nominal_ms
     for run_id in state.tables.runs.get(row.id, ()):
         nominal_ms = run_nominal_ms(state, run_id)
@@ -347,8 +359,14 @@ def _accounted_intervals(
     for backfill in waiting.backfills.values() if waiting is not None else ():
         for nominal_ms in chain(backfill.waiting, backfill.buffer):
             yield nominal_ms, nominal_ms
+
+
+def _assumed_runs(
+    row: ScheduleRow, shift: ClockCorrection, after_ms: int
+) -> Iterator[tuple[int, int]]:
+    """If more runs ended than are remembered, yield the ranges of all on-time and catch-up runs."""
+    recent_outcomes, waiting = list(outcomes(row)), row.waiting
     if len(recent_outcomes) == OUTCOMES_MAX and recent_outcomes[0][3] > shift.to_ms:
-        # More runs ended than are remembered. Assume that all on-time and catch-up runs happened.
         late, buffer = (waiting.late, waiting.buffer) if waiting is not None else ((), ())
         yield from intervals_without_jumps(
             shift.jumps, after_ms, buffer[0] - 1 if buffer else row.accounted_ms
@@ -358,6 +376,18 @@ def _accounted_intervals(
             # The catch-up runs of an earlier period of wrong time may have been dropped with it.
             if event.kind == "catchup" and event.at_ms > shift.to_ms:
                 yield event.nominal_ms, min(event.last_ms, late_ms)
+
+
+def _without_missed(ranges: list[tuple[int, int]], ledger: Ledger) -> Iterator[tuple[int, int]]:
+    """Cut the intervals that certainly had no run out of the ranges. A part may be empty."""
+    for first_ms, last_ms in ranges:
+        rest_ms = first_ms
+        for each in ledger.overlapping(first_ms - 1, last_ms):
+            # An interval before `forgotten_ms` may have had a run that the ledger has trimmed.
+            if each.never_ran and each.begin_ms >= ledger.forgotten_ms:
+                yield rest_ms, each.begin_ms
+                rest_ms = each.nominal_ms + 1
+        yield rest_ms, last_ms
 
 
 def split_off_early_runs(row: ScheduleRow, occurrences: list[int]) -> tuple[list[int], list[int]]:
