@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, Protocol
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.machine.base.cold_values import ColdField
+from cluster.machine.base.cold_values import ColdBytes, ColdField
 from cluster.machine.base.similar_effect_grouping import RunList
 from cluster.machine.durable.step_journal import Function
 from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage
@@ -106,6 +106,9 @@ class EndedJobs(RunList[Finished]):
 
 class SimilarJobs(Protocol):
     """Jobs that differ only in id and payload, for which the job storage builds rows on demand."""
+
+    @property
+    def payloads(self) -> ColdBytes: ...
 
     def row(self, job_id: int, state: int) -> Job: ...
 

@@ -104,5 +104,5 @@ def message_record(item: StoredMessage) -> Request:
         "message_id": str(message.id),
         "job_id": str(item.job_id),
         "topic": message.topic,
-        "payload": Raw(message.payload or NO_PAYLOAD),
+        "payload": Raw(bytes(message.payload) or NO_PAYLOAD),
     }

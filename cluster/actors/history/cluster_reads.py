@@ -79,7 +79,8 @@ async def _read_locally(history: History, read: HistoryRead) -> Found:
             function = await history.step_journals.find(read.job_id)
             return Found(steps=StoredSteps.of(read.job_id, "", 0, function) if function else None)
         case "list":
-            filters = msgspec.structs.asdict(read.query) | {"bytes_max": read.bytes_max}
+            filters = msgspec.structs.asdict(read.query)
+            filters["bytes_max"] = read.bytes_max
             return Found(rows=await history.list(before_id=before, limit=limit, **filters))
         case "runs":
             return Found(rows=await history.runs(schedule_id, read.nominal_ms, before, limit))
