@@ -174,6 +174,26 @@ async def test_cancelled_functions_come_back_with_their_results_as_far_as_undo_h
     assert all(row.records == saved[job_id] for job_id, row in back.items())
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("action", ["cancel", "replay", "purge"])
+async def test_many_small_step_results_fill_several_undo_pages(tmp_path: Path, action: str) -> None:
+    """A page is encoded in memory, and one page for all functions could exceed its limit."""
+    replicas = Replicas(tmp_path)
+    for _ in range(150):
+        replicas.save(size=250)
+    if action != "cancel":
+        failures = [c.JobFailure(i, 1, "Error", "it broke", 0) for i in JOBS]
+        replicas.tell(c.FailJobs(1, failures))
+    replicas.tell(BeginUndo(action))
+    log = replicas.plain.tables.undo_log
+    (undo_id,) = log.entries
+    command = {"cancel": c.CancelJobs, "replay": c.RetryJobs, "purge": c.PurgeDead}[action]
+    replicas.tell(command([*JOBS], undo_id=undo_id))
+    await replicas.settle()
+    assert log.entries[undo_id].jobs == len(JOBS)
+    assert max(page.size for page in log.pages[undo_id].values()) < undo_log.PAGE_BYTES
+
+
 async def test_a_full_disk_is_reported_once_and_loses_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -16,7 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.machine.base.cold_values import ColdBytes, ColdText
-from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_13
+from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_13, LEVEL_14
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.schedule_timing_types import Count, Id, Ms
 from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
@@ -228,11 +228,13 @@ def retry_jobs(state: State, command: RetryJobs, effects: Effects) -> Yielding[R
 
 
 def _replay_chunks(state: State, job_ids: list[int]) -> Iterator[list[int]]:
-    """Yield the ids in parts. Each part's tracebacks are read into one page of the undo log."""
+    """Yield the ids in parts. Each part's tracebacks and steps form one page of the undo log."""
 
     @cache
     def size(job_id: int) -> int:
-        return dead_letter_bytes(state.tables.undo_log.letters(state, [job_id]))
+        function = state.tables.functions.find(job_id) if state.level >= LEVEL_14 else None
+        step_bytes = 0 if function is None else function.size
+        return dead_letter_bytes(state.tables.undo_log.letters(state, [job_id])) + step_bytes
 
     def weight(ids: list[int]) -> int:
         return sum(map(size, ids))

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from cluster.machine.audit.trail import Label
 from cluster.machine.base.cold_values import ColdBytes, WarmRows
-from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13, LEVEL_14
 from cluster.machine.base.schedule_timing_types import Count, Id
 from cluster.machine.base.snapshot_record_splitting import ValueRecords, chunks_by_weight
 from cluster.machine.base.tenant_row_quotas import TenantUsage
@@ -149,7 +149,8 @@ class UndoPage(Struct, array_like=True, frozen=True, gc=False):
 def _split_into_pages(state: State, letters: Sequence[DeadJob]) -> Iterator[list[DeadJob]]:
     """Split jobs into pages by size, so that large ones do not block the event loop for long."""
     functions = state.tables.functions
-    if state.level < LEVEL_12 or not functions.large_usage.total:
+    counted_bytes = functions.size_bytes if state.level >= LEVEL_14 else functions.large_usage.total
+    if state.level < LEVEL_12 or not counted_bytes:
         return chunks_by_weight(letters, dead_letter_bytes, PAGE_BYTES)
 
     def weight(batch: list[DeadJob]) -> int:
