@@ -18,6 +18,7 @@ from cluster.clock import SystemClock
 from cluster.consensus import ConsensusConfig
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
+from cluster.machine.apply import apply
 from cluster.machine.durable.step_journal import AdvanceFunctions, Await, Call, Wait
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_13
 from cluster.machine.jobs.links.commands import Callback, LinkedGroup, SubmitLinked
@@ -234,3 +235,13 @@ async def test_a_restored_replica_of_level_13_spills_its_waiting_items(raft: Raf
 def test_follow_up_jobs_are_created_in_the_parts_that_blocks_have(lengths: list[int]) -> None:
     parts = payloads_in_parts(map(bytes, lengths))
     assert [*accumulate(map(len, parts), initial=0)] == block_boundaries(lengths)
+
+
+def test_a_part_of_a_snapshot_has_a_limited_number_of_steps() -> None:
+    """A fork copies the pages of the steps that it reads, and checks its memory after each part."""
+    state = State()
+    steps = [{"id": f"step{number}", "name": "a"} for number in range(20)]
+    apply(state, c.Batch(1, 1_000, [c.RaiseLevel(HIGHEST_LEVEL), *[workflow(*steps)] * 12]))
+    records = state.tables.workflows.records_in_parts()
+    parts = records.parts(chain.from_iterable(map(dict.items, records.dicts)), 100)
+    assert [sum(map(len, part)) for part in parts] == [5, 5, 2]

@@ -50,6 +50,26 @@ class DictRecords(RecordsInParts):
 
 
 @dataclass(frozen=True)
+class CompoundRecords(RecordsInParts):
+    """For a table whose items consist of many rows. `row_count(key)` returns their number, and
+    `records_of` encodes the items with some keys."""
+
+    row_count: Callable[[Any], int]
+    records_of: Callable[[list[Any]], Iterable[object]]
+
+    def parts(self, items: Iterator[tuple[Any, Any]], rows_max: int) -> Iterator[Iterable[object]]:
+        keys, rows = [], 0
+        for key, _ in items:
+            keys.append(key)
+            rows += self.row_count(key)
+            if rows >= rows_max:
+                yield self.records_of(keys)
+                keys, rows = [], 0
+        if keys:
+            yield self.records_of(keys)
+
+
+@dataclass(frozen=True)
 class ValueRecords(RecordsInParts):
     """Like `DictRecords`, but `records_of` gets only the values, so the dicts may share keys."""
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from cluster.machine.base.cold_values import ColdBytes, WarmRows
 from cluster.machine.base.snapshot_record_splitting import (
     RECORD_BYTES_TARGET,
-    DictRecords,
+    CompoundRecords,
     DictRows,
     RecordsInParts,
     chunks_by_weight,
@@ -331,9 +331,10 @@ class WorkflowTable:
 
     def records_in_parts(self) -> RecordsInParts:
         others = dict.fromkeys(sorted(self.by_id.keys() - self._finished_sizes.keys()))
+        ids: list[dict[int, Any]] = [self._finished_sizes, others]
         if self.splits_rows:
-            return DictRecords([self._finished_sizes, others], self._records_of)
-        return DictRows([self._finished_sizes, others], lambda key, _: self.by_id[key])
+            return CompoundRecords(ids, lambda key: len(self.by_id[key].steps), self._records_of)
+        return DictRows(ids, lambda key, _: self.by_id[key])
 
     def _records_of(self, workflow_ids: Iterable[int]) -> Iterable[object]:
         flows = map(self.by_id.__getitem__, workflow_ids)
