@@ -77,6 +77,16 @@ def test_the_earliest_deadline_of_a_priority_comes_first(key: str) -> None:
     assert node.take() == [12, 3, 4, *range(6, 12), 1, 2, 13]
 
 
+def test_the_earlier_of_expiry_and_deadline_orders_a_job() -> None:
+    node, spec = Node(), JobSpec("mail", "default")
+    near, middle, far = 30 * MINUTE_MS, 60 * MINUTE_MS, 90 * MINUTE_MS
+    node.tell(SetLimit("queue", "default", by_deadline=True))
+    node.submit(deadline_ms=middle)  # 1
+    node.tell(c.SubmitJobs([c.JobGroup(spec, [b""], expires_at_ms=near, deadline_ms=far)]))  # 2
+    node.tell(c.SubmitJobs([c.JobGroup(spec, [b""], expires_at_ms=far, deadline_ms=near)]))  # 3
+    assert node.take() == [2, 3, 1]
+
+
 def test_turning_aging_and_deadline_order_off_restores_the_usual_order() -> None:
     node = Node()
     node.tell(SetLimit("queue", "slow", aging_ms=MINUTE_MS, by_deadline=True))

@@ -119,6 +119,16 @@ async def test_a_schedule_with_a_key_is_made_once(api, path):
     assert (other.status, other.code) == (422, "idempotency_mismatch")
 
 
+async def test_the_same_key_for_other_dead_letters_is_a_mismatch(api, node):
+    first, second = await api.bury(), await api.bury()
+    replayed = await api("POST", "/v1/dlq/replay", {"ids": [first]}, Idempotency_Key="k1")
+    assert replayed.json["count"] == 1
+    other = await api("POST", "/v1/dlq/replay", {"ids": [second]}, Idempotency_Key="k1")
+    assert other.status == 422
+    assert other.code == "idempotency_mismatch"
+    assert list(node.raft.state.tables.dead) == [int(second)]
+
+
 async def test_a_repeated_body_must_match_byte_for_byte(api):
     first = await api("POST", "/v1/jobs", msgspec.json.encode(T), Idempotency_Key="k1")
     assert first.status == 201

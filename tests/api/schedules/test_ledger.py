@@ -209,6 +209,19 @@ async def test_dates_that_depend_on_the_past_wait_for_its_repair(
         await complete(api, worker, previous := job)
 
 
+async def test_a_pause_holds_back_a_date_whose_previous_date_has_succeeded(api, worker):
+    await store(api, JOB, depends_on_past=True)
+    await fire(api)
+    (first,) = await take(worker)
+    await fire(api)
+    await api("POST", f"{X}/pause")
+    await complete(api, worker, first)
+    assert not api.node.raft.state.tables.jobs
+    await api("POST", f"{X}/resume")
+    (second,) = await take(worker)
+    assert second.logical.start_ms == first.logical.nominal_ms
+
+
 @pytest.mark.parametrize("verb", ["rerun", "backfill"])
 async def test_repeated_dates_keep_their_order_and_stop_at_a_failure(api, worker, verb):
     await store(api, ONE_STEP, depends_on_past=True)
