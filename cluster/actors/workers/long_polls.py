@@ -266,7 +266,8 @@ class PollingWorkers:
         fetched = sink.fetched_ms = {
             key: at_ms for key, at_ms in sink.fetched_ms.items() if held.get(key[0]) == key[1]
         }
-        if claimed and sink.was_response_full:
+        row = self._raft.state.tables.workers.get(worker_id)
+        if claimed and sink.was_response_full and row is not None and not row.draining:
             # The busy worker has asked for these jobs. Repeated releases would make them fail.
             claimed = claimed | {(job.job_id, job.attempt) for job in sink.jobs}
         sink.missing_ms = {

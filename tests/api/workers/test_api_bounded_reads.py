@@ -172,6 +172,16 @@ async def test_the_jobs_that_a_poll_left_behind_return_if_the_worker_idles(api: 
     assert (await api.get(f"/v1/jobs/{JOBS}"))["status"] == "pending"
 
 
+async def test_the_jobs_that_a_poll_left_behind_return_if_the_worker_drains(api: Api) -> None:
+    worker = await register(api)
+    running = [{"job_id": job["job_id"], "attempt": 1} for job in await poll(api, worker)]
+    await api("POST", f"{worker}/drain")
+    for _ in range(5):
+        await api("POST", f"{worker}/heartbeat", {"running": running})
+        api.node.wall.advance(HEARTBEAT_MS)
+    assert (await api.get(f"/v1/jobs/{JOBS}"))["status"] == "pending"
+
+
 async def test_the_jobs_that_a_poll_left_behind_return_if_the_worker_leaves(api: Api) -> None:
     worker = await register(api)
     assert len(await poll(api, worker)) < JOBS
