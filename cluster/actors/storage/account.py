@@ -185,10 +185,16 @@ class StorageAccount(Actor):
         self.update_charge()
         self._update_disk_share()
         self._used_when_measured = used + self._vitals.memory.charged
-        is_short = self._vitals.memory.is_warned or self.disk_share >= WARN_SHARE
-        idle_factor = SHORT_IDLE_FACTOR if is_short else IDLE_FACTOR
+        idle_factor = SHORT_IDLE_FACTOR if self._may_be_short() else IDLE_FACTOR
         pause_ms = min(slicer.worked_ms * idle_factor, PAUSE_MS_MAX)
         self._due_ms = self._clock.monotonic_ms() + max(pause_ms, PAUSE_MS_MIN)
+
+    def _may_be_short(self) -> bool:
+        """Freed memory does not count here. The state grows into it without a sign in the kernel's
+        figures, so only the next measurement shows that it is gone."""
+        memory = self._vitals.memory
+        needs_freed_memory = 0 < WARN_SHARE * memory.limit <= memory.demand + memory.reusable
+        return memory.is_warned or needs_freed_memory or self.disk_share >= WARN_SHARE
 
     async def _sample(self, slicer: TimeSlicer, work: Yielding[T]) -> T:
         """Run `work`, but not while the pages that it touches would be copied for a snapshot."""

@@ -7,9 +7,11 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from cluster.actors.storage import space_duties
+from cluster.actors.storage import account, space_duties
 from cluster.actors.storage.account import StorageAccount
 from cluster.actors.storage.space_duties import RETRIES_DIVISOR, TRICKLE_SECONDS, GrowthThrottle
+from cluster.actors.storage.state_sizes import measure_state
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.commands import CancelJobs, FailJobs, JobFailure
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
@@ -165,3 +167,25 @@ async def test_reserved_memory_alone_fails_no_fan_out() -> None:
     allowance = rig.raft.state.item_allowance
     assert rig.memory.is_exhausted and allowance is not None
     assert (allowance.items, allowance.is_full) == (0, False)
+
+
+@pytest.mark.parametrize(("share", "measurements"), [(0.5, 1), (0.85, 2)])
+@virtual
+async def test_a_node_that_counts_on_freed_memory_measures_its_state_often(
+    monkeypatch: pytest.MonkeyPatch, share: float, measurements: int
+) -> None:
+    """New rows in freed memory do not raise the use, so only a measurement reveals them."""
+    rig, times = FullRig(), []
+    await rig.lead([rig.dispatcher])
+    monkeypatch.setattr(TimeSlicer, "worked_ms", 200)
+    monkeypatch.setattr(rig.account, "_update_reusable", lambda: None)
+    monkeypatch.setattr(rig.account, "_raft_figure", lambda name: 0)
+    monkeypatch.setattr(account, "measure_state", lambda s: times.append(s) or measure_state(s))
+    rig.memory.limit = 1 << 30
+    rig.memory.reusable = rig.memory.limit // 2
+    rig.memory.note(round(share * rig.memory.limit))
+    await rig.account.measure()
+    await rig.submit(1)
+    await asyncio.sleep(3)
+    await rig.account.receive(None)
+    assert len(times) == measurements
