@@ -189,10 +189,9 @@ async def cpu_seconds(jobs: int, keys: int, slots: int, *, is_limited: bool) -> 
     started, done, waves = time.thread_time(), 0, list[list[int]]()
     await submit(leader, customers)
     leader.registry.grant(leader.worker_id, slots)
-    running = leader.raft.state.tables.workers[leader.worker_id].running
     while done < jobs:
         await leader.sink.wait_for(done + 1)
-        ids = list(running)
+        ids = list(leader.registry.held_attempts(leader.worker_id))
         waves.append(ids)
         await leader.registry.complete(leader.worker_id, ids, [1] * len(ids), None, None)
         done += len(ids)
