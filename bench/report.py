@@ -13,7 +13,7 @@ from bench.harness import Result
 from chaos.live.processes import ROOT
 
 PAGE = ROOT / "docs" / "judge" / "performance.md"
-# How the page words each result. For end-to-end rates and latencies it quotes `bench.peers`.
+# How the page words each result. End-to-end rates are in the comparison instead.
 WORDING = {
     "P1": "{rate}",
     "P5": "p99 {p99}",
@@ -21,8 +21,6 @@ WORDING = {
     "P9": "{ready after}",
     "P10": "{leader} of a core",
     "P11": "{load}",
-    "P12": "at most {cpu}",
-    "P13": "{nodes}",
     "P14": "p50 {p50}",
     "P15": "{ratio} times",
 }

@@ -29,7 +29,6 @@ BYTES_PER_JOB = 102  # journal bytes, as measured by row P1
 PAGE = """| measure | result | benchmark |
 |---|---|---|
 | a restart | 1 s | `restart` |
-| a list | at most 1 ms | `history` |
 | a timer | p99 1 ms | `due` |
 """
 
@@ -46,6 +45,11 @@ def test_the_page_and_the_benchmarks_use_the_same_names() -> None:
     assert set(re.findall(r"(?m)\| `([\w-]+)` \|$", page)) <= set(NAMES.values())
     for row in report.WORDING:
         assert f"| new | `{NAMES[row]}` |" in filled(page, NAMES[row], "new")
+
+
+@pytest.mark.parametrize("is_limited", [False, True])
+async def test_the_benchmark_of_limits_completes_its_jobs(is_limited: bool) -> None:
+    assert await policy.cpu_seconds(300, 1_000, 100, is_limited=is_limited) >= 0
 
 
 @pytest.mark.slow
@@ -66,16 +70,16 @@ def test_a_run_fills_in_its_worst_correct_results_and_keeps_the_rest(
 ) -> None:
     results = {
         "P9": [Result("P9", "restart", {"ready after": "2 s"}, "", holds=False)],
-        "P12": [Result("P12", "lists", {"cpu": f"{ms} ms"}, "") for ms in (9, 80, 7)],
+        "P5": [Result("P5", "due", {"p99": f"{ms} ms"}, "") for ms in (9, 80, 7)],
     }
     page = tmp_path / "performance.md"
     page.write_text(PAGE)
     monkeypatch.setattr(report, "PAGE", page)
     monkeypatch.setattr("bench.__main__._measure", lambda row, _: results[row])
-    arguments = ["--rows=p9,history", "--scale=full", "--fill", "--no-record"]
+    arguments = ["--rows=p9,due", "--scale=full", "--fill", "--no-record"]
     monkeypatch.setattr("sys.argv", ["bench", *arguments])
     assert main() == 1
-    assert page.read_text() == PAGE.replace("at most 1 ms", "at most 80 ms")
+    assert page.read_text() == PAGE.replace("p99 1 ms", "p99 80 ms")
 
 
 @pytest.mark.parametrize(

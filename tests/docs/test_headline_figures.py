@@ -1,4 +1,4 @@
-"""Tests that the pages which quote the comparison give its current figures, rounded."""
+"""Tests that the README gives the current figures of the comparison, rounded."""
 
 import re
 from pathlib import Path
@@ -9,7 +9,6 @@ ROOT = Path(__file__).parents[2]
 FIGURE = r"\| ([\d,.]+) "
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/judge/performance.md"])
 @pytest.mark.parametrize(
     ("row", "section"),
     [
@@ -19,10 +18,10 @@ FIGURE = r"\| ([\d,.]+) "
         ("Durable functions", "durable"),
     ],
 )
-def test_a_quoted_figure_is_that_of_the_comparison(page: str, row: str, section: str) -> None:
+def test_a_quoted_figure_is_that_of_the_comparison(row: str, section: str) -> None:
     comparison = (ROOT / "docs/judge/comparison.md").read_text(encoding="utf-8")
     table = comparison.split(f"<!-- generated: {section} -->")[1]
-    (line,) = re.findall(rf"(?m)^\| \[?{row}.*", (ROOT / page).read_text(encoding="utf-8"))
+    (line,) = re.findall(rf"(?m)^\| \[?{row}.*", (ROOT / "README.md").read_text(encoding="utf-8"))
     for nodes, quoted in zip(("one node", "three nodes"), re.findall(FIGURE, line), strict=True):
         measured = re.findall(rf"\*\*Quorate, {nodes}\*\* {FIGURE}", table)[0]
         assert float(quoted.replace(",", "")) == pytest.approx(
