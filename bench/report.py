@@ -20,8 +20,6 @@ WORDING = {
     "P8": "at most {worst ratio} times",
     "P9": "{ready after}",
     "P10": "{leader} of a core",
-    "P11": "{load}",
-    "P14": "p50 {p50}",
     "P15": "{ratio} times",
 }
 
