@@ -565,10 +565,14 @@ async def test_a_failed_job_waits_for_its_calls_in_a_pool_that_it_leaves_open(
     await start_process(APP.replace("NAME", repr(name)))
 
     async def check(how: str) -> None:
-        payload = {"how": how, "line": f"sleep 2; touch {tmp_path / how}"}
-        job_id = await observed.add("use_pool", payload, timeout_seconds=1, max_retries=0)
-        assert (await observed.finished(job_id))["status"] == "failed"
-        assert (tmp_path / how).exists()
+        begun, ended = tmp_path / f"{how}-begun", tmp_path / f"{how}-ended"
+        payload = {"how": how, "line": f"touch {begun}; sleep 2; touch {ended}"}
+        for _ in range(5):  # On a busy machine, the job can time out before it calls the pool.
+            job_id = await observed.add("use_pool", payload, timeout_seconds=1, max_retries=0)
+            assert (await observed.finished(job_id))["status"] == "failed"
+            if begun.exists():
+                break
+        assert ended.exists()
         job_id = await observed.add("use_pool", {"how": how, "line": "true"}, max_retries=0)
         assert (await observed.finished(job_id))["status"] == "completed"
 
