@@ -182,9 +182,14 @@ def with_validity(authority: Pair, days: int) -> bytes:
     """Returns another certificate for the CA's key. `issue` refuses to outlive a CA."""
     old = authority.certificate
     builder = x509.CertificateBuilder(
-        old.issuer, old.subject, old.public_key(), x509.random_serial_number(),
-        old.not_valid_before_utc, datetime.now(UTC) + timedelta(days=days), [*old.extensions],
-    )  # fmt: skip
+        old.issuer,
+        old.subject,
+        old.public_key(),
+        x509.random_serial_number(),
+        old.not_valid_before_utc,
+        datetime.now(UTC) + timedelta(days=days),
+        [*old.extensions],
+    )
     return builder.sign(authority.key, hashes.SHA256()).public_bytes(Encoding.PEM)
 
 
