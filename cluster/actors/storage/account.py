@@ -143,16 +143,18 @@ class StorageAccount(Actor):
         self.is_making_room = disk.free < disk.reserve and bool(self._raft_figure("making_room"))
         is_urgent = abs(disk.free - self._free_when_measured) > disk.volume * URGENT_SHARE
         memory = self._vitals.memory
-        growth = memory.used + memory.charged - self._used_when_measured
-        has_grown = 0 < memory.limit * URGENT_MEMORY_SHARE < growth
-        is_due = is_urgent or has_grown or now_ms >= self._due_ms
-        if is_due and self._position() != self._measured_at:
+        has_grown = 0 < memory.limit * URGENT_MEMORY_SHARE < self._unmeasured_growth()
+        if self._position() == self._measured_at:
+            self._used_when_measured = memory.used + memory.charged
+            self._update_reusable(may_rise=True)
+        elif is_urgent or has_grown or now_ms >= self._due_ms:
             await self.measure()
+        else:
+            self._update_reusable(may_rise=False)
         if self._memory_limit != self._budgets.memory_limit:
             self._memory_limit = self._budgets.memory_limit
             self._raft.spiller.set_budget(self._budgets.cold_memory_bytes)
             await self.measure()
-        self._update_reusable()
         self.update_charge()
         self._update_disk_share()
         if self._raft.caught_up:
@@ -169,6 +171,7 @@ class StorageAccount(Actor):
             self._charges = await self._sample(slicer, measure_charges(self._raft.state))
         self._sizes.correct_scratch(self._raft.spiller.live_bytes)
         sizes = self._sizes.by_kind.values()
+        state_memory_before = self.state_memory
         self.state_memory = round(sum(size.memory for size in sizes))
         estimate = sum(size.snapshot for size in sizes)
         expected = self._snapshot_forecast.size(
@@ -181,7 +184,7 @@ class StorageAccount(Actor):
             size.snapshot *= expected / max(estimate, 1)
         self._budgets.next_snapshot_bytes = self._raft.next_snapshot_bytes = round(expected) or 1
         self._vitals.memory.reserved = self._budgets.snapshot_memory_bytes(self.state_memory)
-        self._update_reusable()
+        self._update_reusable(may_rise=self.state_memory <= state_memory_before)
         self.update_charge()
         self._update_disk_share()
         self._used_when_measured = used + self._vitals.memory.charged
@@ -214,15 +217,17 @@ class StorageAccount(Actor):
             memory.charged = self._charges.total_bytes(self._raft.state) + unapplied
             memory.note(memory.used)
 
-    def _update_reusable(self) -> None:
+    def _update_reusable(self, *, may_rise: bool) -> None:
         """Estimate the memory that the state has freed, but the process has not given back. It is
-        what the process has gained apart from the state, since the state was largest."""
+        what the process has gained apart from the state, since the state was largest. While the
+        state may be growing, the estimate must not rise, or that growth would count as room."""
         memory = self._vitals.memory
         process = memory.used - self.state_memory - self._raft_figure("log_memory_bytes")
         if self.state_memory >= self._peak_state:
             self._peak_state, self._process_at_peak = self.state_memory, process
         freed = self._peak_state - self.state_memory
-        memory.reusable = min(max(process - self._process_at_peak, 0), freed)
+        reusable = min(max(process - self._process_at_peak, 0), freed)
+        memory.reusable = reusable if may_rise else min(reusable, memory.reusable)
 
     # -- figures ---------------------------------------------------------------------------------
 
@@ -230,6 +235,10 @@ class StorageAccount(Actor):
         """Return two numbers that stay the same for as long as a measurement stays right."""
         disk = self._budgets.disk
         return self._raft.applied_index, disk.snapshots + disk.scratch
+
+    def _unmeasured_growth(self) -> int:
+        memory = self._vitals.memory
+        return max(memory.used + memory.charged - self._used_when_measured, 0)
 
     def _raft_figure(self, name: str) -> int:
         return cast(int, self._raft.consensus.status().get(name, 0))
@@ -280,10 +289,10 @@ class StorageAccount(Actor):
         sizes["jobs"] += self._vitals.memory.charged
         return sum([sizes[kind] for kind in kinds]) / max(sum(sizes.values()), 1)
 
-    def memory_of(self, kind: StorageKind) -> float:
-        """Return the bytes of memory that a kind held at the last measurement."""
+    def memory_at_most(self, kind: StorageKind) -> float:
+        """Return the bytes that a kind holds, if all growth since the last measurement is its."""
         size = self._sizes.by_kind.get(kind)
-        return 0 if size is None else size.memory
+        return 0 if size is None else size.memory + self._unmeasured_growth()
 
     def _memory_by_kind(self) -> dict[str, int]:
         kinds = {kind: round(size.memory) for kind, size in self._sizes.by_kind.items()}

@@ -146,7 +146,8 @@ class RoomGate:
         if jobs:
             unfinished = len(self._raft.state.tables.jobs) + self._account.unapplied_jobs
             return (unfinished + jobs) * JOB_BYTES < allowance
-        return growth.kind in DRAINING_KINDS and self._account.memory_of(growth.kind) < allowance
+        kind = growth.kind
+        return kind in DRAINING_KINDS and self._account.memory_at_most(kind) < allowance
 
     def _large_queue(self, jobs_by_queue: Mapping[str, int]) -> str:
         """Return one of these queues that has a large backlog, or an empty text."""

@@ -31,7 +31,7 @@ def small_window(monkeypatch: pytest.MonkeyPatch) -> None:
 class FullRig(Rig):
     def __init__(self, level: int = HIGHEST_LEVEL) -> None:
         super().__init__(level)
-        vitals = Vitals()
+        vitals = self.vitals = Vitals()
         self.memory, self.account = vitals.memory, StorageAccount(self.raft, vitals, self.clock)
         self.memory.limit = RETRIES * RETRIES_DIVISOR * JOB_BYTES
         self.throttle = GrowthThrottle(
@@ -178,7 +178,7 @@ async def test_a_node_that_counts_on_freed_memory_measures_its_state_often(
     rig, times = FullRig(), []
     await rig.lead([rig.dispatcher])
     monkeypatch.setattr(TimeSlicer, "worked_ms", 200)
-    monkeypatch.setattr(rig.account, "_update_reusable", lambda: None)
+    monkeypatch.setattr(rig.account, "_update_reusable", lambda may_rise: None)
     monkeypatch.setattr(rig.account, "_raft_figure", lambda name: 0)
     monkeypatch.setattr(account, "measure_state", lambda s: times.append(s) or measure_state(s))
     rig.memory.limit = 1 << 30

@@ -293,8 +293,8 @@ async def test_checkpoints_stop_growing_before_the_memory_runs_out(api, node, us
 
 
 async def test_a_node_over_its_limit_accepts_what_workers_need_to_drain_it(api, node, use):
-    await node.services.storage.measure()
     use(98)
+    await node.services.storage.measure()
 
     def version(release: str) -> dict[str, object]:
         return {"manifest": {"release": release}, "queues": ["default"], "starts_worker": True}
