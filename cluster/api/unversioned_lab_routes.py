@@ -16,7 +16,14 @@ from msgspec import UNSET, Meta, Raw, Struct, UnsetType
 from cluster.actors.services_for_api import Services
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.role_permissions import READ, READ_PAYLOADS, SUBMIT
-from cluster.api.endpoint_framework import ApiRequest, Query, ReadQuery, Routes, respond
+from cluster.api.endpoint_framework import (
+    JSON_HEADERS,
+    ApiRequest,
+    Query,
+    ReadQuery,
+    Routes,
+    respond,
+)
 from cluster.api.errors import ProblemError
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.http.request_body_decoding import encode_json
@@ -25,7 +32,7 @@ from cluster.api.jobs.finished_job_peer_lookup import (
     AppliedButNotLocalError,
     NotInLocalHistoryError,
 )
-from cluster.api.jobs.lookup_and_listing import find_job, list_jobs_page, parse_job_id, view_bytes
+from cluster.api.jobs.lookup_and_listing import find_job, list_jobs_page, parse_job_id
 from cluster.api.jobs.request_to_job_groups import definition_payload, empty_group_for
 from cluster.api.jobs.write_route_helpers import IDEMPOTENCY_KEY, request_key, submit, submitted_ids
 from cluster.api.nodes.counts_and_metrics import encode_stats
@@ -58,7 +65,6 @@ from quorate.wire.workers import WorkerView
 routes = Routes("lab")
 
 LIST_MAX = 500
-LIST_MEMORY_DIVISOR = 32  # The list has no cursor, so only a memory limit shortens it.
 TASK = "simulate"
 TYPES = ("immediate", "delayed", "recurring")
 RETRY = RetryRequest(base_seconds=2, jitter=False)  # 2 to the power of the attempt
@@ -331,18 +337,41 @@ async def _submit_recurring(
     return respond(_lab_schedule(call.services, view), 201, headers)
 
 
-@routes.add("GET", "/jobs", "List jobs, newest first", need=READ_PAYLOADS, reads_history=True)
-async def list_lab_jobs(call: ApiRequest[None, LabQuery]) -> list[LabJob]:
-    job_filter = JobFilter(call.query.status)
-    bytes_max = call.services.vitals.memory.limit // LIST_MEMORY_DIVISOR
-    jobs, before_id, size = list[LabJob](), 0, 0
-    while True:
-        room = call.query.limit - len(jobs)
-        found, before_id = await list_jobs_page(call.services, job_filter, before_id, room)
-        jobs += [_lab_job(call.services, view) for view in found]
-        size += sum(map(view_bytes, found))
-        if not before_id or len(found) == room or 0 < bytes_max < size:
-            return jobs
+@routes.add(
+    "GET",
+    "/jobs",
+    "List jobs, newest first",
+    need=READ_PAYLOADS,
+    answer=list[LabJob],
+    reads_history=True,
+)
+async def list_lab_jobs(call: ApiRequest[None, LabQuery]) -> web.StreamResponse:
+    services, job_filter, room = call.services, JobFilter(call.query.status), call.query.limit
+    found, before_id = await list_jobs_page(services, job_filter, 0, room)
+    if not before_id or len(found) == room:
+        return respond([_lab_job(services, view) for view in found])
+    # The list has no cursor, so it is streamed one page at a time.
+    response, separator = web.StreamResponse(headers=JSON_HEADERS), b"["
+    if call.request.method == "HEAD":  # A body would be parsed as the next response.
+        return response
+    await response.prepare(call.request)
+    try:
+        while found:
+            for view in found:
+                text = encode_json(_lab_job(services, view))
+                # The middleware does not decrypt a stream.
+                await response.write(separator + decrypt_payload(services, text))
+                separator = b","
+            room -= len(found)
+            if not before_id or not room:
+                break
+            found, before_id = await list_jobs_page(services, job_filter, before_id, room)
+    except Exception:  # The status is sent, so only a broken connection can report the error.
+        if call.request.transport is not None:
+            call.request.transport.abort()
+        raise
+    await response.write_eof(b"]")
+    return response
 
 
 @routes.add("GET", "/jobs/{job_id}", "Show a job or schedule", need=READ_PAYLOADS)

@@ -1,7 +1,12 @@
 """The unversioned routes behave as the lab's exercises expect."""
 
+import aiohttp
 import pytest
+from api_fakes import serving
 
+from cluster.history import HistoryError
+
+LARGE = {"name": "large", "payload": "x" * 2_000}
 JOB = {"job_type": "email", "execution_time_ms": 20, "fail_rate": 0.5, "priority": "high"}
 
 
@@ -61,13 +66,44 @@ async def test_lists_are_plain(api):
     assert (await api.get("/stats"))["jobs_by_status"]["pending"] == 1
 
 
-async def test_only_a_memory_limit_shortens_a_list_of_large_jobs(api, node, monkeypatch):
-    monkeypatch.setattr("cluster.api.jobs.lookup_and_listing.PAGE_BYTES_MAX", 1_000)
-    for _ in range(6):
-        await api("POST", "/jobs", {"name": "large", "payload": "x" * 2_000})
-    assert len(await api.get("/jobs")) == 6
+@pytest.fixture
+def small_pages(monkeypatch):
+    monkeypatch.setattr("cluster.api.jobs.lookup_and_listing.PAGE_BYTES_MAX", 3_000)
+
+
+async def submit_large_jobs(api):
+    return [(await api("POST", "/jobs", LARGE)).json for _ in range(6)][::-1]
+
+
+async def test_a_node_with_little_memory_lists_all_large_jobs(api, node, small_pages):
+    jobs = await submit_large_jobs(api)
     node.services.vitals.memory.limit = 32 * 5_000
-    assert [job["job_id"] for job in await api.get("/jobs")] == ["6", "5", "4"]
+    assert (await api("HEAD", "/jobs")).status == 200
+    assert await api.get("/jobs") == jobs
+    assert await api.get("/jobs?limit=4") == jobs[:4]
+    assert await api.get("/jobs?limit=5") == jobs[:5]
+
+
+async def test_a_list_that_fails_midway_breaks_the_connection(api, node, small_pages, monkeypatch):
+    async def fail_later(*, before_id, **filters):
+        if before_id:
+            raise HistoryError("the file cannot be read")
+        return []
+
+    await submit_large_jobs(api)
+    monkeypatch.setattr(node.services.history, "list", fail_later)
+    with pytest.raises(aiohttp.ClientError):
+        await api("GET", "/jobs")
+
+
+async def test_a_list_of_large_jobs_is_decrypted(tmp_path, small_pages):
+    async with serving(tmp_path, encryption_key=f"default={'cd' * 32}") as api:
+        assert (await api("PUT", "/v1/tenants/default/encryption", {})).json["enabled"]
+        await submit_large_jobs(api)
+        await (await api.worker(tasks=("simulate",))).take()
+        await api("PUT", "/v1/jobs/1/fail", {"attempt": 1, "error": "no good", "retryable": False})
+        oldest = (await api.get("/jobs"))[-1]
+        assert (oldest["payload"], oldest["error_message"]) == (LARGE["payload"], "no good")
 
 
 NAMED = {"name": "my-first-job", "job_type": "immediate"}
