@@ -173,7 +173,7 @@ class Process:
         if not isinstance(begin, wire.Initialize):
             return
         self._measures = begin.measures
-        self._cpu_seconds = begin.limits.get("cpu_seconds", 0)
+        self._cpu_seconds = begin.limits.pop("cpu_seconds", 0)  # Each job sets this limit.
         around_job: Callable[[], AbstractContextManager[None]] = nullcontext
         try:
             if begin.sandbox is not None:
@@ -250,7 +250,8 @@ class Process:
                 None,
             )
         if self._cpu_seconds:
-            limit_cpu(self._cpu_seconds)
+            # `limit_cpu` counts from the last whole second, which began before this job.
+            limit_cpu(self._cpu_seconds + 1)
         self._port.worker_id, self._port.non_retryable = job.worker_id, task.non_retryable
         self._port.repeats, self._port.task = task.repeats, task
         self._port.trace_seed, self._port.trace_below = job.trace_seed, job.trace_below

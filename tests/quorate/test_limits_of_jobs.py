@@ -21,6 +21,7 @@ LIMITS = JobLimits(memory_bytes=2 << 30, cpu_seconds=1, open_files=64, file_byte
 HERE = Path(__file__).parent  # a sandbox lets nobody write here
 MODULE = """
 import resource
+import time
 from quorate import Scheduler
 
 app = Scheduler()
@@ -47,6 +48,12 @@ def escapes(folder: str) -> list[str]:
 @app.task(kind="process")
 def computes() -> None:
     while True:
+        pass
+
+@app.task(kind="process")
+def uses(cpu_seconds: float) -> None:
+    end = time.process_time() + cpu_seconds
+    while time.process_time() < end:
         pass
 """
 
@@ -114,6 +121,26 @@ async def test_process_tasks_get_the_limits(
     assert too_large["error_type"] == "MemoryError"
     assert "more CPU time than its limit allows" in too_long["error_message"]
     del sys.modules["limited_tasks"]
+
+
+@pytest.mark.real
+@pytest.mark.slow
+async def test_a_job_is_not_charged_for_the_earlier_cpu_time_of_its_process(
+    observed: ObservedNode,
+    start_worker: StartWorker,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The kernel's limit is in whole seconds, and one of the jobs crosses a whole second."""
+    (tmp_path / "busy_tasks.py").write_text(MODULE)
+    monkeypatch.syspath_prepend(tmp_path)
+    import busy_tasks  # type: ignore[import-not-found]
+
+    ids = [await observed.add("uses", 0.6, max_retries=0) for _ in range(2)]
+    await start_worker(busy_tasks.app, limits=LIMITS, slots=1)
+    jobs = [await observed.finished(job_id) for job_id in ids]
+    assert [job["status"] for job in jobs] == ["completed", "completed"]
+    del sys.modules["busy_tasks"]
 
 
 @pytest.mark.real
