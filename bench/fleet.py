@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import random
+import tempfile
 import time
 from array import array
 from collections import defaultdict, deque
@@ -193,7 +194,7 @@ class Fleet:
 
     def __init__(self, jobs_last_ms: int, seed: int = 1) -> None:
         self.clock = SimClock(asyncio.get_running_loop())
-        config = ConsensusConfig("me", "me", (), Path("/nowhere"))
+        config = ConsensusConfig("me", "me", (), Path(tempfile.gettempdir()))
         self.raft = RaftState(
             config, self.clock, "me", cast(Any, self._make_log), level=HIGHEST_LEVEL
         )

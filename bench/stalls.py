@@ -65,7 +65,7 @@ async def watched() -> AsyncIterator[Gap]:
 
 
 def node() -> RaftState:
-    config = ConsensusConfig("a:1", "a:1", (), Path("/nowhere"))
+    config = ConsensusConfig("a:1", "a:1", (), Path(tempfile.gettempdir()))
     raft = RaftState(
         config,
         SystemClock(),

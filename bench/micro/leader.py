@@ -6,6 +6,7 @@ There is no disk, follower or socket, so a commit costs only its `apply`.
 from __future__ import annotations
 
 import asyncio
+import tempfile
 from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any, cast
@@ -86,7 +87,7 @@ class Leader:
     """The parts of a leader node. Create it inside a running event loop."""
 
     def __init__(self, clock: Clock | None = None) -> None:
-        config = ConsensusConfig("me", "me", (), Path("/nowhere"))
+        config = ConsensusConfig("me", "me", (), Path(tempfile.gettempdir()))
         self.clock = clock = clock or SystemClock()
         self.raft = RaftState(
             config, clock, "me", cast(Any, SingleNodeConsensus), level=HIGHEST_LEVEL

@@ -8,11 +8,13 @@ from typing import Any
 
 import pytest
 
-from bench import background, machine, policy, report
+from bench import background, machine, policy, report, stalls
 from bench.__main__ import NAMES, ROWS, main
+from bench.fleet import Fleet
 from bench.harness import FULL, QUICK, Result
 from bench.histogram import Latencies
 from bench.machine import Weather
+from bench.micro.leader import Leader
 from bench.report import TARGETS, Bound, Target, filled, number
 from bench.rows import p10_idle
 from bench.spend import group_of, shares_of
@@ -50,6 +52,12 @@ def test_the_page_and_the_benchmarks_use_the_same_names() -> None:
 @pytest.mark.parametrize("is_limited", [False, True])
 async def test_the_benchmark_of_limits_completes_its_jobs(is_limited: bool) -> None:
     assert await policy.cpu_seconds(300, 1_000, 100, is_limited=is_limited) >= 0
+
+
+async def test_the_benchmarks_in_one_process_can_write_scratch_files() -> None:
+    for raft in (Leader().raft, Fleet(jobs_last_ms=1).raft, stalls.node()):
+        (spilled,) = raft.spiller._scratch.write([b"payload"])
+        assert bytes(spilled) == b"payload"
 
 
 @pytest.mark.slow
