@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from itertools import chain, islice
 
 import msgspec
 from msgspec import Raw
@@ -32,6 +33,7 @@ from quorate.wire.parsing.stored_secret_references import restore_secret_escapes
 
 Fields = Mapping[str, Raw]
 GROWTH_BYTES_MAX = 64 << 20  # the most that one request may add to all payloads together
+PART_BYTES_MAX = 2 << 20  # of the merged payloads that are proposed together
 
 _fields_of = msgspec.json.Decoder(dict[str, Raw]).decode
 
@@ -77,34 +79,15 @@ async def replay_merged(
 ) -> list[int]:
     """Replays dead letters with `changes` merged into each payload, and returns one result code per
     job. Raises ProblemError before any replay if a payload is not an object or gets too large."""
-    by_payload: dict[bytes, list[int]] = {}
-    slicer, added_bytes = TimeSlicer(services.clock), 0
-    for job_id in job_ids:
-        await slicer.step()
-        view = views.job(services.raft.state, job_id)
-        is_dead = view is not None and view.state == lifecycle.FAILED
-        # The state machine rejects a job that is no longer a dead letter, whatever its payload.
-        text = (
-            merged_payload(job_id, decrypt_payload(services, view.payload), changes)
-            if view is not None and is_dead
-            else b""
-        )
-        if text and text not in by_payload:
-            check_payload(text, services.settings)
-            added_bytes += len(text) - len(view.payload if view is not None else b"")
-            if added_bytes > GROWTH_BYTES_MAX:
-                message = (
-                    f"the change is copied into each payload, which would add over "
-                    f"{GROWTH_BYTES_MAX} bytes in all: replay fewer jobs at a time"
-                )
-                raise ProblemError("payload_too_large", message, pointer="/payload_merge")
-        by_payload.setdefault(text, []).append(job_id)
+    slicer = TimeSlicer(services.clock)
+    remaining_ids = await _check_and_group(services, job_ids, changes, slicer)
+    part = await _next_part(services, remaining_ids, changes, slicer)
+    is_one_command = [*map(len, part.values())] == [len(job_ids)]
+    audited_count = 0 if is_one_command else len(job_ids)
     codes: dict[int, int] = {}
-    parts = _parts(by_payload)
-    audited_count = len(job_ids) if sum(map(len, parts)) > 1 else 0
     with single_audit_entry(audited_count, services.raft.feature_level) as record_audit:
-        for part in parts:
-            commands = [_with_payload(command, ids, text) for text, ids in part]
+        while part:
+            commands = [_with_payload(command, ids, text) for text, ids in part.items()]
             results: list[PerJobCodes] = []
             try:
                 # until the audit entry is written
@@ -113,12 +96,13 @@ async def replay_merged(
                     record_audit(results[-1].codes)
                 remaining = commands[len(results) :]
                 results += await asyncio.gather(*(propose(services, each) for each in remaining))
+                for ids, result in zip(part.values(), results, strict=True):
+                    codes.update(zip(ids, result.codes, strict=True))
+                part = await _next_part(services, remaining_ids, changes, slicer)
             except (NotLeader, Overloaded, ProblemError):
                 if not codes and len(commands) == 1:
                     raise
                 raise OutcomeUnknown from None  # Part of the request may have been applied.
-            for (_, ids), result in zip(part, results, strict=True):
-                codes.update(zip(ids, result.codes, strict=True))
     return [codes.get(job_id, int(Rejected.NOT_DEAD)) for job_id in job_ids]
 
 
@@ -127,16 +111,52 @@ def _with_payload(command: RetryJobs, job_ids: list[int], payload: bytes) -> Ret
     return replace(command, job_ids=job_ids, changes=replace(changes, payload=payload or None))
 
 
-def _parts(by_payload: dict[bytes, list[int]]) -> list[list[tuple[bytes, list[int]]]]:
-    """Splits the jobs into parts of at most PART_JOBS, so that no log entry blocks the nodes."""
-    parts: list[list[tuple[bytes, list[int]]]] = [[]]
+def _new_payload(services: Services, job_id: int, changes: Fields) -> tuple[bytes, int]:
+    """Returns a dead letter's merged payload, and by how many bytes it grows."""
+    view = views.job(services.raft.state, job_id)
+    if view is None or view.state != lifecycle.FAILED:
+        return b"", 0  # The state machine rejects this job, whatever its payload.
+    text = merged_payload(job_id, decrypt_payload(services, view.payload), changes)
+    return text, len(text) - len(view.payload)
+
+
+async def _check_and_group(
+    services: Services, job_ids: list[int], changes: Fields, slicer: TimeSlicer
+) -> Iterator[int]:
+    """Checks every merged payload without keeping it. In the returned ids, jobs with equal payloads
+    are adjacent, so that they can share a command."""
+    by_hash: dict[int, list[int]] = {}
+    added_bytes = 0
+    for job_id in job_ids:
+        await slicer.step()
+        text, growth = _new_payload(services, job_id, changes)
+        if hash(text) not in by_hash:
+            check_payload(text, services.settings)
+            added_bytes += growth
+        if added_bytes > GROWTH_BYTES_MAX:
+            message = (
+                f"the change is copied into each payload, which would add over "
+                f"{GROWTH_BYTES_MAX} bytes in all: replay fewer jobs at a time"
+            )
+            raise ProblemError("payload_too_large", message, pointer="/payload_merge")
+        by_hash.setdefault(hash(text), []).append(job_id)
+    return chain.from_iterable(by_hash.values())
+
+
+async def _next_part(
+    services: Services, job_ids: Iterator[int], changes: Fields, slicer: TimeSlicer
+) -> dict[bytes, list[int]]:
+    """Takes the next jobs, and returns them by merged payload. A part is small, so that it fits
+    into memory and no log entry blocks the nodes."""
+    part: dict[bytes, list[int]] = {}
     size = 0
-    for text, ids in by_payload.items():
-        for start in range(0, len(ids), PART_JOBS):
-            part_ids = ids[start : start + PART_JOBS]
-            if size + len(part_ids) > PART_JOBS and parts[-1]:
-                parts.append([])
-                size = 0
-            parts[-1].append((text, part_ids))
-            size += len(part_ids)
-    return [part for part in parts if part]
+    for job_id in islice(job_ids, PART_JOBS):
+        await slicer.step()
+        text, _ = _new_payload(services, job_id, changes)
+        if text not in part:
+            check_payload(text, services.settings)  # It may have changed since the first check.
+            size += len(text)
+        part.setdefault(text, []).append(job_id)
+        if size >= PART_BYTES_MAX:
+            break
+    return part
