@@ -49,6 +49,7 @@ from cluster.history.record_types import (
     ScheduleEventRecord,
     exceeds,
     until_exceeding,
+    without_contents,
 )
 from cluster.history.retention.policy import Retention
 from cluster.history.retention.pruner import WRITE_BYTES
@@ -402,10 +403,10 @@ class History:
         self, schedule_id: str, from_ms: int, until_ms: int, limit: int
     ) -> Sequence[FinishedJob]:
         """Returns a schedule's finished jobs with nominal times in [from_ms, until_ms), the latest
-        time first. Raises HistoryError when the file cannot be read."""
+        time first, without their contents. Raises HistoryError when the file cannot be read."""
         with self._changed:
             buffered = self._writing.followed_by(self._buffer)
-        rows = buffered.runs(schedule_id, None, ID_MAX)
+        rows = map(without_contents, buffered.runs(schedule_id, None, ID_MAX))
         found = {row.job_id: row for row in rows if from_ms <= row.nominal_ms < until_ms}
         stored = await self._readers.search(
             lambda store: store.runs_by_date(schedule_id, from_ms, until_ms, limit)

@@ -139,6 +139,13 @@ def row_bytes(row: FinishedJob) -> int:
     return size + sum(len(each.log) + len(each.error_message) for each in row.attempts)
 
 
+def without_contents(row: FinishedJob) -> FinishedJob:
+    """Returns the row without its payload, output, logs, errors and notes."""
+    return msgspec.structs.replace(
+        row, payload=b"", output=None, log="", error_message="", attempts=(), notes=b""
+    )
+
+
 def exceeds(rows: Iterable[FinishedJob], bytes_max: int) -> bool:
     """Returns whether the rows are larger than `bytes_max`. 0 sets no limit."""
     return bytes_max > 0 and sum(map(row_bytes, rows)) > bytes_max

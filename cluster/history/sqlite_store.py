@@ -59,6 +59,7 @@ from cluster.history.record_types import (
     HistoryQuery,
     ScheduleEventRecord,
     row_bytes,
+    without_contents,
 )
 from cluster.history.schema import (
     check_integrity,
@@ -365,12 +366,13 @@ class HistoryDatabase:
     def runs_by_date(
         self, schedule_id: str, from_ms: int, until_ms: int, limit: int
     ) -> list[FinishedJob]:
-        """Returns a schedule's finished jobs with nominal times in [from_ms, until_ms)."""
+        """Returns a schedule's finished jobs with nominal times in [from_ms, until_ms), without
+        their contents."""
         try:
             ids = schedule_runs.run_ids_by_date(self._db, schedule_id, from_ms, until_ms, limit)
         except sqlite3.Error as error:
             raise to_history_error(self._path, "read", error) from error
-        return [row for row in map(self.find, ids) if row is not None]
+        return [without_contents(row) for row in map(self.find, ids) if row is not None]
 
     def events(self, schedule_id: str, before_seq: int, limit: int) -> list[ScheduleEventRecord]:
         """Returns a schedule's events before `before_seq`, newest first."""

@@ -38,7 +38,7 @@ from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.endpoint_framework import ApiRequest, ReadQuery, Routes, respond
 from cluster.api.http.stated_meaning import STRICT, is_strict, warning_headers
 from cluster.api.job_rendering import time_field
-from cluster.api.jobs.lookup_and_listing import finished_view
+from cluster.api.jobs.lookup_and_listing import STATE_OF
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.schedules.create_and_update import unknown_schedule
 from cluster.api.schedules.date_conversion import day_number
@@ -299,24 +299,36 @@ class LedgerReader:
         if row.id in services.raft.state.tables.schedule_workflows.by_id:
             return found, from_ms
         # Read the state before and after the history, so that no run that ends is missed.
-        jobs = {job.id: job for job in views.schedule_runs(services.raft.state, row.id)}
+        runs = self._live_runs()
         read = HistoryRead(
             "runs_by_date", schedule_id=row.id, between_ms=(from_ms, until_ms), limit=PAGE_RUNS
         )
         rows = (await read_history(services, read)).rows
         from_ms = rows[-1].nominal_ms if len(rows) == PAGE_RUNS else from_ms
-        jobs |= {each.job_id: finished_view(each) for each in rows}
-        jobs |= {job.id: job for job in views.schedule_runs(services.raft.state, row.id)}
-        for run_id in sorted(jobs.keys() - {each.run_id for each in self.ledger.unplanned}):
-            job = jobs[run_id]
-            if from_ms <= job.nominal_ms < until_ms:
-                state = job.state if lifecycle.is_finished(job.state) else lifecycle.RUNNING
-                count = found[job.nominal_ms].count + 1 if job.nominal_ms in found else 1
-                found[job.nominal_ms] = Interval(
-                    job.nominal_ms, 0, row.plan.timezone, state, run_id, "", job.created_ms, count,
-                    ended_ms=job.finished_ms,
-                )  # fmt: skip
+        for each in rows:
+            runs[each.job_id] = Interval(
+                each.nominal_ms, 0, row.plan.timezone, STATE_OF[each.status], each.job_id,
+                started_ms=each.created_ms, ended_ms=each.finished_ms,
+            )  # fmt: skip
+        runs |= self._live_runs()
+        for run_id in sorted(runs.keys() - {each.run_id for each in self.ledger.unplanned}):
+            run = runs[run_id]
+            if from_ms <= run.nominal_ms < until_ms:
+                run.count = found[run.nominal_ms].count + 1 if run.nominal_ms in found else 1
+                found[run.nominal_ms] = run
         return found, from_ms
+
+    def _live_runs(self) -> dict[int, Interval]:
+        """Returns the schedule's unfinished jobs by id. Their views would read every payload."""
+        tables, timezone = self._services.raft.state.tables, self.row.plan.timezone
+        runs = dict[int, Interval]()
+        for job in map(tables.jobs.get, tables.runs.get(self.row.id, ())):
+            if job is not None and job.extra is not None:
+                runs[job.id] = Interval(
+                    job.extra.nominal_ms, 0, timezone, lifecycle.RUNNING, job.id,
+                    started_ms=job.created_ms,
+                )  # fmt: skip
+        return runs
 
 
 def _with_run(trimmed: Interval, listed: Interval) -> Interval:

@@ -13,6 +13,8 @@ from worker_stream_link import linked
 
 from cluster.actors.dispatch import assignment_delivery
 from cluster.actors.workers.connection_types import AttemptError
+from cluster.api.jobs.many import replay_payload_patch
+from cluster.history.record_types import row_bytes
 from cluster.machine import views
 from cluster.machine.effects import Finished
 from cluster.machine.jobs.lifecycle import CANCELLED
@@ -52,6 +54,7 @@ def disk(api: Api, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Disk:
     monkeypatch.setattr(scratch_files._File, "read", counted)
     for limit in (
         "cluster.api.jobs.lookup_and_listing.PAGE_BYTES_MAX",
+        "cluster.api.jobs.many.replay_payload_patch.PART_BYTES_MAX",
         "cluster.actors.workers.long_polls.POLL_BYTES_MAX",
         "cluster.actors.dispatch.assignment_delivery.PART_BYTES_MAX",
         "cluster.api.workers.stream_websocket.PART_BYTES_MAX",
@@ -127,10 +130,7 @@ async def test_the_runs_of_a_schedule_are_read_in_parts(
         counts.append(len(runs := read(*arguments)))
         return runs
 
-    plan = {"name": "t", "schedule": "0 0 29 2 *", "payload": payload_of(0), "overlap": "allow_all"}
-    assert (await api("PUT", "/v1/schedules/s", plan)).status < 300
-    for _ in range(10):
-        assert (await api("POST", "/v1/schedules/s/trigger", {})).status < 300
+    await trigger_runs(api, 10)
     monkeypatch.setattr(views, "schedule_runs", counted)
     monkeypatch.setattr("cluster.api.schedules.run_history.RUNS_AT_ONCE", 3, raising=False)
     first = await api.get("/v1/schedules/s/runs")
@@ -140,6 +140,81 @@ async def test_the_runs_of_a_schedule_are_read_in_parts(
     timeline = await api.get("/v1/schedules/s/timeline")
     assert all(f"'{JOBS + n}'" in str(timeline) for n in range(1, 11))
     assert max(counts) == 3
+
+
+async def trigger_runs(api: Api, count: int) -> list[str]:
+    plan = {"name": "t", "schedule": "0 0 29 2 *", "payload": payload_of(0), "overlap": "allow_all"}
+    assert (await api("PUT", "/v1/schedules/s", plan)).status < 300
+    for _ in range(count):
+        assert (await api("POST", "/v1/schedules/s/trigger", {})).status < 300
+    return [str(JOBS + number) for number in range(1, count + 1)]
+
+
+async def test_a_list_of_dates_reads_no_payloads_of_waiting_runs(api: Api, disk: Disk) -> None:
+    job_ids = await trigger_runs(api, 10)
+    disk.spill()
+    dates = await api.get("/v1/schedules/s/dates")
+    assert dates["items"][0]["job_id"] == job_ids[-1]
+    assert disk.read_bytes == 0
+
+
+@pytest.mark.parametrize("is_written", [False, True])
+async def test_the_history_lists_runs_by_date_without_payloads(api: Api, is_written: bool) -> None:
+    history, job_ids = api.node.services.history, await trigger_runs(api, 10)
+    await api("POST", "/v1/jobs/cancel", {"ids": job_ids})
+    if is_written:
+        await history.flushed(api.node.raft.applied_index)
+    rows = await history.runs_by_date("s", 0, 1 << 62, 100)
+    assert [str(row.job_id) for row in rows] == job_ids[::-1]
+    assert not any(map(row_bytes, rows))
+
+
+async def bury_documents(api: Api, last_payload: object) -> list[str]:
+    """Creates dead letters with different large payloads, and a last one with `last_payload`."""
+    payloads = [*({"text": payload_of(number)} for number in range(20)), last_payload]
+    jobs = [{"name": "document", "payload": each, "max_retries": 0} for each in payloads]
+    assert (await api("POST", "/v1/jobs/batch", jobs)).status < 300
+    worker = await api.worker(tasks=["document"])
+    errors = [AttemptError(job.job_id, 1, "E", "no good") for job in await worker.take()]
+    await api.node.registry.fail(worker.id, errors)
+    return [str(JOBS + number) for number in range(1, len(payloads) + 1)]
+
+
+async def test_a_replay_holds_only_a_part_of_the_merged_payloads(
+    api: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    held, counts, merge = set[int](), list[int](), replay_payload_patch.merged_payload
+
+    class Counted(bytes):
+        def __del__(self) -> None:
+            held.remove(id(self))
+
+    def counted(*arguments: Any) -> bytes:
+        text = Counted(merge(*arguments))
+        held.add(id(text))
+        counts.append(len(held))
+        return text
+
+    def with_plain_payload(command: Any, job_ids: list[int], payload: bytes) -> Any:
+        return with_payload(command, job_ids, bytes(payload))
+
+    with_payload = replay_payload_patch._with_payload
+    monkeypatch.setattr(replay_payload_patch, "merged_payload", counted)
+    monkeypatch.setattr(replay_payload_patch, "_with_payload", with_plain_payload)
+    job_ids = await bury_documents(api, {"text": payload_of(20)})
+    answer = await api("POST", "/v1/dlq/replay", {"ids": job_ids, "payload_merge": {"a": 1}})
+    assert answer.json["count"] == len(job_ids)
+    assert max(counts) * PAYLOAD_BYTES <= 3 * PAGE_BYTES
+    for number, job_id in enumerate(job_ids):
+        job = await api.get(f"/v1/jobs/{job_id}")
+        assert job["payload"] == {"text": payload_of(number), "a": 1}
+
+
+async def test_a_replay_checks_its_last_part_before_it_applies_the_first(api: Api) -> None:
+    job_ids = await bury_documents(api, "no object")
+    answer = await api("POST", "/v1/dlq/replay", {"ids": job_ids, "payload_merge": {"a": 1}})
+    assert (answer.status, answer.pointer) == (422, "/payload_merge")
+    assert (await api.get("/v1/dlq/groups"))["count"] == len(job_ids)
 
 
 async def register(api: Api) -> str:
