@@ -119,6 +119,7 @@ class State:
         self.tables.starts.catches_up = level >= LEVEL_11
         self.tables.workflows.has_shares = level >= LEVEL_12
         self.tables.workflows.splits_rows = level >= LEVEL_14
+        self.tables.functions.splits_rows = self.tables.callers.splits_rows = level >= LEVEL_14
         if level >= LEVEL_13:
             self.tables.workflows.keep_failures(self.tables.dead)
         # Below LEVEL_12, a few results depend on how a job is stored, so all replicas must store

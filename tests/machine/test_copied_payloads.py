@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import tracemalloc
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from itertools import accumulate, chain
 from pathlib import Path
 from typing import Any, cast
 
 import pytest
+import snapshot_records
 from machine_workflows import WORKER
-from msgspec import json
+from msgspec import json, msgpack
 from workflow_model import plans
 
 from cluster.clock import SystemClock
@@ -19,6 +20,7 @@ from cluster.consensus import ConsensusConfig
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
+from cluster.machine.base.cold_values import encode_with_values
 from cluster.machine.durable.step_journal import AdvanceFunctions, Await, Call, Wait
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_13
 from cluster.machine.jobs.links.commands import Callback, LinkedGroup, SubmitLinked
@@ -158,7 +160,7 @@ def undone_fan_out(state: State) -> Entries:
     yield [CancelWorkflow(1)]
 
 
-def undone_calls(state: State) -> Entries:
+def completed_calls(state: State) -> Entries:
     yield [c.SubmitJobs([c.JobGroup(JobSpec("task"), [b"1"])])]
     yield [c.AssignJobs(1, [1])]
     child = LinkedGroup(JobSpec("child"), [b"1"])
@@ -166,6 +168,10 @@ def undone_calls(state: State) -> Entries:
         wait = Wait(number, b'"call %d"' % number)
         yield [AdvanceFunctions(1, [Call(1, 1, number, wait, [child], undo=SMALL_CALLBACK)])]
         yield from complete([max(state.tables.jobs)], LARGE)
+
+
+def undone_calls(state: State) -> Entries:
+    yield from completed_calls(state)
     yield [c.FailJobs(1, [c.JobFailure(1, 1, "E", "broken", 0)])]
 
 
@@ -182,7 +188,7 @@ STORIES = [
     *(event_for_steps_of_one_workflow, cancelled_fan_out),
     *(expired_jobs, cancelled_jobs, nested_follow_ups, result_for_many_callers),
     *(fan_out, slow_fan_out, fan_outs_in_one_entry, cancelled_and_retried_fan_out),
-    *(failed_and_retried_fan_out, purged_fan_out, undone_fan_out, undone_calls),
+    *(failed_and_retried_fan_out, purged_fan_out, undone_fan_out, completed_calls, undone_calls),
 ]
 
 
@@ -214,8 +220,8 @@ async def test_copies_fill_neither_the_memory_nor_a_snapshot_record(
         run(story, HIGHEST_LEVEL, raft)
     records = [*snapshot.dump(raft.state)]
     assert (sum(map(len, records)) > COPIES * SIZE) == (story is not slow_fan_out)
-    # The journal of a durable function is one record, however many results it has.
-    with nullcontext() if story is undone_calls else bounded_memory():
+    assert max(map(len, records)) < PEAK_BYTES_MAX // 4
+    with bounded_memory():
         raft.restore(records)
     raft.spiller.close()
     invariants.check_invariants(raft.state)
@@ -229,6 +235,21 @@ async def test_a_restored_replica_of_level_13_spills_its_waiting_items(raft: Raf
         run(slow_fan_out, LEVEL_13, raft)
     waiting = raft.state.tables.workflows.by_id[1].steps[1].items
     assert [json.decode(bytes(each))[0] for each in reversed(waiting)] == [*range(1, COPIES)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("level", [LEVEL_13, HIGHEST_LEVEL])
+async def test_a_large_function_is_split_only_if_every_member_can_join_it(
+    raft: RaftState, level: int
+) -> None:
+    run(completed_calls, level, raft)
+    data = b"".join(snapshot.dump(raft.state))
+    sections = [section for section, _ in snapshot_records.records(data)]
+    for section in ("functions", "callers"):
+        assert (sections.count(section) == 1) == (level == LEVEL_13)
+    before, after = raft.state.tables, snapshot.load([data]).tables
+    assert encode_with_values(before.functions.find(1)) == msgpack.encode(after.functions.find(1))
+    assert encode_with_values(before.callers.find(1)) == msgpack.encode(after.callers.find(1))
 
 
 @pytest.mark.parametrize("lengths", [[1] * 2_001, [0, 300_000, 0, 5], [1 << 17] * 5 + [0, 1]])

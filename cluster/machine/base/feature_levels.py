@@ -81,7 +81,7 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     "a workflow records its rule for failures; "
     "a returned job keeps its place, and a returning worker its attempts; "
     "jobs have public ids; "
-    "map steps share an allowance of items; a snapshot has a large workflow in parts; "
+    "map steps share an allowance of items; a snapshot has a large workflow or function in parts; "
     "a tenant is a record, which every cell has; lost events and answers are imported; "
     "an interval records its first success and its inputs, and can be skipped; "
     "repairs of a durable function count per step, and an operator can accept changed code; "

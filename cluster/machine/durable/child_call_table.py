@@ -5,14 +5,21 @@ A call stays in the table for as long as it may have to be cancelled or undone (
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from hashlib import blake2b
+from itertools import chain
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.machine.base.cold_values import ColdBytes, WarmRows
 from cluster.machine.base.reducer_registry import KeyedTable
+from cluster.machine.base.snapshot_record_splitting import (
+    DictRecords,
+    RecordsInParts,
+    chunks_by_weight,
+    encoded_rows,
+)
 from cluster.machine.durable.step_journal import Call, Wait
 from cluster.machine.jobs.links.commands import Callback
 from cluster.machine.jobs.links.notify_dependents_of_job_end import JobWatcher, WatcherIndex
@@ -72,6 +79,19 @@ class Caller(Struct, array_like=True, gc=False):
     calls: dict[int, Called]
 
 
+def _snapshot_rows(row: Caller) -> Iterator[Caller]:
+    """Divide a function's calls among rows with the same job id, because a snapshot reads and
+    writes each row in memory."""
+
+    def size_of(job_ids: list[int]) -> int:
+        return sum(len(row.calls[job_id].outcome) for job_id in job_ids)
+
+    if not row.calls:
+        yield row
+    for job_ids in chunks_by_weight(row.calls, size_of):
+        yield Caller(row.job_id, {job_id: row.calls[job_id] for job_id in job_ids})
+
+
 class Callers(KeyedTable[int, Caller]):
     section = "callers"
     row = Caller
@@ -80,6 +100,22 @@ class Callers(KeyedTable[int, Caller]):
         super().__init__()
         self._watched = watched
         self.warm = WarmRows()  # shared with `Tables`
+        self.splits_rows = False  # True from level 14 on; see `_snapshot_rows`
+
+    def records_in_parts(self) -> RecordsInParts:
+        if self.splits_rows:
+            return DictRecords([self._rows], self._records_of)
+        return super().records_in_parts()
+
+    def _records_of(self, rows: dict[int, Caller]) -> Iterable[object]:
+        return encoded_rows(chain.from_iterable(map(_snapshot_rows, rows.values())))
+
+    def load(self, rows: Iterable[Caller]) -> None:
+        for row in rows:
+            earlier = self._rows.get(row.job_id)
+            self.put(row)
+            if earlier is not None:
+                row.calls = earlier.calls | row.calls
 
     def find(self, job_id: int) -> Caller | None:
         return self._rows.get(job_id)

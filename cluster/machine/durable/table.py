@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from cluster.machine.base.cold_values import ColdBytes, WarmRows
 from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14
 from cluster.machine.base.snapshot_record_splitting import (
+    RECORD_BYTES_TARGET,
     DictRecords,
     ValueRecords,
     chunks_by_weight,
@@ -76,18 +77,35 @@ class Functions:
         self._tenants: dict[str, str] = {}  # interned tenant names
         self.questions = Questions()  # shared with `Tables`; a question ends with its wait
         self.declarations = Declarations()  # shared with `Tables`
+        self.splits_rows = False  # True from level 14 on; see `_records_of`
 
     def __len__(self) -> int:
         return len(self.by_job)
 
     def records_in_parts(self) -> DictRecords:
-        return DictRecords([self.by_job], lambda rows: chunks_by_weight(rows.values(), _weight))
+        return DictRecords([self.by_job], self._records_of)
+
+    def _records_of(self, rows: dict[int, Function]) -> Iterator[list[Function]]:
+        """A snapshot record is read and written in memory. So a large function is written without
+        its journal, which follows in further rows with the same job id."""
+        for chunk in chunks_by_weight(rows.values(), _weight):
+            if not self.splits_rows or _weight(chunk) <= RECORD_BYTES_TARGET:
+                yield chunk
+                continue
+            (row,) = chunk
+            yield [replace(row, records=())]
+            for part in chunks_by_weight(row.records, _weight):
+                yield [Function(row.job_id, tuple(part))]
 
     def records(self) -> Iterator[list[Function]]:
         return chunks_by_weight(self.by_job.values(), _weight)
 
     def load(self, record: list[Function]) -> None:
         for row in record:
+            if (first := self.by_job.get(row.job_id)) is not None:
+                self._add_large(first, _large_bytes(row.records), len(first.records))
+                first.records += row.records
+                continue
             row.tenant = self._tenants.setdefault(row.tenant, row.tenant)
             self.by_job[row.job_id] = row
             self._count(row, row.size)
@@ -325,7 +343,7 @@ def _set_back(record: Record, shift: ClockCorrection) -> Record:
     return replace(record, at_ms=at_ms)
 
 
-def _weight(rows: Sequence[Function]) -> int:
+def _weight(rows: Sequence[Function | Record]) -> int:
     return sum([row.size for row in rows])
 
 
