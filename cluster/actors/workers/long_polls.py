@@ -2,12 +2,14 @@
 
 A poll grants credit while it waits, and withdraws the credit when it ends. Jobs that are assigned
 between polls wait in the sink for the next poll, and so do jobs that did not fit in a response.
-Both polls and heartbeats keep a worker alive.
+Heartbeats release the jobs that have waited there for one TTL. Both polls and heartbeats keep a
+worker alive.
 """
 
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
@@ -47,7 +49,9 @@ class PollSink:
 
     def __init__(self) -> None:
         self.jobs: list[UnreadAssignment] = []
-        self.was_response_full = False  # The last poll left jobs behind because of their size.
+        # Limits a poll's credit after a full response. Otherwise a slow worker would leave the same
+        # jobs behind at every poll, and they would fail for being released too often.
+        self.credit_max = sys.maxsize
         self.fetched_ms: dict[tuple[int, int], int] = {}  # when each attempt was handed out
         # The attempts that the last heartbeat omitted, and since when they are missing.
         self.missing_ms: dict[tuple[int, int], int] = {}
@@ -95,7 +99,8 @@ class PollSink:
         wanted = self.jobs[:maximum]
         taken = [job.read() for job in next(in_parts(wanted, POLL_BYTES_MAX), [])]
         self.jobs = self.jobs[len(taken) :]
-        self.was_response_full = len(taken) < len(wanted)
+        is_full = len(taken) < len(wanted)
+        self.credit_max = len(taken) if is_full else max(self.credit_max, 2 * len(taken))
         for job in taken:
             key = job.job_id, job.attempt
             self.fetched_ms[key] = now_ms
@@ -163,7 +168,7 @@ class PollingWorkers:
         self._registry.note_alive(worker_id)
         if not sink.jobs and not session.draining:
             try:
-                await self._wait(session, sink, maximum, wait_s, is_gone)
+                await self._wait(session, sink, min(maximum, sink.credit_max), wait_s, is_gone)
             finally:
                 session.credit = 0
         if sink.moved:
@@ -266,10 +271,6 @@ class PollingWorkers:
         fetched = sink.fetched_ms = {
             key: at_ms for key, at_ms in sink.fetched_ms.items() if held.get(key[0]) == key[1]
         }
-        row = self._raft.state.tables.workers.get(worker_id)
-        if claimed and sink.was_response_full and row is not None and not row.draining:
-            # The busy worker has asked for these jobs. Repeated releases would make them fail.
-            claimed = claimed | {(job.job_id, job.attempt) for job in sink.jobs}
         sink.missing_ms = {
             key: sink.missing_ms.get(key, fetched.get(key, now_ms))
             for key in held.items()

@@ -225,17 +225,41 @@ async def poll(api: Api, worker: str) -> list[dict[str, Any]]:
     return (await api("POST", f"{worker}/poll", {"max": JOBS, "wait": 1})).json["jobs"]
 
 
-async def test_a_slow_worker_polls_large_jobs_in_parts_and_none_is_taken_back(api: Api) -> None:
+async def stay_busy(api: Api, worker: str, jobs: list[dict[str, Any]]) -> None:
+    """Sends heartbeats for more than one TTL, without polling."""
+    running = [{"job_id": job["job_id"], "attempt": job["attempt"]} for job in jobs]
+    for _ in range(5):
+        await api("POST", f"{worker}/heartbeat", {"running": running})
+        api.node.wall.advance(HEARTBEAT_MS)
+
+
+async def test_a_worker_polls_large_jobs_in_parts(api: Api) -> None:
     worker, jobs = await register(api), list[dict[str, Any]]()
     while part := await poll(api, worker):
         assert len(part) * PAYLOAD_BYTES <= PAGE_BYTES
-        running = [{"job_id": job["job_id"], "attempt": 1} for job in part]
-        for _ in range(0 if jobs else 5):
-            await api("POST", f"{worker}/heartbeat", {"running": running})
-            api.node.wall.advance(HEARTBEAT_MS)
         jobs += part
     expected = [(str(n), 1, payload_of(n)) for n in range(1, JOBS + 1)]
     assert [(job["job_id"], job["attempt"], job["payload"]) for job in jobs] == expected
+
+
+async def test_the_jobs_that_a_poll_left_behind_return_if_the_worker_stays_busy(api: Api) -> None:
+    worker = await register(api)
+    await stay_busy(api, worker, await poll(api, worker))
+    assert (await api.get("/v1/jobs/1"))["status"] == "running"
+    assert (await api.get(f"/v1/jobs/{JOBS}"))["status"] == "pending"
+
+
+@pytest.mark.slow
+async def test_a_slow_worker_does_not_leave_the_same_jobs_behind_at_every_poll(api: Api) -> None:
+    """A job fails if it is released too often in a row."""
+    worker, attempts = await register(api), list[int]()
+    while part := await poll(api, worker):
+        await stay_busy(api, worker, part)
+        for job in part:
+            await api("PUT", f"/v1/jobs/{job['job_id']}/complete", {"attempt": job["attempt"]})
+            attempts.append(job["attempt"])
+    assert len(attempts) == JOBS
+    assert max(attempts) <= 4
 
 
 async def test_the_jobs_that_a_poll_left_behind_return_if_the_worker_idles(api: Api) -> None:
@@ -249,11 +273,9 @@ async def test_the_jobs_that_a_poll_left_behind_return_if_the_worker_idles(api: 
 
 async def test_the_jobs_that_a_poll_left_behind_return_if_the_worker_drains(api: Api) -> None:
     worker = await register(api)
-    running = [{"job_id": job["job_id"], "attempt": 1} for job in await poll(api, worker)]
+    jobs = await poll(api, worker)
     await api("POST", f"{worker}/drain")
-    for _ in range(5):
-        await api("POST", f"{worker}/heartbeat", {"running": running})
-        api.node.wall.advance(HEARTBEAT_MS)
+    await stay_busy(api, worker, jobs)
     assert (await api.get(f"/v1/jobs/{JOBS}"))["status"] == "pending"
 
 
