@@ -5,22 +5,25 @@ from __future__ import annotations
 import pytest
 
 from cluster.actors.errors import NoRoom
+from cluster.actors.storage.account import StorageAccount
 from cluster.actors.storage.room_gate import RoomGate
 from cluster.machine.locks import AcquireLock, ReleaseLock
-from tests.actors.actor_rig import virtual
-from tests.actors.dispatch.test_growth_throttle import FullRig
+from cluster.vitals import Vitals
+from tests.actors.actor_rig import Rig, virtual
 
 LIMIT, RESERVED = 1_000_000, 160_000
 
 
-class LockRig(FullRig):
+class LockRig(Rig):
     """A node whose use of memory is what the test says."""
 
     async def begin(self, used: int, monkeypatch: pytest.MonkeyPatch) -> None:
+        vitals = Vitals()
+        self.memory, self.account = vitals.memory, StorageAccount(self.raft, vitals, self.clock)
         await self.lead([self.dispatcher])
         monkeypatch.setattr(self.account, "_raft_figure", lambda name: 0)
-        monkeypatch.setattr(self.vitals.budgets, "snapshot_memory_bytes", lambda state: RESERVED)
-        self.gate = RoomGate(self.raft, self.vitals, self.account, self.clock)
+        monkeypatch.setattr(vitals.budgets, "snapshot_memory_bytes", lambda state: RESERVED)
+        self.gate = RoomGate(self.raft, vitals, self.account, self.clock)
         self.memory.limit = LIMIT
         self.memory.note(used)
         await self.account.measure()

@@ -31,7 +31,7 @@ def small_window(monkeypatch: pytest.MonkeyPatch) -> None:
 class FullRig(Rig):
     def __init__(self, level: int = HIGHEST_LEVEL) -> None:
         super().__init__(level)
-        vitals = self.vitals = Vitals()
+        vitals = Vitals()
         self.memory, self.account = vitals.memory, StorageAccount(self.raft, vitals, self.clock)
         self.memory.limit = RETRIES * RETRIES_DIVISOR * JOB_BYTES
         self.throttle = GrowthThrottle(
