@@ -118,7 +118,7 @@ class State:
         self.tables.controls.knows_tenants = self.tables.limits.knows_tenants = level >= LEVEL_9
         self.tables.starts.catches_up = level >= LEVEL_11
         self.tables.workflows.has_shares = level >= LEVEL_12
-        self.tables.workflows.splits_rows = level >= LEVEL_14
+        self.tables.workflows.splits_rows = self.tables.mailboxes.splits_rows = level >= LEVEL_14
         self.tables.functions.splits_rows = self.tables.callers.splits_rows = level >= LEVEL_14
         if level >= LEVEL_13:
             self.tables.workflows.keep_failures(self.tables.dead)

@@ -21,11 +21,13 @@ from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
 from cluster.machine.base.cold_values import encode_with_values
-from cluster.machine.durable.step_journal import AdvanceFunctions, Await, Call, Wait
+from cluster.machine.durable.step_journal import AdvanceFunctions, Await, Call, Publish, Reply, Wait
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_13
 from cluster.machine.jobs.links.commands import Callback, LinkedGroup, SubmitLinked
 from cluster.machine.jobs.storage.blocks import block_boundaries
 from cluster.machine.jobs.storage.create_delay_discard import payloads_in_parts
+from cluster.machine.mailboxes.resource_type import SendMessage
+from cluster.machine.mailboxes.table import TOPIC_PREFIX
 from cluster.machine.published_event_table import SendEvent
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
@@ -175,6 +177,19 @@ def undone_calls(state: State) -> Entries:
     yield [c.FailJobs(1, [c.JobFailure(1, 1, "E", "broken", 0)])]
 
 
+def full_mailbox(state: State) -> Entries:
+    """The mailbox gets unread messages, received messages with replies, and published state."""
+    yield [c.SubmitJobs([c.JobGroup(JobSpec("task"), [b"1"])])]
+    yield [c.AssignJobs(1, [1])]
+    for number in range(1, COPIES, 3):
+        yield from [[SendMessage(1, "default", "topic", LARGE, expects_reply=True)]] * 2
+        message_id = min(state.tables.mailboxes.by_job[1].unread)
+        wait = Wait(number, b'"receive %d"' % number, 0, (f"{TOPIC_PREFIX}topic",))
+        yield [AdvanceFunctions(1, [Await(1, 1, number, wait)])]
+        yield [AdvanceFunctions(1, [Reply(1, 1, number + 1, message_id, LARGE)])]
+        yield [AdvanceFunctions(1, [Publish(1, 1, number + 2, f"state {number}", LARGE)])]
+
+
 def run(story: Story, level: int, raft: RaftState) -> None:
     """Apply the story's entries. The event loop gets no turn, so nothing spills meanwhile."""
     opening: list[c.Command] = [c.RaiseLevel(level), c.RegisterWorker(WORKER)]
@@ -189,6 +204,7 @@ STORIES = [
     *(expired_jobs, cancelled_jobs, nested_follow_ups, result_for_many_callers),
     *(fan_out, slow_fan_out, fan_outs_in_one_entry, cancelled_and_retried_fan_out),
     *(failed_and_retried_fan_out, purged_fan_out, undone_fan_out, completed_calls, undone_calls),
+    full_mailbox,
 ]
 
 
@@ -250,6 +266,20 @@ async def test_a_large_function_is_split_only_if_every_member_can_join_it(
     before, after = raft.state.tables, snapshot.load([data]).tables
     assert encode_with_values(before.functions.find(1)) == msgpack.encode(after.functions.find(1))
     assert encode_with_values(before.callers.find(1)) == msgpack.encode(after.callers.find(1))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("level", [LEVEL_13, HIGHEST_LEVEL])
+async def test_a_large_mailbox_is_split_only_if_every_member_can_join_it(
+    raft: RaftState, level: int
+) -> None:
+    run(full_mailbox, level, raft)
+    data = b"".join(snapshot.dump(raft.state))
+    sections = [section for section, _ in snapshot_records.records(data)]
+    assert (sections.count("mailboxes") == 1) == (level == LEVEL_13)
+    mailbox = snapshot.load([data]).tables.mailboxes.by_job[1]
+    assert all((mailbox.unread, mailbox.received, mailbox.published))
+    assert msgpack.encode(mailbox) == encode_with_values(raft.state.tables.mailboxes.by_job[1])
 
 
 @pytest.mark.parametrize("lengths", [[1] * 2_001, [0, 300_000, 0, 5], [1 << 17] * 5 + [0, 1]])

@@ -3,7 +3,8 @@ encrypted envelopes."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
@@ -11,7 +12,14 @@ from msgspec.structs import replace
 from sortedcontainers import SortedList
 
 from cluster.machine.base.cold_values import ColdBytes, WarmRows
-from cluster.machine.base.snapshot_record_splitting import DictRows, chunks_by_weight, rows_of_dict
+from cluster.machine.base.snapshot_record_splitting import (
+    RECORD_BYTES_TARGET,
+    DictRecords,
+    RecordsInParts,
+    chunks_by_weight,
+    encoded_rows,
+    rows_of_dict,
+)
 from cluster.machine.base.tenant_row_quotas import TenantUsage
 from cluster.machine.durable.step_journal import COMPLETED, Record
 from cluster.machine.jobs import lifecycle
@@ -122,11 +130,14 @@ class Mailboxes:
         self._ended: dict[str, SortedList] = {}
         self._watched = watched
         self.warm = WarmRows()  # shared with `Tables`
+        self.splits_rows = False  # True from level 14 on; see `_snapshot_rows`
 
     def __len__(self) -> int:
         return len(self.by_job)
 
-    def records_in_parts(self) -> DictRows:
+    def records_in_parts(self) -> RecordsInParts:
+        if self.splits_rows:
+            return DictRecords([self.by_job], _records_of)
         return rows_of_dict(self.by_job)
 
     def records(self) -> Iterator[list[Mailbox]]:
@@ -134,7 +145,13 @@ class Mailboxes:
 
     def load(self, record: list[Mailbox]) -> None:
         for mailbox in record:
-            self.put(mailbox)
+            if (first := self.by_job.get(mailbox.job_id)) is None:
+                self.put(mailbox)
+                continue
+            first.unread |= mailbox.unread
+            first.received |= mailbox.received
+            first.published |= mailbox.published
+            self.warm.mailboxes.add(mailbox.job_id)
 
     def expiries(self) -> Iterator[tuple[str, int]]:
         ended = (mailbox for mailbox in self.by_job.values() if mailbox.expires_ms)
@@ -254,8 +271,28 @@ def _eviction_key(mailbox: Mailbox) -> tuple[bool, int, int]:
     return bool(mailbox.unread), mailbox.expires_ms, mailbox.job_id
 
 
-def _weight(mailboxes: Sequence[Mailbox]) -> int:
-    return sum([mailbox.size for mailbox in mailboxes])
+def _weight(rows: Sequence[Mailbox | Message | Published]) -> int:
+    return sum([row.size for row in rows])
+
+
+def _records_of(mailboxes: dict[int, Mailbox]) -> Iterable[object]:
+    return encoded_rows(chain.from_iterable(map(_snapshot_rows, mailboxes.values())))
+
+
+def _snapshot_rows(mailbox: Mailbox) -> Iterator[Mailbox]:
+    """A snapshot reads and writes each row in memory. So a large mailbox is written empty, and its
+    contents follow in further rows with the same job id."""
+    if mailbox.size <= RECORD_BYTES_TARGET:
+        yield mailbox
+        return
+    empty = replace(mailbox, unread={}, received={}, published={})
+    yield empty
+    for messages in chunks_by_weight(mailbox.unread.values(), _weight):
+        yield replace(empty, unread={each.id: each for each in messages})
+    for messages in chunks_by_weight(mailbox.received.values(), _weight):
+        yield replace(empty, received={each.id: each for each in messages})
+    for values in chunks_by_weight(mailbox.published.values(), _weight):
+        yield replace(empty, published={each.name: each for each in values})
 
 
 def _set_back(message: Message, shift: ClockCorrection) -> Message:
