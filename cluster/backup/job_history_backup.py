@@ -9,6 +9,7 @@ steps of finished durable functions are a separate part, which earlier releases 
 from __future__ import annotations
 
 import asyncio
+import sqlite3
 import struct
 import threading
 import zlib
@@ -26,6 +27,7 @@ from cluster.history.background_writer import ID_MAX
 from cluster.history.job_rows_to_records import FinishedBatch, from_history_record, rows_of_entry
 from cluster.history.record_types import FinishedJob, HistoryError, HistoryQuery
 from cluster.history.sqlite_store import HistoryDatabase
+from cluster.history.step_journal_encoding import BYTES_32, EMPTY_BYTES
 from cluster.history.step_journals import StoredSteps
 from cluster.history.transfer.file_to_file_copy import (
     decode_chunk_copy,
@@ -127,8 +129,21 @@ class FrozenHistory:
         """Yield the part with the steps of finished durable functions. It may be empty."""
         last_id = 0
         while rows := self._read(partial(HistoryDatabase.steps_after, job_id=last_id)):
-            yield _with_length(_encode(rows))
             last_id = rows[-1].job_id
+            if rows[-1].compressed:
+                yield _with_length(_encode(rows))
+            else:
+                yield from self._with_large_journal(_encode(rows), last_id)
+
+    def _with_large_journal(self, page: bytes, job_id: int) -> Iterator[bytes]:
+        """Yield an encoded page, with this job's journal instead of the empty bytes at its end."""
+        blob = self._read(lambda store: step_journals.open_blob(store.db, job_id))
+        size = self._read(lambda _: len(blob))
+        start = page.removesuffix(EMPTY_BYTES) + BYTES_32 + size.to_bytes(4)
+        yield LENGTH.pack(len(start) + size) + start
+        while part := self._read(lambda _: blob.read(step_journals.PAGE_BYTES)):
+            yield part
+        self._read(lambda _: blob.close())  # After an error, closing the database does this.
 
 
 @contextmanager
@@ -137,6 +152,8 @@ def _as_backup_error() -> Iterator[None]:
         yield
     except HistoryError as error:
         raise BackupError(str(error)) from error
+    except sqlite3.Error as error:
+        raise BackupError(f"the job history cannot be read ({error})") from error
 
 
 def _with_length(record: bytes) -> bytes:

@@ -28,7 +28,7 @@ import threading
 import time
 import zlib
 from collections import OrderedDict
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -381,12 +381,17 @@ class HistoryDatabase:
         except (sqlite3.Error, msgspec.MsgspecError) as error:
             raise to_history_error(self._path, "read", error) from error
 
-    def step_journal(self, job_id: int) -> Function | None:
+    def step_journal(self, job_id: int, wanted: Container[int] = ()) -> Function | None:
         """Returns the step journal of a finished durable function, if it is stored."""
         try:
-            return step_journals.read(self._db, job_id)
+            with self.read_transaction():
+                return step_journals.read(self._db, job_id, wanted)
         except (sqlite3.Error, msgspec.MsgspecError, zlib.error) as error:
             raise to_history_error(self._path, "read", error) from error
+
+    def stored_steps(self, job_id: int) -> step_journals.StoredSteps | None:
+        with self.read_transaction():
+            return next(iter(step_journals.read_stored(self._db, [job_id])), None)
 
     def steps_after(self, job_id: int) -> list[step_journals.StoredSteps]:
         """Returns the stored steps of the next jobs with higher ids. The result is empty at the

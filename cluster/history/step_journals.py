@@ -8,15 +8,19 @@ from __future__ import annotations
 
 import json
 import sqlite3
+import tempfile
 import threading
-import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from contextlib import closing
+from io import BytesIO
+from shutil import copyfileobj
 from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import astuple
 
+from cluster.history import step_journal_encoding as encoding
+from cluster.history.record_types import HistoryError
 from cluster.machine.base.cold_values import encode_with_values
 from cluster.machine.durable.step_journal import Function
 from cluster.machine.tables import Job
@@ -29,7 +33,6 @@ RETENTION_MS = 3 * 86_400_000
 WAITING_BYTES_MAX = 128 << 20  # limit of the write buffer
 ERASE_BATCH_ROWS = 1_000
 PAGE_ROWS, PAGE_BYTES = 2_000, 256 << 10  # read at a time for a backup
-COMPRESSION_LEVEL = 1  # zlib level; the data is mostly text, and some is encrypted
 
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS past_function (
@@ -44,8 +47,6 @@ CREATE INDEX IF NOT EXISTS past_function_finished ON past_function (finished_ms)
 _COLUMNS = "job_id, queue, finished_ms, said"
 _ID_LIST_SQL = "(SELECT value FROM json_each(?))"
 
-_decode = msgspec.msgpack.Decoder(Function).decode
-
 
 class StoredSteps(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The stored step journal of one finished durable function, as peers and backups carry it.
@@ -58,13 +59,14 @@ class StoredSteps(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     @classmethod
     def of(cls, job_id: int, queue: str, finished_ms: int, function: Function) -> StoredSteps:
-        return cls(
-            job_id, queue, finished_ms, compress(encode_with_values(function), COMPRESSION_LEVEL)
-        )
+        if function.size > encoding.WHOLE_BYTES_MAX:
+            return cls(job_id, queue, finished_ms, b"".join(encoding.encode(function)))
+        compressed = compress(encode_with_values(function), encoding.COMPRESSION_LEVEL)
+        return cls(job_id, queue, finished_ms, compressed)
 
-    def function(self) -> Function:
-        """Decodes the step journal. Raises zlib.error or MsgspecError if the row is damaged."""
-        return _decode(zlib.decompress(self.compressed))
+    def function(self, wanted: Container[int] = ()) -> Function:
+        """Decodes the step journal; see `step_journal_encoding.decode`."""
+        return encoding.decode(BytesIO(self.compressed).read, wanted)
 
 
 class StepJournalHistory:
@@ -88,14 +90,22 @@ class StepJournalHistory:
                     self._buffer[job.id] = job.spec_row.spec.queue, now_ms, function
                     self._bytes += function.size
 
-    async def find(self, job_id: int) -> Function | None:
-        """Returns a job's step journal; None if it had none or it was pruned. Raises
-        HistoryError."""
+    async def find(self, job_id: int, wanted: Container[int] = ()) -> Function | None:
+        """Returns a job's step journal; None if it had none or it was pruned. Large values may be
+        omitted, except from the records at the positions `wanted`. Raises HistoryError."""
         with self._lock:
             buffered = self._buffer.get(job_id)
         if buffered is not None:
             return buffered[2]
-        return await self._readers.look_up(lambda store: store.step_journal(job_id))
+        return await self._readers.look_up(lambda store: store.step_journal(job_id, wanted))
+
+    async def find_stored(self, job_id: int) -> StoredSteps | None:
+        """Returns a job's whole step journal, for a peer. Raises HistoryError."""
+        with self._lock:
+            buffered = self._buffer.get(job_id)
+        if buffered is not None:
+            return StoredSteps.of(job_id, *buffered)
+        return await self._readers.look_up(lambda store: store.stored_steps(job_id))
 
     def buffered_sizes(self) -> dict[int, int]:
         """Returns the bytes of each buffered journal, by job id."""
@@ -108,10 +118,29 @@ class StepJournalHistory:
             rows = [(each, self._buffer[each]) for each in job_ids if each in self._buffer]
         self._writing = [(job_id, function) for job_id, (_, _, function) in rows]
         for job_id, buffered in rows:
+            if buffered[2].size > encoding.WHOLE_BYTES_MAX:
+                self._write_in_parts(db, job_id, *buffered)
+                continue
             db.execute(
                 "INSERT OR REPLACE INTO past_function VALUES (?, ?, ?, ?)",
                 astuple(StoredSteps.of(job_id, *buffered)),
             )
+
+    def _write_in_parts(
+        self, db: sqlite3.Connection, job_id: int, queue: str, finished_ms: int, function: Function
+    ) -> None:
+        """SQLite must know a blob's size beforehand, so the parts go through a temporary file."""
+        path, sql = self._readers.path, "REPLACE INTO past_function VALUES (?, ?, ?, zeroblob(?))"
+        try:
+            with tempfile.TemporaryFile(dir=path.parent) as file:
+                file.writelines(encoding.encode(function))
+                db.execute(sql, (job_id, queue, finished_ms, file.tell()))
+                file.seek(0)
+                with open_blob(db, job_id, readonly=False) as blob:
+                    copyfileobj(file, blob)
+        except OSError as error:
+            message = f"history {path} cannot be written ({error}): free space or check its disk"
+            raise HistoryError(message) from error
 
     def on_committed(self) -> None:
         """Drops the journals that `write` wrote, after the transaction has committed."""
@@ -123,11 +152,16 @@ class StepJournalHistory:
             self._writing = []
 
 
-def read(db: sqlite3.Connection, job_id: int) -> Function | None:
-    sql = "SELECT said FROM past_function WHERE job_id = ?"
-    for (encoded,) in db.execute(sql, (job_id,)):
-        return _decode(zlib.decompress(encoded))
-    return None
+def open_blob(db: sqlite3.Connection, job_id: int, *, readonly: bool = True) -> sqlite3.Blob:
+    return db.blobopen("past_function", "said", job_id, readonly=readonly)
+
+
+def read(db: sqlite3.Connection, job_id: int, wanted: Container[int]) -> Function | None:
+    """Call this in a transaction."""
+    if not sizes(db, [job_id]):
+        return None
+    with open_blob(db, job_id) as blob:
+        return encoding.decode(blob.read, wanted)
 
 
 def sizes(db: sqlite3.Connection, job_ids: Sequence[int]) -> dict[int, int]:
@@ -143,14 +177,18 @@ def read_stored(db: sqlite3.Connection, job_ids: Sequence[int]) -> list[StoredSt
 
 
 def page(db: sqlite3.Connection, after_id: int) -> list[StoredSteps]:
-    """Returns the next rows by job id, about PAGE_BYTES of them. The result is empty at the end."""
+    """Returns the next rows by job id, about PAGE_BYTES of them. The result is empty at the end.
+    A larger row ends the page, and its `compressed` is empty: read it with `open_blob`."""
     found, size = list[StoredSteps](), 0
-    sql = f"SELECT {_COLUMNS} FROM past_function WHERE job_id > ? ORDER BY job_id LIMIT ?"
-    with closing(db.execute(sql, (after_id, PAGE_ROWS))) as rows:
+    sql = (
+        "SELECT job_id, queue, finished_ms, CASE WHEN length(said) > ? THEN x'' ELSE said END"
+        " FROM past_function WHERE job_id > ? ORDER BY job_id LIMIT ?"
+    )
+    with closing(db.execute(sql, (PAGE_BYTES, after_id, PAGE_ROWS))) as rows:
         for row in rows:
             found.append(StoredSteps(*row))
             size += len(found[-1].compressed)
-            if size >= PAGE_BYTES:
+            if size >= PAGE_BYTES or not found[-1].compressed:
                 break
     return found
 

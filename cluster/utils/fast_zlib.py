@@ -5,12 +5,17 @@ library reads what the other writes.
 """
 
 import zlib
+from collections.abc import Callable
+from io import RawIOBase
+from typing import Any
 
 try:
     from isal import isal_zlib
-    from isal.isal_zlib import compress, crc32
+    from isal.isal_zlib import compress, compressobj, crc32, decompressobj
+    from isal.isal_zlib import error as library_error
 except ImportError:
-    from zlib import compress, crc32, decompress
+    from zlib import compress, compressobj, crc32, decompress, decompressobj
+    from zlib import error as library_error
 else:
 
     def decompress(data: bytes, /) -> bytes:  # type: ignore[misc]
@@ -21,4 +26,30 @@ else:
             raise zlib.error(str(error)) from error
 
 
-__all__ = ["compress", "crc32", "decompress"]
+__all__ = ["DecompressingReader", "compress", "compressobj", "crc32", "decompress"]
+
+READ_BYTES = 64 << 10
+
+
+class DecompressingReader(RawIOBase):
+    """The content of the zlib stream that `read` returns. Raises zlib.error on bad input."""
+
+    def __init__(self, read: Callable[[int], bytes]) -> None:
+        self._read_compressed = read
+        self._decompressor = decompressobj()
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        content = b""
+        while not (content or self._decompressor.eof):
+            data = self._decompressor.unconsumed_tail or self._read_compressed(READ_BYTES)
+            try:
+                content = self._decompressor.decompress(data, len(buffer))
+            except library_error as error:
+                raise zlib.error(str(error)) from error
+            if not (data or content or self._decompressor.eof):
+                raise zlib.error("the compressed data is cut off")
+        buffer[: len(content)] = content
+        return len(content)

@@ -76,8 +76,7 @@ async def _read_locally(history: History, read: HistoryRead) -> Found:
         case "job":
             return Found(rows=[*filter(None, [await history.lookup(read.job_id)])])
         case "steps":
-            function = await history.step_journals.find(read.job_id)
-            return Found(steps=StoredSteps.of(read.job_id, "", 0, function) if function else None)
+            return Found(steps=await history.step_journals.find_stored(read.job_id))
         case "list":
             filters = msgspec.structs.asdict(read.query)
             filters["bytes_max"] = read.bytes_max

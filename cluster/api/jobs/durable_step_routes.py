@@ -35,6 +35,7 @@ from cluster.api.jobs.secret_reference_escaping import with_data_quoted
 from cluster.api.jobs.step_journal_queries import (
     decode_step_name,
     find_step_journal,
+    load_records,
     records_before_step,
 )
 from cluster.api.jobs.worker_mailbox_operations import MAILBOX_KINDS, mailbox_operation
@@ -65,7 +66,6 @@ from cluster.machine.mailboxes.table import TOPIC_PREFIX
 from cluster.machine.shared_value_types import Attempt, RetrySpec
 from cluster.machine.views import JobView
 from cluster.policy.retry_backoff import retry_delay_ms
-from cluster.state_memory.spilling import load_spilled
 from quorate.wire import decoders
 from quorate.wire import durable as wire
 from quorate.wire.durable_values import DECISIONS, KEY_USED
@@ -361,7 +361,7 @@ async def get_steps(call: ApiRequest[None, StepsQuery]) -> wire.StepsAnswer:
     if call.query.from_step:
         after = max(after, records_before_step(services, row, call.query.from_step))
     row, query = replace(row), replace(call.query, after=after)  # The row may change meanwhile.
-    page = await load_spilled(_page(row, query))
+    page = await load_records(services, view, _page(row, query))
     with acting_as_job(services, view.spec.queue, view.id):  # shows event names without the tenant
         return _steps_answer(services, view, row, query, page)
 

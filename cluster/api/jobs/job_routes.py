@@ -494,9 +494,7 @@ async def clone_job(call: ApiRequest[RepeatRequest, Query]) -> web.Response:
     key = request_key(call.request, call.raw, services, [group.spec.queue])
     steps = None
     if call.body.from_step is not None:
-        row = await find_step_journal(services, view)
-        queues = view.spec.queue, group.spec.queue
-        steps = await copy_steps_command(services, row, call.body.from_step, queues)
+        steps = await copy_steps_command(services, view, call.body.from_step, group.spec.queue)
     return await submission_response(
         services, await submit(services, [group], key, [extras_of_clone(view, call.body)], steps)
     )

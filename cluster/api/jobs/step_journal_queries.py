@@ -3,10 +3,11 @@ from which a retry or clone runs again."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator, Sequence
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from cluster.actors.applications.stopped_functions import next_try_ms, stopped_attempts
 from cluster.actors.durable_step_backpressure import ADVICE
@@ -23,6 +24,8 @@ from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.applications.job_versions import version_of_attempt
 from cluster.api.job_rendering import time_field, time_text
 from cluster.api.jobs.name_validation import validation_error
+from cluster.history import HistoryError
+from cluster.history.step_journal_encoding import OmittedValue
 from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.durable.cleanup_on_cancel import FORCE_AFTER_MS
 from cluster.machine.durable.step_journal import (
@@ -31,6 +34,7 @@ from cluster.machine.durable.step_journal import (
     AdvanceFunctions,
     Begin,
     Function,
+    Record,
 )
 from cluster.machine.jobs import lifecycle
 from cluster.machine.mailboxes.delivery import is_receive
@@ -54,15 +58,40 @@ def decode_step_name(name: bytes) -> Any:
         return name.decode(errors="replace")
 
 
-async def find_step_journal(services: Services, view: JobView) -> Function | None:
-    """Returns a job's saved steps and waits, from the state or else from the history."""
+async def find_step_journal(
+    services: Services, view: JobView, wanted: Container[int] = ()
+) -> Function | None:
+    """Returns a job's saved steps and waits, from the state or else from the history. Read the
+    values of its records through `load_records`."""
     row = services.raft.state.tables.functions.find(view.id)
     if row is None and lifecycle.is_finished(view.state):
-        row = await services.history.step_journals.find(view.id)
+        row = await services.history.step_journals.find(view.id, wanted)
         if row is None:
             stored = (await read_history(services, HistoryRead("steps", view.id))).steps
-            row = None if stored is None else stored.function()
+            row = None if stored is None else stored.function(wanted)
     return row
+
+
+async def load_records(
+    services: Services, view: JobView, records: Sequence[Record]
+) -> list[Record]:
+    """Returns these records of a job with their values in memory. Raises HistoryError."""
+    values: list[object] = [record.value for record in records]
+    omitted = {
+        value.position: index
+        for index, value in enumerate(values)
+        if isinstance(value, OmittedValue)
+    }
+    loaded = [*records]
+    if omitted:
+        row = await find_step_journal(services, view, omitted) or Function(view.id)
+        stored = dict(enumerate(row.records))
+        for position, index in omitted.items():
+            record = stored.get(position)
+            if record is None or replace(record, value=values[index]) != records[index]:
+                raise HistoryError("the job's steps have changed while they were read; try again")
+            loaded[index] = record
+    return await load_spilled(loaded)
 
 
 def records_before_step(services: Services, row: Function | None, wanted: Any) -> int:
@@ -88,10 +117,11 @@ def records_before_step(services: Services, row: Function | None, wanted: Any) -
 
 
 async def copy_steps_command(
-    services: Services, row: Function | None, step: Any, queues: tuple[str, str]
+    services: Services, view: JobView, step: Any, queue: str
 ) -> AdvanceFunctions:
-    """Builds the command that gives a clone the original's records from before `step`. `queues`
-    holds the original's queue and the clone's. Raises ProblemError."""
+    """Builds the command that gives a clone in `queue` the records of the job `view` from before
+    `step`. Raises ProblemError."""
+    row = await find_step_journal(services, view)
     record_count = records_before_step(services, row, step)
     copied_records = row.records[:record_count] if row is not None else ()
     if sum(record.size for record in copied_records) > STEP_BYTES_MAX:
@@ -100,12 +130,13 @@ async def copy_steps_command(
             "job without from_step"
         )
         raise validation_error("/from_step", detail)
-    if len({*map(tenant_of, queues)}) > 1:
+    if tenant_of(queue) != tenant_of(view.spec.queue):
         raise validation_error(
             "/queue",
             "saved steps cannot be copied to another tenant; choose a queue of the same tenant",
         )
-    return AdvanceFunctions(0, [Begin(0, 0, 0, tuple(await load_spilled(copied_records)))])
+    loaded = await load_records(services, view, copied_records)
+    return AdvanceFunctions(0, [Begin(0, 0, 0, tuple(loaded))])
 
 
 def is_suspended_for_capacity(view: JobView) -> bool:

@@ -72,6 +72,22 @@ async def test_encrypted_steps_are_found_by_their_names(api: Api) -> None:
     assert b"plan" not in said[0]
 
 
+async def test_a_large_journal_in_the_history_is_listed_and_cloned(
+    api: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cluster.history.step_journal_encoding.WHOLE_BYTES_MAX", 100)
+    worker, job_id = await api.worker(), await api.submit()
+    await worker.take()
+    steps = [("a", "a" * 300), ("b", 1), ("c", "c" * 300), ("d", "d" * 300)]
+    await say(api, job_id, *(step(*each, began) for began, each in enumerate(steps)))
+    await api("PUT", f"/v1/jobs/{job_id}/complete", {"attempt": 1, "output": 1})
+    await api.node.history.flushed(api.node.raft.applied_index)
+    assert await names(api, job_id) == steps
+    assert await names(api, job_id, from_step="c") == steps[2:]
+    clone = await api("POST", f"/v1/jobs/{job_id}/clone", {"from_step": "d"})
+    assert await names(api, clone.json["id"]) == steps[:3]
+
+
 async def test_step_names_need_payload_access(tenants: Tenants) -> None:
     api = tenants.api
     blind = await tenants.key("red", role="submitter", payloads=False)
