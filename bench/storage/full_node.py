@@ -42,6 +42,8 @@ NOT_DUE = {"delay_seconds": 3_600}
 EXPIRING = {"queue_timeout_seconds": 20}
 TTL_S, LOCK_TTL_S = 60, 180
 WIDE_CHARACTER = "\N{LOCK}"  # It takes four bytes, and so do the other characters of its text.
+LARGE_STEPS, LARGE_STEP_BYTES = 16, 4_000_000  # close to the limits of a step and of a journal
+LARGE_MESSAGES, LARGE_MESSAGE_BYTES = 128, 260_000  # the same for a message and a mailbox
 FAILING_PLAIN_JOBS = RETRIED_JOBS_WITH_KEYS = 50_000
 COMMON_KINDS = ("process", "log", "jobs", "timers")  # They grow with most fillers.
 LEFTOVER_BYTES_MAX = MEMORY_MB * MIB // 8
@@ -59,6 +61,7 @@ class Filler(NamedTuple):
         is_bounded: The node need not refuse a request, usually because the kind has its own limit.
         removal: Returns the request that removes what `request` has added, if no job ends that.
         senders: The number of concurrent requests.
+        reads_steps: The jobs are functions that end. Their steps are then read from the history.
     """
 
     kinds: tuple[str, ...]
@@ -67,6 +70,7 @@ class Filler(NamedTuple):
     is_bounded: bool = False
     removal: Callable[[int], Request] | None = None
     senders: int = 4
+    reads_steps: bool = False
 
 
 def _batches(options_of: Callable[[int], dict[str, Any]]) -> Callable[[int], Request]:
@@ -106,6 +110,12 @@ def _message(number: int) -> Request:
     return "POST", "/v1/messages", {"job": job, "topic": "t", "payload": text(number, 30_000)}
 
 
+def _large_message(number: int) -> Request:
+    job = JOB | NOT_DUE | {"unique_key": "only-reader", "unique_ttl_seconds": 1}
+    payload = text(number, LARGE_MESSAGE_BYTES)
+    return "POST", "/v1/messages", {"job": job, "topic": "t", "payload": payload}
+
+
 def _workflow(number: int) -> Request:
     first = QUEUE | {"id": "first", "max_retries": 0}
     others = [first | {"id": f"s{n}", "after": ["first"]} for n in range(20)]
@@ -135,6 +145,11 @@ def _function(number: int) -> Request:
     return "POST", "/v1/jobs/batch", [job] * 50
 
 
+def _large_function(number: int) -> Request:
+    payload = {"steps": LARGE_STEPS, "size": LARGE_STEP_BYTES, "rests": False}
+    return "POST", "/v1/jobs", {"name": "save_steps", "payload": payload}
+
+
 def _completion(job_id: int, attempt: int, *_: object) -> tuple[int, int]:
     return job_id, attempt
 
@@ -149,9 +164,14 @@ FILLERS = {
     "plain_jobs": Filler(("jobs", "undo"), _batches(_plain_job), 3_000),
     # Their payloads fit only on disk, and the worker asks for all of them at once.
     "large_jobs": Filler(("jobs",), _large_jobs, 80, is_bounded=True),
+    # One function runs at a time. With two, the history would drop their steps for disk space.
+    "large_journals": Filler(
+        ("steps",), _large_function, 3, is_bounded=True, senders=1, reads_steps=True
+    ),
     "tagged_jobs": Filler(("jobs",), _batches(lambda n: {"tags": [f"order-{n}"]}), 500),
     "expiring_jobs": Filler(("timers",), _batches(lambda n: EXPIRING), 250, is_bounded=True),
     "mailboxes": Filler(("mailboxes",), _message, 10_000, is_bounded=True),
+    "large_mailbox": Filler(("mailboxes",), _large_message, LARGE_MESSAGES, is_bounded=True),
     "templates": Filler(("definitions",), _template, 10_000, removal=_deletion(_template)),
     "events": Filler(("events",), _event, 3_000, is_bounded=True),
     "celery_results": Filler(("celery_results",), _record, 3_000, is_bounded=True),
@@ -197,6 +217,8 @@ class FullNode(Run):
     async def in_turn(self, name: str) -> None:
         self._name, self._begun_s, filler = name, time.monotonic(), FILLERS[name]
         accepted = await self._fill(filler)
+        if filler.reads_steps:
+            await self._read_steps()
         await self.account()
         await self.backup("?history=true")
         self.survived("filled, with a backup")
@@ -244,6 +266,20 @@ class FullNode(Run):
             is_refused or filler.is_bounded, f"after {len(accepted):,} requests: {refusals[:1]}"
         )
         return accepted
+
+    async def _read_steps(self) -> None:
+        """Read the first and the last step of all finished functions at once."""
+
+        async def is_intact(job_id: str, number: int) -> bool:
+            path = f"/v1/jobs/{job_id}/steps?after={number}&limit=1"
+            steps = (await self.send("GET", path, None))["items"]
+            return [step["result"] for step in steps] == [text(number, LARGE_STEP_BYTES)]
+
+        await self.backup("?history=true")  # It waits until the history is written.
+        jobs = (await self.cluster.get("/v1/jobs?name=save_steps&status=completed"))["items"]
+        reads = [is_intact(job["id"], number) for job in jobs for number in (0, LARGE_STEPS - 1)]
+        intact = await asyncio.gather(*reads)
+        self.report(bool(intact) and all(intact), f"{sum(intact)} of {len(intact)} steps read")
 
     async def _memory_account(self) -> dict[str, Any]:
         account: dict[str, Any] = (await self.storage())["memory"]

@@ -47,10 +47,11 @@ async def payment(event: str, body: str) -> None:
 
 
 @app.task()
-async def save_steps(ctx: Context, steps: int, size: int) -> None:
+async def save_steps(ctx: Context, steps: int, size: int, rests: bool = True) -> None:
     for number in range(steps):
         await ctx.run(("text", number), _text_step, number, size)
-    await ctx.sleep("rest", "1h")
+    if rests:
+        await ctx.sleep("rest", "1h")
 
 
 async def _text_step(number: int, size: int) -> str:

@@ -13,7 +13,7 @@ from cluster.machine.state import State
 
 NAMES = [*FILLERS]
 # One node for each nightly shard. Together they would exceed the time limit of a shard.
-SECOND, THIRD = NAMES.index("tagged_jobs"), NAMES.index("keys")
+SECOND, THIRD = NAMES.index("large_journals"), NAMES.index("keys")
 GROUPS = [NAMES[:SECOND], NAMES[SECOND:THIRD], NAMES[THIRD:]]
 
 
