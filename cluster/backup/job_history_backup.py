@@ -27,8 +27,7 @@ from cluster.history.background_writer import ID_MAX
 from cluster.history.job_rows_to_records import FinishedBatch, from_history_record, rows_of_entry
 from cluster.history.record_types import FinishedJob, HistoryError, HistoryQuery
 from cluster.history.sqlite_store import HistoryDatabase
-from cluster.history.step_journal_encoding import BYTES_32, EMPTY_BYTES
-from cluster.history.step_journals import StoredSteps
+from cluster.history.step_journals import BYTES_32, EMPTY_BYTES, StoredSteps
 from cluster.history.transfer.file_to_file_copy import (
     decode_chunk_copy,
     read_chunk_copies,

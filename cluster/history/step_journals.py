@@ -10,21 +10,20 @@ import json
 import sqlite3
 import tempfile
 import threading
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import closing
-from io import BytesIO
+from io import BufferedReader, BytesIO
 from shutil import copyfileobj
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
-from cluster.history import step_journal_encoding as encoding
 from cluster.history.record_types import HistoryError
 from cluster.machine.base.cold_values import encode_with_values
-from cluster.machine.durable.step_journal import Function
+from cluster.machine.durable.step_journal import LARGE_VALUE_BYTES, Function, Record
 from cluster.machine.tables import Job
-from cluster.utils.fast_zlib import compress
+from cluster.utils.fast_zlib import DecompressingReader, compress, compressobj
 
 if TYPE_CHECKING:
     from cluster.history.background_writer import HistoryReaders
@@ -59,14 +58,14 @@ class StoredSteps(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     @classmethod
     def of(cls, job_id: int, queue: str, finished_ms: int, function: Function) -> StoredSteps:
-        if function.size > encoding.WHOLE_BYTES_MAX:
-            return cls(job_id, queue, finished_ms, b"".join(encoding.encode(function)))
-        compressed = compress(encode_with_values(function), encoding.COMPRESSION_LEVEL)
+        if function.size > WHOLE_BYTES_MAX:
+            return cls(job_id, queue, finished_ms, b"".join(_encode(function)))
+        compressed = compress(encode_with_values(function), COMPRESSION_LEVEL)
         return cls(job_id, queue, finished_ms, compressed)
 
     def function(self, wanted: Container[int] = ()) -> Function:
-        """Decodes the step journal; see `step_journal_encoding.decode`."""
-        return encoding.decode(BytesIO(self.compressed).read, wanted)
+        """Decodes the step journal; see `_decode`."""
+        return _decode(BytesIO(self.compressed).read, wanted)
 
 
 class StepJournalHistory:
@@ -118,7 +117,7 @@ class StepJournalHistory:
             rows = [(each, self._buffer[each]) for each in job_ids if each in self._buffer]
         self._writing = [(job_id, function) for job_id, (_, _, function) in rows]
         for job_id, buffered in rows:
-            if buffered[2].size > encoding.WHOLE_BYTES_MAX:
+            if buffered[2].size > WHOLE_BYTES_MAX:
                 self._write_in_parts(db, job_id, *buffered)
                 continue
             db.execute(
@@ -133,7 +132,7 @@ class StepJournalHistory:
         path, sql = self._readers.path, "REPLACE INTO past_function VALUES (?, ?, ?, zeroblob(?))"
         try:
             with tempfile.TemporaryFile(dir=path.parent) as file:
-                file.writelines(encoding.encode(function))
+                file.writelines(_encode(function))
                 db.execute(sql, (job_id, queue, finished_ms, file.tell()))
                 file.seek(0)
                 with open_blob(db, job_id, readonly=False) as blob:
@@ -161,7 +160,7 @@ def read(db: sqlite3.Connection, job_id: int, wanted: Container[int]) -> Functio
     if not sizes(db, [job_id]):
         return None
     with open_blob(db, job_id) as blob:
-        return encoding.decode(blob.read, wanted)
+        return _decode(blob.read, wanted)
 
 
 def sizes(db: sqlite3.Connection, job_ids: Sequence[int]) -> dict[int, int]:
@@ -221,3 +220,101 @@ def erase_tenant(db: sqlite3.Connection, queues: tuple[str, str], until_ms: int)
         " WHERE queue >= ? AND queue < ? AND finished_ms <= ? LIMIT ?)",
         (*queues, until_ms, ERASE_BATCH_ROWS),
     ).rowcount
+
+
+# -- encoding --------------------------------------------------------------------------------------
+# A journal may have 64 MiB, so a large one is encoded and decoded one record at a time. The stored
+# form is one `Function` as MessagePack in one zlib stream, which earlier releases decode whole. The
+# decoder relies on the order of the first fields of `Function` and of `Record`.
+
+COMPRESSION_LEVEL = 1  # zlib level; the data is mostly text, and some is encrypted
+WHOLE_BYTES_MAX = 1 << 20  # A journal up to this size is encoded and decoded at once.
+
+EMPTY_ARRAY, EMPTY_BYTES, ARRAY_32, BYTES_32 = b"\x90", b"\xc4\x00", b"\xdd", b"\xc6"
+# By MessagePack type, the width of the length that follows it: bytes, texts and arrays.
+_LENGTH_WIDTHS = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4, 0xDC: 2, 0xDD: 4}
+
+Read = Callable[[int], bytes]
+
+_decode_function = msgspec.msgpack.Decoder(Function).decode
+_decode_record = msgspec.msgpack.Decoder(Record).decode
+
+
+class OmittedValue(msgspec.Struct, frozen=True, gc=False):
+    """Stands for the value of the record at `position`, which `_decode` has left out."""
+
+    position: int
+    length: int
+
+    def __len__(self) -> int:
+        return self.length
+
+
+def _encode(function: Function) -> Iterator[bytes]:
+    """Yields the stored form in parts."""
+    compressor = compressobj(COMPRESSION_LEVEL)
+    yield from map(compressor.compress, _uncompressed_parts(function))
+    yield compressor.flush()
+
+
+def _uncompressed_parts(function: Function) -> Iterator[bytes]:
+    records = function.records
+    outline = BytesIO(encode_with_values(replace(function, records=())))
+    yield _read_head(outline.read)[0] + _read_scalar(outline.read)
+    yield ARRAY_32 + len(records).to_bytes(4)
+    yield from map(encode_with_values, records)
+    yield outline.read().removeprefix(EMPTY_ARRAY)
+
+
+def _decode(read_compressed: Read, wanted: Container[int]) -> Function:
+    """Decodes the stored form. In a large journal, each large value becomes an `OmittedValue`,
+    unless its record's position is in `wanted`. Raises zlib.error or MsgspecError if damaged."""
+    stream = BufferedReader(DecompressingReader(read_compressed))
+    start = BytesIO(stream.read(WHOLE_BYTES_MAX))
+    if not stream.peek():
+        return _decode_function(start.getvalue())
+
+    def read(size: int) -> bytes:
+        data = start.read(size)
+        data += stream.read(size - len(data))
+        if len(data) < size:
+            raise msgspec.DecodeError("the step journal is cut off")
+        return data
+
+    before_records = _read_head(read)[0] + _read_scalar(read)
+    _, count = _read_head(read)
+    records = tuple(_read_record(read, position, wanted) for position in range(count))
+    outline = before_records + EMPTY_ARRAY + start.read() + stream.read()
+    return replace(_decode_function(outline), records=records)
+
+
+def _read_record(read: Read, position: int, wanted: Container[int]) -> Record:
+    head, field_count = _read_head(read)
+    name, kind = _read_scalar(read), _read_scalar(read)
+    value: Any = read(_read_head(read)[1])
+    if len(value) >= LARGE_VALUE_BYTES and position not in wanted:
+        value = OmittedValue(position, len(value))
+    rest = [_read_scalar(read) for _ in range(field_count - 3)]
+    record = _decode_record(b"".join([head, name, kind, EMPTY_BYTES, *rest]))
+    return replace(record, value=value)
+
+
+def _read_scalar(read: Read) -> bytes:
+    head, length = _read_head(read)
+    return head + read(length)
+
+
+def _read_head(read: Read) -> tuple[bytes, int]:
+    """Returns the head of a MessagePack value, and the number of bytes or elements that follow."""
+    head = read(1)
+    code = head[0]
+    if code in _LENGTH_WIDTHS:
+        length = read(_LENGTH_WIDTHS[code])
+        return head + length, int.from_bytes(length)
+    if 0x90 <= code <= 0x9F:  # a short array
+        return head, code - 0x90
+    if 0xA0 <= code <= 0xBF:  # a short text
+        return head, code - 0xA0
+    if 0xCC <= code <= 0xD3:  # an integer of 1, 2, 4 or 8 bytes
+        return head, 1 << (code & 3)
+    return head, 0

@@ -130,7 +130,7 @@ async def test_a_large_journal_is_written_once_the_disk_has_room(
     outcomes = [OSError(errno.ENOSPC, "No space left on device"), DEFAULT]
     opener = Mock(wraps=tempfile.TemporaryFile, side_effect=outcomes)
     monkeypatch.setattr(tempfile, "TemporaryFile", opener)
-    monkeypatch.setattr("cluster.history.step_journal_encoding.WHOLE_BYTES_MAX", 1)
+    monkeypatch.setattr("cluster.history.step_journals.WHOLE_BYTES_MAX", 1)
     history = History.open(tmp_path / "history.sqlite", 0, ManualClock(NOW_MS))
     (ended,) = rows = lot([job(1)])
     history.step_journals.add([(ended.job, saved(1))], NOW_MS)

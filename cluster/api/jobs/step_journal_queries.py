@@ -25,7 +25,7 @@ from cluster.api.applications.job_versions import version_of_attempt
 from cluster.api.job_rendering import time_field, time_text
 from cluster.api.jobs.name_validation import validation_error
 from cluster.history import HistoryError
-from cluster.history.step_journal_encoding import OmittedValue
+from cluster.history.step_journals import OmittedValue
 from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.durable.cleanup_on_cancel import FORCE_AFTER_MS
 from cluster.machine.durable.step_journal import (

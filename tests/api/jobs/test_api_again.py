@@ -75,7 +75,7 @@ async def test_encrypted_steps_are_found_by_their_names(api: Api) -> None:
 async def test_a_large_journal_in_the_history_is_listed_and_cloned(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cluster.history.step_journal_encoding.WHOLE_BYTES_MAX", 100)
+    monkeypatch.setattr("cluster.history.step_journals.WHOLE_BYTES_MAX", 100)
     worker, job_id = await api.worker(), await api.submit()
     await worker.take()
     steps = [("a", "a" * 300), ("b", 1), ("c", "c" * 300), ("d", "d" * 300)]
