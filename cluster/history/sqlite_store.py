@@ -391,7 +391,8 @@ class HistoryDatabase:
 
     def stored_steps(self, job_id: int) -> step_journals.StoredSteps | None:
         with self.read_transaction():
-            return next(iter(step_journals.read_stored(self._db, [job_id])), None)
+            rows = step_journals.read_stored(self._db, [job_id], self._path.parent)
+        return next(iter(rows), None)
 
     def steps_after(self, job_id: int) -> list[step_journals.StoredSteps]:
         """Returns the stored steps of the next jobs with higher ids. The result is empty at the

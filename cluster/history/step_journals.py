@@ -2,19 +2,27 @@
 
 Steps are included with their jobs' rows when a peer fetches history and in backups with history.
 Steps are dropped if the write buffer is full. Jobs without steps cost nothing here.
+
+A large journal travels between nodes in one message. Each node keeps it in a temporary file that is
+mapped into memory, because the kernel can reclaim such pages.
 """
 
 from __future__ import annotations
 
+import asyncio
 import json
+import mmap
 import sqlite3
 import tempfile
 import threading
+import zlib
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, contextmanager
+from functools import partial
 from io import BufferedReader, BytesIO
+from pathlib import Path
 from shutil import copyfileobj
-from typing import TYPE_CHECKING, Any
+from typing import IO, TYPE_CHECKING, Any
 
 import msgspec
 from msgspec.structs import astuple, replace
@@ -31,7 +39,7 @@ if TYPE_CHECKING:
 RETENTION_MS = 3 * 86_400_000
 WAITING_BYTES_MAX = 128 << 20  # limit of the write buffer
 ERASE_BATCH_ROWS = 1_000
-PAGE_ROWS, PAGE_BYTES = 2_000, 256 << 10  # read at a time for a backup
+PAGE_ROWS, PAGE_BYTES = 2_000, 256 << 10  # read at a time for a backup or a peer
 
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS past_function (
@@ -43,8 +51,11 @@ CREATE TABLE IF NOT EXISTS past_function (
 CREATE INDEX IF NOT EXISTS past_function_finished ON past_function (finished_ms);
 """
 
-_COLUMNS = "job_id, queue, finished_ms, said"
+# A journal that is larger than the parameter is left out.
+_COLUMNS = "job_id, queue, finished_ms, CASE WHEN length(said) > ? THEN x'' ELSE said END"
 _ID_LIST_SQL = "(SELECT value FROM json_each(?))"
+
+Buffer = bytes | memoryview
 
 
 class StoredSteps(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -54,18 +65,32 @@ class StoredSteps(msgspec.Struct, array_like=True, frozen=True, gc=False):
     job_id: int
     queue: str
     finished_ms: int
-    compressed: bytes
+    compressed: memoryview
 
     @classmethod
     def of(cls, job_id: int, queue: str, finished_ms: int, function: Function) -> StoredSteps:
         if function.size > WHOLE_BYTES_MAX:
-            return cls(job_id, queue, finished_ms, b"".join(_encode(function)))
-        compressed = compress(encode_with_values(function), COMPRESSION_LEVEL)
-        return cls(job_id, queue, finished_ms, compressed)
+            compressed = b"".join(_encode(function))
+        else:
+            compressed = compress(encode_with_values(function), COMPRESSION_LEVEL)
+        return cls(job_id, queue, finished_ms, memoryview(compressed))
 
     def function(self, wanted: Container[int] = ()) -> Function:
-        """Decodes the step journal; see `_decode`."""
-        return _decode(BytesIO(self.compressed).read, wanted)
+        """Decodes the step journal; see `_decode`. Raises HistoryError if it is damaged."""
+        parts = slices(self.compressed)
+        try:
+            return _decode(lambda _: bytes(next(parts, b"")), wanted)
+        except (zlib.error, msgspec.MsgspecError) as error:
+            raise HistoryError(f"the steps of job {self.job_id} are damaged: {error}") from error
+
+    def emptied(self) -> StoredSteps:
+        return replace(self, compressed=memoryview(b""))
+
+    def inserted_into(self, message: bytes, tail: bytes = b"") -> list[Buffer]:
+        """Takes an encoded message that ends with `emptied()` and `tail`. Returns the parts of the
+        same message with this journal, which is not copied."""
+        head = message.removesuffix(EMPTY_BYTES + tail)
+        return [head + BYTES_32 + len(self.compressed).to_bytes(4), self.compressed, tail]
 
 
 class StepJournalHistory:
@@ -102,9 +127,13 @@ class StepJournalHistory:
         """Returns a job's whole step journal, for a peer. Raises HistoryError."""
         with self._lock:
             buffered = self._buffer.get(job_id)
-        if buffered is not None:
+        if buffered is None:
+            return await self._readers.look_up(lambda store: store.stored_steps(job_id))
+        queue, finished_ms, function = buffered
+        if function.size <= WHOLE_BYTES_MAX:
             return StoredSteps.of(job_id, *buffered)
-        return await self._readers.look_up(lambda store: store.stored_steps(job_id))
+        compressed = await asyncio.to_thread(_spool, _encode(function), self._readers.path.parent)
+        return StoredSteps(job_id, queue, finished_ms, compressed)
 
     def buffered_sizes(self) -> dict[int, int]:
         """Returns the bytes of each buffered journal, by job id."""
@@ -120,26 +149,19 @@ class StepJournalHistory:
             if buffered[2].size > WHOLE_BYTES_MAX:
                 self._write_in_parts(db, job_id, *buffered)
                 continue
-            db.execute(
-                "INSERT OR REPLACE INTO past_function VALUES (?, ?, ?, ?)",
-                astuple(StoredSteps.of(job_id, *buffered)),
-            )
+            _write_row(db, StoredSteps.of(job_id, *buffered))
 
     def _write_in_parts(
         self, db: sqlite3.Connection, job_id: int, queue: str, finished_ms: int, function: Function
     ) -> None:
         """SQLite must know a blob's size beforehand, so the parts go through a temporary file."""
-        path, sql = self._readers.path, "REPLACE INTO past_function VALUES (?, ?, ?, zeroblob(?))"
-        try:
-            with tempfile.TemporaryFile(dir=path.parent) as file:
-                file.writelines(_encode(function))
-                db.execute(sql, (job_id, queue, finished_ms, file.tell()))
-                file.seek(0)
-                with open_blob(db, job_id, readonly=False) as blob:
-                    copyfileobj(file, blob)
-        except OSError as error:
-            message = f"history {path} cannot be written ({error}): free space or check its disk"
-            raise HistoryError(message) from error
+        sql = "REPLACE INTO past_function VALUES (?, ?, ?, zeroblob(?))"
+        with _temporary_file(self._readers.path.parent) as file:
+            file.writelines(_encode(function))
+            db.execute(sql, (job_id, queue, finished_ms, file.tell()))
+            file.seek(0)
+            with open_blob(db, job_id, readonly=False) as blob:
+                copyfileobj(file, blob)
 
     def on_committed(self) -> None:
         """Drops the journals that `write` wrote, after the transaction has committed."""
@@ -153,6 +175,44 @@ class StepJournalHistory:
 
 def open_blob(db: sqlite3.Connection, job_id: int, *, readonly: bool = True) -> sqlite3.Blob:
     return db.blobopen("past_function", "said", job_id, readonly=readonly)
+
+
+def slices(data: Buffer) -> Iterator[Buffer]:
+    return (data[start : start + PAGE_BYTES] for start in range(0, len(data), PAGE_BYTES))
+
+
+@contextmanager
+def _temporary_file(folder: Path) -> Iterator[IO[bytes]]:
+    try:
+        with tempfile.TemporaryFile(dir=folder) as file:
+            yield file
+    except OSError as error:
+        message = f"history in {folder} cannot be written ({error}): free space or check its disk"
+        raise HistoryError(message) from error
+
+
+def mapped(file: IO[bytes]) -> memoryview:
+    """Returns the content of a file that is not empty. The view outlasts the file object."""
+    file.flush()
+    return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
+
+
+def _spool(parts: Iterable[bytes], folder: Path) -> memoryview:
+    """Joins the parts in a temporary file, which lasts as long as the result."""
+    with _temporary_file(folder) as file:
+        file.writelines(parts)
+        return mapped(file)
+
+
+def _write_row(db: sqlite3.Connection, row: StoredSteps) -> None:
+    """SQLite copies a parameter, so a large journal is written through a blob handle."""
+    if len(row.compressed) <= WHOLE_BYTES_MAX:
+        db.execute("REPLACE INTO past_function VALUES (?, ?, ?, ?)", astuple(row))
+        return
+    sql = "REPLACE INTO past_function VALUES (?, ?, ?, zeroblob(?))"
+    db.execute(sql, (row.job_id, row.queue, row.finished_ms, len(row.compressed)))
+    with open_blob(db, row.job_id, readonly=False) as blob:
+        blob.write(row.compressed)
 
 
 def read(db: sqlite3.Connection, job_id: int, wanted: Container[int]) -> Function | None:
@@ -169,23 +229,33 @@ def sizes(db: sqlite3.Connection, job_ids: Sequence[int]) -> dict[int, int]:
     return dict(db.execute(sql, (json.dumps(job_ids),)))
 
 
-def read_stored(db: sqlite3.Connection, job_ids: Sequence[int]) -> list[StoredSteps]:
-    """Returns the stored row for each of these jobs that has steps."""
+def read_stored(db: sqlite3.Connection, job_ids: Sequence[int], folder: Path) -> list[StoredSteps]:
+    """Returns the stored row for each of these jobs that has steps. A large journal is copied to a
+    temporary file in `folder`. Call this in a transaction. Raises HistoryError."""
     sql = f"SELECT {_COLUMNS} FROM past_function WHERE job_id IN {_ID_LIST_SQL}"
-    return [StoredSteps(*row) for row in db.execute(sql, (json.dumps(job_ids),))]
+    rows = [*map(_to_row, db.execute(sql, (WHOLE_BYTES_MAX, json.dumps(job_ids))))]
+    return [row if row.compressed else _with_large_journal(db, row, folder) for row in rows]
+
+
+def _with_large_journal(db: sqlite3.Connection, row: StoredSteps, folder: Path) -> StoredSteps:
+    with open_blob(db, row.job_id) as blob:
+        parts = iter(partial(blob.read, PAGE_BYTES), b"")
+        return replace(row, compressed=_spool(parts, folder)) if len(blob) else row
+
+
+def _to_row(columns: tuple[int, str, int, bytes]) -> StoredSteps:
+    job_id, queue, finished_ms, compressed = columns
+    return StoredSteps(job_id, queue, finished_ms, memoryview(compressed))
 
 
 def page(db: sqlite3.Connection, after_id: int) -> list[StoredSteps]:
     """Returns the next rows by job id, about PAGE_BYTES of them. The result is empty at the end.
     A larger row ends the page, and its `compressed` is empty: read it with `open_blob`."""
     found, size = list[StoredSteps](), 0
-    sql = (
-        "SELECT job_id, queue, finished_ms, CASE WHEN length(said) > ? THEN x'' ELSE said END"
-        " FROM past_function WHERE job_id > ? ORDER BY job_id LIMIT ?"
-    )
+    sql = f"SELECT {_COLUMNS} FROM past_function WHERE job_id > ? ORDER BY job_id LIMIT ?"
     with closing(db.execute(sql, (PAGE_BYTES, after_id, PAGE_ROWS))) as rows:
         for row in rows:
-            found.append(StoredSteps(*row))
+            found.append(_to_row(row))
             size += len(found[-1].compressed)
             if size >= PAGE_BYTES or not found[-1].compressed:
                 break
@@ -194,12 +264,10 @@ def page(db: sqlite3.Connection, after_id: int) -> list[StoredSteps]:
 
 def import_rows(db: sqlite3.Connection, rows: Iterable[StoredSteps]) -> None:
     """Adds rows from another history in the open transaction, unless a newer row exists."""
-    db.executemany(
-        "INSERT INTO past_function VALUES (?, ?, ?, ?) ON CONFLICT (job_id) DO UPDATE SET"
-        " queue = excluded.queue, finished_ms = excluded.finished_ms, said = excluded.said"
-        " WHERE excluded.finished_ms >= finished_ms",
-        map(astuple, rows),
-    )
+    sql = "SELECT 1 FROM past_function WHERE job_id = ? AND finished_ms > ?"
+    for row in rows:
+        if db.execute(sql, (row.job_id, row.finished_ms)).fetchone() is None:
+            _write_row(db, row)
 
 
 def prune(db: sqlite3.Connection, before_ms: int, limit: int) -> int:

@@ -95,7 +95,8 @@ async def test_a_backup_holds_little_of_the_history_in_memory(tmp_path: Path) ->
     store, noise = HistoryDatabase(tmp_path / "history.sqlite"), random.Random(1).randbytes(100_000)
     for n in range(1, 41):
         store.write(ended([job(n, n, payload=noise)]), n, durable=False)
-        step_journals.import_rows(store.db, [step_journals.StoredSteps(n, "default", 9, noise)])
+        row = step_journals.StoredSteps(n, "default", 9, memoryview(noise))
+        step_journals.import_rows(store.db, [row])
     store.close()
     history = History.open(tmp_path / "history.sqlite", 0, ManualClock(9))
     frozen = FrozenHistory(history, 99)

@@ -124,7 +124,9 @@ async def fetch(source: History, target: History, pieces: int = 10_000, since_ms
         if not target.gaps:
             return count
         gap = target.gaps[0]
-        sealed = await source.exchange.next_message(SEAL, gap.start, gap.last_index, since_ms)
+        sealed = b"".join(
+            await source.exchange.next_message(SEAL, gap.start, gap.last_index, since_ms)
+        )
         await target.exchange.store_message(SEAL, gap.start, sealed)
     return pieces
 
@@ -196,7 +198,7 @@ async def test_messages_are_small_and_an_entry_may_take_several(nodes: Nodes) ->
     ends = []
     while target.gaps:
         gap = target.gaps[0]
-        sealed = await source.exchange.next_message(SEAL, gap.start, gap.last_index, 0)
+        sealed = b"".join(await source.exchange.next_message(SEAL, gap.start, gap.last_index, 0))
         taken = await target.exchange.store_message(SEAL, gap.start, sealed)
         assert taken.rows <= ROWS_MAX
         ends.append(taken.end)
@@ -214,7 +216,7 @@ async def test_a_damaged_message_is_refused_and_nothing_of_it_is_written(
     target = nodes.history("target")
     await skipped_to(target, ENTRIES + 1)
     start = target.gaps[0].start
-    sealed = bytearray(await source.exchange.next_message(SEAL, start, ENTRIES + 1, 0))
+    sealed = bytearray(b"".join(await source.exchange.next_message(SEAL, start, ENTRIES + 1, 0)))
     sealed[where] ^= 0x10
     with pytest.raises(TransferMessageError, match="is damaged"):
         await target.exchange.store_message(SEAL, start, bytes(sealed))
@@ -233,10 +235,10 @@ async def test_a_message_of_another_cluster_secret_or_range_is_refused(nodes: No
         TransferCodec("c1", None),
         TransferCodec("c1", "other"),
     ):
-        foreign = await source.exchange.next_message(seal, LogCursor(1), 50, 0)
+        foreign = b"".join(await source.exchange.next_message(seal, LogCursor(1), 50, 0))
         with pytest.raises(TransferMessageError, match="another cluster's"):
             await target.exchange.store_message(SEAL, LogCursor(1), foreign)
-    elsewhere = await source.exchange.next_message(SEAL, LogCursor(60), 90, 0)
+    elsewhere = b"".join(await source.exchange.next_message(SEAL, LogCursor(60), 90, 0))
     with pytest.raises(TransferMessageError, match="covers other log entries"):
         await target.exchange.store_message(SEAL, LogCursor(1), elsewhere)
     assert await target.list() == []
@@ -253,7 +255,7 @@ async def test_the_sender_notices_corruption_on_its_own_disk(nodes: Nodes) -> No
     db.commit()
     db.close()
     source = nodes.history("source")
-    sealed = await source.exchange.next_message(SEAL, LogCursor(1), ENTRIES + 1, 0)
+    sealed = b"".join(await source.exchange.next_message(SEAL, LogCursor(1), ENTRIES + 1, 0))
     (gap,) = source.gaps
     assert SEAL.open(sealed).end == LogCursor(gap.first_index), "what is before it, and no more"
 
@@ -291,7 +293,7 @@ async def test_a_write_that_fails_half_way_leaves_gap_and_rows_as_they_were(
     target = nodes.history("target")
     await skipped_to(target, ENTRIES + 1)
     before = target.gaps[0].start
-    sealed = await source.exchange.next_message(SEAL, before, ENTRIES + 1, 0)
+    sealed = b"".join(await source.exchange.next_message(SEAL, before, ENTRIES + 1, 0))
 
     def fail(*ignored: object) -> None:
         raise sqlite3.OperationalError("database or disk is full")
@@ -369,7 +371,7 @@ async def test_a_peer_does_not_serve_a_range_that_it_lacks(nodes: Nodes) -> None
         await peer.exchange.next_message(SEAL, LogCursor(150), 300, 0)
     with pytest.raises(RangeMissingError):
         await peer.exchange.next_message(SEAL, LogCursor(ENTRIES + 2), 900, 0)
-    sealed = await peer.exchange.next_message(SEAL, LogCursor(90), 300, 0)
+    sealed = b"".join(await peer.exchange.next_message(SEAL, LogCursor(90), 300, 0))
     assert SEAL.open(sealed).end <= LogCursor(101)  # The message stops at the peer's gap.
 
 

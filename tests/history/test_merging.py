@@ -235,7 +235,7 @@ async def test_a_peer_goes_on_fetching_while_chunks_are_merged(
     pieces = 0
     while target.gaps:
         gap = target.gaps[0]
-        sealed = await source.exchange.next_message(seal, gap.start, gap.last_index, 0)
+        sealed = b"".join(await source.exchange.next_message(seal, gap.start, gap.last_index, 0))
         await target.exchange.store_message(seal, gap.start, sealed)
         pieces += 1
         if pieces == 2:

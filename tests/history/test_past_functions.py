@@ -19,6 +19,7 @@ from msgspec import msgpack
 from cluster.backup.job_history_backup import FrozenHistory, read_steps
 from cluster.clock import ManualClock
 from cluster.history import History
+from cluster.history.record_types import HistoryError
 from cluster.history.step_journals import RETENTION_MS, StoredSteps
 from cluster.machine.durable.step_journal import Function, Record
 
@@ -145,8 +146,8 @@ def test_a_large_journal_of_an_earlier_release_is_read_unless_it_is_damaged() ->
     function = large(1)
     compressed = zlib.compress(msgpack.encode(function), 0)
     wanted = range(len(function.records))
-    assert StoredSteps(1, "mail", NOW_MS, compressed).function(wanted) == function
+    assert StoredSteps(1, "mail", NOW_MS, memoryview(compressed)).function(wanted) == function
     flipped = compressed[:-1] + bytes([compressed[-1] ^ 1])
     for damaged in (compressed[:-2], compressed[: len(compressed) // 2], flipped):
-        with pytest.raises(zlib.error):
-            StoredSteps(1, "mail", NOW_MS, damaged).function()
+        with pytest.raises(HistoryError, match="are damaged"):
+            StoredSteps(1, "mail", NOW_MS, memoryview(damaged)).function()

@@ -212,7 +212,7 @@ async def test_fetched_jobs_keep_the_budget_without_maintenance(site: Site, tmp_
     new.history.skip_to(site.index, site.clock.now_ms())
     await new.history.flushed(site.index)
     while new.history.gaps:
-        message = await site.history.exchange.next_message(codec, start, site.index, 0)
+        message = b"".join(await site.history.exchange.next_message(codec, start, site.index, 0))
         start = (await new.history.exchange.store_message(codec, start, message)).end
         assert new.mib() < 4 + 20
     await new.history.close()
@@ -254,7 +254,7 @@ async def test_jobs_that_do_not_fit_in_memory_are_fetched_later(
         peer.burst(mib)
     await peer.history.flushed(peer.index)
     while site.history.gaps:
-        message = await peer.history.exchange.next_message(codec, start, site.index, 0)
+        message = b"".join(await peer.history.exchange.next_message(codec, start, site.index, 0))
         start = (await site.history.exchange.store_message(codec, start, message)).end
     await peer.history.close()
     await site.history.flushed(site.index)
@@ -421,7 +421,7 @@ async def test_a_new_member_learns_what_its_source_dropped(site: Site, tmp_path:
     new.history.skip_to(site.index, site.clock.now_ms())
     await new.history.flushed(site.index)
     while new.history.gaps:
-        message = await site.history.exchange.next_message(codec, start, site.index, 0)
+        message = b"".join(await site.history.exchange.next_message(codec, start, site.index, 0))
         start = (await new.history.exchange.store_message(codec, start, message)).end
     new.prune()
     assert new.history.pruner.dropped == site.history.pruner.dropped

@@ -16,7 +16,7 @@ from msgspec import Meta, Struct
 from cluster.actors.history.gap_fetcher import PeerRequestError
 from cluster.history import FinishedJob, History, HistoryError, ScheduleEventRecord
 from cluster.history.record_types import HistoryQuery, exceeds, until_exceeding
-from cluster.history.step_journals import StoredSteps
+from cluster.history.step_journals import Buffer, StoredSteps
 from cluster.history.transfer.gaps import complete_ranges, subtract_ranges
 from quorate.wire import decoders
 
@@ -57,7 +57,13 @@ class Found(Struct):
     dropped_ms: int = 0
     rows: Sequence[FinishedJob] = ()
     events: Sequence[ScheduleEventRecord] = ()
-    steps: StoredSteps | None = None
+    steps: StoredSteps | None = None  # `encoded` relies on this being the last field.
+
+    def encoded(self) -> list[Buffer]:
+        if self.steps is None:
+            return [msgspec.msgpack.encode(self)]
+        outline = msgspec.structs.replace(self, steps=self.steps.emptied())
+        return self.steps.inserted_into(msgspec.msgpack.encode(outline))
 
 
 async def read_for_member(services: Services, read: HistoryRead) -> Found:
@@ -104,7 +110,7 @@ async def read_history(services: Services, read: HistoryRead) -> Found:
             continue
         try:
             body = await fetcher.read_from(peer, msgspec.msgpack.encode(read))
-            other = decoders.decode_msgpack(body, type=Found)
+            other = decoders.msgpack_decoder(Found).decode(body)
         except (PeerRequestError, TimeoutError, msgspec.MsgspecError):
             other = None
         if other is None or other.cluster_id != fetcher.cluster_id:

@@ -20,6 +20,7 @@ from msgspec import Struct
 from cluster.actors.actor import Actor
 from cluster.consensus import PeerStatus
 from cluster.history import History, HistoryError
+from cluster.history.step_journals import Buffer
 from cluster.history.transfer.gaps import LogCursor, complete_ranges, overlaps, total_entries
 from cluster.history.transfer.transfer_message import TransferCodec, TransferMessageError
 from cluster.raft_state import RaftState
@@ -70,9 +71,9 @@ class PeerHistorySource(Protocol):
 
     async def fetch_message(
         self, base_url: str, start: LogCursor, last_index: int, since_ms: int
-    ) -> bytes: ...
+    ) -> Buffer: ...
 
-    async def read(self, base_url: str, request: bytes) -> bytes: ...
+    async def read(self, base_url: str, request: bytes) -> Buffer: ...
 
     async def close(self) -> None:
         """Close the connections. The next request reopens them."""
@@ -130,7 +131,7 @@ class HistoryGapFetcher(Actor):
         self._reported_gaps[peer.id] = ReportedGaps(member_history.gaps, self._members())
         return member_history
 
-    async def read_from(self, peer: PeerStatus, request: bytes) -> bytes:
+    async def read_from(self, peer: PeerStatus, request: bytes) -> Buffer:
         """Have a member run an encoded `HistoryRead`. Raises PeerRequestError or TimeoutError."""
         if not (peer.connected and "http" in peer.meta):
             raise PeerRequestError("the member is not connected, so it cannot be reached")
@@ -279,6 +280,7 @@ class HistoryGapFetcher(Actor):
             self._charge_rate_limit(
                 max(len(message), stored.rows * ROW_BYTES) / self._bytes_per_second
             )
+            del message  # This frees its temporary file before the wait for the rate limit.
             start = stored.end
         return chunk_count
 

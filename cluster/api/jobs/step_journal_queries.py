@@ -3,6 +3,7 @@ from which a retry or clone runs again."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Container, Iterator, Sequence
 from typing import Any
 
@@ -68,7 +69,7 @@ async def find_step_journal(
         row = await services.history.step_journals.find(view.id, wanted)
         if row is None:
             stored = (await read_history(services, HistoryRead("steps", view.id))).steps
-            row = None if stored is None else stored.function(wanted)
+            row = None if stored is None else await asyncio.to_thread(stored.function, wanted)
     return row
 
 

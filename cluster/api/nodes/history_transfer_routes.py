@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+from collections.abc import AsyncIterator, Sequence
 from typing import Annotated
 
 import msgspec
@@ -19,6 +20,7 @@ from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import time_field
 from cluster.api.nodes.peer_history_client import HISTORY_PATH, READ_PATH, TRANSFER_PATH
+from cluster.history.step_journals import Buffer, slices
 from cluster.history.transfer.fsynced_history_range import durable_range
 from cluster.history.transfer.gaps import LogCursor
 from cluster.history.transfer.send_and_receive_thread import HistoryBusyError, RangeMissingError
@@ -135,7 +137,19 @@ async def get_piece(call: ApiRequest[None, PieceQuery]) -> web.Response:
         raise ProblemError("history_lacking", str(error)) from None
     except HistoryBusyError as error:
         raise ProblemError("overloaded", str(error)) from None
-    return web.Response(body=sealed, headers={"Content-Type": MEDIA})
+    return _response_in_slices(sealed)
+
+
+def _response_in_slices(parts: Sequence[Buffer]) -> web.Response:
+    """The connection copies what it cannot send at once, so it gets one slice at a time."""
+
+    async def body() -> AsyncIterator[bytes]:
+        for part in parts:
+            for piece in slices(part):
+                yield bytes(piece)
+
+    headers = {"Content-Type": MEDIA, "Content-Length": str(sum(map(len, parts)))}
+    return web.Response(body=body(), headers=headers)
 
 
 class HistoryReadRequest(Struct, forbid_unknown_fields=True):
@@ -160,4 +174,4 @@ async def read_member_history(call: ApiRequest[HistoryReadRequest, Query]) -> we
         message = "this is not a read of the history that this release understands"
         raise ProblemError("validation", message, pointer="/read") from None
     found = await read_for_member(call.services, read)
-    return web.Response(body=msgspec.msgpack.encode(found), headers={"Content-Type": MEDIA})
+    return _response_in_slices(found.encoded())

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import ssl
+import tempfile
 from collections.abc import Callable
+from pathlib import Path
 from typing import Self
 
 import aiohttp
@@ -14,6 +17,7 @@ from cluster.actors.history.gap_fetcher import MemberHistory, PeerBusyError, Pee
 from cluster.api.access.principals import Keyring
 from cluster.api.http.tls import peer_ssl_context
 from cluster.clock import Clock
+from cluster.history.step_journals import Buffer, mapped
 from cluster.history.transfer.gaps import LogCursor
 from cluster.raft_state import RaftState
 from cluster.settings import Settings
@@ -24,6 +28,7 @@ TRANSFER_PATH = "/v1/cluster/history/piece"
 READ_PATH = "/v1/cluster/history/read"
 STATUS_BYTES_MAX = 1 << 20
 TRANSFER_BYTES_MAX = 256 << 20  # a single job may be large
+IN_MEMORY_BYTES_MAX = 4 << 20  # A larger response goes to a temporary file.
 KEEPALIVE_SECONDS = 30.0
 
 
@@ -51,9 +56,11 @@ class PeerHistoryClient:
         self,
         token: Callable[[], str | None] = lambda: None,
         ssl_context: ssl.SSLContext | bool = True,
+        folder: Path | None = None,
     ) -> None:
         """Creates the client. `token()` returns this node's credential, or None if access control
-        is off."""
+        is off. `folder` is for temporary files."""
+        self._folder = folder
         self._token = token
         self._ssl_context = ssl_context
         self._session: aiohttp.ClientSession | None = None
@@ -62,7 +69,7 @@ class PeerHistoryClient:
     def of(cls, raft: RaftState, clock: Clock, settings: Settings) -> Self:
         """Creates the client from the node's settings. Raises NodeStartError."""
         keyring = Keyring(raft, clock, settings.cluster_secret)
-        return cls(keyring.node_token, peer_ssl_context(settings))
+        return cls(keyring.node_token, peer_ssl_context(settings), settings.data)
 
     async def held(self, base_url: str) -> MemberHistory:
         """Returns which history a peer holds. Raises PeerRequestError. The caller sets the
@@ -79,7 +86,7 @@ class PeerHistoryClient:
 
     async def fetch_message(
         self, base_url: str, start: LogCursor, last_index: int, since_ms: int
-    ) -> bytes:
+    ) -> Buffer:
         """Fetches one chunk. Raises PeerRequestError, or PeerBusyError if the peer is busy. The
         caller sets the timeout."""
         query = {
@@ -90,14 +97,14 @@ class PeerHistoryClient:
         }
         return await self._request(base_url + TRANSFER_PATH, query, TRANSFER_BYTES_MAX)
 
-    async def read(self, base_url: str, request: bytes) -> bytes:
+    async def read(self, base_url: str, request: bytes) -> Buffer:
         """Runs a read on a peer's history. Raises PeerRequestError. The caller sets the timeout."""
         content = {"read": base64.b64encode(request).decode()}
         return await self._request(base_url + READ_PATH, {}, TRANSFER_BYTES_MAX, content)
 
     async def _request(
         self, url: str, query: dict[str, int], bytes_max: int, content: object = None
-    ) -> bytes:
+    ) -> Buffer:
         if self._session is None:
             self._session = aiohttp.ClientSession(
                 connector=aiohttp.TCPConnector(
@@ -121,7 +128,7 @@ class PeerHistoryClient:
                         "the other node's response with job history is too large "
                         f"({response.content_length} bytes)"
                     )
-                body = await response.read()
+                body = await self._read_body(response)
         except (aiohttp.ClientError, OSError) as error:
             raise PeerRequestError(str(error) or type(error).__name__) from error
         if response.status == 200:
@@ -129,8 +136,16 @@ class PeerHistoryClient:
         error_type = PeerBusyError if "Retry-After" in response.headers else PeerRequestError
         raise error_type(
             f"the other node answered the request for its history with status {response.status}: "
-            f"{_detail(body)}"
+            f"{_detail(bytes(body))}"
         )
+
+    async def _read_body(self, response: aiohttp.ClientResponse) -> Buffer:
+        if (response.content_length or 0) <= IN_MEMORY_BYTES_MAX:
+            return await response.read()
+        with tempfile.TemporaryFile(dir=self._folder) as file:
+            async for part in response.content.iter_any():
+                await asyncio.to_thread(file.write, part)
+            return mapped(file)
 
     async def close(self) -> None:
         if self._session is not None:

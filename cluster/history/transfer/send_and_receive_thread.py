@@ -29,6 +29,7 @@ from cluster.history.record_types import HistoryDamagedError, HistoryError
 from cluster.history.retention.policy import Dropped
 from cluster.history.schema import to_history_error, transaction
 from cluster.history.sqlite_store import HistoryDatabase, WriteProgress
+from cluster.history.step_journals import Buffer
 from cluster.history.transfer import gaps, transfer_message
 from cluster.history.transfer.gap_tracker import GapTracker
 from cluster.history.transfer.gaps import HistoryGap, LogCursor
@@ -103,8 +104,8 @@ class HistoryTransfer:
 
     async def next_message(
         self, codec: TransferCodec, start: LogCursor, last_index: int, since_ms: int
-    ) -> bytes:
-        """Returns the next message of history after `start` for a peer, encoded and checksummed.
+    ) -> list[Buffer]:
+        """Returns the parts of the next encoded and checksummed message after `start` for a peer.
 
         Raises RangeMissingError, BusyError, or HistoryError when the file cannot be read.
         """
@@ -125,7 +126,7 @@ class HistoryTransfer:
         return encoded
 
     async def store_message(
-        self, codec: TransferCodec, start: LogCursor, encoded: bytes
+        self, codec: TransferCodec, start: LogCursor, encoded: Buffer
     ) -> StoreResult:
         """Stores a peer's message that fills part of a gap from `start` on.
 
@@ -246,7 +247,9 @@ class HistoryTransfer:
         except sqlite3.Error as error:
             raise to_history_error(self._path, "exchanged", error) from error
 
-    def _store_message(self, codec: TransferCodec, start: LogCursor, encoded: bytes) -> StoreResult:
+    def _store_message(
+        self, codec: TransferCodec, start: LogCursor, encoded: Buffer
+    ) -> StoreResult:
         message, chunks = _decode_and_check(codec, start, encoded)
         self.make_room()
         return self._with_writer(lambda store: _write(store, message, chunks))
@@ -260,7 +263,7 @@ class HistoryTransfer:
         start: LogCursor,
         last_index: int,
         since_ms: int,
-    ) -> tuple[int, bytes]:
+    ) -> tuple[int, list[Buffer]]:
         with store.read_transaction():
             progress = store.write_progress()
             missing_ranges = [gap.entries for gap in progress.gaps]
@@ -268,7 +271,7 @@ class HistoryTransfer:
                 if first <= start.entry <= last:
                     end = min(last, last_index)
                     message = transfer_message.build_message(
-                        store.db, store.chunk, start, end, since_ms
+                        store.db, store.chunk, start, end, since_ms, self._path.parent
                     )
                     return message.rows, codec.close(message)
         raise RangeMissingError(
@@ -278,7 +281,7 @@ class HistoryTransfer:
 
 
 def _decode_and_check(
-    codec: TransferCodec, start: LogCursor, encoded: bytes
+    codec: TransferCodec, start: LogCursor, encoded: Buffer
 ) -> tuple[TransferMessage, CheckedChunks]:
     message = codec.open(encoded)
     if message.start != start or message.end <= start:

@@ -11,8 +11,10 @@ from __future__ import annotations
 import hashlib
 import sqlite3
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from cluster.history import schedule_runs, step_journals
 from cluster.history.chunks import chunk_codec
@@ -20,7 +22,7 @@ from cluster.history.chunks.chunk_codec import Chunk, gather_columns
 from cluster.history.chunks.inserts import BAND_BITS
 from cluster.history.record_types import HistoryError, ScheduleEventRecord
 from cluster.history.retention.policy import Dropped
-from cluster.history.step_journals import StoredSteps
+from cluster.history.step_journals import Buffer, StoredSteps
 from cluster.history.transfer.gaps import LogCursor
 
 ROWS_MAX = 2_000  # about ten milliseconds of work at either end
@@ -75,11 +77,18 @@ class TransferCodec:
             cluster_id.encode(), digest_size=DIGEST_BYTES, key=key, person=DIGEST_PERSONALIZATION
         )
 
-    def close(self, message: TransferMessage) -> bytes:
-        content = _encode(message)
-        return self._digest_of(content) + content
+    def close(self, message: TransferMessage) -> list[Buffer]:
+        """Returns the encoded message in parts. A large journal is the only one in its message, so
+        it suffices not to copy the last journal."""
+        if not message.steps:
+            content = _encode(message)
+            return [self._digest_of(content), content]
+        *others, last = message.steps
+        outline = _encode(replace(message, steps=[*others, last.emptied()]))
+        parts = last.inserted_into(outline, tail=_encode(message.dropped))
+        return [self._digest_of(*parts), *parts]
 
-    def open(self, encoded: bytes) -> TransferMessage:
+    def open(self, encoded: Buffer) -> TransferMessage:
         """Verifies and decodes a message. Raises TransferMessageError unless its checksum shows
         that it is intact and from this cluster."""
         content = memoryview(encoded)[DIGEST_BYTES:]
@@ -96,9 +105,10 @@ class TransferCodec:
                 f"release: {error}"
             ) from error
 
-    def _digest_of(self, content: bytes | memoryview) -> bytes:
+    def _digest_of(self, *parts: Buffer) -> bytes:
         digest = self._digest.copy()
-        digest.update(content)
+        for part in parts:
+            digest.update(part)
         return digest.digest()
 
 
@@ -116,10 +126,16 @@ RowRef = tuple[int, int, int, int]  # index, job id, which chunk, position in it
 
 
 def build_message(
-    db: sqlite3.Connection, read_chunk: ReadChunk, start: LogCursor, last_index: int, since_ms: int
+    db: sqlite3.Connection,
+    read_chunk: ReadChunk,
+    start: LogCursor,
+    last_index: int,
+    since_ms: int,
+    folder: Path,
 ) -> TransferMessage:
     """Returns a message with the next rows after `start`, up to entry `last_index` at most, that
-    finished at or after `since_ms`. The caller must ensure that this range has no gap."""
+    finished at or after `since_ms`. The caller must ensure that this range has no gap. `folder`
+    is for temporary files."""
     span_max, pruned_ms = db.execute("SELECT span_max, pruned_ms FROM progress").fetchone()
     end_index = _end_index(db, start, last_index, since_ms, span_max)
     # a partly sent entry's events were already sent
@@ -145,7 +161,7 @@ def build_message(
         chunks=list(_encode_chunks(chunks, selected)),
         events=[each for each in events if covers_all or schedule_runs.index_of(each) <= end.entry],
         steps=step_journals.read_stored(
-            db, [job_id for _, job_id, _, _ in selected if job_id in step_bytes]
+            db, [job_id for _, job_id, _, _ in selected if job_id in step_bytes], folder
         ),
     )
 

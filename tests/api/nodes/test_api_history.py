@@ -2,19 +2,30 @@
 
 from __future__ import annotations
 
+import asyncio
+import sqlite3
+import tracemalloc
+import zlib
+from base64 import b64encode
 from collections.abc import AsyncIterator
+from contextlib import closing
+from random import Random
+from unittest.mock import Mock
 
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 from api_fakes import Api
 from history_helpers import fetched, finish, knows
+from msgspec import msgpack
 
+from cluster.actors.history.cluster_reads import HistoryRead
 from cluster.actors.history.gap_fetcher import PeerBusyError, PeerRequestError
 from cluster.api.endpoint_framework import HISTORY_HEADER
 from cluster.api.nodes.peer_history_client import HISTORY_PATH, TRANSFER_PATH, PeerHistoryClient
 from cluster.history.transfer.gaps import LogCursor
-from cluster.history.transfer.transfer_message import TransferCodec
+from cluster.history.transfer.transfer_message import DIGEST_BYTES, TransferCodec
+from cluster.machine.durable.step_journal import Function, Record
 
 STALE = "/v1/jobs?consistency=stale"
 
@@ -45,6 +56,85 @@ async def test_a_node_that_skipped_entries_fetches_what_they_finished(
     assert shown["rows_fetched"] == 30
     assert shown["bytes_fetched"] > 30
     assert shown["pieces_refused"] == 0
+
+
+def add_journal(api: Api, steps: int, *, is_written: bool = True) -> Function:
+    """Gives job 1 a journal of results that hardly compress."""
+    history = api.node.history
+    values = [b'"%b"' % b64encode(Random(number).randbytes(250_000)) for number in range(steps)]
+    records = tuple(Record(b"%d" % number, 0, value) for number, value in enumerate(values))
+    function = Function(1, records, size=sum(record.size for record in records))
+    job = Mock(id=1, **{"spec_row.spec.queue": "default"})
+    history.step_journals.add([(job, function)], api.node.raft.state.now_ms)
+    if is_written:
+        with closing(sqlite3.connect(history.path)) as db, db:
+            history.step_journals.write(db, [1])
+        history.step_journals.on_committed()
+    return function
+
+
+async def has_only_the_job(node: Api, other: Api, source: PeerHistoryClient) -> None:
+    """Makes the node a leader that has job 1 and a later gap, so it asks `other` for the steps."""
+    knows(node, other)
+    await fetched(node, source)
+    await other.submit(delay_seconds=3_600)
+    knows(node, other)
+    node.node.lead()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", ["fetched", "read", "read before it is written"])
+async def test_neither_node_holds_a_large_journal_in_memory(
+    pair: tuple[Api, Api], source: PeerHistoryClient, way: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The simulated network has no flow control, so the sender pauses where a socket would be full.
+    monkeypatch.setattr("aiohttp.http_writer.StreamWriter.drain", lambda _: asyncio.sleep(0.01))
+    leader, follower = pair
+    await finish(leader, 1)
+    if way == "fetched":
+        knows(follower, leader)
+    else:
+        await has_only_the_job(follower, leader, source)
+    function = add_journal(leader, 64, is_written=way in ("fetched", "read"))
+    path = "/v1/jobs/1/steps?after=63"
+    expected = await leader.get(path)
+    tracemalloc.start()
+    try:
+        if way == "fetched":
+            await fetched(follower, source)
+        shown = await follower.get(path)
+        assert tracemalloc.get_traced_memory()[1] < function.size // 2
+    finally:
+        tracemalloc.stop()
+    assert shown == expected
+    assert len(shown["items"]) == 1
+    stored = await follower.node.history.step_journals.find(1, range(64))
+    assert stored == (function if way == "fetched" else None)
+
+
+@pytest.mark.slow
+async def test_earlier_releases_can_decode_a_large_journal_from_a_peer(
+    api: Api, source: PeerHistoryClient
+) -> None:
+    await finish(api, 1)
+    function = add_journal(api, 20)
+    piece = await source.fetch_message(api.url, LogCursor(1), api.node.raft.applied_index, 0)
+    found = await source.read(api.url, msgpack.encode(HistoryRead("steps", 1)))
+    *_, (in_piece,), _ = msgpack.decode(piece[DIGEST_BYTES:])
+    for *_, compressed in (in_piece, msgpack.decode(found)["steps"]):
+        assert msgpack.decode(zlib.decompress(compressed), type=Function) == function
+
+
+async def test_a_damaged_journal_from_a_peer_is_reported(
+    pair: tuple[Api, Api], source: PeerHistoryClient
+) -> None:
+    leader, follower = pair
+    await finish(leader, 1)
+    await has_only_the_job(follower, leader, source)
+    add_journal(leader, 1)
+    with closing(sqlite3.connect(leader.node.history.path)) as db, db:
+        db.execute("UPDATE past_function SET said = substr(said, 1, 100)")
+    assert (await follower("GET", "/v1/jobs/1/steps")).code == "history_unavailable"
 
 
 async def test_encrypted_history_is_transferred_as_stored(
