@@ -75,6 +75,9 @@ def all_parts() -> list[Part]:
     quarters = "tests/sim/test_quarters.py"
     scaling = "tests/sim/test_scaling.py"
     full_node = "tests/bench/test_full_node.py"
+    durable = "tests/quorate/durable"
+    structures = f"{durable}/test_random_structures.py"
+    deploys = "tests/quorate/test_deploy_model.py"
     of_marked_tests = [
         *in_shards(3, Part("rig", [rig, "-k", "through_deploys"])),
         *in_shards(2, Part("upgrade", [rig, "-k", "an_upgrade"])),
@@ -89,7 +92,10 @@ def all_parts() -> list[Part]:
         Part("conformance", ["tests/conformance", "tests/contract", *_ignoring([inputs])]),
         Part("machine", ["tests/machine"]),
         Part("api", ["tests/api"]),
-        Part("sdk", ["tests/quorate"]),
+        Part("functions", [durable, *_ignoring([structures])]),
+        Part("structures", [structures]),
+        *in_shards(2, Part("deploys", [deploys])),
+        Part("sdk", ["tests/quorate", *_ignoring([durable, deploys])]),
         Part("celery", ["tests/broker", *_ignoring([same_as_redis])]),
         *in_shards(2, Part("celery-programs", [same_as_redis])),
         Part("e2e", ["tests/e2e"]),
