@@ -193,7 +193,7 @@ class Node:
             settings.history_fetch_mb_per_second * (1 << 20),
             settings.cluster_secret,
         )
-        history_client = PeerHistoryClient.of(self.raft, clock, settings)
+        history_client = PeerHistoryClient.of(self.raft, clock, settings, self.history.copies)
         self.fetcher = HistoryGapFetcher(
             self.raft, self.history, history_client, secret, fetch_bytes_per_second
         )

@@ -55,7 +55,7 @@ from cluster.history.retention.policy import Retention
 from cluster.history.retention.pruner import WRITE_BYTES
 from cluster.history.schedule_runs import index_of
 from cluster.history.sqlite_store import HistoryDatabase
-from cluster.history.step_journals import StepJournalHistory
+from cluster.history.step_journals import JournalCopies, StepJournalHistory
 from cluster.history.transfer.gap_tracker import GapTracker
 from cluster.history.transfer.gaps import HistoryGap, total_entries
 from cluster.history.transfer.send_and_receive_thread import HistoryTransfer
@@ -100,11 +100,14 @@ class History:
         self._index_written = self._index_at_open
         self._index_added = 0
         self._missing = GapTracker(progress)
-        self.exchange = HistoryTransfer(path, self._writer_store, self._missing, self._notify_gap)
+        self.copies = JournalCopies(path.parent, lambda: self.pruner.retention.budgets)
+        self.exchange = HistoryTransfer(
+            path, self._writer_store, self._missing, self._notify_gap, self.copies
+        )
         self._readers = HistoryReaders(path, self.exchange.retry_after_repair)
         self.search = self._readers.search  # runs other modules' queries in the search thread
         self.step_journals, self.worker_counts = (
-            StepJournalHistory(self._readers),
+            StepJournalHistory(self._readers, self.copies),
             WorkerCountHistory(),
         )
         self.ids = StoredIds(self._readers)

@@ -389,9 +389,11 @@ class HistoryDatabase:
         except (sqlite3.Error, msgspec.MsgspecError, zlib.error) as error:
             raise to_history_error(self._path, "read", error) from error
 
-    def stored_steps(self, job_id: int) -> step_journals.StoredSteps | None:
+    def stored_steps(
+        self, job_id: int, copies: step_journals.JournalCopies
+    ) -> step_journals.StoredSteps | None:
         with self.read_transaction():
-            rows = step_journals.read_stored(self._db, [job_id], self._path.parent)
+            rows = step_journals.read_stored(self._db, [job_id], copies)
         return next(iter(rows), None)
 
     def steps_after(self, job_id: int) -> list[step_journals.StoredSteps]:

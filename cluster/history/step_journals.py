@@ -35,6 +35,7 @@ from cluster.utils.fast_zlib import DecompressingReader, compress, compressobj
 
 if TYPE_CHECKING:
     from cluster.history.background_writer import HistoryReaders
+    from cluster.vitals.budgets import Budgets
 
 RETENTION_MS = 3 * 86_400_000
 WAITING_BYTES_MAX = 128 << 20  # limit of the write buffer
@@ -93,12 +94,36 @@ class StoredSteps(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return [head + BYTES_32 + len(self.compressed).to_bytes(4), self.compressed, tail]
 
 
+class JournalCopies:
+    """Keeps the large journals that travel between nodes in temporary files."""
+
+    def __init__(self, folder: Path, budgets: Callable[[], Budgets]) -> None:
+        self._folder = folder
+        self._budgets = budgets
+
+    @contextmanager
+    def file(self, size: int) -> Iterator[IO[bytes]]:
+        """Raises HistoryError if `size` bytes would take space that unfinished work needs."""
+        budgets = self._budgets()
+        with _temporary_file(self._folder) as file:
+            if budgets.free_bytes() - size < budgets.disk.reserve:
+                raise OSError(f"a copy of {size >> 20:,} MiB of steps does not fit")
+            yield file
+
+    def join(self, parts: Iterable[bytes], size: int) -> memoryview:
+        """Joins parts of about `size` bytes in a file, which lasts as long as the result."""
+        with self.file(size) as file:
+            file.writelines(parts)
+            return mapped(file)
+
+
 class StepJournalHistory:
     """Buffers and looks up the step journals of finished jobs. The event loop calls `add` and
     `find`; the writer thread calls `write` and `on_committed`."""
 
-    def __init__(self, readers: HistoryReaders) -> None:
+    def __init__(self, readers: HistoryReaders, copies: JournalCopies) -> None:
         self._readers = readers
+        self._copies = copies
         self._lock = threading.Lock()  # guards the attributes below
         self._buffer: dict[int, tuple[str, int, Function]] = {}
         self._writing: list[tuple[int, Function]] = []
@@ -128,11 +153,13 @@ class StepJournalHistory:
         with self._lock:
             buffered = self._buffer.get(job_id)
         if buffered is None:
-            return await self._readers.look_up(lambda store: store.stored_steps(job_id))
+            return await self._readers.look_up(
+                lambda store: store.stored_steps(job_id, self._copies)
+            )
         queue, finished_ms, function = buffered
         if function.size <= WHOLE_BYTES_MAX:
             return StoredSteps.of(job_id, *buffered)
-        compressed = await asyncio.to_thread(_spool, _encode(function), self._readers.path.parent)
+        compressed = await asyncio.to_thread(self._copies.join, _encode(function), function.size)
         return StoredSteps(job_id, queue, finished_ms, compressed)
 
     def buffered_sizes(self) -> dict[int, int]:
@@ -197,13 +224,6 @@ def mapped(file: IO[bytes]) -> memoryview:
     return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
 
 
-def _spool(parts: Iterable[bytes], folder: Path) -> memoryview:
-    """Joins the parts in a temporary file, which lasts as long as the result."""
-    with _temporary_file(folder) as file:
-        file.writelines(parts)
-        return mapped(file)
-
-
 def _write_row(db: sqlite3.Connection, row: StoredSteps) -> None:
     """SQLite copies a parameter, so a large journal is written through a blob handle."""
     if len(row.compressed) <= WHOLE_BYTES_MAX:
@@ -229,18 +249,22 @@ def sizes(db: sqlite3.Connection, job_ids: Sequence[int]) -> dict[int, int]:
     return dict(db.execute(sql, (json.dumps(job_ids),)))
 
 
-def read_stored(db: sqlite3.Connection, job_ids: Sequence[int], folder: Path) -> list[StoredSteps]:
+def read_stored(
+    db: sqlite3.Connection, job_ids: Sequence[int], copies: JournalCopies
+) -> list[StoredSteps]:
     """Returns the stored row for each of these jobs that has steps. A large journal is copied to a
-    temporary file in `folder`. Call this in a transaction. Raises HistoryError."""
+    temporary file. Call this in a transaction. Raises HistoryError."""
     sql = f"SELECT {_COLUMNS} FROM past_function WHERE job_id IN {_ID_LIST_SQL}"
     rows = [*map(_to_row, db.execute(sql, (WHOLE_BYTES_MAX, json.dumps(job_ids))))]
-    return [row if row.compressed else _with_large_journal(db, row, folder) for row in rows]
+    return [row if row.compressed else _with_large_journal(db, row, copies) for row in rows]
 
 
-def _with_large_journal(db: sqlite3.Connection, row: StoredSteps, folder: Path) -> StoredSteps:
+def _with_large_journal(
+    db: sqlite3.Connection, row: StoredSteps, copies: JournalCopies
+) -> StoredSteps:
     with open_blob(db, row.job_id) as blob:
         parts = iter(partial(blob.read, PAGE_BYTES), b"")
-        return replace(row, compressed=_spool(parts, folder)) if len(blob) else row
+        return replace(row, compressed=copies.join(parts, len(blob))) if len(blob) else row
 
 
 def _to_row(columns: tuple[int, str, int, bytes]) -> StoredSteps:

@@ -11,12 +11,13 @@ from typing import Any
 
 try:
     from isal import isal_zlib
-    from isal.isal_zlib import compress, compressobj, crc32, decompressobj
-    from isal.isal_zlib import error as library_error
+    from isal.isal_zlib import compress, crc32
 except ImportError:
-    from zlib import compress, compressobj, crc32, decompress, decompressobj
-    from zlib import error as library_error
+    from zlib import compress, crc32, decompress
+
+    _library: Any = zlib
 else:
+    _library = isal_zlib
 
     def decompress(data: bytes, /) -> bytes:  # type: ignore[misc]
         """Decompress `data`. Raises zlib.error on bad input, as zlib does."""
@@ -25,6 +26,8 @@ else:
         except isal_zlib.IsalError as error:  # type: ignore[misc]
             raise zlib.error(str(error)) from error
 
+
+compressobj = _library.compressobj
 
 __all__ = ["DecompressingReader", "compress", "compressobj", "crc32", "decompress"]
 
@@ -36,7 +39,7 @@ class DecompressingReader(RawIOBase):
 
     def __init__(self, read: Callable[[int], bytes]) -> None:
         self._read_compressed = read
-        self._decompressor = decompressobj()
+        self._decompressor = _library.decompressobj()
 
     def readable(self) -> bool:
         return True
@@ -47,7 +50,7 @@ class DecompressingReader(RawIOBase):
             data = self._decompressor.unconsumed_tail or self._read_compressed(READ_BYTES)
             try:
                 content = self._decompressor.decompress(data, len(buffer))
-            except library_error as error:
+            except _library.error as error:
                 raise zlib.error(str(error)) from error
             if not (data or content or self._decompressor.eof):
                 raise zlib.error("the compressed data is cut off")

@@ -7,8 +7,8 @@ import base64
 import ssl
 import tempfile
 from collections.abc import Callable
-from pathlib import Path
-from typing import Self
+from contextlib import AbstractContextManager
+from typing import IO, Self
 
 import aiohttp
 import msgspec
@@ -17,7 +17,8 @@ from cluster.actors.history.gap_fetcher import MemberHistory, PeerBusyError, Pee
 from cluster.api.access.principals import Keyring
 from cluster.api.http.tls import peer_ssl_context
 from cluster.clock import Clock
-from cluster.history.step_journals import Buffer, mapped
+from cluster.history import HistoryError
+from cluster.history.step_journals import Buffer, JournalCopies, mapped
 from cluster.history.transfer.gaps import LogCursor
 from cluster.raft_state import RaftState
 from cluster.settings import Settings
@@ -30,6 +31,8 @@ STATUS_BYTES_MAX = 1 << 20
 TRANSFER_BYTES_MAX = 256 << 20  # a single job may be large
 IN_MEMORY_BYTES_MAX = 4 << 20  # A larger response goes to a temporary file.
 KEEPALIVE_SECONDS = 30.0
+
+TemporaryFile = Callable[[int], AbstractContextManager[IO[bytes]]]  # It takes the size.
 
 
 class _MissingRange(msgspec.Struct):
@@ -56,20 +59,20 @@ class PeerHistoryClient:
         self,
         token: Callable[[], str | None] = lambda: None,
         ssl_context: ssl.SSLContext | bool = True,
-        folder: Path | None = None,
+        temporary_file: TemporaryFile = lambda size: tempfile.TemporaryFile(),  # noqa: SIM115
     ) -> None:
         """Creates the client. `token()` returns this node's credential, or None if access control
-        is off. `folder` is for temporary files."""
-        self._folder = folder
+        is off."""
+        self._temporary_file = temporary_file
         self._token = token
         self._ssl_context = ssl_context
         self._session: aiohttp.ClientSession | None = None
 
     @classmethod
-    def of(cls, raft: RaftState, clock: Clock, settings: Settings) -> Self:
+    def of(cls, raft: RaftState, clock: Clock, settings: Settings, copies: JournalCopies) -> Self:
         """Creates the client from the node's settings. Raises NodeStartError."""
         keyring = Keyring(raft, clock, settings.cluster_secret)
-        return cls(keyring.node_token, peer_ssl_context(settings), settings.data)
+        return cls(keyring.node_token, peer_ssl_context(settings), copies.file)
 
     async def held(self, base_url: str) -> MemberHistory:
         """Returns which history a peer holds. Raises PeerRequestError. The caller sets the
@@ -129,7 +132,7 @@ class PeerHistoryClient:
                         f"({response.content_length} bytes)"
                     )
                 body = await self._read_body(response)
-        except (aiohttp.ClientError, OSError) as error:
+        except (aiohttp.ClientError, OSError, HistoryError) as error:
             raise PeerRequestError(str(error) or type(error).__name__) from error
         if response.status == 200:
             return body
@@ -140,9 +143,10 @@ class PeerHistoryClient:
         )
 
     async def _read_body(self, response: aiohttp.ClientResponse) -> Buffer:
-        if (response.content_length or 0) <= IN_MEMORY_BYTES_MAX:
+        size = response.content_length or 0
+        if size <= IN_MEMORY_BYTES_MAX:
             return await response.read()
-        with tempfile.TemporaryFile(dir=self._folder) as file:
+        with self._temporary_file(size) as file:
             async for part in response.content.iter_any():
                 await asyncio.to_thread(file.write, part)
             return mapped(file)

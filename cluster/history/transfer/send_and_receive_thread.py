@@ -29,7 +29,7 @@ from cluster.history.record_types import HistoryDamagedError, HistoryError
 from cluster.history.retention.policy import Dropped
 from cluster.history.schema import to_history_error, transaction
 from cluster.history.sqlite_store import HistoryDatabase, WriteProgress
-from cluster.history.step_journals import Buffer
+from cluster.history.step_journals import Buffer, JournalCopies
 from cluster.history.transfer import gaps, transfer_message
 from cluster.history.transfer.gap_tracker import GapTracker
 from cluster.history.transfer.gaps import HistoryGap, LogCursor
@@ -71,7 +71,12 @@ class HistoryTransfer:
     """Transfers and repairs one history. Call all methods from one event loop."""
 
     def __init__(
-        self, path: Path, writer: HistoryDatabase, missing: GapTracker, on_gap: Callable[[], None]
+        self,
+        path: Path,
+        writer: HistoryDatabase,
+        missing: GapTracker,
+        on_gap: Callable[[], None],
+        copies: JournalCopies,
     ) -> None:
         """Reads use a separate connection, and writes use `writer`. `on_gap` is called when damage
         causes a new gap."""
@@ -79,6 +84,7 @@ class HistoryTransfer:
         self._writer = writer
         self._missing = missing
         self._on_gap = on_gap
+        self._copies = copies
         self._damage_log = corruption_recovery.DamageLog()
         self._store: HistoryDatabase | None = None
         self.readers: Sequence[HistoryDatabase] = ()  # all other connections to the file
@@ -271,7 +277,7 @@ class HistoryTransfer:
                 if first <= start.entry <= last:
                     end = min(last, last_index)
                     message = transfer_message.build_message(
-                        store.db, store.chunk, start, end, since_ms, self._path.parent
+                        store.db, store.chunk, start, end, since_ms, self._copies
                     )
                     return message.rows, codec.close(message)
         raise RangeMissingError(

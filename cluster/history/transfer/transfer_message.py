@@ -11,7 +11,6 @@ from __future__ import annotations
 import hashlib
 import sqlite3
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from pathlib import Path
 
 import msgspec
 from msgspec.structs import replace
@@ -22,7 +21,7 @@ from cluster.history.chunks.chunk_codec import Chunk, gather_columns
 from cluster.history.chunks.inserts import BAND_BITS
 from cluster.history.record_types import HistoryError, ScheduleEventRecord
 from cluster.history.retention.policy import Dropped
-from cluster.history.step_journals import Buffer, StoredSteps
+from cluster.history.step_journals import Buffer, JournalCopies, StoredSteps
 from cluster.history.transfer.gaps import LogCursor
 
 ROWS_MAX = 2_000  # about ten milliseconds of work at either end
@@ -131,11 +130,10 @@ def build_message(
     start: LogCursor,
     last_index: int,
     since_ms: int,
-    folder: Path,
+    copies: JournalCopies,
 ) -> TransferMessage:
     """Returns a message with the next rows after `start`, up to entry `last_index` at most, that
-    finished at or after `since_ms`. The caller must ensure that this range has no gap. `folder`
-    is for temporary files."""
+    finished at or after `since_ms`. The caller must ensure that this range has no gap."""
     span_max, pruned_ms = db.execute("SELECT span_max, pruned_ms FROM progress").fetchone()
     end_index = _end_index(db, start, last_index, since_ms, span_max)
     # a partly sent entry's events were already sent
@@ -161,7 +159,7 @@ def build_message(
         chunks=list(_encode_chunks(chunks, selected)),
         events=[each for each in events if covers_all or schedule_runs.index_of(each) <= end.entry],
         steps=step_journals.read_stored(
-            db, [job_id for _, job_id, _, _ in selected if job_id in step_bytes], folder
+            db, [job_id for _, job_id, _, _ in selected if job_id in step_bytes], copies
         ),
     )
 

@@ -125,6 +125,26 @@ async def test_earlier_releases_can_decode_a_large_journal_from_a_peer(
         assert msgpack.decode(zlib.decompress(compressed), type=Function) == function
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("full", ["sender", "receiver"])
+async def test_a_copy_of_a_journal_leaves_the_reserved_disk_space(
+    pair: tuple[Api, Api], full: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sender, receiver = pair
+    await finish(sender, 1)
+    add_journal(sender, 20)
+    budgets = (sender if full == "sender" else receiver).node.history.pruner.retention.budgets
+    source = PeerHistoryClient(temporary_file=receiver.node.history.copies.file)
+    request = msgpack.encode(HistoryRead("steps", 1))
+    try:
+        size = len(await source.read(sender.url, request))
+        monkeypatch.setattr(budgets, "free_bytes", lambda: budgets.disk.reserve + size // 2)
+        with pytest.raises(PeerRequestError, match="free space"):
+            await source.read(sender.url, request)
+    finally:
+        await source.close()
+
+
 async def test_a_damaged_journal_from_a_peer_is_reported(
     pair: tuple[Api, Api], source: PeerHistoryClient
 ) -> None:
