@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from pathlib import Path
 
 from cluster.history import FinishedJob, ScheduleEventRecord
 from cluster.history.hourly_and_daily_totals import JobTotals, TotalsKey
 from cluster.history.job_rows_to_records import to_history_record
 from cluster.history.pool_size_samples import WorkerCountHistory
+from cluster.history.step_journals import JournalCopies
 from cluster.machine.effects import Finished
+from cluster.vitals.budgets import Budgets
 
 SYNC_S = 0.3
 
@@ -20,6 +23,7 @@ class SimHistory:
     `durable` belongs to the node's disk and survives a crash; the buffer does not."""
 
     is_complete = True
+    copies = JournalCopies(Path(), Budgets)  # It is unused, because no gaps are fetched.
 
     def __init__(
         self,
