@@ -18,6 +18,7 @@ from cluster.machine import invariants, snapshot, views
 from cluster.machine.apply import apply
 from cluster.machine.cold_fields import all_fields
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_12
+from cluster.machine.jobs.checkpoints import SaveCheckpoints
 from cluster.machine.jobs.description_and_metadata import NoteJobs, Notes, Search
 from cluster.machine.published_event_table import SendEvent
 from cluster.machine.shared_value_types import JobChanges, JobSpec, WorkerSpec
@@ -92,6 +93,13 @@ class Replicas:
         ]  # fmt: skip
         self.tell(c.FailJobs(1, failures))
 
+    def save_checkpoints(self, ids: list[int]) -> dict[int, bytes]:
+        self.tell(c.AssignJobs(1, ids))
+        saved = {job_id: self.rng.randbytes(4_000) for job_id in ids}
+        attempts = [self.plain.tables.jobs[job_id].attempt for job_id in ids]
+        self.tell(SaveCheckpoints(1, ids, attempts, [*saved.values()]))
+        return saved
+
     async def settle(self) -> set[str]:
         """Let all values grow old, compare the replicas, and return what stays in memory."""
         await self.spiller.idle()
@@ -139,6 +147,70 @@ async def test_jobs_stay_on_disk_through_failures_replays_and_undo(
         )
     replicas.tell(c.RetryJobs(dead, changes=JobChanges(b"2" * 500)))
     assert not await replicas.settle()
+
+
+def checkpoints_on_disk(state: State) -> dict[int, bytes]:
+    states = state.tables.checkpoints.states
+    return {job_id: bytes(each) for job_id, each in states.items() if type(each) is not bytes}
+
+
+@pytest.mark.parametrize("level", [LEVEL_12, HIGHEST_LEVEL])
+async def test_checkpoints_stay_on_disk_through_retries_restarts_and_undo(
+    tmp_path: Path, level: int
+) -> None:
+    replicas = Replicas(tmp_path, level)
+    ids = replicas.submit(3, as_rows=True)
+    for attempt, retry_at_ms in ((1, 1), (2, 0)):
+        saved = replicas.save_checkpoints(ids)
+        replicas.tell(c.FailJobs(1, [c.JobFailure(i, attempt, "E", "", retry_at_ms) for i in ids]))
+        await replicas.settle()
+        assert checkpoints_on_disk(replicas.state) == saved
+    loaded = snapshot.load(snapshot.dump(replicas.state), spill=Spiller(tmp_path).spill_now)
+    assert checkpoints_on_disk(loaded) == saved
+    log = replicas.state.tables.undo_log
+    replicas.tell(BeginUndo("bulk"))
+    undo_id = max(log.entries)
+    replicas.tell(c.PurgeDead(ids, undo_id=undo_id))
+    assert not replicas.state.tables.checkpoints
+    for page in log.restorable_pages(undo_id):
+        replicas.tell(Undo(undo_id, page.number))
+    await replicas.settle()
+    assert checkpoints_on_disk(replicas.state) == saved
+
+
+async def test_repeating_a_checkpoint_that_is_on_disk_is_no_progress(tmp_path: Path) -> None:
+    replicas = Replicas(tmp_path)
+    saved = replicas.save_checkpoints(replicas.submit(2, as_rows=True))
+    await replicas.settle()
+    assert checkpoints_on_disk(replicas.state) == saved
+    replicas.tell(c.ReleaseJobs(1, [1, 2], [1, 1]), c.AssignJobs(1, [1, 2]))
+    replicas.tell(SaveCheckpoints(1, [1, 2], [2, 2], [saved[1], saved[2][::-1]]))
+    await replicas.settle()
+    table = replicas.state.tables.checkpoints
+    assert [table.was_advanced_by(job_id, 2) for job_id in (1, 2)] == [False, True]
+
+
+async def test_a_checkpoint_that_changes_during_a_write_is_kept(tmp_path: Path) -> None:
+    replicas = Replicas(tmp_path)
+    replicas.save_checkpoints(replicas.submit(2, as_rows=True))
+    await replicas.spiller.idle()
+    replicas.spiller.end_generation(replicas.state)
+    await asyncio.sleep(0)
+    replicas.tell(SaveCheckpoints(1, [1, 2], [1, 1], [b"1" * 4_000, b""]))
+    await replicas.settle()
+    assert checkpoints_on_disk(replicas.state) == {1: b"1" * 4_000}
+
+
+async def test_a_few_checkpoints_do_not_hold_the_space_of_the_rest(tmp_path: Path) -> None:
+    replicas = Replicas(tmp_path)
+    ids = replicas.submit(20, as_rows=True)
+    saved = replicas.save_checkpoints(ids)
+    await replicas.settle()
+    before = replicas.spiller.disk_bytes
+    replicas.tell(c.CompleteJobs(1, ids[1:], [1] * 19))
+    await replicas.settle()
+    assert checkpoints_on_disk(replicas.state) == {1: saved[1]}
+    assert replicas.spiller.disk_bytes < before / 5
 
 
 async def test_a_job_that_ends_within_a_generation_is_never_written(tmp_path: Path) -> None:

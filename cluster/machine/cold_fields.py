@@ -34,6 +34,7 @@ def take_warm_fields(state: State) -> Iterator[ColdField]:
         tables.dead.cold_fields(warm.jobs),
         _of_functions(tables, warm.functions),
         _of_callers(tables, sorted(warm.callers)),
+        _of_checkpoints(tables, sorted(warm.checkpoints)),
         _of_records(tables, warm.records),
         _of_events(tables, warm.events),
         _of_item_blocks(tables, warm.item_blocks),
@@ -42,7 +43,7 @@ def take_warm_fields(state: State) -> Iterator[ColdField]:
         _of_undo_pages(tables, warm.undo_pages),
         *[_of_key_pages(keys.pages, keys.take_new_pages()) for keys in tables.key_tables.values()],
     )
-    warm.records, warm.callers = set(), set()
+    warm.records, warm.callers, warm.checkpoints = set(), set(), set()
     warm.size, warm.first_new_job = 0, state.next_job_id
     warm.jobs, warm.functions, warm.events, warm.undo_pages = set(), {}, set(), set()
     warm.item_blocks, warm.workflows, warm.mailboxes = set(), set(), set()
@@ -57,6 +58,7 @@ def all_fields(state: State) -> Iterator[ColdField]:
     yield from _of_records(tables, [*tables[BrokerRecords].by_name])
     yield from _of_functions(tables, dict.fromkeys(tables.functions.by_job, 0))
     yield from _of_callers(tables, [row.job_id for row in tables.callers.rows()])
+    yield from _of_checkpoints(tables, [*tables.checkpoints.states])
     yield from _of_events(tables, {*tables.events.by_name, *tables[Backlogs].by_name})
     for keys in tables.key_tables.values():
         yield from _of_key_pages(keys.pages, [*keys.pages])
@@ -94,6 +96,10 @@ def _of_callers(tables: Tables, job_ids: Iterable[int]) -> Iterator[ColdField]:
         yield None
         if (row := tables.callers.find(job_id)) is not None:
             yield from zip([*row.calls.values()], repeat("outcome"))
+
+
+def _of_checkpoints(tables: Tables, job_ids: Iterable[int]) -> Iterator[ColdField]:
+    return ((ColdElement(tables.checkpoints.states, job_id), "value") for job_id in job_ids)
 
 
 def _of_records(tables: Tables, names: Iterable[str]) -> Iterator[ColdField]:

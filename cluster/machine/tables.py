@@ -328,7 +328,7 @@ class Tables:
         self.tenant_records = self[TenantRecords]
         self.undo_log = self[UndoLog]
         self.warm = self.dead.warm = self.job_notes.warm = self.functions.warm = self.jobs.warm
-        self[BrokerRecords].warm = self.callers.warm = self.warm
+        self[BrokerRecords].warm = self.callers.warm = self.checkpoints.warm = self.warm
         self.events.warm = self[Backlogs].warm = self.undo_log.warm = self.warm
         self.workflows.warm = self.workflows.results.warm = self.mailboxes.warm = self.warm
         self.audit, self.schedule_links = self[Audit], self[ScheduleLinkTable]

@@ -1,5 +1,5 @@
 """Keeps the cold values of the state on disk instead of in memory: payloads, past attempts with
-their logs, dead letters, step results, event bodies and undo pages.
+their logs, dead letters, step results, checkpoints, event bodies and undo pages.
 
 The state machine stores each value as it appears in the log. The spiller later writes the value to
 a scratch file and puts a handle with the same content into its field. The state machine and

@@ -1,8 +1,9 @@
 """Converts the jobs that one commit assigned to a worker into their wire format.
 
 Jobs with the same spec are sent as columns under one header. Jobs with a deadline, a logical time,
-a checkpoint or saved steps, and small groups, are sent as individual rows. Payloads may be on
-disk, so jobs that are large together are kept as `UnreadAssignment`s and read in parts.
+a checkpoint or saved steps, and small groups, are sent as individual rows. Payloads and
+checkpoints may be on disk, so jobs that are large together are kept as `UnreadAssignment`s and read
+in parts.
 """
 
 from __future__ import annotations
@@ -34,16 +35,18 @@ _payload_of = attrgetter("payload")
 
 
 class UnreadAssignment(Struct, gc=False):
-    """An assignment whose payload may still be on disk. It does not change with the state."""
+    """An assignment whose values may still be on disk. It does not change with the state."""
 
     job_id: int
     attempt: int
-    row: Assignment  # without the payload
+    row: Assignment  # without the payload and the checkpoint
     payload: ColdBytes
+    checkpoint: ColdBytes
     data_keys: DataKeys | None
 
     def read(self) -> Assignment:
-        return _as_sent(replace(self.row, payload=bytes(self.payload)), self.data_keys)
+        row = replace(self.row, payload=bytes(self.payload), checkpoint=bytes(self.checkpoint))
+        return _as_sent(row, self.data_keys)
 
 
 def in_parts(jobs: Iterable[UnreadAssignment], bytes_max: int) -> Iterator[list[UnreadAssignment]]:
@@ -51,7 +54,7 @@ def in_parts(jobs: Iterable[UnreadAssignment], bytes_max: int) -> Iterator[list[
     part: list[UnreadAssignment] = []
     size = 0
     for job in jobs:
-        job_bytes = len(job.payload) + len(job.row.checkpoint)
+        job_bytes = len(job.payload) + len(job.checkpoint)
         if part and size + job_bytes > bytes_max:
             yield part
             part, size = [], 0
@@ -81,8 +84,11 @@ class AssignedJobs:
         self._functions = functions or None  # None if the table is empty, as it usually is.
         self._have_extras = have_extras
         self._data_keys = data_keys
-        self._checkpoints = checkpoints or None  # None if the table is empty, as it usually is.
-        self.payload_bytes = sum(map(len, map(_payload_of, jobs)))
+        self._checkpoints: Checkpoints | None = None  # None if the table is empty, as is usual.
+        self.payload_bytes = sum(map(len, map(_payload_of, jobs)))  # with the checkpoints
+        if checkpoints:
+            self._checkpoints, states = checkpoints, checkpoints.states
+            self.payload_bytes += sum([len(states[job.id]) for job in jobs if job.id in states])
 
     def has_large_payloads(self) -> bool:
         return self.payload_bytes > LARGE_PAYLOAD_BYTES * self._count()
@@ -94,7 +100,7 @@ class AssignedJobs:
         return [self._row(job) for job in self._jobs]
 
     def unread(self) -> list[UnreadAssignment]:
-        """Return the jobs without reading their payloads."""
+        """Return the jobs without reading their payloads and checkpoints."""
         return [*map(self._unread, self._jobs)]
 
     def columns(self) -> tuple[list[HomogeneousJobs], list[Assignment]]:
@@ -137,18 +143,20 @@ class AssignedJobs:
     def _has_steps(self, job: Job) -> bool:
         return self._functions is not None and self._functions.find(job.id) is not None
 
-    def _checkpoint(self, job: Job) -> bytes:
+    def _checkpoint(self, job: Job) -> ColdBytes:
         return self._checkpoints.find(job.id) if self._checkpoints is not None else b""
 
     def _row(self, job: Job) -> Assignment:
-        row = _row(job, bytes(job.payload), self._checkpoint(job), has_steps=self._has_steps(job))
+        checkpoint = b"" if self._checkpoints is None else bytes(self._checkpoint(job))
+        row = _row(job, bytes(job.payload), checkpoint, has_steps=self._has_steps(job))
         if self._data_keys is None and row.logical is None:
             return row
         return _as_sent(row, self._data_keys)
 
     def _unread(self, job: Job) -> UnreadAssignment:
-        row = _row(job, b"", self._checkpoint(job), has_steps=self._has_steps(job))
-        return UnreadAssignment(job.id, job.attempt, row, job.payload, self._data_keys)
+        row = _row(job, b"", has_steps=self._has_steps(job))
+        checkpoint = self._checkpoint(job)
+        return UnreadAssignment(job.id, job.attempt, row, job.payload, checkpoint, self._data_keys)
 
     def _decrypt(self, text: bytes, queue: str) -> bytes:
         assert self._data_keys is not None

@@ -84,6 +84,7 @@ class WarmRows:
         self.jobs: set[int] = set()  # live jobs and dead letters
         self.functions: dict[int, int] = {}  # job id -> index of its first new large record
         self.callers: set[int] = set()  # job ids
+        self.checkpoints: set[int] = set()  # job ids
         self.events: set[str] = set()
         self.undo_pages: set[tuple[int, int]] = set()
         self.item_blocks: set[tuple[int, str, int]] = set()  # workflow, step and block

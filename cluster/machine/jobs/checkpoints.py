@@ -1,7 +1,8 @@
 """Checkpoints: progress that an attempt saves so that the next attempt can resume from it.
 
 A job keeps only its latest checkpoint. The checkpoint is deleted when the job ends, unless the job
-becomes a dead letter, which may be replayed.
+becomes a dead letter, which may be replayed. A node may keep a large checkpoint on disk: see
+`cold_values`.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, Struct
 
+from cluster.machine.base.cold_values import ColdBytes, WarmRows
 from cluster.machine.base.column_validation import check_same_length
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
 from cluster.machine.base.reducer_registry import reduces
@@ -26,13 +28,14 @@ if TYPE_CHECKING:
     from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
 STORED_BYTES_MAX = 24 * 1024  # leaves room for encryption
-TOTAL_BYTES_MAX = 256 << 20  # every node keeps them in memory; further ones are refused
+TOTAL_BYTES_MAX = 256 << 20  # further ones are refused
 BYTES_SHARE = 4 << 20  # guaranteed to each tenant beyond that limit
+LARGE_BYTES = 128  # A shorter checkpoint stays in memory.
 
 
 class Checkpoint(Struct, array_like=True, omit_defaults=True, frozen=True, gc=False):
     job_id: int
-    state: bytes
+    state: ColdBytes
     attempt: int = 0  # the attempt that saved it
     owner: str = ""  # the tenant whose share it uses; empty below level 12
 
@@ -57,10 +60,11 @@ class Checkpoints:
     row = Checkpoint
 
     def __init__(self) -> None:
-        self.states: dict[int, bytes] = {}  # by job; read-only outside this class
+        self.states: dict[int, ColdBytes] = {}  # by job; read-only outside this class and spilling
         self._attempts: dict[int, int] = {}  # by job: the attempt that saved it
         self._owners: dict[int, str] = {}  # by job, unless the owner is ""
         self.usage = TenantUsage()  # in bytes
+        self.warm = WarmRows()  # shared with `Tables`
 
     def __len__(self) -> int:
         return len(self.states)
@@ -79,7 +83,7 @@ class Checkpoints:
         for row in rows:
             self._store(row)
 
-    def find(self, job_id: int) -> bytes:
+    def find(self, job_id: int) -> ColdBytes:
         """Return a job's checkpoint, or empty bytes if it has none."""
         return self.states.get(job_id, b"")
 
@@ -108,6 +112,9 @@ class Checkpoints:
         self.states[row.job_id], self._attempts[row.job_id] = row.state, row.attempt
         if row.owner:
             self._owners[row.job_id] = row.owner
+        if len(row.state) >= LARGE_BYTES:
+            self.warm.checkpoints.add(row.job_id)
+            self.warm.size += len(row.state)  # An undo restores it without a log entry of its size.
 
     def drop(self, job_id: int) -> None:
         if job_id in self.states:

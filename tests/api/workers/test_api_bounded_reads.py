@@ -300,10 +300,8 @@ async def test_the_search_for_references_reads_in_parts(
     assert 0 < max(sizes) <= PAGE_BYTES
 
 
-@pytest.mark.parametrize("speaks", [[], ["columns"]])
-async def test_the_stream_reads_a_payload_when_it_sends_it(
-    api: Api, disk: Disk, monkeypatch: pytest.MonkeyPatch, speaks: list[str]
-) -> None:
+@pytest.fixture
+def read_per_frame(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> list[int]:
     read_per_frame, send = list[int](), web.WebSocketResponse.send_bytes
 
     async def counted(socket: web.WebSocketResponse, frame: bytes) -> None:
@@ -312,6 +310,13 @@ async def test_the_stream_reads_a_payload_when_it_sends_it(
         await send(socket, frame)
 
     monkeypatch.setattr(web.WebSocketResponse, "send_bytes", counted)
+    return read_per_frame
+
+
+@pytest.mark.parametrize("speaks", [[], ["columns"]])
+async def test_the_stream_reads_a_payload_when_it_sends_it(
+    api: Api, read_per_frame: list[int], speaks: list[str]
+) -> None:
     async with linked(api) as link:
         await link.register(slots=JOBS, speaks=[*speaks, "secrets", "stored"])
         await link.send("credit", JOBS)
@@ -322,3 +327,39 @@ async def test_the_stream_reads_a_payload_when_it_sends_it(
             rows += frame[1]
     expected = [(n, f'"{payload_of(n)}"'.encode()) for n in range(1, JOBS + 1)]
     assert [(row[0], row[4]) for row in rows] == expected
+
+
+async def leave_checkpoints(api: Api, disk: Disk, count: int) -> list[bytes]:
+    """Adds small jobs of the task `resume`, whose large checkpoints are on disk."""
+    await api("POST", "/v1/jobs/batch", [{"name": "resume"}] * count)
+    worker = await api.worker(slots=count, tasks=["resume"])
+    ids = [job.job_id for job in await worker.take()]
+    saved = {job_id: f'"{payload_of(job_id)}"'.encode() for job_id in ids}
+    await api.node.registry.checkpoint(worker.id, [(each, 1, saved[each]) for each in ids])
+    await api.node.registry.release(worker.id, ids, [1] * count)
+    await api.node.registry.leave(worker.id)
+    disk.spill()
+    return [*saved.values()]
+
+
+@pytest.mark.parametrize("count", [1, 10])
+async def test_the_stream_reads_a_checkpoint_when_it_sends_it(
+    api: Api, disk: Disk, read_per_frame: list[int], count: int
+) -> None:
+    saved = await leave_checkpoints(api, disk, count)
+    async with linked(api) as link:
+        await link.register(slots=count, tasks=["resume"], speaks=["secrets", "stored"])
+        await link.send("credit", count)
+        rows = list[Any]()
+        while len(rows) < count:
+            rows += (await link.next())[1]
+    assert 0 < max(read_per_frame) <= PAGE_BYTES
+    assert [row[9] for row in rows] == saved
+
+
+async def test_a_poll_reads_only_the_checkpoints_that_it_returns(api: Api, disk: Disk) -> None:
+    await leave_checkpoints(api, disk, 10)
+    worker = await api("POST", "/v1/workers", WORKER | {"tasks": ["resume"]})
+    jobs = await poll(api, "/v1/workers/" + worker.json["worker_id"])
+    assert 0 < disk.read_bytes <= PAGE_BYTES
+    assert [job["checkpoint"] for job in jobs] == [payload_of(JOBS + n) for n in range(1, 5)]
