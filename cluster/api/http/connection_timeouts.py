@@ -20,6 +20,7 @@ log = logging.getLogger("quorate.api")
 KEEP_ALIVE_S = 3_630.0  # longer than the idle timeout of proxies, so the client closes first
 UNREAD_S = 300.0  # timeout for a client that reads nothing; detected within twice this time
 SILENT_S = 30.0  # timeout for a half-sent request; detected within twice this time
+KEPT_BYTES_MAX = 16 << 10  # An idle connection may keep a smaller response.
 
 HANDLER_ARGS: dict[str, Any] = {
     "access_log": None,
@@ -142,6 +143,19 @@ class TimeoutConnection(web.RequestHandler):
         super().connection_lost(exc)
         if request is not None:
             notify_disconnect(request)
+
+    async def finish_response(
+        self, request: web.BaseRequest, resp: web.StreamResponse, start_time: float | None
+    ) -> tuple[web.StreamResponse, bool]:
+        """Sends the response, and lets go of both bodies. aiohttp keeps the request and the
+        returned response until the connection's next request, which may take an hour."""
+        sent, is_reset = await super().finish_response(request, resp, start_time)
+        request._read_bytes = None
+        if sent.body_length < KEPT_BYTES_MAX:
+            return sent, is_reset
+        empty = web.StreamResponse()
+        empty._keep_alive = sent.keep_alive
+        return empty, is_reset
 
     def pause_writing(self) -> None:
         """Starts the timeout for a client that reads too slowly, so its buffer is freed."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import tracemalloc
 
 import aiohttp
 import msgspec
@@ -191,3 +193,29 @@ async def test_bytes_that_are_not_utf_8_get_a_problem_response(
     client.send(head + b"\r\nHost: here\r\n\r\n")
     answered, _, problem = await client.answer()
     assert (answered, problem["status"]) == (status, status)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("large", ["request", "response"])
+async def test_idle_connections_do_not_keep_large_bodies(served: Served, large: str) -> None:
+    size, count = 200_000, 10
+    job = msgspec.json.encode({"name": "t", "payload": "x" * size})
+    refused = post(job.replace(b"payload", b"unknown"), "X-Nobody-Knows: this")
+    request, status = (
+        (refused, 422) if large == "request" else (GET.replace(b"livez", b"v1/jobs"), 200)
+    )
+    first, *others = [await served.connect() for _ in range(count + 1)]
+    first.send(post(job))
+    await first.answer()
+    first.send(request)  # This imports the route.
+    await first.answer()
+    tracemalloc.start()
+    try:
+        for client in others:
+            client.send(request)
+            assert (await client.answer())[0] == status
+        await asyncio.sleep(0.01)
+        gc.collect()
+        assert tracemalloc.get_traced_memory()[0] < count * size // 2
+    finally:
+        tracemalloc.stop()
