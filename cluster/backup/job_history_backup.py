@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 import struct
+import tempfile
 import threading
 import zlib
 from collections.abc import Callable, Iterator, Sequence
@@ -159,11 +160,23 @@ def _with_length(record: bytes) -> bytes:
     return LENGTH.pack(len(record)) + record
 
 
-def read_steps(file: BinaryIO) -> Iterator[list[StoredSteps]]:
-    """Yield the rows of `FrozenHistory.steps`. Raises BackupError if they are unreadable."""
+def _read_record(file: BinaryIO, size: int, folder: Path | None) -> step_journals.Buffer:
+    """Read up to `size` bytes. A large record goes to a mapped temporary file in `folder`."""
+    if size <= step_journals.WHOLE_BYTES_MAX:
+        return file.read(size)
+    with tempfile.TemporaryFile(dir=folder) as copy:
+        while part := file.read(min(size - copy.tell(), step_journals.PAGE_BYTES)):
+            copy.write(part)
+        return step_journals.mapped(copy) if copy.tell() else b""
+
+
+def read_steps(file: BinaryIO, folder: Path | None = None) -> Iterator[list[StoredSteps]]:
+    """Yield the rows of `FrozenHistory.steps`. `folder` is for temporary files. Raises OSError, or
+    BackupError if the rows are unreadable."""
     while head := file.read(LENGTH.size):
         try:
-            rows = _decode_steps(file.read(min(LENGTH.unpack(head)[0], CHUNK_BYTES_MAX)))
+            size = min(LENGTH.unpack(head)[0], CHUNK_BYTES_MAX)
+            rows = _decode_steps(_read_record(file, size, folder))
         except (msgspec.MsgspecError, struct.error) as error:
             raise BackupError(f"the part {STEPS} in the backup is unreadable: {error}") from error
         yield rows
@@ -210,6 +223,7 @@ class HistoryRestorer:
 
     def __init__(self, path: Path) -> None:
         self._store = HistoryDatabase(path)
+        self._folder = path.parent
         self._batches: list[tuple[int, Sequence[Finished]]] = []
         self._steps: list[StoredSteps] = []
         self._buffered_rows = self._step_bytes = self.rows = 0
@@ -236,7 +250,7 @@ class HistoryRestorer:
         """Load the backup's steps. They may be newer than `state`, so steps of jobs that have not
         ended there are skipped. Also raises BackupError."""
         live, dead, next_id = state.tables.jobs, state.tables.dead, state.next_job_id
-        for rows in read_steps(file):
+        for rows in read_steps(file, self._folder):
             for row in rows:
                 if row.job_id < next_id and row.job_id not in live and row.job_id not in dead:
                     self._add_steps(row)

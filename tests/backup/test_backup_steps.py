@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from contextlib import closing
+from io import BytesIO
 from pathlib import Path
+from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
 from unittest.mock import AsyncMock
+from zlib import crc32
 
 import pytest
 from backup_rig import FLAGS, write_backup
+from msgspec import msgpack
 
 from cluster.backup import open_backup_file
 from cluster.backup.__main__ import main
+from cluster.backup.errors import BackupError
+from cluster.backup.job_history_backup import LENGTH, read_steps
 from cluster.backup.log_archive import LogArchiveWriter
 from cluster.backup.manifest import STATE
 from cluster.backup.node_interface import BackupSource
@@ -20,6 +27,7 @@ from cluster.backup.take_backup import create_backup, write_file
 from cluster.clock import ManualClock
 from cluster.history import History
 from cluster.history.sqlite_store import HistoryDatabase
+from cluster.history.step_journals import StoredSteps
 from cluster.machine import commands as c
 from cluster.machine.apply import apply
 from cluster.machine.durable.step_journal import AdvanceFunctions, Record, Save
@@ -83,3 +91,19 @@ async def test_a_restore_has_the_steps_of_the_jobs_that_had_finished(folder: Pat
 
 async def test_the_kept_log_adds_the_steps_of_later_jobs(folder: Path) -> None:
     assert restored_steps(folder, "--log", str(folder / "kept")) == [b"1", b"2", b"3", b"4"]
+
+
+def test_a_large_journal_is_read_from_a_backup_without_holding_it(tmp_path: Path) -> None:
+    journal = Random(1).randbytes(4 << 20)
+    record = msgpack.encode([StoredSteps(1, "default", 9, memoryview(journal))])
+    (tmp_path / "steps").write_bytes(2 * (LENGTH.pack(len(record)) + record))
+    tracemalloc.start()
+    try:
+        with (tmp_path / "steps").open("rb") as file:
+            sums = [crc32(row.compressed) for (row,) in read_steps(file, tmp_path)]
+        assert tracemalloc.get_traced_memory()[1] < len(journal) // 2
+    finally:
+        tracemalloc.stop()
+    assert sums == [crc32(journal)] * 2
+    with pytest.raises(BackupError, match="unreadable"):
+        next(read_steps(BytesIO(LENGTH.pack(len(record)) + record[:-1]), tmp_path))
