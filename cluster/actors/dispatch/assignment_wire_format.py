@@ -44,6 +44,10 @@ class UnreadAssignment(Struct, gc=False):
     checkpoint: ColdBytes
     data_keys: DataKeys | None
 
+    @property
+    def size(self) -> int:
+        return len(self.payload) + len(self.checkpoint)
+
     def read(self) -> Assignment:
         row = replace(self.row, payload=bytes(self.payload), checkpoint=bytes(self.checkpoint))
         return _as_sent(row, self.data_keys)
@@ -54,7 +58,7 @@ def in_parts(jobs: Iterable[UnreadAssignment], bytes_max: int) -> Iterator[list[
     part: list[UnreadAssignment] = []
     size = 0
     for job in jobs:
-        job_bytes = len(job.payload) + len(job.checkpoint)
+        job_bytes = job.size
         if part and size + job_bytes > bytes_max:
             yield part
             part, size = [], 0

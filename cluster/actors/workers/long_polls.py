@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 
 from cluster.actors.dispatch.assignment_wire_format import AssignedJobs, UnreadAssignment, in_parts
@@ -160,10 +160,11 @@ class PollingWorkers:
         maximum: int,
         wait_s: float,
         is_gone: Callable[[], bool] = lambda: False,
+        until_fits: Callable[[int], Awaitable[None]] | None = None,
     ) -> list[Assignment]:
         """Return up to `maximum` jobs, and wait up to `wait_s` for the first. If `is_gone`
         reports that the client has disconnected, return no jobs. Call `wake` to have that
-        checked at once."""
+        checked at once. `until_fits` waits for the memory for a response of some bytes."""
         session, sink = self._session(worker_id)
         self._registry.note_alive(worker_id)
         if not sink.jobs and not session.draining:
@@ -171,6 +172,9 @@ class PollingWorkers:
                 await self._wait(session, sink, min(maximum, sink.credit_max), wait_s, is_gone)
             finally:
                 session.credit = 0
+        if until_fits is not None:
+            size = sum([job.size for job in sink.jobs[:maximum]])
+            await until_fits(min(size, POLL_BYTES_MAX))
         if sink.moved:
             raise NotLeader(self._raft.leader_http)
         if is_gone():

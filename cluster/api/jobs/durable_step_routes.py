@@ -20,6 +20,7 @@ from cluster.api.access.role_permissions import READ_QUEUE_PAYLOADS, REPORT
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import ApiRequest, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError, problem_from_rejection, require_level
+from cluster.api.http.large_responses import until_response_fits
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs import questions
 from cluster.api.jobs.child_job_submission import (
@@ -361,7 +362,9 @@ async def get_steps(call: ApiRequest[None, StepsQuery]) -> wire.StepsAnswer:
     if call.query.from_step:
         after = max(after, records_before_step(services, row, call.query.from_step))
     row, query = replace(row), replace(call.query, after=after)  # The row may change meanwhile.
-    page = await load_records(services, view, _page(row, query))
+    wanted = _page(row, query)
+    await until_response_fits(call, sum([record.size for record in wanted]))
+    page = await load_records(services, view, wanted)
     with acting_as_job(services, view.spec.queue, view.id):  # shows event names without the tenant
         return _steps_answer(services, view, row, query, page)
 

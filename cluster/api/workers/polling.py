@@ -23,6 +23,7 @@ from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes, respond
 from cluster.api.errors import ProblemError
 from cluster.api.http.client_disconnect import on_client_disconnect
+from cluster.api.http.large_responses import until_response_fits
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.job_options import to_ms
 from cluster.api.jobs.lookup_and_listing import (
@@ -158,7 +159,11 @@ async def poll(call: ApiRequest[PollRequest, Query]) -> PollAnswer:
         wait_s = max(call.body.wait, POLL_SECONDS_MIN)
         on_client_disconnect(call.request, partial(call.services.polls.wake, worker_id))
         jobs = await call.services.polls.poll(
-            worker_id, call.body.max, wait_s, call.has_disconnected
+            worker_id,
+            call.body.max,
+            wait_s,
+            call.has_disconnected,
+            partial(until_response_fits, call),
         )
     except KeyError:
         raise unknown_worker(worker_id) from None
