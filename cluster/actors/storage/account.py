@@ -126,6 +126,7 @@ class StorageAccount(Actor):
         self.is_making_room = False  # A snapshot must free disk space before more jobs fit.
         self.state_memory = 0
         self.unapplied_jobs = 0  # They are admitted, and wait for their log entry.
+        self.resumed_steps = 0  # of the workflows that were replayed since the last measurement
         self.stopped_queues: set[str] = set()  # They start no new jobs: see `GrowthThrottle`.
         self.other_memory: dict[str, Callable[[], int]] = {}  # by kind, outside of the state
         self.disk_share = 0.0  # At 1, the volume has no room for a larger state.
@@ -168,7 +169,9 @@ class StorageAccount(Actor):
         slicer = TimeSlicer(self._clock)
         self._sizes = await self._sample(slicer, measure_state(self._raft.state))
         if self._vitals.memory.limit:
+            resumed = self.resumed_steps
             self._charges = await self._sample(slicer, measure_charges(self._raft.state))
+            self.resumed_steps -= resumed
         self._sizes.correct_scratch(self._raft.spiller.live_bytes)
         sizes = self._sizes.by_kind.values()
         state_memory_before = self.state_memory
@@ -213,9 +216,15 @@ class StorageAccount(Actor):
         """Follow the number of jobs, which changes much faster than the state is measured."""
         memory = self._vitals.memory
         if memory.limit:
-            unapplied = self.unapplied_jobs * JOB_BYTES
+            unapplied = (self.unapplied_jobs + self.resumed_steps) * JOB_BYTES
             memory.charged = self._charges.total_bytes(self._raft.state) + unapplied
             memory.note(memory.used)
+
+    def unfinished_jobs(self) -> int:
+        """Count the accepted jobs, with those that running workflows may yet create."""
+        state = self._raft.state
+        future = self._charges.future_jobs(state) + self.resumed_steps
+        return len(state.tables.jobs) + self.unapplied_jobs + future
 
     def _update_reusable(self, *, may_rise: bool) -> None:
         """Estimate the memory that the state has freed, but the process has not given back. It is

@@ -10,12 +10,13 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from itertools import accumulate
 
 from cluster.actors.errors import NoRoom, Overloaded
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.clock import Clock
 from cluster.machine import views
-from cluster.machine.commands import Command
+from cluster.machine.commands import Command, RetryJobs
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import RECEIPT_PREFIX
 from cluster.machine.jobs.storage.memory_per_queue import JOB_BYTES, ROW_BYTES, bytes_per_queue
 from cluster.machine.state import State
@@ -25,19 +26,22 @@ from cluster.vitals.vitals import HARD_LIMIT_SHARE, WARN_SHARE
 
 from .account import StorageAccount
 from .command_growth import GROWTH, Growth
+from .state_sizes import resumed_steps
 
 NEW_JOBS = Growth("jobs")
 DISK_HARD_SHARE = 1.25  # Small queues may use the space that a node gains by keeping one snapshot.
 LARGE_KIND_SHARE = 0.25  # of the state
 # Workers and running jobs need these kinds to drain a node. While such a kind holds less than
-# DRAINING_SHARE of the memory limit, its essential commands are accepted even above that limit.
+# DRAINING_SHARE of the memory limit, its essential commands are accepted even on a full node.
 # So are replays while the unfinished jobs take less, or else only a purge could free a node that
 # dead letters have filled.
 DRAINING_KINDS = ("definitions", "locks")
 DRAINING_SHARE = 1 / 64
+DRAINING_BYTES_WITHOUT_LIMIT = 16 << 20  # for replays on a full disk
 CHECKPOINTS_SHARE = 1 / 32  # Checkpoints may always take this part of the memory limit.
 SMALL_CHECKPOINT_BYTES = 256
 FEW_JOBS = 500  # So many jobs fit into any node that does not warn yet.
+REPLAY_JOBS_MAX = 1_000  # in one part of a replay, with the steps that it resumes
 BACKLOG_SCAN_PAUSE_MS = 2_000
 BACKLOG_SCAN_IDLE_FACTOR = 20  # Scanning takes at most a twentieth of the time.
 
@@ -74,11 +78,30 @@ class RoomGate:
             if growth.jobs_of and growth.kind == "jobs" and not jobs:
                 continue  # It only records or looks up an idempotency key.
             total += jobs
-            if self.is_short or jobs > FEW_JOBS:
+            resumed = self._resumed_steps(command) if growth.is_essential else 0
+            if resumed:
+                jobs_by_queue = {"": jobs + resumed}
+            if self.is_short or jobs + resumed > FEW_JOBS:
                 error = self.refusal(growth, jobs_by_queue)
                 if error is not None and not _is_repeated(self._raft.state, command):
                     raise error
+            if resumed:
+                self._account.resumed_steps += resumed
+                self._account.update_charge()
         return total
+
+    def _resumed_steps(self, command: Command) -> int:
+        if not (self._memory.limit and isinstance(command, RetryJobs)):
+            return 0
+        return sum(resumed_steps(self._raft.state, command.job_ids))
+
+    def replay_part(self, job_ids: list[int]) -> list[int]:
+        """Return the first of these dead letters, as many as the gate should decide on together."""
+        steps = resumed_steps(self._raft.state, job_ids) if self._memory.limit else ()
+        for count, resumed in enumerate(accumulate(steps), 1):
+            if count + resumed >= REPLAY_JOBS_MAX:
+                return job_ids[:count]
+        return job_ids
 
     def note_queued(self, jobs: int) -> None:
         """Charge for admitted jobs until `note_settled`, because the state does not have them."""
@@ -116,7 +139,9 @@ class RoomGate:
         has_last_space = self._vitals.budgets.history_yields and not is_large
         disk_share_max = DISK_HARD_SHARE if has_last_space else 1
         is_memory_full = is_critical or (is_large and memory.is_exhausted)
-        if is_memory_full and not self._helps_to_drain(growth, jobs):
+        if self._helps_to_drain(growth, jobs):
+            return None
+        if is_memory_full:
             code, reason = "memory_full", memory.describe() + account.memory_holders()
             if jobs > FEW_JOBS and not memory.is_exhausted:
                 reason += (
@@ -144,8 +169,9 @@ class RoomGate:
             return False
         allowance = DRAINING_SHARE * self._memory.limit
         if jobs:
-            unfinished = len(self._raft.state.tables.jobs) + self._account.unapplied_jobs
-            return (unfinished + jobs) * JOB_BYTES < allowance
+            # The cap lets a workflow of any size resume on a node that has no other work.
+            unfinished = self._account.unfinished_jobs() + min(jobs, REPLAY_JOBS_MAX)
+            return unfinished * JOB_BYTES < (allowance or DRAINING_BYTES_WITHOUT_LIMIT)
         kind = growth.kind
         return kind in DRAINING_KINDS and self._account.memory_at_most(kind) < allowance
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple, get_args
 
 from cluster.machine.base.resource_type import StorageKind
@@ -10,7 +11,7 @@ from cluster.machine.jobs.storage.memory_per_queue import JOB_BYTES, JobCounts, 
 from cluster.machine.resource_types import RESOURCE_TYPES
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import ITEMS_WITHOUT_ALLOWANCE
-from cluster.machine.workflows.table import WAITING, Workflow
+from cluster.machine.workflows.table import WAITING, WORKFLOWS, Workflow
 
 from .object_sizes import Size, SizeEstimator, sample_of
 
@@ -70,8 +71,11 @@ class JobCharges(NamedTuple):
     def total_bytes(self, state: State) -> int:
         then, now = self.counts, JobCounts.of(state.tables)
         left = min((now.in_blocks + now.others) / max(then.in_blocks + then.others, 1), 1)
-        future_jobs = self.future_jobs_per_workflow * len(state.tables.workflows.by_id)
-        return round(left * self.sampled_bytes + future_jobs * JOB_BYTES) + now.growth_since(then)
+        future_bytes = self.future_jobs(state) * JOB_BYTES
+        return round(left * self.sampled_bytes) + future_bytes + now.growth_since(then)
+
+    def future_jobs(self, state: State) -> int:
+        return round(self.future_jobs_per_workflow * len(state.tables.workflows.by_id))
 
 
 def measure_charges(state: State) -> Yielding[JobCharges]:
@@ -85,6 +89,20 @@ def measure_charges(state: State) -> Yielding[JobCharges]:
             future_jobs += _future_jobs(each, has_allowance=state.item_allowance is not None)
             yield
     return JobCharges(sampled_bytes, counts, future_jobs / max(count, 1))
+
+
+def resumed_steps(state: State, job_ids: Iterable[int]) -> Iterator[int]:
+    """For each of these dead letters, yield how many other steps its replay may start, because it
+    resumes a workflow that has ended."""
+    tables, seen = state.tables, set[int]()
+    for job_id in job_ids:
+        count = 0
+        for watcher in tables.watched.of(job_id):
+            flow = tables.workflows.by_id.get(watcher.id) if watcher.kind == WORKFLOWS else None
+            if flow is not None and flow.ended_ms and flow.id not in seen:
+                seen.add(flow.id)
+                count += len(flow.steps) - 1
+        yield count
 
 
 def _future_jobs(flow: Workflow, *, has_allowance: bool) -> int:

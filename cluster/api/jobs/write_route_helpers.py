@@ -36,6 +36,7 @@ from cluster.machine.commands import (
     Command,
     JobGroup,
     MixedGroup,
+    RetryJobs,
     SubmitJobs,
     SubmitMixed,
 )
@@ -180,10 +181,17 @@ async def propose_in_parts(
     """Proposes a command for PART_JOBS jobs at a time, and returns one result code per job.
     Thousands of jobs in one entry would block the event loop of every node."""
     codes: list[int] = []
-    multipart_count = len(job_ids) if len(job_ids) > PART_JOBS else 0
+    is_replay = isinstance(command([]), RetryJobs)
+
+    def ids_from(start: int) -> list[int]:
+        ids = job_ids[start : start + PART_JOBS]
+        return services.room.replay_part(ids) if is_replay else ids
+
+    start = 0
+    multipart_count = len(job_ids) if len(ids_from(0)) < len(job_ids) else 0
     with single_audit_entry(multipart_count, services.raft.feature_level) as record_audit:
-        for start in range(0, len(job_ids), PART_JOBS):
-            part = command(job_ids[start : start + PART_JOBS])
+        while ids := ids_from(start):
+            part = command(ids)
             cost = (
                 cancel_cost(services.raft.state, part.job_ids)
                 if isinstance(part, CancelJobs)
@@ -201,6 +209,7 @@ async def propose_in_parts(
                 raise OutcomeUnknown from None  # Earlier parts were already applied.
             record_audit(result.codes)
             codes += result.codes
+            start += len(ids)
             if multipart_count:
                 cost = cost or ROW_COST * len(result.codes)
                 await throttle_bulk(services, cost / COST_PER_S, began_ms)

@@ -382,3 +382,35 @@ async def test_live_logs_and_streams_shrink_while_the_memory_is_short(api, node,
         live.streams.add_chunks(0, [PiecesItem(job_id, 1, 1, [b'"%b"' % (b"x" * 16_000)])])
     assert len(live._logs) == kept
     assert live.streams._size // 16_000 == kept
+
+
+async def test_a_node_whose_disk_dead_letters_have_filled_replays_them(api, node, use):
+    await api("POST", "/v1/jobs/batch", [{"name": "t", "queue_timeout_seconds": 1}] * 600)
+    node.wall.advance(2_000)
+    await node.services.proposer.propose(CancelJobs([]))
+    use(10)
+    node.services.storage.disk_share = 1.1
+    assert (await api("POST", "/v1/jobs/batch", SMALL)).code == "disk_full"
+    assert (await api("POST", "/v1/dlq/replay", {"all": True})).json["count"] == 600
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("used", [89.5, 98])
+async def test_a_replay_counts_the_steps_of_the_workflows_that_it_resumes(api, node, use, used):
+    use(10)
+    first = {"id": "first", "name": "t", "max_retries": 0, "queue_timeout_seconds": 1}
+    steps = [first, *({"id": f"s{n}", "name": "t", "after": ["first"]} for n in range(99))]
+    for _ in range(30):
+        assert (await api("POST", "/v1/workflows", {"name": "w", "steps": steps})).status < 300
+    node.wall.advance(2_000)
+    await node.services.proposer.propose(CancelJobs([]))
+    await node.services.storage.measure()
+    node.services.vitals.memory.reserved = 0
+    use(used)
+    tables = node.services.raft.state.tables
+    assert len(tables.dead) == 30
+    for _ in range(2):
+        assert (await api("POST", "/v1/dlq/replay", {"all": True})).code == "memory_full"
+        assert len(tables.jobs) == 10
+        await node.services.storage.measure()
+        node.services.vitals.memory.reserved = 0
