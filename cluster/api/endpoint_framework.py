@@ -409,14 +409,27 @@ class EndpointHandler:
             check_path_parameters(request.match_info, endpoint.path_parameters)
         if endpoint.fills_memory:
             size = request.content_length
-            with self._services.vitals.reserve_memory(
-                UNKNOWN_BODY_BYTES if size is None else size
-            ) as shortage:
+            if size is None:
+                size = UNKNOWN_BODY_BYTES
+            if self._services.storage.fork_brake.has_fork:
+                await self._wait_for_snapshot(size)
+            with self._services.vitals.reserve_memory(size) as shortage:
                 if shortage is not None:
                     message = f"{shortage}; nothing was applied: send fewer jobs at a time"
                     raise ProblemError("memory_full", message)
                 return await self._serve(request)
         return await self._serve(request)
+
+    async def _wait_for_snapshot(self, size: int) -> None:
+        """Leaves a body unread while a snapshot needs the memory. Raises ProblemError."""
+        try:
+            await self._services.storage.fork_brake.until_request_fits(size)
+        except TimeoutError:
+            message = (
+                f"a request of {size >> 10:,} KiB does not fit into the node's memory until a "
+                "snapshot is written; nothing was applied: try again later"
+            )
+            raise ProblemError("overloaded", message) from None
 
     async def _serve(self, request: web.Request) -> web.StreamResponse:
         endpoint, decoder = self.endpoint, self._decoder

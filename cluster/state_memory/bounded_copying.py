@@ -6,7 +6,8 @@ reads every row thus doubles the node's memory. Here the child reads no rows its
 frees the copies, and the next reader continues from the child's untouched pages.
 
 The kernel also copies each page that the node changes meanwhile. No reserve could cover that, so
-`ForkBrake` stops those changes when the memory runs out.
+`ForkBrake` stops those changes when the memory runs out. It holds back large requests before that,
+because a request takes its memory even if its write waits.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ COPIED_BYTES_PER_S = 512 << 20  # how fast a busy node can change pages
 CHECK_S_MIN, CHECK_S_MAX = 0.01, 1.0
 EXIT_S_MAX = 5.0
 WAIT_POLL_S = 0.1
+REQUEST_WAIT_S = 5.0  # Clients give an attempt at least twice as long.
 
 log = logging.getLogger("quorate.vitals")
 
@@ -55,6 +57,20 @@ class ForkBrake:
         """Background work that reads many rows awaits this before each of its steps."""
         while self.is_on:  # noqa: ASYNC110  (the brake may be on again when an event wakes a task)
             await asyncio.sleep(WAIT_POLL_S)
+
+    async def until_request_fits(self, size: int) -> None:
+        """Wait until the fork can spare the memory for a request of `size` bytes, or has ended.
+        Reserve that memory before the next `await`. Raises TimeoutError."""
+        async with asyncio.timeout(REQUEST_WAIT_S):
+            while self._holds_back(size):  # noqa: ASYNC110  (no event reports free memory)
+                await asyncio.sleep(WAIT_POLL_S)
+
+    def _holds_back(self, size: int) -> bool:
+        vitals = self._vitals
+        needed = vitals.memory_for_requests(size)
+        if not self.has_fork or not needed:
+            return False
+        return self.is_on or vitals.free_memory() - needed <= vitals.budgets.fork_brake_bytes
 
     async def watch(self, pause_applying: Callable[[asyncio.Future[None]], None]) -> None:
         """Run until cancelled. Raises SnapshotError before the kernel would kill a process, which

@@ -182,6 +182,13 @@ class Vitals:
         if 0 < self.memory.limit * CHECK_SHARE < self._bytes_since_check * ROW_FACTOR:
             self.check()
 
+    def memory_for_requests(self, size: int) -> int:
+        """Return the memory that the large requests in flight need with one more of `size` bytes.
+        Returns 0 if that request is too small to be checked."""
+        if size < LARGE_BYTES or not self.memory.limit:
+            return 0
+        return (self._in_flight_bytes + size) * WORK_FACTOR
+
     @contextmanager
     def reserve_memory(self, size: int) -> Iterator[str | None]:
         """Reserve memory while a request of `size` bytes is handled. Yields None, or the reason
@@ -190,9 +197,7 @@ class Vitals:
         if size < LARGE_BYTES or not self.memory.limit:
             yield None
             return
-        needed = (
-            self._in_flight_bytes + size
-        ) * WORK_FACTOR + self._bytes_since_check * RETAINED_FACTOR
+        needed = self.memory_for_requests(size) + self._bytes_since_check * RETAINED_FACTOR
         if self.memory.used + needed > self.memory.limit:
             yield (
                 f"{self.memory.describe()}, and a request of {size >> 10:,} KiB needs "

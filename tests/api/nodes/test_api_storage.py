@@ -239,6 +239,44 @@ async def test_eviction_and_compaction_wait_for_the_snapshot_of_a_full_node(node
     await asyncio.gather(*waiting)
 
 
+@pytest.fixture
+async def fork(node, use):
+    """Runs the brake of a snapshot in 200 MiB, of which 100 are in use. It acts at 140 MiB.
+    Cancel the task to end the snapshot."""
+    vitals = node.services.vitals
+    vitals.memory.limit = vitals.budgets.memory_limit = 200 * MIB
+    use(100)
+    watch = asyncio.create_task(node.services.storage.fork_brake.watch(lambda pause: None))
+    yield watch
+    watch.cancel()
+
+
+async def test_a_large_batch_waits_for_a_snapshot_that_needs_the_memory(api, node, use, fork):
+    use(137)
+    batch = asyncio.create_task(api("POST", "/v1/jobs/batch", BIG[:10]))
+    await asyncio.sleep(2)
+    assert not batch.done() and not node.services.storage.fork_brake.is_on
+    assert (await api("POST", "/v1/jobs/batch", SMALL[:10])).status == 201
+    fork.cancel()
+    assert (await batch).status == 201
+
+
+async def test_large_batches_share_the_memory_that_a_snapshot_leaves(api, node, fork):
+    with node.services.vitals.reserve_memory(6 * MIB):
+        batch = asyncio.create_task(api("POST", "/v1/jobs/batch", BIG[:10]))
+        await asyncio.sleep(2)
+        assert not batch.done()
+    assert (await batch).status == 201
+
+
+async def test_a_large_batch_is_not_read_while_writes_wait_for_a_snapshot(api, use, fork):
+    use(150)
+    await asyncio.sleep(1)
+    use(100)  # Writes still wait, until the fork has ended.
+    refused = await api("POST", "/v1/jobs/batch", b"[" * MIB)
+    assert (refused.code, "snapshot" in refused.json["detail"]) == ("overloaded", True)
+
+
 async def test_small_steps_stop_before_the_memory_runs_out(api, node, use):
     job_id = int(await api.submit())
     await (await api.worker()).take()
