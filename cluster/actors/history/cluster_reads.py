@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import msgspec
 from msgspec import Meta, Struct
 
-from cluster.actors.history.gap_fetcher import PeerRequestError
+from cluster.actors.history.gap_fetcher import PeerHistoryError, PeerRequestError
 from cluster.history import FinishedJob, History, HistoryError, ScheduleEventRecord
 from cluster.history.record_types import HistoryQuery, exceeds, until_exceeding
 from cluster.history.step_journals import Buffer, StoredSteps
@@ -104,20 +104,24 @@ async def read_history(services: Services, read: HistoryRead) -> Found:
     wants_dropped = _may_lack_dropped(history, read, found)
     if STAYS_LOCAL.get() or not (gaps or wants_dropped):
         return found
-    silent = []
+    silent, failure = [], ""
     for peer in services.raft.consensus.peers():
         if not (wants_dropped or subtract_ranges(gaps, fetcher.known_to_lack(peer.id))):
             continue
         try:
             body = await fetcher.read_from(peer, msgspec.msgpack.encode(read))
             other = decoders.msgpack_decoder(Found).decode(body)
-        except (PeerRequestError, TimeoutError, msgspec.MsgspecError):
+        except (PeerRequestError, TimeoutError, msgspec.MsgspecError) as error:
             other = None
+            if isinstance(error, PeerHistoryError):
+                failure = f"the job's steps cannot be read from {peer.id}: {error}"
         if other is None or other.cluster_id != fetcher.cluster_id:
             silent.append(peer.id)
             continue
         _merge(history, read, found, other, max((last for _, last in gaps), default=0))
         gaps = subtract_ranges(gaps, other.whole)
+    if failure and read.kind == "steps" and not found.steps:
+        raise HistoryError(failure)
     names = [each for each in silent if subtract_ranges(gaps, fetcher.known_to_lack(each))]
     if names and not (found.steps or (read.kind == "job" and found.rows)):
         raise MemberSilentError(

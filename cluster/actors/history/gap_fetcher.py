@@ -44,6 +44,10 @@ class PeerRequestError(Exception):
     """A request to another member failed."""
 
 
+class PeerHistoryError(PeerRequestError):
+    """The peer has answered, but its history could not be read or copied."""
+
+
 class PeerBusyError(PeerRequestError):
     """The other member is busy. Retry later."""
 

@@ -13,7 +13,12 @@ from typing import IO, Self
 import aiohttp
 import msgspec
 
-from cluster.actors.history.gap_fetcher import MemberHistory, PeerBusyError, PeerRequestError
+from cluster.actors.history.gap_fetcher import (
+    MemberHistory,
+    PeerBusyError,
+    PeerHistoryError,
+    PeerRequestError,
+)
 from cluster.api.access.principals import Keyring
 from cluster.api.http.tls import peer_ssl_context
 from cluster.clock import Clock
@@ -132,11 +137,15 @@ class PeerHistoryClient:
                         f"({response.content_length} bytes)"
                     )
                 body = await self._read_body(response)
-        except (aiohttp.ClientError, OSError, HistoryError) as error:
+        except HistoryError as error:
+            raise PeerHistoryError(str(error)) from error
+        except (aiohttp.ClientError, OSError) as error:
             raise PeerRequestError(str(error) or type(error).__name__) from error
         if response.status == 200:
             return body
         error_type = PeerBusyError if "Retry-After" in response.headers else PeerRequestError
+        if url.endswith(READ_PATH) and b'"history_unavailable"' in bytes(body):
+            error_type = PeerHistoryError
         raise error_type(
             f"the other node answered the request for its history with status {response.status}: "
             f"{_detail(bytes(body))}"

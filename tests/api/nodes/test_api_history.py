@@ -19,10 +19,11 @@ from api_fakes import Api
 from history_helpers import fetched, finish, knows
 from msgspec import msgpack
 
-from cluster.actors.history.cluster_reads import HistoryRead
+from cluster.actors.history.cluster_reads import HistoryRead, read_history
 from cluster.actors.history.gap_fetcher import PeerBusyError, PeerRequestError
 from cluster.api.endpoint_framework import HISTORY_HEADER
 from cluster.api.nodes.peer_history_client import HISTORY_PATH, TRANSFER_PATH, PeerHistoryClient
+from cluster.history import HistoryError
 from cluster.history.transfer.gaps import LogCursor
 from cluster.history.transfer.transfer_message import DIGEST_BYTES, TransferCodec
 from cluster.machine.durable.step_journal import Function, Record
@@ -141,6 +142,31 @@ async def test_a_copy_of_a_journal_leaves_the_reserved_disk_space(
         monkeypatch.setattr(budgets, "free_bytes", lambda: budgets.disk.reserve + size // 2)
         with pytest.raises(PeerRequestError, match="free space"):
             await source.read(sender.url, request)
+    finally:
+        await source.close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("full", ["sender", "receiver"])
+async def test_steps_that_cannot_be_copied_do_not_look_like_no_steps(
+    pair: tuple[Api, Api], full: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The receiver has no gap. It asks only because it has dropped history for lack of space."""
+    sender, receiver = pair
+    await finish(sender, 1)
+    source = PeerHistoryClient(temporary_file=receiver.node.history.copies.file)
+    try:
+        knows(receiver, sender)
+        await fetched(receiver, source)
+        await asyncio.sleep(0.1)  # The stopped fetcher closes its connections.
+        add_journal(sender, 20)
+        monkeypatch.setattr("cluster.actors.history.cluster_reads._may_lack_dropped", Mock())
+        read = HistoryRead("steps", 1)
+        assert (await read_history(receiver.node.services, read)).steps
+        budgets = (sender if full == "sender" else receiver).node.history.pruner.retention.budgets
+        monkeypatch.setattr(budgets, "free_bytes", lambda: 0)
+        with pytest.raises(HistoryError, match="free space"):
+            await read_history(receiver.node.services, read)
     finally:
         await source.close()
 
