@@ -175,6 +175,11 @@ async def propose(services: Services, command: Command) -> Any:
     return result
 
 
+def partly_refused(error: NoRoom, handled: int) -> NoRoom:
+    text = f"only the first {handled:,} jobs were handled. As for the rest, {error}"
+    return NoRoom(error.code, text, "")
+
+
 async def propose_in_parts(
     services: Services, command: Callable[[list[int]], Command], job_ids: list[int]
 ) -> list[int]:
@@ -204,8 +209,7 @@ async def propose_in_parts(
                 if not start:
                     raise
                 if isinstance(error, NoRoom):
-                    text = f"only the first {start:,} jobs were handled. As for the rest, {error}"
-                    raise NoRoom(error.code, text, "") from None
+                    raise partly_refused(error, start) from None
                 raise OutcomeUnknown from None  # Earlier parts were already applied.
             record_audit(result.codes)
             codes += result.codes

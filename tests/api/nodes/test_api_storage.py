@@ -434,9 +434,13 @@ async def test_a_node_whose_disk_dead_letters_have_filled_replays_them(api, node
 
 @pytest.mark.slow
 @pytest.mark.parametrize("used", [89.5, 98])
-async def test_a_replay_counts_the_steps_of_the_workflows_that_it_resumes(api, node, use, used):
+@pytest.mark.parametrize("changes", [{}, {"payload_merge": {"a": 1}}])
+async def test_a_replay_counts_the_steps_of_the_workflows_that_it_resumes(
+    api, node, use, used, changes
+):
     use(10)
     first = {"id": "first", "name": "t", "max_retries": 0, "queue_timeout_seconds": 1}
+    first["payload"] = {}
     steps = [first, *({"id": f"s{n}", "name": "t", "after": ["first"]} for n in range(99))]
     for _ in range(30):
         assert (await api("POST", "/v1/workflows", {"name": "w", "steps": steps})).status < 300
@@ -448,7 +452,7 @@ async def test_a_replay_counts_the_steps_of_the_workflows_that_it_resumes(api, n
     tables = node.services.raft.state.tables
     assert len(tables.dead) == 30
     for _ in range(2):
-        assert (await api("POST", "/v1/dlq/replay", {"all": True})).code == "memory_full"
+        assert (await api("POST", "/v1/dlq/replay", {"all": True} | changes)).code == "memory_full"
         assert len(tables.jobs) == 10
         await node.services.storage.measure()
         node.services.vitals.memory.reserved = 0

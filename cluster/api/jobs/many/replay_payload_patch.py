@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping
+from collections import deque
+from collections.abc import Mapping
 from itertools import chain, islice
 
 import msgspec
 from msgspec import Raw
 from msgspec.structs import replace
 
-from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
+from cluster.actors.errors import NoRoom, NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals.audit_context import SIGNER, single_audit_entry
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
@@ -19,7 +20,7 @@ from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import check_payload
-from cluster.api.jobs.write_route_helpers import PART_JOBS, propose
+from cluster.api.jobs.write_route_helpers import PART_JOBS, partly_refused, propose
 from cluster.machine import views
 from cluster.machine.command_results import PerJobCodes, Rejected
 from cluster.machine.commands import JobChanges, RetryJobs
@@ -99,9 +100,11 @@ async def replay_merged(
                 for ids, result in zip(part.values(), results, strict=True):
                     codes.update(zip(ids, result.codes, strict=True))
                 part = await _next_part(services, remaining_ids, changes, slicer)
-            except (NotLeader, Overloaded, ProblemError):
+            except (NotLeader, Overloaded, ProblemError) as error:
                 if not codes and len(commands) == 1:
                     raise
+                if isinstance(error, NoRoom) and len(commands) == 1:
+                    raise partly_refused(error, len(codes)) from None
                 raise OutcomeUnknown from None  # Part of the request may have been applied.
     return [codes.get(job_id, int(Rejected.NOT_DEAD)) for job_id in job_ids]
 
@@ -122,7 +125,7 @@ def _new_payload(services: Services, job_id: int, changes: Fields) -> tuple[byte
 
 async def _check_and_group(
     services: Services, job_ids: list[int], changes: Fields, slicer: TimeSlicer
-) -> Iterator[int]:
+) -> deque[int]:
     """Checks every merged payload without keeping it. In the returned ids, jobs with equal payloads
     are adjacent, so that they can share a command."""
     by_hash: dict[int, list[int]] = {}
@@ -140,17 +143,18 @@ async def _check_and_group(
             )
             raise ProblemError("payload_too_large", message, pointer="/payload_merge")
         by_hash.setdefault(hash(text), []).append(job_id)
-    return chain.from_iterable(by_hash.values())
+    return deque(chain.from_iterable(by_hash.values()))
 
 
 async def _next_part(
-    services: Services, job_ids: Iterator[int], changes: Fields, slicer: TimeSlicer
+    services: Services, job_ids: deque[int], changes: Fields, slicer: TimeSlicer
 ) -> dict[bytes, list[int]]:
     """Takes the next jobs, and returns them by merged payload. A part is small, so that it fits
     into memory and no log entry blocks the nodes."""
     part: dict[bytes, list[int]] = {}
     size = 0
-    for job_id in islice(job_ids, PART_JOBS):
+    for job_id in services.room.replay_part([*islice(job_ids, PART_JOBS)]):
+        job_ids.popleft()
         await slicer.step()
         text, _ = _new_payload(services, job_id, changes)
         if text not in part:
