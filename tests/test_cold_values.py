@@ -18,7 +18,7 @@ from cluster.machine import invariants, snapshot, views
 from cluster.machine.apply import apply
 from cluster.machine.cold_fields import all_fields
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_12
-from cluster.machine.jobs.checkpoints import SaveCheckpoints
+from cluster.machine.jobs.checkpoints import SaveCheckpoints, checkpoint_of
 from cluster.machine.jobs.description_and_metadata import NoteJobs, Notes, Search
 from cluster.machine.published_event_table import SendEvent
 from cluster.machine.shared_value_types import JobChanges, JobSpec, WorkerSpec
@@ -150,8 +150,8 @@ async def test_jobs_stay_on_disk_through_failures_replays_and_undo(
 
 
 def checkpoints_on_disk(state: State) -> dict[int, bytes]:
-    states = state.tables.checkpoints.states
-    return {job_id: bytes(each) for job_id, each in states.items() if type(each) is not bytes}
+    rows = filter(None, [checkpoint_of(state, job_id) for job_id in range(state.next_job_id)])
+    return {row.job_id: bytes(row.state) for row in rows if type(row.state) is not bytes}
 
 
 @pytest.mark.parametrize("level", [LEVEL_12, HIGHEST_LEVEL])

@@ -17,6 +17,7 @@ from cluster.machine.feature_level_support import (
     LEVEL_13,
 )
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.checkpoints import move_checkpoint_to_letter
 from cluster.machine.jobs.dead_letters import DeadJob
 from cluster.machine.jobs.ending.side_data_for_history import with_side_data
 from cluster.machine.jobs.ending.stopping_jobs_table import Stopping
@@ -255,3 +256,5 @@ class State:
             job, finished.finished_ms, finished.error_type, finished.error_message, finished.log
         )
         self.tables.dead.add(letter)
+        if self.tables.checkpoints.states:
+            move_checkpoint_to_letter(self, job.id)

@@ -9,6 +9,7 @@ from typing import Any
 from cluster.machine.imports.commands import Item, StoredJob, StoredMessage, StoredWorkflow
 from cluster.machine.imports.receipts import KEPT_MS
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.checkpoints import checkpoint_of
 from cluster.machine.jobs.storage.submit_commands import IN_ORDER_POLICIES, ON_CONFLICT_AFTER
 from cluster.recovery.export import Request
 from cluster.recovery.tail import Tail
@@ -101,5 +102,5 @@ def _check_workflow(copy: Copy, item: StoredWorkflow, entry: dict[str, Any], tai
         )
     elif entry["steps"] and not item.is_rerun:
         copy.omission = "its copy runs the completed steps again"
-    elif any(i in tables.checkpoints.states or tables.functions.find(i) for i in incomplete):
+    elif any(checkpoint_of(tail.state, i) or tables.functions.find(i) for i in incomplete):
         copy.omission = "its copy starts from the beginning, without its jobs' checkpoints or waits"

@@ -28,6 +28,7 @@ from cluster.machine.imports.commands import (
 )
 from cluster.machine.imports.reducer import key_owner
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.checkpoints import checkpoint_of
 from cluster.machine.jobs.dead_letters import DeadJob, encode_dead_letters
 from cluster.machine.jobs.ending.side_data_for_history import needs_of
 from cluster.machine.jobs.links.commands import Needs
@@ -199,8 +200,7 @@ def _add_progress(tail: Tail, item: StoredJob, *, is_blocked: bool) -> None:
     item.waits_for = tables.dependents.of(job_id) if is_blocked else None
     item.spent = tables.spending.get(job_id)
     item.declaration = tables.functions.declarations.by_job.get(job_id)
-    if job_id in tables.checkpoints.states:
-        item.checkpoint = tables.checkpoints.row_of(job_id)
+    item.checkpoint = checkpoint_of(tail.state, job_id)
     if (caller := tables.callers.find(job_id)) is not None:
         item.calls = caller.calls
     waits = () if item.function is None else item.function.waits

@@ -12,10 +12,11 @@ from msgspec import Raw, Struct, msgpack
 from msgspec.structs import replace
 
 from cluster.machine.base.cold_values import ColdText
+from cluster.machine.jobs.checkpoints import Checkpoint
 from cluster.machine.jobs.dead_letters import DeadJob, Failure
 from cluster.machine.jobs.storage.rows import Job, SpecRow, shared_number
 from cluster.machine.jobs.storage.snapshot_columns import ExtraRow, decode_job_extra, extra_row
-from cluster.machine.shared_value_types import Attempt, text_length
+from cluster.machine.shared_value_types import Attempt, JobSpec, text_length
 from cluster.utils.fast_zlib import compress, decompress
 from cluster.utils.scratch_files import SpilledBytes, hide_from_collector
 
@@ -87,7 +88,7 @@ def pack(value: object) -> bytes:
 
 
 class _LetterHead(Struct, array_like=True, gc=False):
-    """The start of a stored dead letter. Its payload, log and attempts follow."""
+    """The start of a stored dead letter. Its payload, log, attempts and checkpoint follow."""
 
     finished_ms: int
     error_type: str
@@ -96,6 +97,8 @@ class _LetterHead(Struct, array_like=True, gc=False):
     extra: ExtraRow | None
     log_characters: int
     attempts: tuple[int, int] | None  # their number and characters
+    spec: JobSpec | None  # None if it is the spec of the source
+    checkpoint: tuple[int, str] | None  # its attempt and owner
     sizes: list[int]  # of the parts that follow
 
 
@@ -107,11 +110,20 @@ _SIZES = struct.Struct("<II")  # Before each letter: the size of its head, and i
 FIRST_READ_BYTES = 400  # Most heads are shorter.
 
 
-def pack_letter(letter: DeadJob) -> bytes:
-    job, extra = letter.job, letter.job.extra
+def pack_letters(letters: Sequence[DeadJob]) -> bytes:
+    """Return the stored form of the letters of one `SpilledLetters`."""
+    return b"".join([_pack_letter(letter, letters[0].spec_row) for letter in letters])
+
+
+def _pack_letter(letter: DeadJob, shared: SpecRow) -> bytes:
+    job, extra, checkpoint = letter.job, letter.job.extra, letter.checkpoint
     attempts = None if extra is None else extra.attempts
-    log = pack(letter.log) if letter.log else b""
-    parts = bytes(job.payload), log, b"" if attempts is None else pack(attempts)
+    parts = (
+        bytes(job.payload),
+        pack(letter.log) if letter.log else b"",
+        b"" if attempts is None else pack(attempts),
+        b"" if checkpoint is None else bytes(checkpoint.state),
+    )
     head = _LetterHead(
         letter.finished_ms,
         letter.error_type,
@@ -120,6 +132,8 @@ def pack_letter(letter: DeadJob) -> bytes:
         None if extra is None else replace(extra_row(extra), attempts=None),
         len(letter.log),
         None if attempts is None else (len(attempts), text_length(attempts)),
+        None if job.spec_row is shared else job.spec_row.spec,
+        None if checkpoint is None else (checkpoint.attempt, checkpoint.owner),
         [*map(len, parts)],
     )
     encoded = msgpack.encode(head)
@@ -128,7 +142,7 @@ def pack_letter(letter: DeadJob) -> bytes:
 
 
 def letter_offsets(packed: bytes) -> list[int]:
-    """Return where each letter begins in the joined results of `pack_letter`."""
+    """Return where each letter begins in the result of `pack_letters`."""
     offsets, offset = list[int](), 0
     while offset < len(packed):
         offsets.append(offset)
@@ -139,11 +153,21 @@ def letter_offsets(packed: bytes) -> list[int]:
 class SpilledLetters(SpilledObject):
     """A `LetterSource` for dead letters that follow each other in a scratch file."""
 
-    __slots__ = ("spec_row",)
+    __slots__ = ("_has_one_spec", "spec_row")
 
-    def __init__(self, stored: SpilledBytes, count: int, spec_row: SpecRow) -> None:
-        super().__init__(stored, count)
-        self.spec_row = spec_row
+    def __init__(self, stored: SpilledBytes, letters: Sequence[DeadJob]) -> None:
+        super().__init__(stored, len(letters))
+        self.spec_row = letters[0].spec_row
+        self._has_one_spec = all(each.job.spec_row is self.spec_row for each in letters)
+
+    def spec_row_at(self, offset: int) -> SpecRow:
+        if self._has_one_spec:
+            return self.spec_row
+        head, _, _ = self._read_head(offset)
+        return self._spec_row_of(head)
+
+    def _spec_row_of(self, head: _LetterHead) -> SpecRow:
+        return self.spec_row if head.spec is None else replace(self.spec_row, spec=head.spec)
 
     def _read_head(self, offset: int) -> tuple[_LetterHead, bytes, int]:
         """Return a letter's head, the bytes after it that were read too, and their offset."""
@@ -155,14 +179,15 @@ class SpilledLetters(SpilledObject):
 
     def failure(self, job_id: int, offset: int) -> Failure:
         head, _, _ = self._read_head(offset)
-        return Failure(job_id, self.spec_row.spec, head.error_type, head.message, head.finished_ms)
+        spec = head.spec or self.spec_row.spec
+        return Failure(job_id, spec, head.error_type, head.message, head.finished_ms)
 
     def letter(self, job_id: int, offset: int) -> DeadJob:
-        """Read the row. Its log, its attempts and a long payload stay on disk."""
+        """Read the row. Its log, its attempts, and a long payload or checkpoint stay on disk."""
         head, rest, rest_offset = self._read_head(offset)
         bounds = pairwise(accumulate(head.sizes, initial=rest_offset))
-        payload, log, attempts = [self.stored[start:end] for start, end in bounds]
-        job = Job(job_id, self.spec_row, payload, *head.numbers)
+        payload, log, attempts, saved = [self.stored[start:end] for start, end in bounds]
+        job = Job(job_id, self._spec_row_of(head), payload, *head.numbers)
         if (size := len(payload)) < VALUE_BYTES_MIN:
             job.payload = rest[:size] if size <= len(rest) else bytes(payload)
         if head.extra is not None:
@@ -170,4 +195,8 @@ class SpilledLetters(SpilledObject):
             if head.attempts is not None:
                 job.extra.attempts = SpilledAttempts(attempts, *head.attempts)
         text: ColdText = SpilledText(log, head.log_characters) if log else ""
-        return DeadJob(job, head.finished_ms, head.error_type, head.message, text)
+        letter = DeadJob(job, head.finished_ms, head.error_type, head.message, text)
+        if head.checkpoint is not None:
+            state = bytes(saved) if len(saved) < VALUE_BYTES_MIN else saved
+            letter.checkpoint = Checkpoint(job_id, state, *head.checkpoint)
+        return letter

@@ -38,7 +38,7 @@ from cluster.state_memory.spilled_values import (
     SpilledText,
     letter_offsets,
     pack,
-    pack_letter,
+    pack_letters,
 )
 from cluster.utils.scratch_files import ScratchFiles, SpilledBytes
 
@@ -79,7 +79,7 @@ def _data_to_write(value: object) -> bytes | SpilledBytes | None:
     if isinstance(value, bytes):
         return value if len(value) >= VALUE_BYTES_MIN else None
     if isinstance(value, tuple):  # of dead letters
-        return b"".join(map(pack_letter, value))
+        return pack_letters(value)
     return pack(value) if isinstance(value, list) else None
 
 
@@ -138,7 +138,7 @@ class _Batch:
             if isinstance(value, SpilledObject):
                 value.stored = stored
             elif isinstance(row, LetterPlace):
-                source = SpilledLetters(stored, len(value), value[0].spec_row)
+                source = SpilledLetters(stored, value)
                 row.table.move(value, source, letter_offsets(bytes(data)))
             elif isinstance(value, list):
                 force_setattr(row, name, SpilledAttempts(stored, len(value), text_length(value)))

@@ -44,7 +44,7 @@ Limit keys of a job | | wire.parsing.size_limits.KEYS_MAX
 Lock places that a job takes | | wire.parsing.size_limits.LOCKS_MAX
 Worker labels that a job requires | | wire.parsing.size_limits.WANTS_MAX
 Checkpoint of a job | bytes | wire.parsing.size_limits.CHECKPOINT_BYTES_MAX
-Checkpoints of all jobs together | bytes | machine.jobs.checkpoints.TOTAL_BYTES_MAX
+Checkpoints of all unfinished jobs together | bytes | machine.jobs.checkpoints.TOTAL_BYTES_MAX
 Duration of an attempt, if the job sets no timeout | seconds | job_timeout_seconds
 Delay that `RetryLater` can request | seconds | quorate.errors.RETRY_LATER_SECONDS_MAX
 Pending jobs in one queue | | queue_jobs_max

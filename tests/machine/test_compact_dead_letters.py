@@ -16,6 +16,8 @@ from cluster.machine.apply import apply
 from cluster.machine.effects import Effects, EffectSubscribers
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_12
 from cluster.machine.jobs import dead_letter_table
+from cluster.machine.jobs.checkpoints import SaveCheckpoints
+from cluster.machine.jobs.dead_letters import scan_dead_letters
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.state_memory.spilling import Spiller
@@ -31,13 +33,18 @@ def group(count: int, queue: str = "default", **times: int) -> c.JobGroup:
     return c.JobGroup(JobSpec("t", queue), [b'{"n":%d}' % n for n in range(count)], **times)
 
 
-def fail(state: State, now_ms: int, ids: list[int]) -> None:
+def tagged(ids: range) -> c.SubmitJobs:
+    return c.SubmitJobs([c.JobGroup(JobSpec("t", tags=(f"order-{n}",)), [b"{}"]) for n in ids])
+
+
+def fail(state: State, now_ms: int, ids: list[int], checkpoint: bytes = b"") -> None:
     attempts = [state.tables.jobs[each].attempt + 1 for each in ids]
     failures = [
         c.JobFailure(each, attempt, "E", f"job {each}", 0, log="line\n" * 40)
         for each, attempt in zip(ids, attempts, strict=True)
     ]
-    run(state, now_ms, c.AssignJobs(1, ids), c.FailJobs(1, failures))
+    saving = [SaveCheckpoints(1, ids, attempts, [checkpoint] * len(ids))] if checkpoint else []
+    run(state, now_ms, c.AssignJobs(1, ids), *saving, c.FailJobs(1, failures))
 
 
 @pytest.mark.slow
@@ -57,6 +64,63 @@ def test_a_dead_letter_on_disk_takes_as_little_memory_as_a_waiting_job(tmp_path:
         assert bury(1 + count) - before < 20 * count
     finally:
         tracemalloc.stop()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("own", ["tag", "checkpoint"])
+def test_what_only_one_dead_letter_has_moves_to_disk_with_it(tmp_path: Path, own: str) -> None:
+    state, spiller, count = State(), Spiller(tmp_path), 2_000
+    run(state, 1_000, c.RaiseLevel(HIGHEST_LEVEL), WORKER)
+
+    def bury() -> int:
+        ids = range(state.next_job_id, state.next_job_id + count)
+        run(state, 1_000, tagged(ids) if own == "tag" else c.SubmitJobs([group(count)]))
+        fail(state, 1_000, [*ids], b"17" if own == "checkpoint" else b"")
+        spiller.spill_now(state, 1 << 30)
+        return tracemalloc.get_traced_memory()[0]
+
+    tracemalloc.start()
+    try:
+        sizes = [bury() for _ in range(4)]
+        assert sizes[3] - sizes[1] < 2 * count * 30
+    finally:
+        tracemalloc.stop()
+
+
+def test_a_dead_letter_is_found_and_replayed_by_a_tag_that_is_on_disk(tmp_path: Path) -> None:
+    state = State()
+    run(state, 1_000, c.RaiseLevel(HIGHEST_LEVEL), WORKER, tagged(range(1, 5)))
+    run(state, 1_000, c.SubmitJobs([group(40), group(2, "other")]))
+    fail(state, 1_000, [*range(1, 47)])
+    before = [*snapshot.dump(state)]
+    Spiller(tmp_path).spill_now(state, 1 << 30)
+    invariants.check_invariants(state)
+    assert [*snapshot.dump(state)] == before
+    for job_id in range(1, 5):
+        tag = f"order-{job_id}"
+        (found,) = scan_dead_letters(state, views.JobFilter(tag=tag))
+        assert [(each.id, each.spec.tags) for each in found] == [(job_id, (tag,))]
+        run(state, 1_000, c.RetryJobs([job_id]))
+        assert state.tables.jobs[job_id].spec_row.spec.tags == (tag,)
+
+
+@pytest.mark.parametrize("level", [LEVEL_12, HIGHEST_LEVEL])
+@pytest.mark.parametrize("size", [1, 5_000])
+def test_a_replay_resumes_from_the_checkpoint_after_an_upgrade_and_a_restart(
+    tmp_path: Path, level: int, size: int
+) -> None:
+    state, spiller = State(), Spiller(tmp_path)
+    run(state, 1_000, c.RaiseLevel(level), WORKER, c.SubmitJobs([group(3, "red.default")]))
+    fail(state, 1_000, [1, 3])
+    fail(state, 1_000, [2], b"7" * size)
+    run(state, 1_000, c.RaiseLevel(HIGHEST_LEVEL))
+    spiller.spill_now(state, 1 << 30)
+    state = snapshot.load(snapshot.dump(state))
+    spiller.spill_now(state, 1 << 30)
+    run(state, 1_000, c.RetryJobs([1, 2, 3]))
+    invariants.check_invariants(state)
+    (row,) = state.tables.checkpoints.rows()
+    assert (row.job_id, bytes(row.state), row.attempt, row.owner) == (2, b"7" * size, 1, "red")
 
 
 @pytest.mark.matrix(1)

@@ -38,8 +38,6 @@ LARGE_KIND_SHARE = 0.25  # of the state
 DRAINING_KINDS = ("definitions", "locks")
 DRAINING_SHARE = 1 / 64
 DRAINING_BYTES_WITHOUT_LIMIT = 16 << 20  # for replays on a full disk
-CHECKPOINTS_SHARE = 1 / 32  # Checkpoints may always take this part of the memory limit.
-SMALL_CHECKPOINT_BYTES = 256
 FEW_JOBS = 500  # So many jobs fit into any node that does not warn yet.
 REPLAY_JOBS_MAX = 1_000  # in one part of a replay, with the steps that it resumes
 BACKLOG_SCAN_PAUSE_MS = 2_000
@@ -155,14 +153,6 @@ class RoomGate:
         subject = "the jobs were" if jobs else "the request was"
         text = f"{subject} refused and nothing was applied, because on the leader {reason}"
         return NoRoom(code, text, large_queue if is_mostly_jobs else "")
-
-    def fits_checkpoint(self, job_id: int, size: int) -> bool:
-        """Return whether the job may save a checkpoint of `size` bytes. This uses the table's own
-        count, because checkpoints can grow faster than they are measured."""
-        memory, table = self._memory, self._raft.state.tables.checkpoints
-        if size <= len(table.find(job_id)) or table.usage.total < CHECKPOINTS_SHARE * memory.limit:
-            return True
-        return not (memory.is_critical or (memory.is_exhausted and size > SMALL_CHECKPOINT_BYTES))
 
     def _helps_to_drain(self, growth: Growth, jobs: int) -> bool:
         if not growth.is_essential:

@@ -277,7 +277,7 @@ class DeadLetterCondition:
         mark = views.dead_cache_key(state)
         if mark == self._mark or (not self._holds and state.totals.failed < self._failures_needed):
             return self._holds
-        count = sum(row.spec.name == self.about.name for row in state.tables.dead.spec_rows())
+        count = state.tables.dead.count_by_task()[self.about.name]
         self._mark, self._holds = mark, count > self._limit
         self._failures_needed = state.totals.failed + self._limit - count + 1
         return self._holds

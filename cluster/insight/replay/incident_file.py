@@ -310,12 +310,12 @@ class _Peaks:
     peak."""
 
     def __init__(self, state: State) -> None:
-        self.first_waits, self.first_dead = _waits_ms(state), _dead_letter_counts(state)
+        self.first_waits, self.first_dead = _waits_ms(state), state.tables.dead.count_by_task()
         self.waits, self.dead = self.first_waits.copy(), self.first_dead.copy()
 
     def observe(self, state: State) -> None:
         self.waits |= _waits_ms(state)
-        self.dead |= _dead_letter_counts(state)
+        self.dead |= state.tables.dead.count_by_task()
 
     def worst_condition(self) -> str:
         """Returns a condition for the worst problem, preferring one that began within the range.
@@ -373,7 +373,3 @@ def _waits_ms(state: State) -> Counter[str]:
             queue = each.spec_row.spec.queue
             waits[queue] = max(waits[queue], state.now_ms - each.run_at_ms)
     return waits
-
-
-def _dead_letter_counts(state: State) -> Counter[str]:
-    return Counter(row.spec.name for row in state.tables.dead.spec_rows())

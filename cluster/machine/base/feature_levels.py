@@ -80,7 +80,7 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     LEVEL_14: "named applications and their versions; a waiting run follows its schedule; "
     "a workflow records its rule for failures; "
     "a returned job keeps its place, and a returning worker its attempts; "
-    "jobs have public ids; "
+    "jobs have public ids; a dead letter holds its checkpoint; "
     "map steps share an allowance of items; "
     "a snapshot has a large workflow, function or mailbox in parts; "
     "a tenant is a record, which every cell has; lost events and answers are imported; "

@@ -14,6 +14,7 @@ from cluster.machine.effects import Effects, Finished
 from cluster.machine.imports import receipts
 from cluster.machine.imports.commands import ImportLost, StoredJob
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.checkpoints import move_checkpoint_to_letter
 from cluster.machine.jobs.create_cancel_expire import cancel_one, extra_of, fail_pending_job
 from cluster.machine.jobs.dead_letters import DeadJob, delete_dead_letter
 from cluster.machine.jobs.ending.failed_attempts import make_due_now
@@ -291,6 +292,7 @@ def _add_finished(
         tables.dead.drop(job.id)  # A rerun replaces the job's earlier failure.
         tables.dead.add(letter)
         _add_side_data(state, item)
+        move_checkpoint_to_letter(state, job.id)
         if (flow := tables.workflows.by_id.get(item.origin.parent_id)) is not None:
             tables.workflows.update_hold(flow)
     else:

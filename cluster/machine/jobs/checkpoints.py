@@ -1,8 +1,8 @@
 """Checkpoints: progress that an attempt saves so that the next attempt can resume from it.
 
 A job keeps only its latest checkpoint. The checkpoint is deleted when the job ends, unless the job
-becomes a dead letter, which may be replayed. A node may keep a large checkpoint on disk: see
-`cold_values`.
+becomes a dead letter, which may be replayed. From level 14 on, the letter holds the checkpoint. A
+node may keep a large checkpoint on disk: see `cold_values`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from msgspec import Meta, Struct
 
 from cluster.machine.base.cold_values import ColdBytes, WarmRows
 from cluster.machine.base.column_validation import check_same_length
-from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
+from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12, LEVEL_14
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.snapshot_record_splitting import DictRows
@@ -128,6 +128,23 @@ class Checkpoints:
         assert self.usage.total == sum(map(len, self.states.values())), "bytes of checkpoints"
         assert all(self.states.values()), "an empty checkpoint"
         assert self.states.keys() == self._attempts.keys(), "a checkpoint has no attempt"
+
+
+def checkpoint_of(state: State, job_id: int) -> Checkpoint | None:
+    """Return the checkpoint of a live job or a dead letter. This may read from disk."""
+    if job_id in state.tables.checkpoints.states:
+        return state.tables.checkpoints.row_of(job_id)
+    letter = state.tables.dead.get(job_id)
+    return None if letter is None else letter.checkpoint
+
+
+def move_checkpoint_to_letter(state: State, job_id: int) -> None:
+    """Call this when a job has become a dead letter. Its checkpoint then goes to disk with the
+    letter. In the table, the checkpoints of a failed backlog would outgrow the memory."""
+    table = state.tables.checkpoints
+    if state.level >= LEVEL_14 and job_id in table.states:
+        state.tables.dead.attach(table.row_of(job_id))
+        table.drop(job_id)
 
 
 @reduces(SaveCheckpoints)

@@ -2,20 +2,21 @@
 waiting job, because a whole backlog can fail.
 
 The table is an index from job ids to *sources*. A source holds the content of one or more letters
-with the same spec. A new `DeadJob` is its own source, until the node moves it to a scratch file
-together with its neighbours. No result depends on the source.
+of the same queue and task. A new `DeadJob` is its own source, until the node moves it to a scratch
+file together with its neighbours. No result depends on the source.
 """
 
 from __future__ import annotations
 
 from array import array
 from bisect import bisect_left
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Protocol
 
 from msgspec import Struct
+from msgspec.structs import replace
 from sortedcontainers import SortedDict
 
 from cluster.machine.base.cold_values import ColdField, WarmRows
@@ -34,6 +35,7 @@ from cluster.machine.jobs.storage.rows import SpecRow
 
 if TYPE_CHECKING:
     from cluster.machine.effects import EndedRun
+    from cluster.machine.jobs.checkpoints import Checkpoint
     from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
 PAGE_SIZE = 1_024  # job ids
@@ -42,14 +44,18 @@ LETTER_WORK_BYTES = 4 << 10  # Packing an empty dead letter takes as long as wri
 # A source takes its space until its last letter is gone. So the letters of a page get new sources
 # when only this part of them is left.
 REPACK_DIVISOR = 4
+# A spec with fewer letters in a page goes to disk with them. Each job may have its own tag.
+SHARED_SPEC_LETTERS_MIN = 32
 _ONE_OFFSET = array("I", [0])
 
 
 class LetterSource(Protocol):
-    """Holds dead letters. `offset` is what the table has stored for the letter."""
+    """Holds dead letters. `offset` is what the table has stored for the letter. `spec_row` has the
+    queue and the task of all letters, and needs no disk. Their other options may differ."""
 
     @property
     def spec_row(self) -> SpecRow: ...
+    def spec_row_at(self, offset: int) -> SpecRow: ...
     def letter(self, job_id: int, offset: int) -> DeadJob: ...
     def failure(self, job_id: int, offset: int) -> Failure: ...
 
@@ -59,6 +65,9 @@ class ExpiredJobs(Struct, gc=False):
 
     ended: EndedRun
     spec_row: SpecRow
+
+    def spec_row_at(self, offset: int) -> SpecRow:
+        return self.spec_row
 
     def letter(self, job_id: int, offset: int) -> DeadJob:
         ended = self.ended
@@ -94,8 +103,8 @@ class _Page(Struct, gc=False):
     def job_ids(self) -> list[int]:
         return [*map(self.first.__add__, self.ids)]
 
-    def insert(self, ids: range, source: LetterSource) -> None:
-        start, count = ids.start - self.first, len(ids)
+    def insert(self, first_id: int, count: int, source: LetterSource) -> None:
+        start = first_id - self.first
         at = bisect_left(self.ids, start)
         self.ids[at:at] = array("H", range(start, start + count))
         self.sources[at:at] = [source] * count
@@ -172,13 +181,15 @@ class DeadLetters(Mapping[int, DeadJob]):
         return page.sources[at].failure(job_id, page.offsets[at])
 
     def spec_row_of(self, job_id: int) -> SpecRow:
-        """Return a letter's spec without reading from disk. Raises KeyError."""
+        """Return a letter's spec. Only a spec that few letters have is read from disk. Raises
+        KeyError."""
         page, at = self._find(job_id)
-        return page.sources[at].spec_row
+        return page.sources[at].spec_row_at(page.offsets[at])
 
-    def spec_rows(self) -> Iterator[SpecRow]:
-        """Yield the spec of each letter, without reading from disk."""
-        return (source.spec_row for page in self._pages.values() for source in page.sources)
+    def count_by_task(self) -> Counter[str]:
+        """Count the letters of each task, without reading from disk."""
+        sources = chain.from_iterable(page.sources for page in self._pages.values())
+        return Counter(source.spec_row.spec.name for source in sources)
 
     def ids_below(self, before_id: int) -> Iterator[int]:
         """Yield the ids below `before_id` (0: all ids) in descending order."""
@@ -219,7 +230,7 @@ class DeadLetters(Mapping[int, DeadJob]):
     def add(self, letter: DeadJob) -> None:
         """Add the letter of a job that has none."""
         job = letter.job
-        self._insert(range(job.id, job.id + 1), letter, job.spec_row)
+        self._insert(job.id, 1, letter, job.spec_row)
         if job.extra is not None and job.extra.unique_key:
             known = self._by_key.setdefault(job.extra.unique_key, job.id)
             if isinstance(known, set):
@@ -232,18 +243,18 @@ class DeadLetters(Mapping[int, DeadJob]):
         source = ExpiredJobs(ended, spec_row)
         self.warm.size += ended.some.payload_bytes(ids)
         while ids:
-            count = PAGE_SIZE - ids.start % PAGE_SIZE
-            self._insert(ids[:count], source, spec_row)
+            count = min(PAGE_SIZE - ids.start % PAGE_SIZE, len(ids))
+            self._insert(ids.start, count, source, spec_row)
             ids = ids[count:]
 
-    def _insert(self, ids: range, source: LetterSource, spec_row: SpecRow) -> None:
-        """Insert ids that belong to one page."""
-        number = ids.start // PAGE_SIZE
+    def _insert(self, first_id: int, count: int, source: LetterSource, spec_row: SpecRow) -> None:
+        """Insert consecutive ids that belong to one page."""
+        number = first_id // PAGE_SIZE
         if (page := self._pages.get(number)) is None:
             page = self._pages[number] = _Page(number * PAGE_SIZE, array("H"), [], array("I"))
-        page.insert(ids, source)
-        self._count(spec_row.spec.queue, number, len(ids))
-        self.warm.jobs.add(ids.start)
+        page.insert(first_id, count, source)
+        self._count(spec_row.spec.queue, number, count)
+        self.warm.jobs.add(first_id)
 
     def _count(self, queue: str, page_number: int, added: int) -> None:
         self.changes += 1
@@ -284,6 +295,10 @@ class DeadLetters(Mapping[int, DeadJob]):
                 del self._by_key[extra.unique_key]
         return letter
 
+    def attach(self, checkpoint: Checkpoint) -> None:
+        """Give a letter the checkpoint of its job. Raises KeyError."""
+        self._replace(replace(self[checkpoint.job_id], checkpoint=checkpoint))
+
     def _replace(self, letter: DeadJob) -> None:
         page, at = self._find(letter.job.id)
         page.sources[at] = letter
@@ -318,7 +333,7 @@ class DeadLetters(Mapping[int, DeadJob]):
                 yield source.ended.some.payload_field()
             else:
                 yield LetterPlace(self, source), "letters"
-        for letters in new_by_spec.values():
+        for letters in _without_small_groups(new_by_spec.values()):
             for chunk in chunks_by_weight(letters, packing_work):
                 yield LetterPlace(self, tuple(chunk)), "letters"
 
@@ -337,7 +352,9 @@ class DeadLetters(Mapping[int, DeadJob]):
 
     def _records_of(self, job_ids: Iterable[int]) -> Iterator[DeadColumns]:
         letters = map(self.__getitem__, job_ids)
-        return map(encode_dead_letters, chunks_by_weight(letters, dead_letter_bytes))
+        for chunk in chunks_by_weight(letters, dead_letter_bytes):
+            checkpoints = tuple([letter.checkpoint for letter in chunk if letter.checkpoint])
+            yield replace(encode_dead_letters(chunk), checkpoints=checkpoints)
 
     def records(self) -> Iterator[object]:
         return iter(self.records_in_parts())
@@ -347,6 +364,10 @@ class DeadLetters(Mapping[int, DeadJob]):
             if job_id in self:
                 raise ValueError("the snapshot has a dead letter twice")
             self.add(letter)
+        for checkpoint in columns.checkpoints:
+            if checkpoint.job_id not in self:
+                raise ValueError("the snapshot has a checkpoint without its dead letter")
+            self.attach(checkpoint)
 
     def check(self) -> None:
         for job_id, letter in self.items():
@@ -357,6 +378,17 @@ class DeadLetters(Mapping[int, DeadJob]):
         for queue, letters in self.by_queue.items():
             assert len(letters) == len([*self.ids_in(queue)]) > 0, f"{queue}: wrong dead letters"
         assert sum(map(len, self.by_queue.values())) == self.count == len({*self}), "wrong count"
+
+
+def _without_small_groups(groups: Iterable[list[DeadJob]]) -> Iterator[list[DeadJob]]:
+    """Take the letters of each spec, and join the small groups that have one queue and task."""
+    by_lane = defaultdict[tuple[str, str], list[DeadJob]](list)
+    for letters in groups:
+        if len(letters) >= SHARED_SPEC_LETTERS_MIN:
+            yield letters
+        else:
+            by_lane[letters[0].spec_row.lane] += letters
+    yield from by_lane.values()
 
 
 def packing_work(letters: Sequence[DeadJob]) -> int:

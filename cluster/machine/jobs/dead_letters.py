@@ -24,6 +24,7 @@ from cluster.machine.base.yielding_generators import as_yielding
 from cluster.machine.command_results import PerJobCodes, Rejected, Result
 from cluster.machine.durable.steps_kept_on_retry import REFUSE, trim_for_retry
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.checkpoints import Checkpoint
 from cluster.machine.jobs.keys.limit_key_table import pin_release
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
     can_reacquire,
@@ -79,6 +80,7 @@ class DeadJob(Struct, gc=False):
     error_type: str
     error_message: ColdText
     log: ColdText = ""
+    checkpoint: Checkpoint | None = None  # See `move_checkpoint_to_letter`.
 
     @property
     def spec_row(self) -> SpecRow:
@@ -87,6 +89,9 @@ class DeadJob(Struct, gc=False):
     # As a `LetterSource`, it holds only itself.
     def letter(self, job_id: int, offset: int) -> DeadJob:
         return self
+
+    def spec_row_at(self, offset: int) -> SpecRow:
+        return self.job.spec_row
 
     def failure(self, job_id: int, offset: int) -> Failure:
         message = str(self.error_message)
@@ -103,6 +108,7 @@ class DeadColumns(Struct, array_like=True, gc=False):
     error_types: list[str]
     error_messages: list[ColdText]
     logs: list[ColdText]
+    checkpoints: tuple[Checkpoint, ...] = ()  # Undo pages and imports have their own fields.
 
 
 class RetryJobs(Struct, array_like=True, frozen=True, gc=False, tag=7):
@@ -137,7 +143,8 @@ class PurgeDead(Struct, array_like=True, frozen=True, gc=False, tag=8):
 
 def dead_letter_bytes(letters: Sequence[DeadJob]) -> int:
     texts = sum(len(letter.log) + len(letter.error_message) for letter in letters)
-    return texts + estimated_bytes([letter.job for letter in letters])
+    checkpoints = sum([len(each.checkpoint.state) for each in letters if each.checkpoint])
+    return texts + checkpoints + estimated_bytes([letter.job for letter in letters])
 
 
 def decode_dead_letters(columns: DeadColumns) -> Iterator[DeadJob]:
@@ -182,14 +189,13 @@ def expand_dead_columns(
     """Build the columns of many dead letters from a few representative ones. Entry i of
     `representatives` stands for `counts[i]` jobs, which differ only in id and payload."""
     jobs = expand_job_columns(representatives.jobs, counts, ids, payloads)
-    outcome_columns = (
-        representatives.finished_ms,
-        representatives.error_types,
-        representatives.error_messages,
-        representatives.logs,
-    )
     return DeadColumns(
-        representatives.specs, jobs, *(expand_runs(column, counts) for column in outcome_columns)
+        representatives.specs,
+        jobs,
+        expand_runs(representatives.finished_ms, counts),
+        expand_runs(representatives.error_types, counts),
+        expand_runs(representatives.error_messages, counts),
+        expand_runs(representatives.logs, counts),
     )
 
 
@@ -303,6 +309,8 @@ def revive_dead_letter(
     counting, and its failure count is reset."""
     job, tables = copy_row(dead.job), state.tables
     tables.dead.drop(job.id)
+    if dead.checkpoint is not None:
+        tables.checkpoints.load([dead.checkpoint])
     state.totals.revived += 1
     effects.has_replays = True
     tables.spending.pop(job.id, None)
@@ -326,20 +334,7 @@ def revive_dead_letter(
     job.worker_id = 0
     job.started_ms = 0
     if job.extra is not None:
-        expires_at_ms = _new_expiry(state, job, max(command.run_at_ms, state.now_ms))
-        job.extra = _extra_without_limits(job.extra)
-        job.extra.unique_key = unique_key or job.extra.unique_key
-        if command.changes.payload is not None:
-            drop_cache_key(state, job.extra, job.id)
-        if expires_at_ms:
-            job.extra.expires_at_ms = expires_at_ms
-            job.extra.expire_timer = state.timers.add(expires_at_ms, EXPIRE, [job.id])
-        if job.extra.unique_key:
-            reacquire_unique(state, job.extra.unique_key, job.id)
-        if job.extra.schedule_id:
-            record_reopening(
-                state, job.extra.schedule_id, job.id, job.extra.nominal_ms, job.extra.logical
-            )
+        _revive_extra(state, job, job.extra, command, unique_key)
     tables.jobs.add_restored(job)
     key = job.extra.unique_key if job.extra is not None and state.level >= LEVEL_10 else ""
     stopping_id = tables.stopping.last_of_key(key, state.next_job_id) if key else 0
@@ -358,6 +353,26 @@ def revive_dead_letter(
     tables.count(job, job.state, +1)
     if tables.watched:
         notify_dependents_of_job_end.notify_revived(state, job.id, effects)
+
+
+def _revive_extra(
+    state: State, job: Job, extra: JobExtra, command: RetryJobs, unique_key: str
+) -> None:
+    """Give a replayed job its expiry, its unique key and its place in its schedule."""
+    expires_at_ms = _new_expiry(state, job, max(command.run_at_ms, state.now_ms))
+    job.extra = _extra_without_limits(extra)
+    job.extra.unique_key = unique_key or job.extra.unique_key
+    if command.changes.payload is not None:
+        drop_cache_key(state, job.extra, job.id)
+    if expires_at_ms:
+        job.extra.expires_at_ms = expires_at_ms
+        job.extra.expire_timer = state.timers.add(expires_at_ms, EXPIRE, [job.id])
+    if job.extra.unique_key:
+        reacquire_unique(state, job.extra.unique_key, job.id)
+    if job.extra.schedule_id:
+        record_reopening(
+            state, job.extra.schedule_id, job.id, job.extra.nominal_ms, job.extra.logical
+        )
 
 
 def resume_dead_letter(state: State, job_id: int, effects: Effects) -> bool:

@@ -122,7 +122,7 @@ RESOURCE_TYPE = ResourceType(
         ),
         LEVEL_12: (SubmitDated, RetryFunctions, AssignSubmitted),
         LEVEL_13: (CancelWithoutCleanUp, SubmitEach),
-        LEVEL_14: ("RetryFunctions.new_keys",),
+        LEVEL_14: ("RetryFunctions.new_keys", "DeadColumns.checkpoints"),
     },
     counts_as="jobs",
     counted_apart={DeadLetters: "dead_letters", Relays: "keys"},

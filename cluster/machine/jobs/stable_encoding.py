@@ -15,7 +15,7 @@ from msgspec.structs import astuple
 from cluster.machine.base.cold_values import encode_with_values
 from cluster.machine.durable import step_journal
 from cluster.machine.durable.child_call_table import Called
-from cluster.machine.jobs.dead_letters import RetryFunctions
+from cluster.machine.jobs.dead_letters import DeadColumns, RetryFunctions
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
 from cluster.machine.jobs.links.commands import Callback, Needs
 from cluster.machine.published_event_table import Event, PublishEvent
@@ -62,6 +62,7 @@ ALWAYS_ENCODED: dict[type[Struct], str] = {
     Ledger: "schedule_id intervals keep depends_on_past unplanned fresh_ms counted forgotten_ms "
     "success_ms failures last_failure",
     RetryFunctions: "job_ids run_at_ms changes keeps release undo_id failed_steps",
+    DeadColumns: "specs jobs finished_ms error_types error_messages logs",
     Event: "name payload sent_ms expires_ms",
     PublishEvent: "name payload ttl_ms request_key fingerprint request_ttl_ms job_ids",
 }

@@ -174,6 +174,7 @@ def before_image_of(
             image.checkpoints.append(tables.checkpoints.row_of(job_id))
         if (function := tables.functions.find(job_id)) is not None:
             image.functions.append(msgspec.structs.replace(function))
+    image.checkpoints += [letter.checkpoint for letter in letters if letter.checkpoint]
     if tables.watched or tables.dependents:
         _add_links(state, letters, image)
     return image

@@ -17,6 +17,7 @@ from cluster.machine.durable.step_journal import JOB_UNSUCCESSFUL
 from cluster.machine.durable.steps_kept_on_retry import trim_for_retry
 from cluster.machine.effects import UNDONE_ERROR_TYPE, Finished, note_returning
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.checkpoints import Checkpoint, move_checkpoint_to_letter
 from cluster.machine.jobs.create_cancel_expire import cancel_one
 from cluster.machine.jobs.ending.outcome_json_for_dependents import outcome_status
 from cluster.machine.jobs.ending.side_data_for_history import with_side_data
@@ -47,7 +48,6 @@ if TYPE_CHECKING:
     from cluster.machine.durable.child_call_table import Caller
     from cluster.machine.durable.step_journal import Function
     from cluster.machine.effects import Effects
-    from cluster.machine.jobs.checkpoints import Checkpoint
     from cluster.machine.jobs.dead_letters import DeadJob
     from cluster.machine.jobs.links.tables import Callbacks, Dependents
     from cluster.machine.state import State
@@ -344,6 +344,7 @@ def _restore_purged(
     if step is not None:
         tables.workflows.update_hold(tables.workflows.by_id[step[0]])
     _restore_side_tables(state, job_id, side_data)
+    move_checkpoint_to_letter(state, job_id)
     return None
 
 
@@ -377,6 +378,7 @@ def _revert_replay(
     tables.lock_queues.forget(job_id)
     tables.dead.add(letter)
     _restore_side_tables(state, job_id, side_data._replace(callbacks={}))
+    move_checkpoint_to_letter(state, job_id)
     _report_dead_again(state, letter, effects)
     return None
 

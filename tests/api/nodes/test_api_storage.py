@@ -13,6 +13,7 @@ from cluster.actors.storage.command_growth import GROWTH
 from cluster.api.errors import ProblemError
 from cluster.machine.commands import COMMANDS, CancelJobs
 from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Record, Save
+from cluster.machine.jobs import checkpoints
 from cluster.machine.jobs.storage.memory_per_queue import JOB_BYTES
 from cluster.machine.workflows.commands import LimitFanOuts
 from cluster.vitals import memory as kernel
@@ -310,24 +311,21 @@ async def test_the_errors_of_a_batch_are_freed_without_the_garbage_collector(api
     assert not kept
 
 
-async def test_checkpoints_stop_growing_before_the_memory_runs_out(api, node, use):
-    await api("POST", "/v1/jobs/batch", SMALL[:5])
-    await (await api.worker(slots=5)).take()
-    node.services.vitals.memory.limit = MIB
+async def test_a_full_node_saves_checkpoints_up_to_their_own_limit(api, use, monkeypatch):
+    monkeypatch.setattr(checkpoints, "TOTAL_BYTES_MAX", 40_000)
+    monkeypatch.setattr(checkpoints, "BYTES_SHARE", 0)
+    await api("POST", "/v1/jobs/batch", [{"name": "t", "max_retries": 0}] * 3)
+    await (await api.worker(slots=3)).take()
 
-    async def save(job_id: int, size: int) -> int:
-        body = {"attempt": 1, "checkpoint": "x" * size}
+    async def save(job_id: int) -> int:
+        body = {"attempt": 1, "checkpoint": "x" * 15_000}
         return (await api("PUT", f"/v1/jobs/{job_id}/checkpoint", body)).status
 
-    use(0.92)
-    assert [await save(job_id, 15_000) for job_id in (1, 2, 3, 4)] == [204, 204, 204, 413]
-    assert [await save(1, 15_000), await save(4, 10)] == [204, 204]
-    use(0.98)
-    assert [await save(1, 14_000), await save(5, 10)] == [204, 413]
-    assert await node.registry.checkpoint(0, [(5, 1, b"1"), (4, 1, b"")]) == [5]
-    assert [*node.services.raft.state.tables.checkpoints.states] == [1, 2, 3]
-    use(0.5)
-    assert await save(5, 15_000) == 204
+    use(98)
+    assert [await save(job_id) for job_id in (1, 2, 3)] == [204, 204, 413]
+    failure = {"attempt": 1, "error": "broken"}
+    assert (await api("PUT", "/v1/jobs/1/fail", failure)).status < 300
+    assert await save(3) == 204  # A dead letter does not count.
 
 
 async def test_a_node_over_its_limit_accepts_what_workers_need_to_drain_it(api, node, use):
