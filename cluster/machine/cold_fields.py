@@ -152,7 +152,8 @@ def _of_step(step: Step) -> Iterator[ColdField]:
         yield step, "owed_payload"
     for index in range(len(step.frame)):
         yield _FramePart(step, index), "value"
-    for values in (step.items, step.bare_items, step.done):
+    yield from zip([*step.bare_items, *step.done_pages], repeat("data"))
+    for values in (step.items, step.done):
         for index in range(len(values)):
             yield ColdElement(values, index), "value"
     for job_id in [*step.bad]:

@@ -116,11 +116,11 @@ def test_undo_restores_the_cancelled_and_the_completed_items_of_a_step() -> None
     tell(state, SubmitWorkflow("boxes", (each,)))
     (flow,) = state.tables.workflows.by_id.values()
     run(state, *[*state.tables.jobs][:2])
-    done = [*flow.steps[0].done]
+    (done,) = flow.steps[0].done_pages
     undo_id, job_ids = cancelled(state)
     assert names(state) == ["unpack", "unpack"]
     assert undo_all(state, undo_id) == dict.fromkeys(job_ids, 0)
-    assert names(state) == ["pack", "pack"] and flow.steps[0].done == done
+    assert names(state) == ["pack", "pack"] and flow.steps[0].done_pages == [done]
     run(state, *job_ids)
     assert flow.state == lifecycle.COMPLETED and flow.steps[0].completed == 4
 

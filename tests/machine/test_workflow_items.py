@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import gc
 import random
+import tracemalloc
+from pathlib import Path
 
 import msgspec
 import pytest
@@ -14,6 +17,7 @@ from cluster.machine import invariants, snapshot
 from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14
 from cluster.machine.feature_level_support import LEVEL_7
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.links.commands import Callback
 from cluster.machine.jobs.storage.submit_commands import JobGroup, SubmitJobs
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
@@ -28,6 +32,7 @@ from cluster.machine.workflows.commands import (
     SubmitWorkflow,
     outcome_ref,
 )
+from cluster.state_memory.spilling import Spiller
 from tests import nightly
 
 VALUES = (7, "a, ", "]", '"output":[', [], [[1], [1]], {"a": [1, 2]}, None, "", "\u00e9\n", 1.5)
@@ -316,3 +321,97 @@ def test_a_map_step_whose_items_fail_stops_on_a_full_node_until_it_is_retried() 
     tell(state, LimitFanOuts(1_000), RetryWorkflow(flow.id))
     complete(state, ready(state))
     assert (flow.state, flow.steps[1].completed) == (lifecycle.COMPLETED, 100)
+
+
+def with_undo(count: int, max_parallel: int = 0) -> SubmitWorkflow:
+    each = StepPlan(
+        "each",
+        JobSpec("item"),
+        (b"", b""),
+        (MAP_ITEM_REF,),
+        items=msgspec.json.encode([*range(1_000, 1_000 + count)]),
+        max_parallel=max_parallel,
+        undo=Callback(JobSpec("refund"), b"{"),
+    )
+    return SubmitWorkflow("flow", (each,))
+
+
+def at_level(level: int) -> State:
+    state = State()
+    tell(state, c.RaiseLevel(level), c.RegisterWorker(WorkerSpec("w", 999, ("*",), ())))
+    return state
+
+
+def refunded_jobs(state: State) -> list[int]:
+    """Complete all undo jobs, and return the ids of the jobs that they have undone."""
+    undone = []
+    while ids := sorted(ready(state)):
+        payloads = [msgspec.json.decode(bytes(state.tables.jobs[i].payload)) for i in ids]
+        undone += [int(each["job"]["id"]) for each in payloads]
+        complete(state, ids)
+    return undone
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("completed", [0, 900])
+def test_a_running_map_step_stays_within_the_memory_that_was_reserved_for_it(
+    tmp_path: Path, completed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(items, "READ_AT_ONCE", 1_000)  # as outside of tests
+    state, spiller = at_level(LEVEL_14), Spiller(tmp_path)
+
+    def start() -> int:
+        first_id = state.next_job_id
+        tell(state, with_undo(1_000, max_parallel=10))
+        for _ in range(completed // 10):
+            complete(state, [job_id for job_id in ready(state) if job_id > first_id])
+        spiller.spill_now(state, 1 << 30)
+        gc.collect()
+        return tracemalloc.get_traced_memory()[0]
+
+    tracemalloc.start()
+    try:
+        sizes = [start() for _ in range(4)]
+        assert sizes[3] - sizes[1] < 2 * (20 << 10)
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize("level", [LEVEL_13, LEVEL_14])
+def test_items_of_any_size_are_undone_in_reverse_order_after_an_upgrade_and_a_restart(
+    tmp_path: Path, level: int
+) -> None:
+    state, rng, completed = at_level(level), random.Random(1), []
+    tell(state, with_undo(61, max_parallel=1))
+    for number in range(60):
+        completed += ready(state)
+        complete(state, ready(state), b'"%b"' % (b"x" * rng.choice((0, 0, 900, 3_000, 20_000))))
+        if number % 25 == 24:
+            tell(state, c.RaiseLevel(LEVEL_14), LimitFanOuts(0))
+            state = snapshot.load(snapshot.dump(state))
+            Spiller(tmp_path).spill_now(state, 1 << 30)
+    tell(state, CancelWorkflow(1))
+    assert len(ready(state)) == 10
+    assert refunded_jobs(state) == completed[::-1]
+    assert state.tables.workflows.by_id[1].state == lifecycle.CANCELLED
+
+
+def test_undo_jobs_that_keep_failing_wait_for_memory_and_none_is_dropped() -> None:
+    state = at_level(LEVEL_14)
+    tell(state, with_undo(51))
+    completed = sorted(ready(state))[:50]
+    complete(state, completed)
+    tell(state, LimitFanOuts(0, is_full=True), CancelWorkflow(1))
+    failures = [c.JobFailure(each, 1, "E", "no", 0) for each in ready(state)]
+    tell(state, c.AssignJobs(1, ready(state)), c.FailJobs(1, failures))
+    tell(state, LimitFanOuts(0, is_full=True))
+    state = snapshot.load(snapshot.dump(state))
+    invariants.check_invariants(state)
+    flow = state.tables.workflows.by_id[1]
+    assert (flow.state, len(state.tables.dead), ready(state)) == (lifecycle.RUNNING, 10, [])
+    assert items.waits_for_memory(state, 1, 0)
+    tell(state, LimitFanOuts(1_000))
+    assert len(ready(state)) == 40
+    tell(state, c.RetryJobs([*state.tables.dead]))
+    assert sorted(refunded_jobs(state)) == completed
+    assert (flow.state, flow.steps[0].undo) == (lifecycle.CANCELLED, lifecycle.COMPLETED)

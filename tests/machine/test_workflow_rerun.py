@@ -98,4 +98,5 @@ def test_a_running_map_step_keeps_its_items_when_only_its_source_is_cleared() ->
     finish_jobs(state, b"[%b]" % b",".join(items))
     tell(state, RerunSteps((1,), ("a",), downstream=False))
     step = state.tables.workflows.by_id[1].steps[1]
-    assert (step.unread, step.bare_items[::-1]) == (0, items[1:])
+    bare_items = [item for page in step.bare_items for item in page.values()]
+    assert (step.unread, bare_items[::-1]) == (0, items[1:])

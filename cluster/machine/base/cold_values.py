@@ -10,7 +10,7 @@ reading them where they can. Encode rows with `encode_with_values`.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Protocol
 
 from msgspec import Struct, msgpack
@@ -50,6 +50,55 @@ class ColdElement(Struct, gc=False):
     @value.setter
     def value(self, handle: ColdBytes) -> None:
         self.container[self.key] = handle
+
+
+VALUE_PAGE_BYTES, VALUES_PER_PAGE = 8 << 10, 64  # Adding or taking a value copies the last page.
+
+
+class ValuePage(Struct, array_like=True, frozen=True, gc=False):
+    """Values that go to disk together, because each is hardly larger than a handle. A list of pages
+    is a stack. `data` is a MessagePack list of the values, or the value itself if `count` is 1."""
+
+    count: int
+    data: ColdBytes
+
+    @classmethod
+    def of(cls, values: list[ColdBytes]) -> ValuePage:
+        return cls(len(values), values[0] if len(values) == 1 else encode_with_values(values))
+
+    def values(self) -> list[ColdBytes]:
+        return [self.data] if self.count == 1 else msgpack.decode(bytes(self.data))
+
+
+def push_values(pages: list[ValuePage], values: Iterable[ColdBytes]) -> None:
+    size, last = (len(pages[-1].data), pages.pop().values()) if pages else (0, [])
+    for value in values:
+        is_full = len(last) == VALUES_PER_PAGE or size + len(value) > VALUE_PAGE_BYTES
+        if last and is_full:
+            pages.append(ValuePage.of(last))
+            size, last = 0, []
+        last.append(value)
+        size += len(value)
+    if last:
+        pages.append(ValuePage.of(last))
+
+
+def pop_values(pages: list[ValuePage], count: int) -> list[ColdBytes]:
+    """Remove up to `count` values, and return them, the last first."""
+    taken: list[ColdBytes] = []
+    while pages and len(taken) < count:
+        values = pages.pop().values()
+        taken += take_last(values, count - len(taken))
+        if values:
+            pages.append(ValuePage.of(values))
+    return taken
+
+
+def take_last(values: list[ColdBytes], count: int) -> list[ColdBytes]:
+    """Remove up to `count` values from the end of the list, and return them, the last first."""
+    taken = values[: -count - 1 : -1]
+    del values[len(values) - len(taken) :]
+    return taken
 
 
 def read_for_encoding(handle: object) -> object:
@@ -97,6 +146,11 @@ class WarmRows:
         """Note new values in a workflow's steps. `built_bytes` of them are not from the log."""
         self.workflows.add(workflow_id)
         self.size += built_bytes
+
+    def note_last_page(self, workflow_id: int, pages: list[ValuePage]) -> None:
+        """Call this before a change to a workflow's stack, which reads its last page back."""
+        is_on_disk = bool(pages) and not isinstance(pages[-1].data, bytes)
+        self.note_workflow(workflow_id, VALUE_PAGE_BYTES if is_on_disk else 0)
 
     def total_bytes(self) -> int:
         return self.size + WARM_JOB_BYTES * len(self.jobs)

@@ -81,7 +81,7 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     "a workflow records its rule for failures; "
     "a returned job keeps its place, and a returning worker its attempts; "
     "jobs have public ids; a dead letter holds its checkpoint; "
-    "map steps share an allowance of items; "
+    "map steps share an allowance of items, and keep items and outcomes in pages; "
     "a snapshot has a large workflow, function or mailbox in parts; "
     "a tenant is a record, which every cell has; lost events and answers are imported; "
     "an interval records its first success and its inputs, and can be skipped; "

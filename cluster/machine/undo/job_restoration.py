@@ -39,6 +39,7 @@ from cluster.machine.time.replicated_timers import DEADLINE, EXPIRE
 from cluster.machine.undo.before_image import SKIPPED, BeforeImage, job_checksum, restored_due_ms
 from cluster.machine.undo.deleted_schedules import restore_schedule
 from cluster.machine.undo.log import PREFIX, RETENTION_MS, BeginUndo, Undo, UndoEntry, UndoLog
+from cluster.machine.workflows.compensation import add_outcomes
 from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS, Step, Workflow
 from cluster.machine.workflows.teardowns import scopes_to_repeat
 from cluster.machine.workflows.which_failures_are_handled import would_begin_without
@@ -696,8 +697,8 @@ def _abort_compensation(state: State, flow: Workflow) -> list[int]:
             assert plan.undo is not None
             prefix_length = len(plan.undo.opening) + len(b'"job":')
             ids = range(first + count - 1, first - 1, -1)  # the latest was to be undone first
-            step.done += [bytes(state.tables.jobs[i].payload[prefix_length:-1]) for i in ids]
-            state.tables.warm.note_workflow(flow.id, sum(map(len, step.done[-count:])))
+            outcomes = [bytes(state.tables.jobs[i].payload[prefix_length:-1]) for i in ids]
+            add_outcomes(state, flow, step, outcomes)
         step.undo, step.undo_id, step.undo_open, step.undo_runs = WAITING, 0, 0, {}
     flow.undoes = False
     return to_cancel

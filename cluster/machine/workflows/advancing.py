@@ -10,7 +10,13 @@ import msgspec
 from msgspec import Raw
 from msgspec.structs import replace
 
-from cluster.machine.base.cold_values import ColdBytes
+from cluster.machine.base.cold_values import (
+    ColdBytes,
+    ValuePage,
+    pop_values,
+    push_values,
+    take_last,
+)
 from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import Rejected
@@ -42,11 +48,12 @@ from cluster.machine.jobs.storage.submit_commands import JobGroup
 from cluster.machine.schedules.lineage import on_step_reset, on_workflow_restarted
 from cluster.machine.schedules.run_outcome_tracking import on_workflow_ended, on_workflow_reopened
 from cluster.machine.state import State
-from cluster.machine.workflows.commands import ITEMS_WITHOUT_ALLOWANCE, MAP_ITEM_REF, StepPlan
+from cluster.machine.workflows.commands import MAP_ITEM_REF, StepPlan
 from cluster.machine.workflows.compensation import (
     compensate_items,
     count_end_in_range,
     create_undo_jobs,
+    is_undo_held,
     keep_for_undo,
     on_undo_ended,
 )
@@ -428,7 +435,9 @@ def create_item_jobs(
     plan, step, watched = flow.plans[step_index], flow.steps[step_index], state.tables.watched
     limit = _open_items_max(state, flow, step_index)
     while count := _wanted_items(step, limit):
-        if not (count := _take_allowance(state, step, count)):
+        if state.item_allowance is not None:
+            count = state.item_allowance.take(count, step.open)
+        if not count:
             return
         payloads = take_payloads(state, flow, step_index, count)
         ids = _create_jobs(state, flow, plan, payloads, effects)
@@ -472,27 +481,18 @@ def _wanted_items(step: Step, limit: int) -> int:
 def waits_for_memory(state: State, workflow_id: int, step_index: int) -> bool:
     """Return whether only the `ItemAllowance` keeps a map step from creating more jobs."""
     allowance, flow = state.item_allowance, state.tables.workflows.by_id.get(workflow_id)
-    if allowance is None or allowance.items or flow is None or flow.cancelled is not None:
+    if allowance is None or allowance.items or flow is None:
         return False
     step = flow.steps[step_index]
-    if step.state != RUNNING or not flow.plans[step_index].is_group:
+    if is_undo_held(step):
+        return True
+    if flow.cancelled is not None or step.state != RUNNING or not flow.plans[step_index].is_group:
         return False
     return _wanted_items(step, _open_items_max(state, flow, step_index)) > 0
 
 
-def _take_allowance(state: State, step: Step, wanted: int) -> int:
-    """Return how many of the wanted jobs the step may create: see `ItemAllowance`."""
-    if (allowance := state.item_allowance) is None:
-        return wanted
-    count = min(wanted, max(allowance.items, ITEMS_WITHOUT_ALLOWANCE - step.open))
-    allowance.items = max(allowance.items - count, 0)
-    allowance.is_awaited |= count < wanted
-    return count
-
-
 def _fails_on_full_node(state: State, step: Step) -> bool:
-    is_full = state.item_allowance is not None and state.item_allowance.is_full
-    return is_full and len(step.bad) >= ITEMS_WITHOUT_ALLOWANCE
+    return state.item_allowance is not None and state.item_allowance.stops(len(step.bad))
 
 
 def _keep_result(state: State, flow: Workflow, step_index: int, finished: Finished) -> None:
@@ -519,9 +519,8 @@ def _item_ended(
     if job.state == COMPLETED:
         step.bad.pop(job.id, None)
         step.completed += 1
-        keep_for_undo(flow.plans[step_index], step, finished)
-        if step.done:
-            state.tables.warm.note_workflow(flow.id)
+        if flow.plans[step_index].undo is not None:
+            keep_for_undo(state, flow, step, finished)
         if step.keeps_items:
             _keep_result(state, flow, step_index, finished)
     else:
@@ -604,7 +603,7 @@ def _advance_compensation(state: State, flow: Workflow, effects: Effects) -> boo
         (step.order, step_index)
         for step_index, step in enumerate(flow.steps)
         if (
-            step.done
+            step.has_items_to_undo
             or (
                 step.state == COMPLETED
                 and (undoes_empty_maps or not flow.plans[step_index].is_group)
@@ -913,20 +912,14 @@ def _chunk_offsets(flow: Workflow, plan: StepPlan, items: list[Raw]) -> Yielding
 def take_payloads(state: State, flow: Workflow, step_index: int, count: int) -> Iterator[bytes]:
     """Remove the next `count` items from the step. The iterator builds their payloads."""
     step = flow.steps[step_index]
-    while len(step.items) + len(step.bare_items) < count and step.unread:
+    while step.unread and step.unstarted_items - step.unread < count:
         _decode_next_chunk(state, flow, step_index)
-    payloads = _take_last(step.items, count)
-    bare_items = _take_last(step.bare_items, count - len(payloads))
+    payloads = take_last(step.items, count)
+    state.tables.warm.note_last_page(flow.id, step.bare_items)
+    bare_items = pop_values(step.bare_items, count - len(payloads))
     frame = [*map(bytes, step.frame)] if bare_items else []
     _drop_unneeded_frame(step)
     return chain(map(bytes, payloads), (bytes(item).join(frame) for item in bare_items))
-
-
-def _take_last(values: list[ColdBytes], count: int) -> list[ColdBytes]:
-    """Remove up to `count` values from the end of the list, and return them, the last first."""
-    taken = values[: -count - 1 : -1]
-    del values[len(values) - len(taken) :]
-    return taken
 
 
 def _drop_unneeded_frame(step: Step) -> None:
@@ -948,7 +941,9 @@ def _decode_next_chunk(state: State, flow: Workflow, step_index: int) -> None:
         b"[%b]" % (text if plan.each is None else escape_for_payload(state.level, text))
     )
     if state.level >= LEVEL_14:
-        step.bare_items = [*map(bytes, reversed(items)), *step.bare_items]
+        pages: list[ValuePage] = []
+        push_values(pages, map(bytes, reversed(items)))
+        step.bare_items = pages + step.bare_items
         _note_built(state, flow, [text])
     else:
         frame = [*map(bytes, step.frame)]

@@ -233,12 +233,24 @@ class ItemAllowance(Struct, array_like=True, gc=False):
     """How many more jobs all map steps together may create, as the leader has memory for them.
 
     Without an allowance, a step still keeps ITEMS_WITHOUT_ALLOWANCE jobs open. On a full node, a
-    step starts no further items once so many have failed, because each keeps its memory.
+    step starts no further items once so many have failed, because each keeps its memory. The same
+    holds for its undo jobs, but those wait for the next allowance instead of failing the step.
     """
 
     items: Count
     is_full: bool
     is_awaited: bool = False  # A step has created fewer jobs than it wanted.
+
+    def take(self, wanted: int, open_jobs: int) -> int:
+        """Return how many of the wanted jobs a step with this many open jobs may create."""
+        count = min(wanted, max(self.items, ITEMS_WITHOUT_ALLOWANCE - open_jobs))
+        self.items = max(self.items - count, 0)
+        self.is_awaited |= count < wanted
+        return count
+
+    def stops(self, failed_jobs: int) -> bool:
+        """Return whether a step with this many failed jobs must create no more."""
+        return self.is_full and failed_jobs >= ITEMS_WITHOUT_ALLOWANCE
 
 
 class NameAwaitedEvent(Struct, array_like=True, frozen=True, gc=False, tag=274):

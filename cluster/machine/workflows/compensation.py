@@ -5,7 +5,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from cluster.machine.base.cold_values import ColdBytes
+from cluster.machine.base.cold_values import ColdBytes, pop_values, push_values, take_last
+from cluster.machine.base.feature_levels import LEVEL_14
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.outcome_json_for_dependents import outcome_json
@@ -35,15 +36,40 @@ def count_end_in_range(state: State, id_ranges: dict[int, tuple[int, int]], job_
     return first
 
 
-def keep_for_undo(plan: StepPlan, step: Step, finished: Finished) -> None:
+def keep_for_undo(state: State, flow: Workflow, step: Step, finished: Finished) -> None:
     """Keep an item's outcome for its undo. Beyond the size limit, only the history has the
     output."""
-    if plan.undo is None:
-        return
     if step.done_bytes > OUTPUTS_BYTES_MAX:
         finished = replace(finished, output=None)
-    step.done.append(outcome := outcome_json(finished))
+    outcome = outcome_json(finished)
     step.done_bytes += len(outcome)
+    add_outcomes(state, flow, step, [outcome])
+
+
+def add_outcomes(state: State, flow: Workflow, step: Step, outcomes: list[bytes]) -> None:
+    """Store outcomes of items for their undo, which begins with the last."""
+    state.tables.warm.note_workflow(flow.id, sum(map(len, outcomes)))
+    if state.level < LEVEL_14:
+        step.done += outcomes
+    else:
+        state.tables.warm.note_last_page(flow.id, step.done_pages)
+        push_values(step.done_pages, outcomes)
+
+
+def is_undo_held(step: Step) -> bool:
+    """Return whether the step's next undo jobs wait for memory: see `ItemAllowance`."""
+    return step.undo == RUNNING and not step.undo_open and step.has_items_to_undo
+
+
+def _next_batch_size(state: State, step: Step) -> int:
+    left = len(step.done) + sum([page.count for page in step.done_pages])
+    wanted = min(left, UNDO_BATCH_SIZE)
+    if (allowance := state.item_allowance) is None:
+        return wanted
+    if allowance.stops(len(step.undo_bad)):
+        allowance.is_awaited = True
+        return 0
+    return allowance.take(wanted, step.undo_open)
 
 
 def create_undo_jobs(
@@ -60,16 +86,19 @@ def compensate_items(state: State, flow: Workflow, step_index: int, effects: Eff
     """Create the next batch of compensation jobs for a map step's completed items, if any are
     left."""
     step = flow.steps[step_index]
-    outcomes = step.done[: -UNDO_BATCH_SIZE - 1 : -1]
-    if not outcomes:
+    if not step.has_items_to_undo:
         return
-    del step.done[-len(outcomes) :]
+    step.undo = RUNNING
+    if not (count := _next_batch_size(state, step)):
+        return
+    state.tables.warm.note_last_page(flow.id, step.done_pages)
+    outcomes = pop_values(step.done_pages, count)
+    outcomes += take_last(step.done, count - len(outcomes))
     ids = create_undo_jobs(state, flow, flow.plans[step_index], outcomes, effects)
     watcher = JobWatcher(WORKFLOWS, flow.id, ~step_index)
     state.tables.watched.add_run(ids[0], len(ids), watcher)
     step.undo_runs[ids[0]] = (len(ids), len(ids))
     step.undo_open += len(ids)
-    step.undo = RUNNING
 
 
 def on_undo_ended(
@@ -88,5 +117,5 @@ def on_undo_ended(
     if step.undo_open:
         return
     compensate_items(state, flow, step_index, effects)
-    if not step.undo_open:
+    if not (step.undo_open or step.has_items_to_undo):
         step.undo = lifecycle.FAILED if step.undo_bad else lifecycle.COMPLETED

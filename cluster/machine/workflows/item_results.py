@@ -82,6 +82,8 @@ class ItemResults:
             return
         # The page is replaced instead of changed, because a thread may be reading it.
         last = pages[-1]
+        if not isinstance(last.data, bytes):
+            self.warm.size += len(last.data)
         data = b"%b,%b]" % (bytes(last.data)[:-1], entry)
         pages[-1] = ResultPage(workflow_id, step, block, last.offsets + bytes([offset]), data)
         self.bytes_by_workflow[workflow_id] += len(entry) + 1

@@ -335,7 +335,7 @@ def _mark(state: State, flow: Workflow, step_index: int, command: MarkStep) -> N
         started_ms=old.started_ms or max(state.now_ms, 1), total=old.total, completed=old.completed,
         errors=old.errors, done=old.done, done_bytes=old.done_bytes, marked=True,
         keeps_items=old.keeps_items, output_bytes=old.output_bytes, next_index=old.next_index,
-        torn_down_by=old.torn_down_by,
+        torn_down_by=old.torn_down_by, done_pages=old.done_pages,
     )  # fmt: skip
     if not command.skips and (command.output or is_outcome_read(state, flow, step_index)):
         output = Raw(output_as_json(command.output or None))

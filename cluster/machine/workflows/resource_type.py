@@ -81,7 +81,7 @@ RESOURCE_TYPE = ResourceType(
             *(LimitFanOuts, "Header.item_allowance"),
             *("StepPlan.failure_rule", "Step.bare_items", "Header.stopped_at_level_13"),
             *("Step.created_jobs", "Step.first_items", "Workflow.replaced_graphs"),
-            "Workflow.continued_step",
+            *("Workflow.continued_step", "Step.done_pages"),
         ),
     },
     counts_as="workflows",

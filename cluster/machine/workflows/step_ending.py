@@ -28,7 +28,7 @@ def end_step(state: State, flow: Workflow, step_index: int, state_after: int, re
         reason[:REASON_CHARACTERS_MAX],
         state.now_ms,
     )
-    if state_after == lifecycle.COMPLETED or step.done:
+    if state_after == lifecycle.COMPLETED or step.has_items_to_undo:
         flow.completions += 1
         step.order = flow.completions
     if not step.outcome and is_outcome_read(state, flow, step_index):

@@ -40,6 +40,7 @@ from cluster.machine.workflows.commands import (
     SubmitDatedWorkflow,
     SubmitWorkflow,
 )
+from cluster.machine.workflows.compensation import compensate_items, is_undo_held
 from cluster.machine.workflows.dag_index import NO_STEP
 from cluster.machine.workflows.handled_events import protect_topics
 from cluster.machine.workflows.table import RUNNING, WORKFLOWS, Step, Workflow
@@ -244,15 +245,18 @@ def limit_fan_outs(state: State, command: LimitFanOuts, effects: Effects) -> Yie
             allowance.is_awaited = True
             break
         flow = by_id[workflow_id]
-        if flow.state == RUNNING and flow.cancelled is None and not flow.undoes:
+        if flow.state == RUNNING:
             yield from _create_held_items(state, flow, effects)
         yield
     return DONE
 
 
 def _create_held_items(state: State, flow: Workflow, effects: Effects) -> Yielding[None]:
+    starts_items = flow.cancelled is None and not flow.undoes
     for step_index, step in enumerate(flow.steps):
-        if step.state == RUNNING and flow.plans[step_index].is_group:
+        if is_undo_held(step):
+            compensate_items(state, flow, step_index, effects)
+        elif starts_items and step.state == RUNNING and flow.plans[step_index].is_group:
             yield from create_item_jobs(state, flow, step_index, effects)
 
 

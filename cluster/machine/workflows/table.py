@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from itertools import chain
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.machine.base.cold_values import ColdBytes, WarmRows
+from cluster.machine.base.cold_values import ColdBytes, ValuePage, WarmRows
 from cluster.machine.base.snapshot_record_splitting import (
     RECORD_BYTES_TARGET,
     CompoundRecords,
@@ -43,6 +44,9 @@ WAIT_TIMER_PREFIX = "w:"  # marks waiting steps among the expiry timer keys
 PAUSE_INDEX = -1  # the step index in the timer key of a pause
 
 WAITING, RUNNING = lifecycle.SCHEDULED, lifecycle.RUNNING  # Steps use the states of jobs.
+
+
+_count_of: Callable[[ValuePage], int] = attrgetter("count")
 
 
 class Step(Struct, array_like=True, gc=False):
@@ -100,10 +104,12 @@ class Step(Struct, array_like=True, gc=False):
     has_old_inputs: bool = False  # A step that it read was rerun or marked after it had started.
     owed_payload: ColdBytes | None = None  # for a teardown that is owed; see `teardowns`
     # From level 14 on: the next items of a map step, without the frame.
-    bare_items: list[ColdBytes] = []
+    bare_items: list[ValuePage] = []
     # From level 14 on: how many jobs a map step has created, and how many before each of `runs`.
     created_jobs: int = 0
     first_items: dict[int, int] = {}
+    # From level 14 on, outcomes go here. They are later than those in `done`.
+    done_pages: list[ValuePage] = []
 
     @property
     def is_over(self) -> bool:
@@ -112,7 +118,12 @@ class Step(Struct, array_like=True, gc=False):
     @property
     def unstarted_items(self) -> int:
         """The number of items that have no job yet."""
-        return len(self.items) + len(self.bare_items) + self.unread
+        return len(self.items) + sum(map(_count_of, self.bare_items)) + self.unread
+
+    @property
+    def has_items_to_undo(self) -> bool:
+        """Whether completed items have an undo that has no job yet."""
+        return bool(self.done or self.done_pages)
 
 
 class Workflow(Struct, array_like=True, gc=False):
@@ -172,7 +183,7 @@ class Workflow(Struct, array_like=True, gc=False):
             len(step.outcome)
             + len(step.owed_payload or b"")
             + sum(map(len, step.items))
-            + sum(map(len, step.bare_items))
+            + _size_of_pages(step.bare_items + step.done_pages)
             + sum(map(len, step.frame))
             + sum(map(len, step.done))
             + sum(map(len, step.bad.values()))
@@ -180,6 +191,10 @@ class Workflow(Struct, array_like=True, gc=False):
             + 4 * step.next_index
             for step in self.steps
         )
+
+
+def _size_of_pages(pages: list[ValuePage]) -> int:
+    return sum([len(page.data) for page in pages])
 
 
 def _snapshot_rows(flow: Workflow) -> Iterator[Workflow]:
@@ -197,7 +212,7 @@ def _snapshot_rows(flow: Workflow) -> Iterator[Workflow]:
 
 def _without_values(step: Step) -> Step:
     bare = replace(step, outcome=b"", owed_payload=None, frame=(), items=[], bare_items=[], done=[])
-    return replace(bare, bad=dict.fromkeys(step.bad, b""))
+    return replace(bare, done_pages=[], bad=dict.fromkeys(step.bad, b""))
 
 
 def _values_in_parts(step: Step) -> Iterator[Step]:
@@ -207,7 +222,8 @@ def _values_in_parts(step: Step) -> Iterator[Step]:
     if step.outcome or step.owed_payload is not None or step.frame:
         yield Step(outcome=step.outcome, owed_payload=step.owed_payload, frame=step.frame)
     yield from (Step(items=part) for part in chunks_by_weight(step.items, size_of))
-    yield from (Step(bare_items=part) for part in chunks_by_weight(step.bare_items, size_of))
+    yield from (Step(bare_items=part) for part in chunks_by_weight(step.bare_items, _size_of_pages))
+    yield from (Step(done_pages=part) for part in chunks_by_weight(step.done_pages, _size_of_pages))
     yield from (Step(done=part) for part in chunks_by_weight(step.done, size_of))
     for job_ids in chunks_by_weight(step.bad, lambda ids: size_of(step.bad[i] for i in ids)):
         yield Step(bad={job_id: step.bad[job_id] for job_id in job_ids})
@@ -220,6 +236,7 @@ def _add_values(step: Step, part: Step) -> None:
     step.items += part.items
     step.bare_items += part.bare_items
     step.done += part.done
+    step.done_pages += part.done_pages
     step.bad |= part.bad
 
 
