@@ -303,6 +303,16 @@ class RaftState:
         while not self._entry_boundary.is_set():
             await self._entry_boundary.wait()
 
+    async def prepare_fork(self) -> None:
+        """Let the history write what it has buffered, if the memory is short: see `ForkBrake`."""
+
+        async def until_settled() -> None:
+            await self.between_entries()
+            await self.before_truncate(self.applied_index)
+
+        if self.fork_brake is not None:
+            await self.fork_brake.prepare(self.consensus.pause_applying, until_settled)
+
     async def watch_fork(self) -> None:
         """Raises SnapshotError if the child of a snapshot must end: see `ForkBrake`."""
         if self.fork_brake is not None:

@@ -11,6 +11,8 @@ from collections.abc import Callable
 import aiohttp
 from msgspec import msgpack
 
+from quorate.wire.frames.from_worker import CHECKPOINTS_AT_ONCE
+
 from .tasks import text
 
 SLOTS = 200
@@ -36,10 +38,21 @@ async def fail_jobs(leader_url: str, attempts: int) -> None:
     await report_jobs(leader_url, attempts, "failed", _failure)
 
 
+async def _save(socket: aiohttp.ClientWebSocketResponse, checkpoints: list[object]) -> None:
+    for start in range(0, len(checkpoints), CHECKPOINTS_AT_ONCE):
+        items = checkpoints[start : start + CHECKPOINTS_AT_ONCE]
+        await socket.send_bytes(msgpack.encode(("checkpoint", items)))
+
+
 async def report_jobs(
-    leader_url: str, attempts: int, frame_name: str, report: Callable[..., object]
+    leader_url: str,
+    attempts: int,
+    frame_name: str,
+    report: Callable[..., object],
+    checkpoint: bytes = b"",
 ) -> None:
-    """Answer this many attempts with frames of this name. `report` gets the fields of a job."""
+    """Answer this many attempts with frames of this name. `report` gets the fields of a job.
+    Each attempt first saves `checkpoint`, unless that is empty."""
     async with (
         aiohttp.ClientSession() as session,
         session.ws_connect(
@@ -56,6 +69,8 @@ async def report_jobs(
             match msgpack.decode(message.data):
                 case ["jobs", jobs, *_]:
                     sent, attempts = sent + 1, attempts - len(jobs)
+                    if checkpoint:
+                        await _save(socket, [(*job[:2], checkpoint) for job in jobs])
                     reports = [report(*job) for job in jobs]
                     await socket.send_bytes(msgpack.encode((frame_name, sent, reports, len(jobs))))
                 case ["ack", number, *_] if number == sent and attempts <= 0:

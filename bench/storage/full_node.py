@@ -62,6 +62,7 @@ class Filler(NamedTuple):
         removal: Returns the request that removes what `request` has added, if no job ends that.
         senders: The number of concurrent requests.
         reads_steps: The jobs are functions that end. Their steps are then read from the history.
+        checkpoint: What each attempt saves before it fails.
     """
 
     kinds: tuple[str, ...]
@@ -71,6 +72,7 @@ class Filler(NamedTuple):
     removal: Callable[[int], Request] | None = None
     senders: int = 4
     reads_steps: bool = False
+    checkpoint: bytes = b""
 
 
 def _batches(options_of: Callable[[int], dict[str, Any]]) -> Callable[[int], Request]:
@@ -161,7 +163,7 @@ def _deletion(request: Callable[[int], Request]) -> Callable[[int], Request]:
 FILLERS = {
     # Failing and expiring jobs fit while they wait, and would not fit if they all had rows.
     "failing_jobs": Filler(("dead_letters",), _batches(lambda n: {}), 250, is_bounded=True),
-    "plain_jobs": Filler(("jobs", "undo"), _batches(_plain_job), 3_000),
+    "plain_jobs": Filler(("jobs", "undo"), _batches(_plain_job), 3_000, checkpoint=b"17"),
     # Their payloads fit only on disk, and the worker asks for all of them at once.
     "large_jobs": Filler(("jobs",), _large_jobs, 80, is_bounded=True),
     # One function runs at a time. With two, the history would drop their steps for disk space.
@@ -310,12 +312,17 @@ class FullNode(Run):
         await self.cluster.until(is_empty, f"no job to be {' or '.join(states)}", PHASE_S)
 
     async def _while_reporting(
-        self, frame_name: str, report: Callable[..., object], until: Awaitable[object]
+        self,
+        frame_name: str,
+        report: Callable[..., object],
+        until: Awaitable[object],
+        checkpoint: bytes = b"",
     ) -> None:
         async def work() -> None:
             for _ in range(CONNECTIONS_MAX):  # It sends no heartbeats, so a pause disconnects it.
                 with suppress(ConnectionError):
-                    await report_jobs(self.cluster.nodes[0].url, sys.maxsize, frame_name, report)
+                    url = self.cluster.nodes[0].url
+                    await report_jobs(url, sys.maxsize, frame_name, report, checkpoint)
 
         worker = asyncio.create_task(work())
         try:
@@ -336,7 +343,7 @@ class FullNode(Run):
             await self.backup("?history=true")
             await self._until_none("ready", "retrying", "running")
 
-        await self._while_reporting("failed", short_failure, back_up_meanwhile())
+        await self._while_reporting("failed", short_failure, back_up_meanwhile(), filler.checkpoint)
 
     async def _complete_ready(self) -> None:
         done = self._until_none("ready", "retrying", "running")

@@ -87,6 +87,9 @@ class EstimatesSnapshot(Protocol):
 class WatchesFork(Protocol):
     """A machine that must know while the child process of a snapshot shares its memory."""
 
+    async def prepare_fork(self) -> None:
+        """Returns when the child may start."""
+
     async def watch_fork(self) -> None:
         """Runs until the child has ended. If it raises SnapshotError, the child is killed."""
 

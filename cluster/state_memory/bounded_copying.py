@@ -17,7 +17,7 @@ import fcntl
 import logging
 import os
 import resource
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, BinaryIO
@@ -35,7 +35,7 @@ COPIED_BYTES_PER_ROW = 32 << 10
 ROWS_MIN = 100
 COPIED_BYTES_PER_S = 512 << 20  # how fast a busy node can change pages
 CHECK_S_MIN, CHECK_S_MAX = 0.01, 1.0
-EXIT_S_MAX = 5.0
+EXIT_S_MAX = SETTLE_S_MAX = 5.0
 WAIT_POLL_S = 0.1
 REQUEST_WAIT_S = 5.0  # Clients give an attempt at least twice as long.
 
@@ -71,6 +71,32 @@ class ForkBrake:
         if not self.has_fork or not needed:
             return False
         return self.is_on or vitals.free_memory() - needed <= vitals.budgets.fork_brake_bytes
+
+    async def prepare(
+        self,
+        pause_applying: Callable[[asyncio.Future[None]], None],
+        until_settled: Callable[[], Awaitable[None]],
+    ) -> None:
+        """Stop the writes before the fork if the memory is short already, and wait for the work
+        that they have left. No pause stops that work, and it can copy half of the reserve.
+
+        Fork and start `watch` at once afterwards, because this pause lasts only a moment longer.
+        """
+        vitals, loop = self._vitals, asyncio.get_running_loop()
+        if not vitals.memory.limit or vitals.free_memory() > vitals.budgets.fork_brake_bytes:
+            return
+        pause_applying(pause := loop.create_future())
+        try:
+            with suppress(Exception):  # The snapshot waits for that work again, and reports it.
+                await asyncio.wait_for(until_settled(), SETTLE_S_MAX)
+        finally:
+            loop.call_later(WAIT_POLL_S, pause.cancel)
+
+    def has_room_for_scan(self) -> bool:
+        """Return whether a fork may run that is not worth stopping the writes for."""
+        vitals = self._vitals
+        needed = vitals.budgets.fork_brake_bytes // 2
+        return not vitals.memory.limit or (not self.is_on and vitals.free_memory() > needed)
 
     async def watch(self, pause_applying: Callable[[asyncio.Future[None]], None]) -> None:
         """Run until cancelled. Raises SnapshotError before the kernel would kill a process, which

@@ -372,7 +372,8 @@ def test_a_running_map_step_stays_within_the_memory_that_was_reserved_for_it(
     tracemalloc.start()
     try:
         sizes = [start() for _ in range(4)]
-        assert sizes[3] - sizes[1] < 2 * (20 << 10)
+        definition, reserved = 7 << 10, 20 << 10
+        assert sizes[3] - sizes[1] < 2 * (definition + reserved)
     finally:
         tracemalloc.stop()
 

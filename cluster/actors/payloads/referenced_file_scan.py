@@ -10,20 +10,30 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import signal
 from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
 from functools import partial
 
 from cluster.actors.payloads.encryption_envelopes import MARK
 from cluster.consensus.snapshots.forked_child import ERROR_BYTES, run_child
 from cluster.raft_state import RaftState
+from cluster.state_memory.bounded_copying import CHECK_S_MIN, ForkBrake
 
 _FILE = re.compile(rb"-([0-9a-f]{32})\.json")
 ID_BYTES = 32
 END = b"."
+NO_MEMORY = "the node has too little free memory; all files are kept until it has more"
 
 
 class StateScanError(Exception):
     """The scan failed, so it is unknown which files are in use."""
+
+    def __init__(self, why: str) -> None:
+        super().__init__(
+            "the cluster's state could not be scanned to find which files of the external store "
+            f"are in use: {why}"
+        )
 
 
 async def used_files(
@@ -32,6 +42,8 @@ async def used_files(
     """Return those of `files` (ids of 32 hex digits) that the state refers to. `decrypt` decrypts
     envelopes. Raises StateScanError."""
     await raft.before_fork()
+    if raft.fork_brake is not None and not raft.fork_brake.has_room_for_scan():
+        raise StateScanError(NO_MEMORY)
     reader, writer = os.pipe()
     try:
         parent = os.getpid()
@@ -44,15 +56,29 @@ async def used_files(
             )
     finally:
         os.close(writer)
-    output, status = await asyncio.to_thread(partial(_read_result, reader, child))
+    result = asyncio.create_task(asyncio.to_thread(partial(_read_result, reader, child)))
+    if raft.fork_brake is not None:
+        await _watch_memory(raft.fork_brake, child, result)
+    output, status = await result
     if status or not output.endswith(END):
         why = output[-ERROR_BYTES:].decode(errors="replace") or f"it ended with status {status}"
-        raise StateScanError(
-            "the cluster's state could not be scanned to find which files of the external store "
-            f"are in use: {why}"
-        )
+        raise StateScanError(why)
     text = output[: -len(END)].decode()
     return {text[start : start + ID_BYTES] for start in range(0, len(text), ID_BYTES)}
+
+
+async def _watch_memory(brake: ForkBrake, child: int, result: asyncio.Task[object]) -> None:
+    """Wait for the child, whose memory grows with each page that the node changes. Kills it if this
+    is cancelled, or before the kernel would. Raises StateScanError."""
+    try:
+        while not result.done():
+            if not brake.has_room_for_scan():
+                raise StateScanError(NO_MEMORY)
+            await asyncio.wait([result], timeout=CHECK_S_MIN)
+    finally:
+        if not result.done():
+            with suppress(ProcessLookupError):
+                os.kill(child, signal.SIGKILL)
 
 
 def _scan(

@@ -219,6 +219,8 @@ class Snapshotter:
         core = self._core
         if self._is_short:
             await self._drop_older_snapshot()
+        if isinstance(self._machine, WatchesFork):
+            await self._machine.prepare_fork()
         while core.applier.is_mid_entry:  # noqa: ASYNC110  (for some turns of the loop)
             await asyncio.sleep(0)
         index = core.engine.applied_index

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from consensus_helpers import SMALL, ListMachine, running, until
 
+from cluster.actors.payloads import referenced_file_scan
 from cluster.consensus import SnapshotError
 from cluster.state_memory.bounded_copying import ForkBrake
 from cluster.vitals import Vitals, memory
@@ -70,6 +73,49 @@ async def test_writes_continue_after_an_abandoned_snapshot_even_if_the_memory_st
     assert all(pause.done() for pause in pauses)
 
 
+@pytest.mark.parametrize("history", ["writes", "hangs", "fails"])
+async def test_a_full_node_stops_its_writes_before_the_fork(used: list[int], history: str) -> None:
+    brake, pauses = ForkBrake(Vitals(budgets=Budgets(200 * MIB))), list[asyncio.Future[None]]()
+    seen = []
+
+    async def until_settled() -> None:
+        await asyncio.sleep(1)
+        seen.append([pause.done() for pause in pauses])
+        if history == "hangs":
+            await asyncio.Future()
+        if history == "fails":
+            raise OSError
+
+    await brake.prepare(pauses.append, until_settled)
+    assert not pauses and not seen
+    used.append(160 * MIB)
+    await brake.prepare(pauses.append, until_settled)
+    await asyncio.sleep(0)
+    assert seen == [[False]] and not pauses[0].done()
+    await asyncio.wait(pauses)
+
+
+@pytest.mark.real
+async def test_a_scan_for_stored_files_gives_up_before_the_memory_runs_out(
+    used: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    read_result, statuses = referenced_file_scan._read_result, list[int]()
+
+    def fill_memory_and_read(reader: int, child: int) -> tuple[bytes, int]:
+        used.append(180 * MIB)
+        output, status = read_result(reader, child)
+        statuses.append(status)
+        return output, status
+
+    monkeypatch.setattr(referenced_file_scan, "_read_result", fill_memory_and_read)
+    brake = ForkBrake(Vitals(budgets=Budgets(200 * MIB)))
+    raft = Mock(fork_brake=brake, before_fork=AsyncMock(), dump=lambda: time.sleep(60))
+    for _ in range(2):  # The second scan does not even fork.
+        with pytest.raises(referenced_file_scan.StateScanError, match="too little free memory"):
+            await referenced_file_scan.used_files(raft, None, ["0" * 32])
+        await until(lambda: statuses == [signal.SIGKILL])
+
+
 async def test_entries_wait_until_every_pause_has_ended(tmp_path: Path) -> None:
     async with running(tmp_path, 1, **SMALL) as cluster:
         node = await cluster.leader()
@@ -88,6 +134,9 @@ async def test_entries_wait_until_every_pause_has_ended(tmp_path: Path) -> None:
 @pytest.mark.real
 async def test_the_child_is_killed_if_the_machine_says_so(tmp_path: Path) -> None:
     class TooLarge(ListMachine):
+        async def prepare_fork(self) -> None:
+            pass
+
         async def watch_fork(self) -> None:
             raise SnapshotError("too large")
 
