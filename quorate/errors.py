@@ -262,7 +262,7 @@ class JobCancelled(QuorateError):
 
 
 class JobSkipped(QuorateError):
-    """The job was never run: it expired in the queue or its schedule skipped it."""
+    """The job was never run, because one of its dependencies did not complete."""
 
     code = "job_skipped"
 

@@ -157,7 +157,8 @@ CANCELLED_FINALLY = Behaviour(
     "The cancellation interrupts the block, except under `ctx.uninterrupted()`.",
 )
 DEADLINE_IN_FINALLY = Behaviour(
-    "A `total_timeout` that passes during such a `finally` block, with `strict`",
+    "A `total_timeout` that passes during a `finally` block that was entered without an exception, "
+    "with `strict`",
     "named",
     "It interrupts the block, like a cancellation.",
     "The block runs to its end.",
