@@ -74,7 +74,7 @@ MUTANTS = {
     ),
 }
 # The seed at which a search begins, if the earlier seeds take long to find the mutant.
-BEGIN = {"the standby does not wait": 2, "the cut is reported too late": 8}
+BEGIN = {"the standby does not wait": 4, "the cut is reported too late": 8}
 
 
 @pytest.mark.slow
