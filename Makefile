@@ -62,9 +62,10 @@ TESTS_sdk = tests/quorate $(addprefix --ignore=,$(TESTS_features))
 TESTS_features = $(filter-out %__pycache__,$(patsubst %/.,%,$(wildcard tests/quorate/*/.)))
 TESTS_api = tests/api tests/conformance tests/contract
 TESTS_cluster = tests/consensus tests/embedded tests/cells tests/backup tests/history
-TESTS_machine = tests/machine tests/actors tests/policy tests/sim
+TESTS_machine = tests/machine tests/actors tests/policy
+TESTS_sim = tests/sim
 TESTS_e2e = tests/e2e --ignore=$(SCENARIO)
-NAMED = $(filter tests/%,$(foreach part,sdk api cluster machine e2e,$(TESTS_$(part))))
+NAMED = $(filter tests/%,$(foreach part,sdk api cluster machine sim e2e,$(TESTS_$(part))))
 TESTS_rest = tests $(addprefix --ignore=,$(NAMED) tests/test_tidy.py)
 SCENARIO = tests/e2e/test_killed_leader.py
 
@@ -73,9 +74,9 @@ TESTS_half1 = tests/quorate tests/sim $(TESTS_cluster)
 TESTS_half2 = tests $(addprefix --ignore=,$(TESTS_half1) tests/test_tidy.py)
 
 # The longest parts come first.
-QUICK_PARTS = $(if $(filter 1 2,$(CORES)),half1 half2,sdk api machine cluster features rest)
-FULL_PARTS = machine api cluster sdk features rest
-REAL_PARTS = rest sdk e2e api features cluster machine
+QUICK_PARTS = $(if $(filter 1 2,$(CORES)),half1 half2,sdk api machine cluster features rest sim)
+FULL_PARTS = sim machine api features cluster sdk rest
+REAL_PARTS = rest api sdk e2e features cluster machine sim
 
 # How many parts run side by side. Real tests spend half of their time waiting.
 CORES ?= $(shell getconf _NPROCESSORS_ONLN)
@@ -102,8 +103,9 @@ scenario: setup
 test-full: setup  ## the hermetic tests that make test leaves out: the rest of each matrix, and the long searches
 	@$(MAKE) $(SIDE_BY_SIDE) --jobs=$(CORES) $(addprefix full-,$(FULL_PARTS))
 
+# In CI, these long tests share the cores with three other parts.
 full-%: setup
-	@echo "make $@"; $(PYTEST) -m "$(FULL)" $(HERMETIC)
+	@echo "make $@"; $(PYTEST) --timeout=300 -m "$(FULL)" $(HERMETIC)
 
 # In `make test-real`, each part leaves its failed tests to `tests.lanes.repeats`.
 RESULTS = build/results
@@ -117,7 +119,7 @@ test-real: setup  ## the tests with real processes, sockets or clocks; one that 
 real-%: setup
 	@echo "make $@"; $(PYTEST) -m "$(REAL)" $(RECORD) $(TESTS_$*)
 
-# CI adds the following parts, which have tests of both lanes. `.ci/install newest lowest` installs what they need.
+# CI adds the following parts, which have tests of both lanes. `.ci/install` installs what they need.
 OTHER_VERSIONS = not nightly and not (real and slow)
 
 newest-%:
@@ -136,8 +138,21 @@ test-lowest: setup
 	@test -d build/lowest/site-packages || { echo 'The lowest versions are not installed. Run: .ci/install lowest'; exit 2; }
 	@echo "make $@"; PYTHONPATH="$(CURDIR)/build/lowest/site-packages" $(PYTEST) -m "$(OTHER_VERSIONS)" $(RECORD) $(TESTS_lowest)
 
+# conda-forge's Python lacks os.pidfd_open and os.memfd_create, so workers use their fallbacks there.
+# The tests of that code, and the budgets of instructions and memory, also run on the machine's Python.
+TESTS_native = tests/budget/test_budgets.py $(patsubst %,tests/quorate/test_%.py, \
+	executors shared_process stop_signal_races watchdog worker_edges worker_harm)
+test-native:
+	@echo "make $@"; $(IN_MEMORY) build/native/bin/python -m pytest --hypothesis-profile=ci -m "$(REAL)" $(RECORD) $(TESTS_native)
+
+# One queue of parts keeps all cores busy. The parts that never wait come last, where they use the
+# time that the last real tests leave idle.
+after-test:
+	@$(MAKE) --no-print-directory test-real SLOW=yes FIRST_PARTS=newest-sdk \
+		LAST_PARTS="newest-features test-lowest test-native check $(addprefix full-,$(FULL_PARTS))"
+
 quick: style  ## ruff, and the hermetic tests of the state machine, actors, API and consensus
-	@$(MAKE) $(SIDE_BY_SIDE) --jobs=$(CORES) test-api test-machine test-cluster
+	@$(MAKE) $(SIDE_BY_SIDE) --jobs=$(CORES) test-api test-machine test-cluster test-sim
 
 room: setup  ## the hermetic tests of one subject, in every layer: make room ROOM=queues
 	@$(if $(ROOM),,echo 'which subject? make room ROOM=queues'; exit 2;) $(PYTEST) -n 2 -m "not real and not nightly" $(or $(ROOM_TESTS),$(error no test is about $(ROOM): see tests/))
