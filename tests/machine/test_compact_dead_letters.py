@@ -7,6 +7,7 @@ import tracemalloc
 from pathlib import Path
 
 import pytest
+from machine_undo import opened, undo_all
 
 from cluster.history.background_writer import WriteBuffer
 from cluster.history.job_rows_to_records import FinishedBatch, to_history_record
@@ -15,7 +16,7 @@ from cluster.machine import invariants, snapshot, views
 from cluster.machine.apply import apply
 from cluster.machine.effects import Effects, EffectSubscribers
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_12
-from cluster.machine.jobs import dead_letter_table
+from cluster.machine.jobs import checkpoints, dead_letter_table
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
 from cluster.machine.jobs.dead_letters import scan_dead_letters
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
@@ -121,6 +122,22 @@ def test_a_replay_resumes_from_the_checkpoint_after_an_upgrade_and_a_restart(
     invariants.check_invariants(state)
     (row,) = state.tables.checkpoints.rows()
     assert (row.job_id, bytes(row.state), row.attempt, row.owner) == (2, b"7" * size, 1, "red")
+
+
+@pytest.mark.parametrize("command", [c.RetryJobs, c.PurgeDead])
+def test_an_undo_restores_checkpoints_even_if_their_table_is_full(
+    command: type[c.RetryJobs | c.PurgeDead], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    state = State()
+    run(state, 1_000, c.RaiseLevel(HIGHEST_LEVEL), WORKER, c.SubmitJobs([group(2)]))
+    fail(state, 1_000, [1, 2], b"17")
+    before = [letter.checkpoint for letter in state.tables.dead.values()]
+    monkeypatch.setattr(checkpoints, "TOTAL_BYTES_MAX", 1)
+    monkeypatch.setattr(checkpoints, "BYTES_SHARE", 0)
+    undo_id = opened(state)
+    run(state, state.now_ms, command([1, 2], undo_id=undo_id))
+    assert undo_all(state, undo_id) == {1: 0, 2: 0}
+    assert [letter.checkpoint for letter in state.tables.dead.values()] == before != [None, None]
 
 
 @pytest.mark.matrix(1)

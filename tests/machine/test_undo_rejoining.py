@@ -23,7 +23,7 @@ from cluster.machine.jobs.links.commands import Callback, LinkedGroup
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.undo.job_restoration import predict_unrestorable
-from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
+from cluster.machine.workflows.commands import Edge, LimitFanOuts, StepPlan, SubmitWorkflow
 from cluster.machine.workflows.table import RUNNING, Workflow
 
 SPEC = JobSpec("ship")
@@ -123,6 +123,18 @@ def test_undo_restores_the_cancelled_and_the_completed_items_of_a_step() -> None
     assert names(state) == ["pack", "pack"] and flow.steps[0].done_pages == [done]
     run(state, *job_ids)
     assert flow.state == lifecycle.COMPLETED and flow.steps[0].completed == 4
+
+
+def test_a_workflow_does_not_continue_after_a_whole_batch_of_items_was_undone() -> None:
+    state, undo = begun(), Callback(JobSpec("unpack"), b"{")
+    items = str([*range(12)]).encode()
+    each = StepPlan("pack", JobSpec("pack"), (b"", b""), (-1,), items=items, undo=undo)
+    tell(state, SubmitWorkflow("boxes", (each, SHIPPED)), LimitFanOuts(0))
+    run(state, *state.tables.jobs)
+    undo_id, job_ids = cancelled(state)
+    run(state, *state.tables.jobs)
+    assert undo_all(state, undo_id) == dict.fromkeys(job_ids, Rejected.UNDONE)
+    assert names(state) == ["unpack", "unpack"]
 
 
 def test_a_restored_function_keeps_its_completed_calls() -> None:

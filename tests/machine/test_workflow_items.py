@@ -12,9 +12,11 @@ import pytest
 from machine_replicas import dump
 from machine_workflows import raised, tell
 
+from cluster.actors.storage.state_sizes import measure_charges
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14
+from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.feature_level_support import LEVEL_7
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.commands import Callback
@@ -397,7 +399,8 @@ def test_items_of_any_size_are_undone_in_reverse_order_after_an_upgrade_and_a_re
     assert state.tables.workflows.by_id[1].state == lifecycle.CANCELLED
 
 
-def test_undo_jobs_that_keep_failing_wait_for_memory_and_none_is_dropped() -> None:
+def with_held_undos() -> tuple[State, list[int]]:
+    """Fail ten of 50 undo jobs on a full node. Also returns the jobs of the completed items."""
     state = at_level(LEVEL_14)
     tell(state, with_undo(51))
     completed = sorted(ready(state))[:50]
@@ -405,7 +408,21 @@ def test_undo_jobs_that_keep_failing_wait_for_memory_and_none_is_dropped() -> No
     tell(state, LimitFanOuts(0, is_full=True), CancelWorkflow(1))
     failures = [c.JobFailure(each, 1, "E", "no", 0) for each in ready(state)]
     tell(state, c.AssignJobs(1, ready(state)), c.FailJobs(1, failures))
-    tell(state, LimitFanOuts(0, is_full=True))
+    return state, completed
+
+
+def test_held_undo_jobs_continue_after_a_purge_and_their_step_remembers_the_failures() -> None:
+    state, completed = with_held_undos()
+    assert run_to_end(measure_charges(state)).future_jobs(state) == 0  # So a replay is admitted.
+    tell(state, c.PurgeDead([*state.tables.dead]), LimitFanOuts(100, is_full=True))
+    assert len(ready(state)) == 10
+    assert sorted(refunded_jobs(state)) == completed[:40]
+    assert state.tables.workflows.by_id[1].steps[0].undo == lifecycle.FAILED
+
+
+def test_undo_jobs_that_keep_failing_wait_for_memory_and_none_is_dropped() -> None:
+    state, completed = with_held_undos()
+    tell(state, LimitFanOuts(100, is_full=True))
     state = snapshot.load(snapshot.dump(state))
     invariants.check_invariants(state)
     flow = state.tables.workflows.by_id[1]

@@ -20,7 +20,7 @@ from cluster.machine.workflows.table import WorkflowTable
 from cluster.raft_state import RaftState
 from cluster.vitals import Vitals
 from cluster.vitals.budgets import UNLIMITED
-from cluster.vitals.vitals import REFUSE_SHARE
+from cluster.vitals.vitals import HARD_LIMIT_SHARE, REFUSE_SHARE
 
 from .account import StorageAccount
 
@@ -136,7 +136,7 @@ class GrowthThrottle(Actor):
         self._memory = vitals.memory
         self._account = account
         self._retries_per_queue = 0  # 0 while no jobs are held
-        self._trickled_ms = 0
+        self._trickled_ms = self._allowed_ms = 0
 
     async def on_start(self) -> None:
         self.tell(None)
@@ -158,6 +158,7 @@ class GrowthThrottle(Actor):
         elif self._retries_per_queue:
             self._release_new_jobs()
         if (command := self._next_allowance()) is not None:
+            self._allowed_ms = self._raft.now_ms
             with suppress(NotLeader, OutcomeUnknown, Overloaded):
                 await self._proposer.propose(command)
         pause_s = SHORT_THROTTLE_SECONDS if memory.is_warned else THROTTLE_SECONDS
@@ -200,12 +201,19 @@ class GrowthThrottle(Actor):
         memory, current = self._memory, self._raft.state.item_allowance
         if not memory.limit or self._raft.feature_level < LEVEL_14:
             return None if current is None else LimitFanOuts(None)
-        # Steps can fail because of `is_full`, so it ignores the estimate of what jobs may need.
+        # Steps can fail because of `is_full`, so the estimate of what jobs may need counts only
+        # beyond the share up to which work is admitted.
         is_full = (
-            memory.is_critical or memory.demand - memory.charged >= REFUSE_SHARE * memory.limit
+            memory.is_critical
+            or memory.demand - memory.charged >= REFUSE_SHARE * memory.limit
+            or memory.share > HARD_LIMIT_SHARE
         )
         room = int(FAN_OUT_SHARE * memory.limit - memory.demand) // JOB_BYTES
         items = room // 2 if room // 2 >= ALLOWANCE_MIN and not is_full else 0
         if current is None or current.is_full != is_full:
             return LimitFanOuts(items, is_full)
+        if not items and current.is_awaited and len(self._raft.state.tables.jobs) < NEW_JOBS_WINDOW:
+            # No job will make room, so the steps whose undo jobs wait must resume without it.
+            is_due = abs(self._raft.now_ms - self._allowed_ms) >= TRICKLE_SECONDS * 1000
+            return LimitFanOuts(NEW_JOBS_WINDOW, is_full) if is_due or not current.items else None
         return None if items // 2 <= current.items <= 2 * items else LimitFanOuts(items, is_full)

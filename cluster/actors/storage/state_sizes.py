@@ -10,12 +10,16 @@ from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.jobs.storage.memory_per_queue import JOB_BYTES, JobCounts, possible_growth
 from cluster.machine.resource_types import RESOURCE_TYPES
 from cluster.machine.state import State
-from cluster.machine.workflows.commands import ITEMS_WITHOUT_ALLOWANCE
-from cluster.machine.workflows.table import WAITING, WORKFLOWS, Workflow
+from cluster.machine.workflows.advancing import ERRORS_KEPT
+from cluster.machine.workflows.commands import ITEMS_WITHOUT_ALLOWANCE, StepPlan
+from cluster.machine.workflows.compensation import is_undo_held
+from cluster.machine.workflows.table import WAITING, WORKFLOWS, Step, Workflow
 
 from .object_sizes import Size, SizeEstimator, sample_of
 
 WORKFLOWS_SAMPLED = 200
+ITEM_JOBS = 2 * ITEMS_WITHOUT_ALLOWANCE  # the open and the failed jobs of a step on a full node
+FAN_OUT_JOBS = ITEM_JOBS + ERRORS_KEPT  # A kept error counts like a job.
 
 # The attributes of `Tables` that are not tables of a resource type.
 CORE_TABLES: dict[StorageKind, tuple[str, ...]] = {
@@ -107,10 +111,26 @@ def resumed_steps(state: State, job_ids: Iterable[int]) -> Iterator[int]:
 
 def _future_jobs(flow: Workflow, *, has_allowance: bool) -> int:
     """Count the jobs that a running workflow may yet create, however full the node is."""
-    count, items_max = 0, 2 * ITEMS_WITHOUT_ALLOWANCE  # open ones and failed ones
-    for plan, step in zip(flow.plans, flow.steps, strict=True):
-        if step.state == WAITING:
-            count += items_max if plan.is_group else 1
-        else:
-            count += min(step.unstarted_items, items_max) if has_allowance else step.unstarted_items
-    return count
+    return sum(
+        _future_steps(plan, step, has_allowance=has_allowance) + _future_undos(plan, step)
+        for plan, step in zip(flow.plans, flow.steps, strict=True)
+    )
+
+
+def _future_steps(plan: StepPlan, step: Step, *, has_allowance: bool) -> int:
+    if step.state == WAITING:
+        return FAN_OUT_JOBS if plan.is_group else 1
+    if step.is_over:
+        return 0
+    left = max(FAN_OUT_JOBS - step.open - len(step.bad), 0)
+    return min(step.unstarted_items, left) if has_allowance else step.unstarted_items
+
+
+def _future_undos(plan: StepPlan, step: Step) -> int:
+    if plan.undo is None:
+        return 0
+    if not plan.is_group:
+        return int(step.undo == WAITING)
+    if is_undo_held(step) or (step.is_over and not step.has_items_to_undo):
+        return 0
+    return max(ITEM_JOBS - step.undo_open - len(step.undo_bad), 0)

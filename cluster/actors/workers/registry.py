@@ -85,6 +85,10 @@ LOST_WORKERS_REMEMBERED = 1_000
 
 DEPRIORITISE_AFTER_FAILURES = 5  # Consecutive retryable failures.
 DEPRIORITISED_S = 30.0
+CHECKPOINTS_DROPPED = (
+    "checkpoints are not saved while the memory is full, so retries resume from earlier ones: "
+    "`quorate cluster status` shows what holds the memory"
+)
 STALLED_TRIES_MAX = 24  # two minutes
 
 
@@ -512,10 +516,19 @@ class WorkerRegistry:
     ) -> list[int]:
         """Save checkpoints. Return the ids of the jobs whose checkpoint was stale or did not
         fit."""
-        if not items:
-            return []
-        job_ids, attempts, states = map(list, zip(*items, strict=True))
-        return await self._propose_for_refused_ids(
+        room, fitting, refused = self._proposer.room, [], []
+        for job_id, attempt, state in items:
+            if room is None or room.fits_checkpoint(job_id):
+                fitting.append((job_id, attempt, state))
+            else:
+                refused.append(job_id)
+        if refused and CHECKPOINTS_DROPPED not in self._warned:
+            self._warned.add(CHECKPOINTS_DROPPED)
+            log.warning(CHECKPOINTS_DROPPED)
+        if not fitting:
+            return refused
+        job_ids, attempts, states = map(list, zip(*fitting, strict=True))
+        return refused + await self._propose_for_refused_ids(
             SaveCheckpoints(worker_id, job_ids, attempts, states)
         )
 

@@ -106,6 +106,13 @@ class Checkpoints:
             self._store(row)
         return True
 
+    def restore(self, state: State, row: Checkpoint) -> None:
+        """Put back a checkpoint that was accepted before. Below level 14, a full table drops it."""
+        if state.level >= LEVEL_14:
+            self._store(row)
+        else:
+            self.put(state, row)
+
     def _store(self, row: Checkpoint) -> None:
         self.usage.add(self._owners.pop(row.job_id, ""), -len(self.find(row.job_id)))
         self.usage.add(row.owner, len(row.state))

@@ -307,7 +307,7 @@ def _restore_side_tables(state: State, job_id: int, side_data: UndoPageData) -> 
     if (spent := before_image.spent.get(job_id)) is not None:
         tables.spending[job_id] = spent
     if (checkpoint := side_data.checkpoints.get(job_id)) is not None:
-        tables.checkpoints.put(state, checkpoint)
+        tables.checkpoints.restore(state, checkpoint)
     function = side_data.functions.get(job_id)
     tables.mailboxes.reactivate(job_id, () if function is None else function.records)
     if function is not None:
@@ -603,6 +603,8 @@ def can_rejoin(state: State, job_id: int, flow_id: int, step_index: int) -> bool
         return False
     if scopes_to_repeat(flow, state.tables.workflows.graphs[flow.id], [step_index]):
         return False
+    if flow.undoes and any(step.completed_undos or step.purged_undos for step in flow.steps):
+        return False
     return flow.cancelled is None and not (
         flow.undoes and started_jobs(state, compensation_ids(flow))
     )
@@ -627,7 +629,9 @@ def reattach_dead_letter(state: State, job_id: int, flow_id: int, step_index: in
     if flow is None or ~step_index >= len(flow.steps):
         return False
     if step_index < 0 and flow.plans[~step_index].is_group:
-        flow.steps[~step_index].undo_bad[job_id] = b""
+        step = flow.steps[~step_index]
+        step.undo_bad[job_id] = b""
+        step.purged_undos = max(step.purged_undos - 1, 0)
     if not _belongs_to_step(flow, job_id, step_index):
         return False
     if step_index >= 0 and flow.plans[step_index].is_group:
@@ -638,7 +642,8 @@ def reattach_dead_letter(state: State, job_id: int, flow_id: int, step_index: in
 
 
 def compensation_ids(flow: Workflow) -> list[int]:
-    """Return the ids of the compensation jobs that the workflow has created so far."""
+    """Return the ids of the compensation jobs of the workflow, except for completed batches of
+    a map step."""
     job_ids = list[int]()
     for step in flow.steps:
         job_ids += [step.undo_id] if step.undo_id else []

@@ -481,7 +481,7 @@ def _wanted_items(step: Step, limit: int) -> int:
 def waits_for_memory(state: State, workflow_id: int, step_index: int) -> bool:
     """Return whether only the `ItemAllowance` keeps a map step from creating more jobs."""
     allowance, flow = state.item_allowance, state.tables.workflows.by_id.get(workflow_id)
-    if allowance is None or allowance.items or flow is None:
+    if allowance is None or allowance.usable_items or flow is None:
         return False
     step = flow.steps[step_index]
     if is_undo_held(step):
@@ -753,7 +753,9 @@ def dead_letter_purged(state: State, watcher: JobWatcher, job_id: int, payload: 
     kept, because a retry of the workflow needs it."""
     flow = state.tables.workflows.by_id[watcher.id]
     if watcher.place < 0:
-        flow.steps[~watcher.place].undo_bad.pop(job_id, None)
+        step = flow.steps[~watcher.place]
+        if step.undo_bad.pop(job_id, None) is not None and state.level >= LEVEL_14:
+            step.purged_undos += 1
     elif job_id in flow.steps[watcher.place].bad:
         flow.steps[watcher.place].bad[job_id] = payload
         state.tables.warm.note_workflow(flow.id, len(payload))

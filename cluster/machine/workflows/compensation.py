@@ -110,6 +110,8 @@ def on_undo_ended(
     step.undo_open -= 1
     if job.state == lifecycle.COMPLETED:
         step.undo_bad.pop(job.id, None)
+        if state.level >= LEVEL_14:
+            step.completed_undos += 1
     else:
         step.undo_bad[job.id] = b""
         if job.state == lifecycle.FAILED:
@@ -118,4 +120,4 @@ def on_undo_ended(
         return
     compensate_items(state, flow, step_index, effects)
     if not (step.undo_open or step.has_items_to_undo):
-        step.undo = lifecycle.FAILED if step.undo_bad else lifecycle.COMPLETED
+        step.undo = lifecycle.FAILED if step.undo_bad or step.purged_undos else lifecycle.COMPLETED

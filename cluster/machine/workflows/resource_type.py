@@ -82,6 +82,7 @@ RESOURCE_TYPE = ResourceType(
             *("StepPlan.failure_rule", "Step.bare_items", "Header.stopped_at_level_13"),
             *("Step.created_jobs", "Step.first_items", "Workflow.replaced_graphs"),
             *("Workflow.continued_step", "Step.done_pages"),
+            *("Step.completed_undos", "Step.purged_undos"),
         ),
     },
     counts_as="workflows",

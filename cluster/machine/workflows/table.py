@@ -110,6 +110,9 @@ class Step(Struct, array_like=True, gc=False):
     first_items: dict[int, int] = {}
     # From level 14 on, outcomes go here. They are later than those in `done`.
     done_pages: list[ValuePage] = []
+    # From level 14 on: the items whose undo has completed, and those whose failed undo was purged.
+    completed_undos: int = 0
+    purged_undos: int = 0
 
     @property
     def is_over(self) -> bool:

@@ -167,6 +167,21 @@ async def test_reserved_memory_alone_fails_no_fan_out() -> None:
     allowance = rig.raft.state.item_allowance
     assert rig.memory.is_exhausted and allowance is not None
     assert (allowance.items, allowance.is_full) == (0, False)
+    await rig.fill(0.3)  # Failed items must not take what is reserved for other work.
+    assert rig.raft.state.item_allowance.is_full
+
+
+@virtual
+async def test_a_full_node_without_jobs_keeps_offering_items_to_waiting_steps() -> None:
+    rig = FullRig()
+    await rig.lead([rig.throttle])
+    await rig.fill(0.99)
+    for _ in range(2):
+        waiting = rig.raft.state.item_allowance
+        waiting.is_awaited = True
+        await asyncio.sleep(TRICKLE_SECONDS + 1)
+        assert rig.raft.state.item_allowance is not waiting
+        assert rig.raft.state.item_allowance.is_full
 
 
 @pytest.mark.parametrize(("share", "measurements"), [(0.5, 1), (0.85, 2)])
