@@ -165,6 +165,16 @@ async def a_job_that_is_running(caller: Caller) -> AsyncIterator[None]:
 
 
 @kind
+async def a_running_job_with_a_checkpoint(caller: Caller) -> AsyncIterator[None]:
+    job = await taken_by_hand(caller, "resume", "later")
+    saved = {"attempt": job["attempt"], "checkpoint": "a third"}
+    await caller.must("PUT", f"/v1/jobs/{job['job_id']}/checkpoint", saved)
+    yield
+    await caller.request("DELETE", job["worker"])
+    assert await output(caller, job["job_id"]) == "a third"
+
+
+@kind
 async def a_cancellation_that_is_undone(caller: Caller) -> AsyncIterator[None]:
     job_id = await submit(caller, payload="back")
     undo = (await caller.must("POST", "/v1/jobs/cancel", {"ids": [job_id]}))["undo"]
