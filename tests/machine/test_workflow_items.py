@@ -10,6 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 from machine_replicas import dump
+from machine_undo import opened, undo_all
 from machine_workflows import raised, tell
 
 from cluster.actors.storage.state_sizes import measure_charges
@@ -24,6 +25,7 @@ from cluster.machine.jobs.storage.submit_commands import JobGroup, SubmitJobs
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.workflows import advancing as items
+from cluster.machine.workflows import submit_pause_cancel_retry
 from cluster.machine.workflows.commands import (
     MAP_ITEM_REF,
     CancelWorkflow,
@@ -414,7 +416,7 @@ def with_held_undos() -> tuple[State, list[int]]:
 def test_held_undo_jobs_continue_after_a_purge_and_their_step_remembers_the_failures() -> None:
     state, completed = with_held_undos()
     assert run_to_end(measure_charges(state)).future_jobs(state) == 0  # So a replay is admitted.
-    tell(state, c.PurgeDead([*state.tables.dead]), LimitFanOuts(100, is_full=True))
+    tell(state, c.PurgeDead([*state.tables.dead]), LimitFanOuts(0, is_full=True))
     assert len(ready(state)) == 10
     assert sorted(refunded_jobs(state)) == completed[:40]
     assert state.tables.workflows.by_id[1].steps[0].undo == lifecycle.FAILED
@@ -422,7 +424,7 @@ def test_held_undo_jobs_continue_after_a_purge_and_their_step_remembers_the_fail
 
 def test_undo_jobs_that_keep_failing_wait_for_memory_and_none_is_dropped() -> None:
     state, completed = with_held_undos()
-    tell(state, LimitFanOuts(100, is_full=True))
+    tell(state, LimitFanOuts(0, is_full=True))
     state = snapshot.load(snapshot.dump(state))
     invariants.check_invariants(state)
     flow = state.tables.workflows.by_id[1]
@@ -433,3 +435,39 @@ def test_undo_jobs_that_keep_failing_wait_for_memory_and_none_is_dropped() -> No
     tell(state, c.RetryJobs([*state.tables.dead]))
     assert sorted(refunded_jobs(state)) == completed
     assert (flow.state, flow.steps[0].undo) == (lifecycle.CANCELLED, lifecycle.COMPLETED)
+
+
+def test_cancelled_undo_jobs_do_not_hold_the_others() -> None:
+    state = at_level(LEVEL_14)
+    tell(state, with_undo(31))
+    complete(state, sorted(ready(state))[:30])
+    tell(state, LimitFanOuts(0, is_full=True), CancelWorkflow(1))
+    tell(state, c.CancelJobs(ready(state)))
+    assert len(refunded_jobs(state)) == 20
+
+
+def test_held_undos_resume_a_few_steps_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(submit_pause_cancel_retry, "UNDO_BATCH_SIZE", 20)
+    state, full = at_level(LEVEL_14), LimitFanOuts(0, is_full=True)
+    for _ in range(3):
+        tell(state, with_undo(21))
+        complete(state, sorted(ready(state))[-20:])
+    tell(state, full, *map(CancelWorkflow, state.tables.workflows.by_id))
+    failures = [c.JobFailure(each, 1, "E", "no", 0) for each in ready(state)]
+    tell(state, c.AssignJobs(1, ready(state)), c.FailJobs(1, failures))
+    tell(state, c.PurgeDead([*state.tables.dead]))
+    for count in (20, 10, 0):
+        tell(state, full, full)
+        assert len(refunded_jobs(state)) == count
+
+
+def test_a_purged_undo_does_not_return_to_a_workflow_that_has_run_again() -> None:
+    state, _ = with_held_undos()
+    undo_id = opened(state)
+    tell(state, c.PurgeDead([*state.tables.dead], undo_id), LimitFanOuts(None))
+    refunded_jobs(state)
+    tell(state, RetryWorkflow(1))
+    complete(state, ready(state))
+    assert state.tables.workflows.by_id[1].state == lifecycle.COMPLETED
+    assert len(codes := undo_all(state, undo_id)) == 10 and all(codes.values())
+    assert not state.tables.dead

@@ -163,8 +163,11 @@ class RoomGate:
         memory, table = self._memory, self._raft.state.tables.checkpoints
         if self._raft.feature_level >= LEVEL_14 or job_id in table.states:
             return True
-        is_small = len(table) * CHECKPOINT_BYTES < CHECKPOINTS_SHARE * memory.limit
-        return is_small or not (memory.is_exhausted or memory.is_critical)
+        size = len(table) * CHECKPOINT_BYTES
+        if not memory.limit or size < CHECKPOINTS_SHARE * memory.limit:
+            return True
+        # The table doubles in one step, and that cannot reuse freed memory.
+        return memory.demand + memory.reusable + size < WARN_SHARE * memory.limit
 
     def _helps_to_drain(self, growth: Growth, jobs: int) -> bool:
         if not growth.is_essential:

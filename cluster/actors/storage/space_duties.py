@@ -37,6 +37,7 @@ NEW_JOBS_WINDOW = 1_000  # The length up to which a lane gets new jobs on a full
 TRICKLE_SECONDS = 10.0  # So often, each lane of a stopped queue gets one new job.
 FAN_OUT_SHARE = 0.85  # The items of map steps may fill the memory up to this part.
 ALLOWANCE_MIN = 100  # A smaller allowance is not worth a log entry.
+RESUME_UNDOS_MS = 2_000  # between two attempts to resume the undo jobs that wait
 
 
 def runs_to_evict(table: WorkflowTable, budget: int, now_ms: int) -> list[int]:
@@ -212,8 +213,6 @@ class GrowthThrottle(Actor):
         items = room // 2 if room // 2 >= ALLOWANCE_MIN and not is_full else 0
         if current is None or current.is_full != is_full:
             return LimitFanOuts(items, is_full)
-        if not items and current.is_awaited and len(self._raft.state.tables.jobs) < NEW_JOBS_WINDOW:
-            # No job will make room, so the steps whose undo jobs wait must resume without it.
-            is_due = abs(self._raft.now_ms - self._allowed_ms) >= TRICKLE_SECONDS * 1000
-            return LimitFanOuts(NEW_JOBS_WINDOW, is_full) if is_due or not current.items else None
+        if current.holds_undos and abs(self._raft.now_ms - self._allowed_ms) >= RESUME_UNDOS_MS:
+            return LimitFanOuts(items, is_full)
         return None if items // 2 <= current.items <= 2 * items else LimitFanOuts(items, is_full)

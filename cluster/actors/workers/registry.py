@@ -86,8 +86,8 @@ LOST_WORKERS_REMEMBERED = 1_000
 DEPRIORITISE_AFTER_FAILURES = 5  # Consecutive retryable failures.
 DEPRIORITISED_S = 30.0
 CHECKPOINTS_DROPPED = (
-    "checkpoints are not saved while the memory is full, so retries resume from earlier ones: "
-    "`quorate cluster status` shows what holds the memory"
+    "some checkpoints are not saved, because the cluster has no room for them, so retries resume "
+    "from earlier ones: save smaller checkpoints, or finish or cancel the jobs that have them"
 )
 STALLED_TRIES_MAX = 24  # two minutes
 
@@ -522,15 +522,16 @@ class WorkerRegistry:
                 fitting.append((job_id, attempt, state))
             else:
                 refused.append(job_id)
+        if fitting:
+            job_ids, attempts, states = map(list, zip(*fitting, strict=True))
+            command = SaveCheckpoints(worker_id, job_ids, attempts, states)
+            refused += await self._propose_for_refused_ids(command)
         if refused and CHECKPOINTS_DROPPED not in self._warned:
-            self._warned.add(CHECKPOINTS_DROPPED)
-            log.warning(CHECKPOINTS_DROPPED)
-        if not fitting:
-            return refused
-        job_ids, attempts, states = map(list, zip(*fitting, strict=True))
-        return refused + await self._propose_for_refused_ids(
-            SaveCheckpoints(worker_id, job_ids, attempts, states)
-        )
+            unsaved = [(job_id, attempt) for job_id, attempt, _ in items if job_id in refused]
+            if any(self.runs(worker_id, *each) for each in unsaved):
+                self._warned.add(CHECKPOINTS_DROPPED)
+                log.warning(CHECKPOINTS_DROPPED)
+        return refused
 
     async def hand_back(self, worker_id: int, job_ids: list[int], attempts: list[int]) -> list[int]:
         """Like `release`, at the worker's own request. Release 0.2.0 set no limit on that."""

@@ -428,8 +428,8 @@ async def render_workflow(services: Services, view: WorkflowView) -> wire.Workfl
             lookups += 1
             output = await _output(services, step.job_id)
         reason = with_explanation(visible_cause(step.reason)) or _pending_reason(services, step)
-        if not reason and waits_for_memory(services.raft.state, view.id, index):
-            reason = "memory_full"
+        if waits_for_memory(services.raft.state, view.id, index):
+            reason = f"memory_full; {reason}" if reason else "memory_full"
         steps.append(step_answer(step, reason, output_json(output)))
     return wire.WorkflowView(**summary_fields(view), steps=steps, graph_version=view.graph_version)
 

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 STORED_BYTES_MAX = 24 * 1024  # leaves room for encryption
 TOTAL_BYTES_MAX = 256 << 20  # further ones are refused
 BYTES_SHARE = 4 << 20  # guaranteed to each tenant beyond that limit
+EXEMPT_BYTES = 256  # A position or a count of retries is saved even beyond those limits.
 LARGE_BYTES = 128  # A shorter checkpoint stays in memory.
 
 
@@ -96,8 +97,13 @@ class Checkpoints:
         """Store or delete a checkpoint. Returns False if the table has no room."""
         old_state = self.find(row.job_id)
         growth = len(row.state) - len(old_state)
-        if growth > 0 and not self.usage.has_room(
-            state, row.owner, growth, limit=TOTAL_BYTES_MAX, share=BYTES_SHARE
+        is_exempt = state.level >= LEVEL_14 and len(row.state) <= EXEMPT_BYTES
+        if (
+            growth > 0
+            and not is_exempt
+            and not self.usage.has_room(
+                state, row.owner, growth, limit=TOTAL_BYTES_MAX, share=BYTES_SHARE
+            )
         ):
             return False
         if not row.state:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import LEVEL_11
+from cluster.machine.base.feature_levels import LEVEL_11, LEVEL_14
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.command_results import CreatedId, Rejected, Result, UndoResult
 from cluster.machine.durable.step_journal import JOB_UNSUCCESSFUL
@@ -630,6 +630,8 @@ def reattach_dead_letter(state: State, job_id: int, flow_id: int, step_index: in
         return False
     if step_index < 0 and flow.plans[~step_index].is_group:
         step = flow.steps[~step_index]
+        if step.undo == WAITING and state.level >= LEVEL_14:  # The step has been reset since.
+            return False
         step.undo_bad[job_id] = b""
         step.purged_undos = max(step.purged_undos - 1, 0)
     if not _belongs_to_step(flow, job_id, step_index):

@@ -481,7 +481,7 @@ def _wanted_items(step: Step, limit: int) -> int:
 def waits_for_memory(state: State, workflow_id: int, step_index: int) -> bool:
     """Return whether only the `ItemAllowance` keeps a map step from creating more jobs."""
     allowance, flow = state.item_allowance, state.tables.workflows.by_id.get(workflow_id)
-    if allowance is None or allowance.usable_items or flow is None:
+    if allowance is None or allowance.items or flow is None:
         return False
     step = flow.steps[step_index]
     if is_undo_held(step):

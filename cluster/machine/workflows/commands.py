@@ -240,15 +240,11 @@ class ItemAllowance(Struct, array_like=True, gc=False):
     items: Count
     is_full: bool
     is_awaited: bool = False  # A step has created fewer jobs than it wanted.
-
-    @property
-    def usable_items(self) -> int:
-        """On a full node, `items` only limits how many waiting steps resume at a time."""
-        return 0 if self.is_full else self.items
+    holds_undos: bool = False  # A step has no open job, so only a new allowance can resume it.
 
     def take(self, wanted: int, open_jobs: int) -> int:
         """Return how many of the wanted jobs a step with this many open jobs may create."""
-        count = min(wanted, max(self.usable_items, ITEMS_WITHOUT_ALLOWANCE - open_jobs))
+        count = min(wanted, max(self.items, ITEMS_WITHOUT_ALLOWANCE - open_jobs))
         self.items = max(self.items - count, 0)
         self.is_awaited |= count < wanted
         return count

@@ -66,8 +66,11 @@ def _next_batch_size(state: State, step: Step) -> int:
     wanted = min(left, UNDO_BATCH_SIZE)
     if (allowance := state.item_allowance) is None:
         return wanted
-    if allowance.stops(len(step.undo_bad)):
-        allowance.is_awaited = True
+    # Cancelled undo jobs do not count, because nobody could replay or purge them.
+    if allowance.is_full and allowance.stops(
+        sum(map(state.tables.dead.__contains__, step.undo_bad))
+    ):
+        allowance.holds_undos = True
         return 0
     return allowance.take(wanted, step.undo_open)
 

@@ -40,7 +40,7 @@ from cluster.machine.workflows.commands import (
     SubmitDatedWorkflow,
     SubmitWorkflow,
 )
-from cluster.machine.workflows.compensation import compensate_items, is_undo_held
+from cluster.machine.workflows.compensation import UNDO_BATCH_SIZE, compensate_items, is_undo_held
 from cluster.machine.workflows.dag_index import NO_STEP
 from cluster.machine.workflows.handled_events import protect_topics
 from cluster.machine.workflows.table import RUNNING, WORKFLOWS, Step, Workflow
@@ -238,25 +238,45 @@ def evict_workflows(state: State, command: EvictWorkflows, effects: Effects) -> 
 def limit_fan_outs(state: State, command: LimitFanOuts, effects: Effects) -> Yielding[Result]:
     """Set the allowance, and give it to the steps that wait for it, oldest workflow first."""
     is_awaited = state.item_allowance is not None and state.item_allowance.is_awaited
+    holds_undos = state.item_allowance is not None and state.item_allowance.holds_undos
     allowance = None if command.items is None else ItemAllowance(command.items, command.is_full)
     state.item_allowance, by_id = allowance, state.tables.workflows.by_id
+    if holds_undos:
+        yield from _resume_undos(state, effects)
     for workflow_id in sorted(by_id) if is_awaited else ():
         if allowance is not None and not allowance.items:
             allowance.is_awaited = True
             break
         flow = by_id[workflow_id]
-        if flow.state == RUNNING:
+        if flow.state == RUNNING and flow.cancelled is None and not flow.undoes:
             yield from _create_held_items(state, flow, effects)
         yield
     return DONE
 
 
+def _resume_undos(state: State, effects: Effects) -> Yielding[None]:
+    """Resume the steps whose undo jobs wait. A few resume even if the allowance has no items,
+    because their workflows may be what fills the memory."""
+    allowance, by_id = state.item_allowance, state.tables.workflows.by_id
+    held, open_jobs = list[tuple[Workflow, int]](), 0
+    for workflow_id in sorted(by_id):
+        flow = by_id[workflow_id]
+        if flow.undoes:
+            held += [(flow, index) for index, step in enumerate(flow.steps) if is_undo_held(step)]
+            open_jobs += sum([step.undo_open for step in flow.steps])
+        yield
+    for flow, step_index in held:
+        if allowance is not None and not allowance.items and open_jobs >= UNDO_BATCH_SIZE:
+            allowance.holds_undos = True
+            return
+        compensate_items(state, flow, step_index, effects)
+        open_jobs += flow.steps[step_index].undo_open
+        yield
+
+
 def _create_held_items(state: State, flow: Workflow, effects: Effects) -> Yielding[None]:
-    starts_items = flow.cancelled is None and not flow.undoes
     for step_index, step in enumerate(flow.steps):
-        if is_undo_held(step):
-            compensate_items(state, flow, step_index, effects)
-        elif starts_items and step.state == RUNNING and flow.plans[step_index].is_group:
+        if step.state == RUNNING and flow.plans[step_index].is_group:
             yield from create_item_jobs(state, flow, step_index, effects)
 
 

@@ -172,13 +172,13 @@ async def test_reserved_memory_alone_fails_no_fan_out() -> None:
 
 
 @virtual
-async def test_a_full_node_without_jobs_keeps_offering_items_to_waiting_steps() -> None:
+async def test_a_full_node_renews_the_allowance_while_undo_jobs_wait() -> None:
     rig = FullRig()
     await rig.lead([rig.throttle])
     await rig.fill(0.99)
     for _ in range(2):
         waiting = rig.raft.state.item_allowance
-        waiting.is_awaited = True
+        waiting.holds_undos = True
         await asyncio.sleep(TRICKLE_SECONDS + 1)
         assert rig.raft.state.item_allowance is not waiting
         assert rig.raft.state.item_allowance.is_full

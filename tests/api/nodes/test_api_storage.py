@@ -311,7 +311,7 @@ async def test_the_errors_of_a_batch_are_freed_without_the_garbage_collector(api
     assert not kept
 
 
-async def test_a_full_node_saves_checkpoints_up_to_their_own_limit(api, use, monkeypatch):
+async def test_a_full_node_saves_checkpoints_up_to_their_own_limit(api, use, monkeypatch, caplog):
     monkeypatch.setattr(checkpoints, "TOTAL_BYTES_MAX", 40_000)
     monkeypatch.setattr(checkpoints, "BYTES_SHARE", 0)
     await api("POST", "/v1/jobs/batch", [{"name": "t", "max_retries": 0}] * 3)
@@ -323,6 +323,11 @@ async def test_a_full_node_saves_checkpoints_up_to_their_own_limit(api, use, mon
 
     use(98)
     assert [await save(job_id) for job_id in (1, 2, 3)] == [204, 204, 413]
+    assert "checkpoints are not saved" in caplog.text
+    with monkeypatch.context() as patch:  # A replay can exceed the limit.
+        patch.setattr(checkpoints, "TOTAL_BYTES_MAX", 1)
+        small = {"attempt": 1, "checkpoint": {"retries": 1}}
+        assert (await api("PUT", "/v1/jobs/3/checkpoint", small)).status == 204
     failure = {"attempt": 1, "error": "broken"}
     assert (await api("PUT", "/v1/jobs/1/fail", failure)).status < 300
     assert await save(3) == 204  # A dead letter does not count.
