@@ -54,11 +54,12 @@ class RetryTotals(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return RetryTotals(*(left + right for left, right in zip(mine, theirs, strict=True)))
 
 
-def retry_totals_of(rows: WeightedRows, positions: Sequence[int]) -> RetryTotals | None:
+def retry_totals_of(
+    rows: WeightedRows, positions: Sequence[int], since_ms: dict[int, int]
+) -> RetryTotals | None:
     """Returns the retry totals of these rows, or None if none was retried. Skips attempts from
-    before a dead letter was replayed, which were counted with its earlier outcome."""
+    before a dead letter was replayed, which were counted with its earlier outcome at `since_ms`."""
     attempts, final_attempt, due_ms = map(rows.column, ("attempts", "attempt", "run_at_ms"))
-    since_ms = _previous_finish_times(rows, positions)
     jobs = attempt_count = busy_ms = pauses_ms = 0
     for position in positions:
         # Each tuple is a stored `PastAttempt`. A failed job's list includes its last attempt.
@@ -76,14 +77,16 @@ def retry_totals_of(rows: WeightedRows, positions: Sequence[int]) -> RetryTotals
     return None if totals == RetryTotals() else totals
 
 
-def _previous_finish_times(rows: WeightedRows, positions: Sequence[int]) -> dict[int, int]:
+def _previous_finish_times(rows: WeightedRows) -> dict[int, int]:
     """Returns the previous finish time of each replayed dead letter, by position. A replay resets
     `failures`, so such a job has more failed attempts than failures, as does a restarted
-    function."""
+    function. This reads earlier chunks, so call it once for all groups of rows."""
+    if not rows.has("attempts"):
+        return {}
     attempts, failures = rows.column("attempts"), rows.column("failures")
     replayed = [
         each
-        for each in positions
+        for each in range(len(attempts))
         if len(attempts[each]) > failures[each]
         and sum(outcome in FAILED_OUTCOMES for _, _, _, _, outcome, *_ in attempts[each])
         > failures[each]
@@ -119,6 +122,7 @@ HOURS_KEPT = 49
 TASK_HOURS_KEPT = 15 * 24  # The totals of tasks stay longer, for scaling by the weekly pattern.
 CHUNKS_PER_STEP = 16  # in one step
 BYTES_PER_STEP = 8 << 20  # of decoded chunks; such a step is written at once
+TOTALS_PER_WRITE = 2_000  # Each takes about 1 KiB of memory, and each job may have its own tag.
 CHUNKS_PER_WRITE = 64  # chunks per write; each write rewrites the affected hour and day
 SAMPLES = 64  # durations sampled per group of similar jobs
 BUCKETS_PER_DOUBLING = 4  # histogram buckets per doubling, which gives durations to within 9 %
@@ -266,8 +270,9 @@ def aggregate(rows: WeightedRows, sums: Sums) -> None:
             key: group_positions for key, group_positions in groups.items() if group_positions
         }
     tags = rows.column("tags") if rows.has("tags") else ()
+    since_ms = _previous_finish_times(rows)
     for (hour, queue, name, status), positions in groups.items():
-        total = _total(rows, ended_ms, positions)
+        total = _total(rows, ended_ms, positions, since_ms)
         _add(sums, hour, TotalsKey("task", queue, name, status), total)
         if not tags:
             continue
@@ -281,7 +286,7 @@ def aggregate(rows: WeightedRows, sums: Sums) -> None:
             tag_total = (
                 total
                 if len(tag_positions) == len(positions)
-                else _total(rows, ended_ms, tag_positions)
+                else _total(rows, ended_ms, tag_positions, since_ms)
             )
             _add(sums, hour, TotalsKey("tag", tenant, tag, status), tag_total)
 
@@ -301,7 +306,9 @@ def _add(sums: Sums, hour: int, key: TotalsKey, total: JobTotals) -> None:
     sums[hour_and_key].add(total)
 
 
-def _total(rows: WeightedRows, ended_ms: Sequence[int], positions: Sequence[int]) -> JobTotals:
+def _total(
+    rows: WeightedRows, ended_ms: Sequence[int], positions: Sequence[int], since_ms: dict[int, int]
+) -> JobTotals:
     started_ms, due_ms, weights = rows.column("started_ms"), rows.column("run_at_ms"), rows.weights
     if len(positions) < len(ended_ms) or not min(started_ms):
         started_positions = [each for each in positions if started_ms[each]]
@@ -311,7 +318,7 @@ def _total(rows: WeightedRows, ended_ms: Sequence[int], positions: Sequence[int]
         )
     durations_ms, waited_ms = _durations(started_ms, ended_ms), _durations(due_ms, started_ms)
     busy_ms = sum(map(mul, durations_ms, weights))
-    retries = retry_totals_of(rows, positions) if rows.has("attempts") else None
+    retries = retry_totals_of(rows, positions, since_ms) if rows.has("attempts") else None
     if retries is not None:
         busy_ms += retries.busy_ms
     total = JobTotals(
@@ -370,22 +377,25 @@ class TotalsAggregator:
         signatures: Signatures = []
         last_id, chunk_count = start, 0
         while batch := self._chunks_after(last_id):
-            read: list[Chunk] = []
+            read, tag_sets = list[Chunk](), set[tuple[str, ...]]()
             for chunk_id, is_counted in batch:
-                if is_large := sum(each.data_bytes for each in read) >= BYTES_PER_STEP:
+                is_large = sum(each.data_bytes for each in read) >= BYTES_PER_STEP
+                if is_large or len(tag_sets) >= TOTALS_PER_WRITE:
                     break
                 last_id, chunk_count = chunk_id, chunk_count + 1
                 if not is_counted:
                     with suppress(HistoryDamagedError):  # a later lookup reports the damage
                         chunk = self._read_recent(chunk_id) or self._read(chunk_id)
                         read.append(chunk)
+                        if chunk.has("tags"):
+                            tag_sets.update(map(tuple, chunk.column("tags")))
                         signatures += (
                             (chunk_id, signature)
                             for signature in (signature_of(chunk),)
                             if signature
                         )
             aggregate(WeightedRows(read, self._find_previous_finishes), sums)
-            if chunk_count < CHUNKS_PER_WRITE and not is_large:
+            if chunk_count < CHUNKS_PER_WRITE and len(sums) < TOTALS_PER_WRITE and not is_large:
                 yield None
                 continue
             yield start, last_id, sums, signatures

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from history_rig import ended, job, tidy
@@ -220,6 +221,30 @@ def test_jobs_beyond_the_limit_of_names_still_count_for_their_tenant(
     )
     found = {key[1:3]: total.jobs for key, total in _sums(store).items()}
     assert found == {("a", "n0"): 1, ("a", "n1"): 1, ("red.", ""): 2, ("blue.", ""): 1, ("", ""): 1}
+
+
+def test_replayed_jobs_with_their_own_tags_do_not_each_read_their_earlier_end(
+    store: HistoryDatabase,
+) -> None:
+    attempts = (PastAttempt(1, 1, NOW_MS, NOW_MS + 100, "failed"),)
+    for index, status, failures in (1, "failed", 1), (2, "completed", 0):
+        common = {"attempts": attempts, "attempt": index, "failures": failures}
+        rows = [job(n, index, status, tags=(f"order-{n}",), **common) for n in range(1, 51)]
+        store.write(ended(rows), index, durable=False)
+    read = Mock(wraps=store.chunk)
+    assert any(TotalsAggregator(store.db, read).steps())
+    assert read.call_count <= 3
+
+
+def test_the_totals_of_many_tags_are_written_in_parts(
+    store: HistoryDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(hourly_and_daily_totals, "TOTALS_PER_WRITE", 20)
+    for index in range(1, 7):
+        ids = range(10 * index, 10 * index + 10)
+        store.write(ended([job(n, index, tags=(f"order-{n}",)) for n in ids]), index, durable=False)
+    batches = filter(None, TotalsAggregator(store.db, store.chunk).steps())
+    assert [sum(key.kind == "tag" for _, key in sums) for _, _, sums, _ in batches] == [20] * 3
 
 
 @pytest.mark.parametrize("at_once", [False, True])
