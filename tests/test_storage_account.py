@@ -17,6 +17,7 @@ from msgspec import msgpack
 from sortedcontainers import SortedDict
 
 from cluster.actors.storage.account import SnapshotForecast, Trend
+from cluster.actors.storage.object_sizes import SAMPLE_SIZE, SizeEstimator, sample_of
 from cluster.actors.storage.state_sizes import measure_charges, measure_state
 from cluster.consensus.log.file_system_interface import OS_FILES
 from cluster.consensus.snapshots.store import SnapshotStore
@@ -91,6 +92,13 @@ def test_a_sample_finds_the_size_of_each_queue() -> None:
     sizes = run_to_end(bytes_per_queue(state))
     assert sizes["default"] == pytest.approx(8_000 * (ROW_BYTES + 500), rel=0.1)
     assert 0 < sizes["small"] < 10_000
+
+
+def test_one_large_row_in_the_sample_does_not_stand_for_many() -> None:
+    rows = [[bytes(100)] for _ in range(10_000)]
+    sample_of(rows, SAMPLE_SIZE)[7].append(bytes(4 * MIB))
+    size = run_to_end(SizeEstimator([]).size_of(rows))
+    assert 4 * MIB < size.snapshot < size.memory < 7 * MIB
 
 
 def test_a_cursor_skips_deleted_items() -> None:

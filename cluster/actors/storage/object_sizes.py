@@ -27,6 +27,9 @@ from cluster.utils.scratch_files import SpilledBytes
 
 SAMPLE_SIZE = 192  # Nested containers share this number of items.
 SAMPLE_SIZE_MIN = 8
+# In a sample of this size, an item that outweighs all the others is an outlier. Scaled up, it would
+# make the node refuse work and drop its history for state that does not exist.
+OUTLIER_SAMPLE_MIN = 64
 DEPTH_MAX = 24
 ALIGNMENT = 16
 NUMBER_BYTES = 6  # in a snapshot
@@ -116,10 +119,14 @@ class SizeEstimator:
         if isinstance(value, dict | list | tuple | deque | set | frozenset):
             if count := min(len(value), max(effort, SAMPLE_SIZE_MIN)):
                 scale, items = len(value) / count, sample_of(value, count)
-                size.add((yield from self._shares(items, effort // count, depth)), scale)
+                total, largest = yield from self._shares(items, effort // count, depth)
+                size.add(total, scale)
+                if count >= OUTLIER_SAMPLE_MIN and 2 * largest.memory > total.memory:
+                    size.add(largest, 1 - scale)  # It stands only for itself.
         else:
             fields = [*astuple(value)] if isinstance(value, Struct) else _slots(value)
-            size.add((yield from self._shares(fields, effort, depth)))
+            total, _ = yield from self._shares(fields, effort, depth)
+            size.add(total)
         # The parts of a table belong to it alone, even if other code has a shortcut to them.
         for part in [*getattr(value, "__dict__", {}).values()]:
             if id(part) not in self._counted:
@@ -127,8 +134,9 @@ class SizeEstimator:
                 size.add((yield from self.size_of(part, effort, depth + 1)))
         return size
 
-    def _shares(self, objects: list[Any], effort: int, depth: int) -> Yielding[Size]:
-        total = Size()
+    def _shares(self, objects: list[Any], effort: int, depth: int) -> Yielding[tuple[Size, Size]]:
+        """Return the size of these objects, and the largest share of one of them."""
+        total, largest = Size(), Size()
         for value, count in zip(objects, _reference_counts(objects), strict=True):
             if value is None or id(value) in self._counted:
                 continue
@@ -142,6 +150,9 @@ class SizeEstimator:
                 if holders > 1:
                     self._shared[id(value)] = size
             total.add(size, 1 / holders)
+            if size.memory / holders > largest.memory:
+                largest = Size()
+                largest.add(size, 1 / holders)
             if isinstance(value, bytes | SpilledBytes):  # A snapshot repeats a shared payload.
                 total.snapshot += size.snapshot * (1 - 1 / holders)
-        return total
+        return total, largest
