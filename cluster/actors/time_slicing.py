@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Generator
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from cluster.clock import Clock
+
+if TYPE_CHECKING:
+    from cluster.state_memory.bounded_copying import ForkBrake
 
 T = TypeVar("T")
 
@@ -17,9 +20,13 @@ SLICE_STEPS = 64  # Also ends a slice when the clock stands still, as in simulat
 class TimeSlicer:
     """Lets one long computation share the event loop. The computation calls `step` often, which
     yields to other tasks when the time slice is used up.
+
+    A background scan of the state must pass the node's `brake`. It then waits while a snapshot
+    lacks the memory for copies of the rows that it reads.
     """
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, brake: ForkBrake | None = None) -> None:
+        self._brake = brake
         self._clock = clock
         self._steps = 0
         self._past_ms = 0
@@ -37,6 +44,8 @@ class TimeSlicer:
             return
         self._past_ms += now_ms - self._begun_ms
         await asyncio.sleep(0)
+        if self._brake is not None:
+            await self._brake.until_off()
         self._steps = 0
         self._begun_ms = self._clock.monotonic_ms()
 

@@ -161,6 +161,8 @@ class MissingStepMonitor(Actor):
         self._call_in(self._settings.deploy_wait_seconds / CHECKS_PER_WAIT, self.tell, "check")
 
     async def receive(self, message: Any) -> None:
+        if self._raft.fork_brake is not None:
+            await self._raft.fork_brake.until_off()
         earlier, self._since_ms, tables = self._since_ms, {}, self._raft.state.tables
         if (
             tables.workflows.usage.total
@@ -180,8 +182,12 @@ class MissingStepMonitor(Actor):
 
     async def _check(self, earlier: Mapping[tuple[int, str], int]) -> None:
         state, settings, now_ms = self._raft.state, self._settings, self._clock.monotonic_ms()
-        pools, slicer = self._pools(), TimeSlicer(self._clock)
-        for flow in [each for each in state.tables.workflows.by_id.values() if not each.ended_ms]:
+        pools, slicer = self._pools(), TimeSlicer(self._clock, self._raft.fork_brake)
+        by_id = state.tables.workflows.by_id
+        for workflow_id in [*by_id]:
+            await slicer.step()
+            if (flow := by_id.get(workflow_id)) is None or flow.ended_ms:
+                continue
             plans = flow.plans
             for index, (plan, step) in enumerate(zip(plans, flow.steps, strict=True)):
                 if step.state != RUNNING:

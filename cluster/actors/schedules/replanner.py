@@ -151,7 +151,7 @@ class Replanner(Actor):
 
     async def _replan_all(self, change: VersionChange) -> int:
         """Replan all schedules that the change affects, and return their number."""
-        slicer, scanned, due = TimeSlicer(self._clock), 0, list[str]()
+        slicer, scanned, due = TimeSlicer(self._clock, self._raft.fork_brake), 0, list[str]()
         for schedule_id in self._affected_ids(change):
             await slicer.step()
             row = self._row(schedule_id)

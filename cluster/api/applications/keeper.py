@@ -87,7 +87,7 @@ class ApplicationKeeper(Actor):
         is_slow_round = (now_ms := services.clock.monotonic_ms()) >= self._slow_round_ms
         with suppress(NotLeader, OutcomeUnknown, Overloaded):
             await _reconcile_all(services, retries=is_slow_round)
-            await waiting.find(self._raft.state, TimeSlicer(services.clock))
+            await waiting.find(self._raft.state, TimeSlicer(services.clock, self._raft.fork_brake))
             commands = [*await _run_updates(services), *_releases(services)]
             commands += waiting.commands(self._raft.state)
             if is_slow_round:
@@ -111,7 +111,8 @@ async def _reconcile_all(services: Services, *, retries: bool) -> None:
 
 
 async def _run_updates(services: Services) -> list[Command]:
-    state, slicer, run_ids = services.raft.state, TimeSlicer(services.clock), list[int]()
+    state, run_ids = services.raft.state, list[int]()
+    slicer = TimeSlicer(services.clock, services.raft.fork_brake)
     for run in [*state.tables.outdated_runs.rows()]:
         if len(run_ids) < JOBS_AT_ONCE and next_move(state, run) != "wait":
             run_ids.append(run.run_id)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
+from cluster.actors.dispatch.deployed_graphs import MissingStepMonitor
 from cluster.actors.storage import account, space_duties
 from cluster.actors.storage.account import StorageAccount
 from cluster.actors.storage.space_duties import RETRIES_DIVISOR, TRICKLE_SECONDS, GrowthThrottle
@@ -17,6 +19,7 @@ from cluster.machine.commands import CancelJobs, FailJobs, JobFailure
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs.storage.memory_per_queue import JOB_BYTES
 from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.workflows.commands import StepPlan, SubmitWorkflow
 from cluster.vitals import Vitals
 from tests.actors.actor_rig import SPEC, FakeSink, Rig, virtual
 
@@ -204,3 +207,24 @@ async def test_a_node_that_counts_on_freed_memory_measures_its_state_often(
     await asyncio.sleep(3)
     await rig.account.receive(None)
     assert len(times) == measurements
+
+
+@virtual
+async def test_the_periodic_scan_of_workflows_waits_for_a_snapshot_that_lacks_memory() -> None:
+    rig, read = FullRig(), set[int]()
+    settings, brake = Mock(deploy_wait_seconds=60), rig.account.fork_brake
+    monitor = MissingStepMonitor(rig.raft, rig.proposer, rig.clock, settings, Mock())
+
+    def note(pools: object, flow: Mock, index: int) -> None:
+        brake.is_on |= not read  # The snapshot begins during the scan.
+        read.add(flow.id)
+
+    monitor._mismatch = note
+    await rig.lead([monitor])
+    flow = SubmitWorkflow("flow", (StepPlan("a", JobSpec("a"), (b"1",)),))
+    await rig.proposer.propose_all([flow] * 100)
+    await asyncio.sleep(120)
+    assert 0 < len(read) < 100
+    brake.is_on = False
+    await asyncio.sleep(1)
+    assert len(read) == 100
