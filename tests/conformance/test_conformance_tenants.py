@@ -78,6 +78,7 @@ FILLED_BY: dict[str, list[Filling]] = {
             {
                 f"{MACHINE}.jobs.checkpoints.TOTAL_BYTES_MAX": 3 * LIMIT,
                 f"{MACHINE}.jobs.checkpoints.BYTES_SHARE": 3 * SHARE,
+                f"{MACHINE}.jobs.checkpoints.EXEMPT_BYTES": 0,
             },
         )
     ],
