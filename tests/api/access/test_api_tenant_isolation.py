@@ -185,17 +185,19 @@ async def test_names_of_other_tenants_behave_like_unknown_names(
         if name == "POST /v1/tasks":
             body = {"queues": ["QUEUE"], "tasks": BODIES[name]["tasks"]}
         place = BY_RESOURCE_TYPE.get(path.split("/")[2], "NAME")
-        answers = []
+        sent_requests, answers = [], []
         for names in (owned[victim], nobodys[victim]):
             asked = re.sub(r"{(\w+)}", lambda at: names[PLACES.get(at[1], place)], path)  # noqa: B023
             if "locks" in path and method == "DELETE":
                 asked += f"?owner={names['OWNER']}"
             sent = filled(body if body is not None or method == "GET" else {}, names)
+            sent_requests.append((asked, sent))
             answer = await api(method, asked, sent, **thief)
             text = answer.raw.decode()
             assert SECRET not in text, name
             answers.append((answer.status, without_names(text)))
-        if answers[0] != answers[1]:
+        # Equal requests name nothing. Their answers can differ, as when a cached forecast expires.
+        if sent_requests[0] != sent_requests[1] and answers[0] != answers[1]:
             differ[name] = answers
         told[answers[0][0] // 100] += 1
     assert not differ
