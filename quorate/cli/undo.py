@@ -64,13 +64,16 @@ def run(args: Namespace) -> int:
     for each, task in zip(listed_jobs, tasks, strict=True):
         complain(f"job {each.id}{task} {not_restored_text}: {each.detail}")
     count = result.left_count + (len(result.left) if args.dry_run else 0)
-    if count > NAMED_MAX:
-        unlisted_count = count - len(listed_jobs)
-        complain(
-            f"{unlisted_count} more jobs are not restored; --json lists the first thousand with "
-            "the reasons"
-        )
-    return 1 if result.left and not args.dry_run else 0
+    if unlisted_count := count - len(listed_jobs):
+        notes = [f"{unlisted_count} more jobs are not restored"]
+        if preview.left_count:
+            notes.append(
+                f"the cluster had no room to keep {preview.left_count} of the jobs for undo"
+            )
+        if len(result.left) > NAMED_MAX:
+            notes.append("--json lists the first thousand with the reasons")
+        complain("; ".join(notes))
+    return 1 if count and not args.dry_run else 0
 
 
 async def _task_suffixes(jobs: list[ItemResult], client: Client) -> list[str]:

@@ -40,7 +40,8 @@ class TakeBackRequest(Request):
 class TakeBackAnswer(Answer):
     """The result of an undo. `undone` counts the jobs restored so far. `left_count` counts those
     skipped because they changed since, or are follow-up work that has started, and `left` lists the
-    first 1,000. If `more` is true, send the request again."""
+    first 1,000. `left_count` also counts the jobs that were not saved, which cannot be listed.
+    If `more` is true, send the request again."""
 
     undone: int = 0
     left_count: int = 0

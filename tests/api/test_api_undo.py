@@ -161,3 +161,17 @@ async def test_an_admin_is_told_which_jobs_belonged_to_a_deleted_tenant(tenants:
     answer = (await tenants("cluster", "POST", f"/v1/undo/{done['undo']}")).json
     assert answer["undone"] == 1
     assert [(each["id"], each["code"]) for each in answer["left"]] == [(ids[0], "tenant_deleted")]
+
+
+async def test_jobs_that_the_undo_log_had_no_room_for_count_as_not_restored(
+    api: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    kept, lost = await api.submit(), await api.submit()
+    undo = (await api("POST", "/v1/jobs/cancel", {"ids": [kept]})).json["undo"]
+    (page,) = api.node.raft.state.tables.undo_log.pages[int(undo)].values()
+    monkeypatch.setattr("cluster.machine.undo.log.BYTES_MAX", page.size)
+    await api("POST", "/v1/jobs/cancel", {"ids": [lost], "undo": undo})
+    for body in ({"dry_run": True}, {}, {}):
+        answer = (await api("POST", f"/v1/undo/{undo}", body)).json
+        assert (answer["undone"], answer["left_count"]) == (1, 1)
+    assert (await api.get(f"/v1/jobs/{lost}"))["status"] == "cancelled"

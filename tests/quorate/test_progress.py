@@ -104,3 +104,21 @@ def test_a_repeated_undo_refers_to_the_earlier_one(
         monkeypatch.setattr(Undo, "run", run)
         assert main(["undo", "7", "--nodes", "http://127.0.0.1:1"]) == 0
         assert capsys.readouterr().out.split(";")[0].strip() == said
+
+
+@pytest.mark.parametrize("lost", [2, 2_000])
+@pytest.mark.parametrize(("flags", "code"), [([], 1), (["--dry-run"], 0)])
+def test_an_undo_reports_the_jobs_that_were_not_kept(
+    lost: int,
+    flags: list[str],
+    code: int,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    async def run(*_: Any, **__: Any) -> TakeBackAnswer:
+        return TakeBackAnswer(5, left_count=lost)
+
+    monkeypatch.setattr(Undo, "run", run)
+    assert main(["undo", "7", *flags, "--nodes", "http://127.0.0.1:1"]) == code
+    (message,) = capsys.readouterr().err.splitlines()
+    assert f"no room to keep {lost} of the jobs" in message

@@ -212,7 +212,8 @@ def _answer(
     for page in unrestorable_pages:
         if len(codes_by_job) < REPORTED_JOBS_MAX:
             codes_by_job |= page.codes()
-    return TakeBackAnswer(undone, count, _items(services, codes_by_job))
+    lost = log.entries[undo_id].lost if undo_id in log.entries else 0
+    return TakeBackAnswer(undone, count + lost, _items(services, codes_by_job))
 
 
 def _items(services: Services, codes_by_job: dict[int, int]) -> list[ItemResult]:
