@@ -12,7 +12,6 @@ import os
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from datetime import UTC, datetime
 from functools import partial
-from secrets import token_hex
 from typing import Any
 
 import msgspec
@@ -20,18 +19,17 @@ import msgspec
 from cluster.clock import Clock
 from cluster.consensus import Consensus, ConsensusConfig, ProposalOutcome, Role
 from cluster.consensus.members.member_list import VoterStatus
-from cluster.consensus.members.regions_and_generations import NO_LAYOUT, generation_of
 from cluster.consensus.public_types import ReadError, ReadFailure
 from cluster.consensus.read_only_views import RaftHealth, applied_members, health_of, regions_of
+from cluster.epoch_opening import EpochOpener
 from cluster.machine import snapshot as machine_snapshot
 from cluster.machine.apply import Strictness, apply_batch_in_steps
-from cluster.machine.audit.trail import failover_notes
-from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.base.incremental_entry_decoding import LARGE_BYTES, decode_in_steps
 from cluster.machine.base.yielding_generators import Yielding, run_to_end
 from cluster.machine.cell_split_table import SplitNotifier, splits
-from cluster.machine.command_results import DONE, Rejected
-from cluster.machine.commands import RaiseLevel, decode_batch, encode_entry
+from cluster.machine.command_results import Rejected
+from cluster.machine.commands import decode_batch, encode_entry
 from cluster.machine.effects import (
     Effects,
     EffectsListener,
@@ -43,15 +41,11 @@ from cluster.machine.feature_level_support import (
     BASE_LEVEL,
     LEVEL_12,
     OWN_SUPPORT,
-    CommonLevels,
     LevelSupport,
     MemberLevels,
-    founders_level,
     unsupported_level_reason,
 )
-from cluster.machine.ids_after_restore import failover_command, initial_commands
 from cluster.machine.state import State
-from cluster.machine.upgrade_restore_clock_commands import SetPublicIdSecret
 from cluster.startup.consensus_settings import api_url, members_of
 from cluster.state_memory.bounded_copying import ForkBrake, encode_in_readers
 from cluster.state_memory.spilling import Spiller
@@ -59,11 +53,9 @@ from cluster.state_memory.spilling import Spiller
 log = logging.getLogger("quorate.raft")
 
 JOIN_POLL_S = 0.01
-EPOCH_RETRY_S = 0.02
 
 EntryListener = Callable[[int, int, bytes], None]
 BatchCallback = Callable[[ProposalOutcome, Any], None]
-_encode = msgspec.msgpack.Encoder().encode
 
 
 def _report_bug(bug: Exception) -> None:
@@ -124,9 +116,7 @@ class RaftState:
         self.is_leader = False
         self.is_transferring = False  # True while a requested leadership transfer is in progress.
         self.epoch = 0
-        self._ids_skipped_in_term = (
-            0  # The term in which this node skipped numbers after a failover.
-        )
+        self.epoch_opener = EpochOpener(self, clock, self._begin_leading)
         self.listener_errors_total = 0
         self._clock = clock
         self.own_url = api_url({**config.meta, "http": own_http})
@@ -140,7 +130,6 @@ class RaftState:
         self.splits = SplitNotifier()
         self._leadership_listeners: list[Callable[[bool], None]] = []
         self._leader_listeners: list[Callable[[str | None], None]] = []
-        self._epoch_gates: list[Callable[[], bool]] = []
         self._truncate_gates: list[Callable[[int], Awaitable[None]]] = []
         self.propose_waiting: Callable[[], None] = lambda: None  # The proposer replaces it.
         self.consensus = make_consensus(config, self, self._on_role)
@@ -195,11 +184,6 @@ class RaftState:
 
     def _own_folder(self) -> str:
         return self.consensus.folder_id
-
-    def hold_epoch(self, gate: Callable[[], bool]) -> None:
-        """Keep this node, once elected, from acting as leader while `gate()` is false. It then
-        writes no timestamp to the log."""
-        self._epoch_gates.append(gate)
 
     def before_truncation(self, gate: Callable[[int], Awaitable[None]]) -> None:
         """Make log compaction up to `index` wait until `gate(index)` has returned."""
@@ -352,7 +336,7 @@ class RaftState:
     def _restart_leadership(self) -> None:
         if self.is_leader:
             self._resign()
-            asyncio.get_running_loop().call_later(EPOCH_RETRY_S, self._reopen_epoch, self.epoch)
+            self.epoch_opener.open_soon(self.epoch)
 
     def _adopt_level(self) -> None:
         """Adopt a new feature level. If this release does not support the level, the node must
@@ -430,87 +414,20 @@ class RaftState:
         if role is Role.LEADER and term != self.epoch:
             self._resign()
             self.epoch = term
-            self._open_epoch(term)
+            self.epoch_opener.open(term)
         elif role is not Role.LEADER:
             self.epoch = 0
             self._resign()
 
-    def _open_epoch(self, term: int) -> None:
-        """Propose the first batch of a new term, which is usually empty. Once it is applied, this
-        replica has all acknowledged writes. A restored cluster first waits for its incarnation id,
-        because its job ids depend on it. A new cluster gets its feature level in this batch."""
-        is_founding = generation_of(term) > generation_of(self.state.epoch)
-        # An old cluster also looks new until its leader has replayed the log.
-        needs_state = self.state.awaits_incarnation or is_founding or self.is_new
-        awaits_state = needs_state and not self.consensus.is_leader_ready
-        level = self._level_to_open()
-        if awaits_state or not level or not all(gate() for gate in self._epoch_gates):
-            asyncio.get_running_loop().call_later(EPOCH_RETRY_S, self._reopen_epoch, term)
-            return
-        if is_founding and self._ids_skipped_in_term != term:
-            self._skip_lost_numbers(term)
-            return
-
-        def on_outcome(outcome: ProposalOutcome, results: object) -> None:
-            # The batch is rejected if it was stamped before this node saw a rewind of time.
-            is_refused = isinstance(results, list) and Rejected.STALE_EPOCH in results
-            if outcome is ProposalOutcome.APPLIED and self.epoch == term and not is_refused:
-                self.is_leader = True
-                log.info(
-                    "leading: epoch %d open at log index %d, so this node now accepts writes",
-                    term,
-                    self.applied_index,
-                )
-                for listener in self._leadership_listeners:
-                    listener(True)
-            elif self.epoch == term and self.consensus.role is Role.LEADER:
-                asyncio.get_running_loop().call_later(EPOCH_RETRY_S, self._reopen_epoch, term)
-
-        members = self.consensus.members()
-        commands = initial_commands(self.state, members.incarnation, self._clock.now_ms())
-        if level > self.feature_level:
-            commands.append(RaiseLevel(level))
-        commands += self.missing_secret(level)
-        if is_founding:  # Only one batch opens a generation, so the failover is audited once.
-            layout = members.layout or NO_LAYOUT
-            commands += failover_notes(layout.describe_failovers_after(self.state.epoch))
-        self.propose_raw([msgspec.Raw(_encode(command)) for command in commands], on_outcome)
-
-    def missing_secret(self, level: int) -> list[SetPublicIdSecret]:
-        """Return the command that enables public ids, if a cluster at this level still needs it."""
-        if level < LEVEL_14 or self.state.public_id_secret:
-            return []
-        return [SetPublicIdSecret(token_hex(16))]
-
-    @property
-    def is_new(self) -> bool:
-        """True on a founder of the cluster until it has applied the cluster's first batch."""
-        return bool(self.support.born) and self.feature_level == BASE_LEVEL and not self.state.epoch
-
-    def _level_to_open(self) -> int:
-        """Return the feature level for the first batch of a term, or 0 if it is not known yet."""
-        if self.is_new:
-            return founders_level(self.levels(), self.voters())
-        common = CommonLevels.of(self.levels())
-        return max(self.feature_level, common.willing if common.is_new else 0)
-
-    def _skip_lost_numbers(self, term: int) -> None:
-        """Propose the first batch after a failover. It keeps the previous epoch and time, so that
-        no timer fires and creates a job before the ids have been skipped."""
-
-        def on_outcome(outcome: ProposalOutcome, results: object) -> None:
-            if outcome is ProposalOutcome.APPLIED and results == [DONE]:
-                self._ids_skipped_in_term = term
-            asyncio.get_running_loop().call_later(EPOCH_RETRY_S, self._reopen_epoch, term)
-
-        state, layout = self.state, self.consensus.members().layout or NO_LAYOUT
-        command = failover_command(state, self._clock.now_ms(), layout.failover_rank)
-        entry = encode_entry(state.epoch, state.now_ms, [command], state.setbacks)
-        self.consensus.propose(entry, on_outcome)
-
-    def _reopen_epoch(self, term: int) -> None:
-        if self.epoch == term and self.consensus.role is Role.LEADER:
-            self._open_epoch(term)
+    def _begin_leading(self) -> None:
+        self.is_leader = True
+        log.info(
+            "leading: epoch %d open at log index %d, so this node now accepts writes",
+            self.epoch,
+            self.applied_index,
+        )
+        for listener in self._leadership_listeners:
+            listener(True)
 
     def _resign(self) -> None:
         if self.is_leader:
@@ -542,6 +459,11 @@ class RaftState:
         return max(self._clock.now_ms(), self.state.now_ms)
 
     # -- facts -----------------------------------------------------------------------------------
+
+    @property
+    def is_new(self) -> bool:
+        """True on a founder of the cluster until it has applied the cluster's first batch."""
+        return bool(self.support.born) and self.feature_level == BASE_LEVEL and not self.state.epoch
 
     @property
     def leader_id(self) -> str | None:

@@ -37,7 +37,7 @@ LAZY_IN_WORKERS = {
     *(f"quorate.clients.resources.{name}" for name in ("access", "alerts", "debug", "templates")),
 }
 # Limits on our own modules, about 30 KiB each. Before raising one, consider a lazy import.
-NODE_MODULES_MAX, WORKER_MODULES_MAX = 661, 207
+NODE_MODULES_MAX, WORKER_MODULES_MAX = 662, 207
 CERTIFICATES = "certificates of the system"
 # Each abstract base class caches the types it was checked against, and aiohttp has 60 error
 # classes.

@@ -80,7 +80,7 @@ async def test_a_majority_serves_at_its_level_from_the_first_request(founders: F
 async def test_a_follower_is_not_ready_before_the_cluster_has_its_level(founders: Founders) -> None:
     nodes = [await founders.start(0), await founders.start(1)]
     for node in nodes:
-        node.raft.hold_epoch(lambda: False)
+        node.raft.epoch_opener.hold(lambda: False)
     await until(lambda: all(node.raft.caught_up for node in nodes))
     assert all("epoch_open" in failing_checks(node.services) for node in nodes)
 

@@ -13,6 +13,7 @@ from observed_nodes import ObservedNode, StartWorker
 
 import quorate
 from cluster.actors.maintenance.feature_level_upgrader import FeatureLevelUpgrader
+from cluster.epoch_opening import EpochOpener
 from cluster.machine import commands as c
 from cluster.machine import snapshot
 from cluster.machine.apply import apply
@@ -20,7 +21,6 @@ from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.cells import ID_RANGE_BITS
 from cluster.machine.ids_after_restore import failover_command
 from cluster.machine.upgrade_restore_clock_commands import SetPublicIdSecret
-from cluster.raft_state import RaftState
 from quorate import Context, JobFailed, NotFound, QuorateError, Scheduler, Worker
 from quorate.testing import ContextStub, eager, local_node
 from quorate.wire.public_ids import cell_number_of, cipher_of
@@ -129,7 +129,7 @@ async def test_a_worker_that_is_limited_to_queues_does_not_get_the_secret() -> N
 
 @pytest.mark.slow
 async def test_public_ids_begin_with_the_feature_level(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(RaftState, "_level_to_open", lambda _: LEVEL_13)
+    monkeypatch.setattr(EpochOpener, "_level_to_open", lambda _: LEVEL_13)
     app = Scheduler()
     identify = with_task(app)
     monkeypatch.setattr(FeatureLevelUpgrader, "_due_level", lambda _: 0)

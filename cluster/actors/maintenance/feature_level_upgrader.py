@@ -2,7 +2,7 @@
 
 A member reports its supported levels when it connects, so they are known before it takes part. This
 duty never raises the level while a member is unreachable, because a node stops at a level that it
-does not support. A new cluster gets its first level from `RaftState`.
+does not support. A new cluster gets its first level from `EpochOpener`.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from cluster.actors.actor import Actor
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals.proposer import Proposer
+from cluster.epoch_opening import missing_secret
 from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.commands import RaiseLevel
 from cluster.machine.feature_level_support import BASE_LEVEL, LEVELS, CommonLevels, MemberLevels
@@ -132,7 +133,7 @@ class FeatureLevelUpgrader(Actor):
         await self._create_secret()
 
     async def _create_secret(self) -> None:
-        for command in self._raft.missing_secret(self._raft.feature_level):
+        for command in missing_secret(self._raft.state, self._raft.feature_level):
             await self._proposer.propose(command)
 
     # -- by hand ---------------------------------------------------------------------------------

@@ -211,7 +211,7 @@ class ClockSkewMonitor(Actor):
         self.releases = releases
         self.version = version
         self.host = host
-        raft.hold_epoch(self.may_lead)
+        raft.epoch_opener.hold(self.may_lead)
         raft.on_leader(lambda leader: self.wake())
 
     # -- lifecycle -------------------------------------------------------------------------------

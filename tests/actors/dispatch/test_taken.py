@@ -131,7 +131,7 @@ def play(seed: int) -> tuple[Any, int]:
 
 @pytest.mark.slow
 def test_dispatch_from_blocks_matches_dispatch_from_rows(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cluster.raft_state.token_hex", lambda size: "00" * size)
+    monkeypatch.setattr("cluster.epoch_opening.token_hex", lambda size: "00" * size)
     together, seeds = 0, nightly.size(20, 60)
     for seed in range(seeds):
         told, count = play(seed)
