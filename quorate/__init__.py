@@ -1,6 +1,6 @@
 """Quorate: submit jobs to a cluster and run them, from Python.
 
->>> app = Scheduler("http://127.0.0.1:8001")
+>>> app = Scheduler(name="shop")
 >>> @app.task(queue="mail", timeout=30)
 ... async def send(message: str, ctx: Context) -> int: ...
 

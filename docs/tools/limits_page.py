@@ -142,6 +142,9 @@ Tenants | | machine.access.tenant_records.TENANTS_MAX
 Named applications | | machine.applications.tables.Applications.rows_max
 Declared tasks | | machine.task_declarations.Declarations.rows_max
 Concurrency limits and rate limits on keys | | machine.limits.table.LIMITS_MAX
+Circuit breakers | | machine.limits.circuit_breakers.BREAKERS_MAX
+Locks | | machine.locks.LOCKS_MAX
+Running workflows | | machine.workflows.table.WORKFLOWS_MAX
 Calendars | | machine.calendars.CALENDARS_MAX
 Templates | | machine.templates.Templates.rows_max
 Secrets | | machine.access.secrets.Secrets.rows_max
