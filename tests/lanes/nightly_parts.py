@@ -39,6 +39,7 @@ class Part:
     markers: str = "nightly"
     environment: dict[str, str] = field(default_factory=dict)
     python: str = ""  # A version that `.ci/install` knows. The default is this interpreter.
+    runs_alone: bool = False  # It cannot be divided, and needs two cores to end in time.
 
 
 @dataclass(frozen=True)
@@ -81,7 +82,7 @@ def all_parts() -> list[Part]:
     of_marked_tests = [
         *in_shards(3, Part("rig", [rig, "-k", "through_deploys"])),
         *in_shards(2, Part("upgrade", [rig, "-k", "an_upgrade"])),
-        Part("year", [rig, "-k", "for_a_year"]),
+        Part("year", [rig, "-k", "for_a_year"], runs_alone=True),
         *in_shards(2, Part("live-regions", ["tests/chaos/test_live_regions.py"])),
         *in_shards(2, Part("live-splits", ["tests/chaos/test_live_splits.py"])),
         *in_shards(4, Part("recovery", [recovery])),
@@ -160,6 +161,17 @@ def run_part(part: Part, folder: Path, limit_s: float = LIMIT_S) -> Outcome:
     return Outcome(part, verdict, time.monotonic() - began_s, results)
 
 
+def run_parts(parts: list[Part], folder: Path, jobs: int) -> list[Outcome]:
+    """Runs the parts that must run alone, and then the others, `jobs` at a time."""
+    run = partial(run_part, folder=folder)
+    outcomes = [run(part) for part in parts if part.runs_alone]
+    pool = ThreadPoolExecutor(jobs)
+    try:
+        return [*outcomes, *pool.map(run, [part for part in parts if not part.runs_alone])]
+    finally:
+        pool.shutdown(cancel_futures=True)  # After Ctrl-C, no further part starts.
+
+
 def _verdict_of(pytest: subprocess.Popen[bytes], limit_s: float) -> str:
     with suppress(subprocess.TimeoutExpired):
         return "FAILED" if pytest.wait(limit_s) else "passed"
@@ -207,11 +219,7 @@ def main() -> int:
         return 0
     folder = ROOT / "build" / "nightly"
     folder.mkdir(parents=True, exist_ok=True)
-    pool = ThreadPoolExecutor(options.jobs)
-    try:
-        outcomes = list(pool.map(partial(run_part, folder=folder), parts))
-    finally:
-        pool.shutdown(cancel_futures=True)  # After Ctrl-C, no further part starts.
+    outcomes = run_parts(parts, folder, options.jobs)
     print(f"\n{table(outcomes)}")
     return int(any(each.verdict != "passed" for each in outcomes))
 

@@ -6,7 +6,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.lanes.nightly_parts import ROOT, Part, all_parts, chosen, in_shards, run_part, table
+from tests.lanes.nightly_parts import (
+    ROOT,
+    Part,
+    all_parts,
+    chosen,
+    in_shards,
+    run_part,
+    run_parts,
+    table,
+)
 
 SEEDED = """
 import pytest, time
@@ -31,6 +40,22 @@ def test_a_name_selects_a_part_or_all_its_shards() -> None:
     assert names == ["rig-1", "rig-2", "rig-3", "recovery-2"]
     with pytest.raises(ValueError, match="no part 'live'"):
         chosen(all_parts(), ["live"])
+
+
+@pytest.mark.real
+def test_the_year_has_ended_before_other_parts_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ended: list[str] = []
+
+    def run(part: Part, folder: Path) -> bool:
+        follows_year = "year" in ended
+        ended.append(part.name)
+        return follows_year
+
+    monkeypatch.setattr("tests.lanes.nightly_parts.run_part", run)
+    parts = chosen(all_parts(), ["upgrade", "year"])
+    assert run_parts(parts, tmp_path, jobs=3) == [False, True, True]
 
 
 @pytest.fixture
