@@ -65,7 +65,9 @@ def run(args: Namespace) -> int:
         complain(f"job {each.id}{task} {not_restored_text}: {each.detail}")
     count = result.left_count + (len(result.left) if args.dry_run else 0)
     if unlisted_count := count - len(listed_jobs):
-        notes = [f"{unlisted_count} more jobs are not restored"]
+        jobs = "more jobs" if listed_jobs else "of the jobs"
+        verb = "would not be" if args.dry_run else "are not"
+        notes = [f"{unlisted_count} {jobs} {verb} restored"]
         if preview.left_count:
             notes.append(
                 f"the cluster had no room to keep {preview.left_count} of the jobs for undo"

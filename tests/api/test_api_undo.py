@@ -175,3 +175,14 @@ async def test_jobs_that_the_undo_log_had_no_room_for_count_as_not_restored(
         answer = (await api("POST", f"/v1/undo/{undo}", body)).json
         assert (answer["undone"], answer["left_count"]) == (1, 1)
     assert (await api.get(f"/v1/jobs/{lost}"))["status"] == "cancelled"
+
+
+async def test_a_job_counts_as_not_restored_even_if_its_reason_has_no_room(
+    api: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await api.bury()
+    undo = (await api("POST", "/v1/dlq/replay", {"all": True})).json["undo"]
+    await api.worker()  # The replayed job starts.
+    monkeypatch.setattr("cluster.machine.undo.log.BYTES_MAX", 0)
+    answer = (await api("POST", f"/v1/undo/{undo}")).json
+    assert (answer["undone"], answer["left_count"], answer["left"]) == (0, 1, [])

@@ -198,10 +198,12 @@ def _answer(
     unrestorable_pages = [
         page for page in log.pages.get(undo_id, {}).values() if page.kind == "left"
     ]
-    count, codes_by_job = (
-        sum(page.jobs for page in (*unrestorable_pages, *waiting)),
-        dict[int, int](),
-    )
+    count = sum(page.jobs for page in unrestorable_pages)
+    if entry := log.entries.get(undo_id):
+        # A full log drops pages but keeps the entry's counts. Only the pages count follow-up jobs.
+        count = max(count, entry.left) + entry.lost
+    count += sum(page.jobs for page in waiting)
+    codes_by_job = dict[int, int]()
     for page in waiting:
         if len(codes_by_job) < REPORTED_JOBS_MAX and page.kind == "cancelled":
             for job_id in page.before_image().letters.jobs.ids:
@@ -212,8 +214,7 @@ def _answer(
     for page in unrestorable_pages:
         if len(codes_by_job) < REPORTED_JOBS_MAX:
             codes_by_job |= page.codes()
-    lost = log.entries[undo_id].lost if undo_id in log.entries else 0
-    return TakeBackAnswer(undone, count + lost, _items(services, codes_by_job))
+    return TakeBackAnswer(undone, count, _items(services, codes_by_job))
 
 
 def _items(services: Services, codes_by_job: dict[int, int]) -> list[ItemResult]:

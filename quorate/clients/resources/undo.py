@@ -28,7 +28,8 @@ class Undo(Resource[UndoableView]):
         tell: Callable[[int], object] = lambda jobs: None,
     ) -> TakeBackAnswer:
         """Reverts an operation. Items that were changed since are left alone and listed in the
-        result. `tell` is called with the number of jobs restored so far."""
+        result. Its `left_count` also counts the jobs that the cluster had no room to keep. `tell`
+        is called with the number of jobs restored so far."""
         while True:
             body = TakeBackRequest(dry_run=dry_run)
             response = await self._request(

@@ -27,7 +27,7 @@ function Question({ entry, close }) {
   return html`<${Dialog} title=${`Undo “${entry.action}”?`} verb=${`Restore ${things(entry, left(entry))}`} act=${act} close=${close}>
     <p>Everything is restored unless it has been changed since. Follow-up jobs that the operation triggered are cancelled unless they have started.</p>
     ${entry.lost > 0 && html`<p>${jobs(entry.lost)} cannot be restored, because the undo log was full.</p>`}
-    ${stays && html`<p class="trouble" role="alert">${jobs(stays.left_count)} could not be restored:</p>
+    ${stays && html`<p class="trouble" role="alert">${jobs(stays.left_count)} could not be restored${stays.left.length ? ":" : "."}</p>
       <ul>${stays.left.slice(0, 20).map((job) => html`<li key=${job.id}>${job.id}: ${job.detail}</li>`)}</ul>`}<//>`;
 }
 
