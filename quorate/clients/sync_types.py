@@ -520,7 +520,7 @@ class SyncUndo:
         """Returns the operations that can still be undone, newest first."""
         ...
     def run(self, undo_id: str, *, dry_run: bool=False, tell: Callable[[int], object]=...) -> TakeBackAnswer:
-        """Reverts an operation. Items that were changed since are left alone and listed in the result. `tell` is called with the number of jobs restored so far."""
+        """Reverts an operation. Items that were changed since are left alone and listed in the result. Its `left_count` also counts the jobs that the cluster had no room to keep. `tell` is called with the number of jobs restored so far."""
         ...
 
 class SyncLimits:
