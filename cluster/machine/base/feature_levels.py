@@ -6,6 +6,7 @@ LEVEL_3, LEVEL_4, LEVEL_5, LEVEL_6, LEVEL_7, LEVEL_8, LEVEL_9, LEVEL_10, LEVEL_1
 LEVEL_12 = 12
 LEVEL_13 = 13
 LEVEL_14 = 14
+LEVEL_15 = 15
 LEVEL_DESCRIPTIONS: dict[int, str] = {
     BASE_LEVEL: "jobs, workers, schedules, calendars, dead letters",
     LEVEL_3: "AssignNew: assignments in the entry of the submission",
@@ -87,4 +88,5 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     "an interval records its first success and its inputs, and can be skipped; "
     "repairs of a durable function count per step, and an operator can accept changed code; "
     "a durable function without clean-up is cancelled at once, as below level 13",
+    LEVEL_15: "the formats of level 14, without additions",
 }
