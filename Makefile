@@ -59,7 +59,7 @@ REAL = real and not nightly
 # The suite is divided into parts, so that each process imports only its own tests. `rest` has every
 # test that no other part names. `make test-api`, `make full-api` and `make real-api` run one part.
 TESTS_sdk = tests/quorate $(addprefix --ignore=,$(TESTS_features))
-TESTS_features = $(filter-out %__pycache__,$(patsubst %/.,%,$(wildcard tests/quorate/*/.)))
+TESTS_features = $(addprefix tests/quorate/,delegation durable outbox schedule_files tables with_django)
 TESTS_api = tests/api tests/conformance tests/contract
 TESTS_cluster = tests/consensus tests/embedded tests/cells tests/backup tests/history
 TESTS_machine = tests/machine tests/actors tests/policy
@@ -131,17 +131,18 @@ test-newest: newest-sdk newest-features ;
 TESTS_lowest = tests/api/http/test_api_msgpack_json.py tests/api/http/test_api_validation.py \
 	tests/api/workers/test_api_worker_stream.py tests/api/test_openapi_names.py \
 	tests/machine/test_golden_log.py tests/policy/timing/test_timing_zones.py tests/projections \
-	tests/test_fast_zlib.py tests/quorate/test_values.py tests/quorate/test_tasks.py \
-	tests/quorate/test_real_node.py tests/quorate/durable/test_event_loops.py tests/broker \
-	tests/quorate/test_tls_cli.py tests/api/access/test_api_encryption.py
+	tests/test_fast_zlib.py tests/quorate/clients/test_values.py tests/quorate/application/test_tasks.py \
+	tests/quorate/clients/test_real_node.py tests/quorate/durable/test_event_loops.py tests/broker \
+	tests/quorate/cli/test_tls_cli.py tests/api/access/test_api_encryption.py
 test-lowest: setup
 	@test -d build/lowest/site-packages || { echo 'The lowest versions are not installed. Run: .ci/install lowest'; exit 2; }
 	@echo "make $@"; PYTHONPATH="$(CURDIR)/build/lowest/site-packages" $(PYTEST) -m "$(OTHER_VERSIONS)" $(RECORD) $(TESTS_lowest)
 
 # conda-forge's Python lacks os.pidfd_open and os.memfd_create, so workers use their fallbacks there.
 # The tests of that code, and the budgets of instructions and memory, also run on the machine's Python.
-TESTS_native = tests/budget/test_budgets.py $(patsubst %,tests/quorate/test_%.py, \
-	executors shared_process stop_signal_races watchdog worker_edges worker_harm)
+TESTS_native = tests/budget/test_budgets.py tests/quorate/executors/test_executors.py \
+	tests/quorate/utils/test_stop_signal_races.py \
+	$(patsubst %,tests/quorate/worker/test_%.py,shared_process watchdog worker_edges worker_harm)
 test-native:
 	@echo "make $@"; $(IN_MEMORY) build/native/bin/python -m pytest --hypothesis-profile=ci -m "$(REAL)" $(RECORD) $(TESTS_native)
 
@@ -191,8 +192,8 @@ lock:  ## update requirements.lock after a change of pyproject.toml; UPGRADE=yes
 
 api: setup  ## add new names, commands, flags, settings and routes to the snapshots of the public API
 	@$(INSTALL) --group sdk
-	@$(BIN)/python tests/quorate/test_released_names.py
-	@$(BIN)/python tests/quorate/test_released_interfaces.py
+	@$(BIN)/python tests/quorate/public_api/test_released_names.py
+	@$(BIN)/python tests/quorate/public_api/test_released_interfaces.py
 
 clean:  ## remove .venv and everything generated
 	rm -rf $(VENV) .demo .up .peers .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist

@@ -4,7 +4,7 @@ Importing an old name gives the same module object as importing the current name
 not run this code. For them, each path that the manual teaches has a small module that calls
 `redirect`, and the folder `quorate-stubs` has the other paths that programs use.
 
-Only public names get new entries. `tests/quorate/released_names.txt` lists the public names.
+Only public names get new entries. `tests/quorate/public_api/released_names.txt` lists the public names.
 """
 
 from __future__ import annotations

@@ -163,6 +163,11 @@ def test_files_of_tests_have_names_of_their_own() -> None:
     assert [name for name, count in names.items() if count > 1] == []
 
 
+def test_every_test_of_the_sdk_is_in_a_folder() -> None:
+    """Put a test into the folder that is named after the package that it tests."""
+    assert [path.name for path in (ROOT / "tests" / "quorate").glob("test_*.py")] == []
+
+
 def test_no_test_module_imports_another() -> None:
     """Shared helpers belong in a module whose name does not start with `test_`."""
     modules = [path for path in FILES if path.name.startswith("test_")]

@@ -14,7 +14,7 @@
 
 Programs import them by their documented names, such as `quorate.celery` (see `quorate.aliases`).
 
-Invariants, which `.importlinter` and `tests/quorate/test_extend.py` check:
+Invariants, which `.importlinter` and `tests/quorate/public_api/test_extend.py` check:
 
 * The core never imports an extension. It finds extensions in `quorate.extension_registry`.
 * An extension imports only the public API, `quorate.extend`, the types of the HTTP API in

@@ -13,7 +13,7 @@ import pytest
 
 from quorate import Client
 from quorate.cli import main
-from tests.quorate.application_site import Site, site
+from tests.quorate.application.application_site import Site, site
 
 __all__ = ["site"]  # a fixture
 

@@ -26,9 +26,9 @@ SELECTIONS = {
     "93097543a": RELEASED,
 }
 TESTS_OF_EXAMPLES = (
-    "tests/quorate/test_examples.py",
-    "tests/quorate/test_framework_examples.py",
-    "tests/quorate/test_shop_examples.py",
+    "tests/quorate/application/test_examples.py",
+    "tests/quorate/application/test_framework_examples.py",
+    "tests/quorate/application/test_shop_examples.py",
     "tests/quorate/tables/test_warehouse_example.py",
     "tests/e2e/test_examples.py",
     "tests/embedded/test_hosts.py",

@@ -78,7 +78,7 @@ def all_parts() -> list[Part]:
     full_node = "tests/bench/test_full_node.py"
     durable = "tests/quorate/durable"
     structures = f"{durable}/test_random_structures.py"
-    deploys = "tests/quorate/test_deploy_model.py"
+    deploys = "tests/quorate/application/test_deploy_model.py"
     of_marked_tests = [
         *in_shards(3, Part("rig", [rig, "-k", "through_deploys"])),
         *in_shards(2, Part("upgrade", [rig, "-k", "an_upgrade"])),

@@ -36,7 +36,7 @@ NEUTRAL_HELPERS = ("tests.nightly", "tests.own_process", "tests.databases", "tes
 INTERNAL_PACKAGES = ("quorate", "cluster", "tests", "chaos", "bench", "playwright")
 PUBLIC = {
     f"{module}.{path.partition('.')[0]}"
-    for line in (ROOT / "tests/quorate/released_names.txt").read_text().splitlines()
+    for line in (ROOT / "tests/quorate/public_api/released_names.txt").read_text().splitlines()
     for module, path, *_ in [line.split()]
 }
 PUBLIC_MODULES = {name.rpartition(".")[0] for name in PUBLIC}

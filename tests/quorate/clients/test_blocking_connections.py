@@ -36,7 +36,7 @@ from quorate.clients.connection import blocking_sockets, http1
 from quorate.clients.connection.credentials import Credentials
 from quorate.testing import local_node
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 BODY = b'{"ids":["1"],"errors":[]}'
 CREATED = b"HTTP/1.1 201 Created\r\n"
 

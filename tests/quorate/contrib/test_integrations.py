@@ -57,7 +57,7 @@ def told(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[dict[str, A
         pytest.importorskip(name, reason=f"{name} is not installed")
     folder = tmp_path_factory.mktemp("watched")
     code = "import asyncio, watched_tasks; asyncio.run(watched_tasks.play())"
-    paths = f"{HERE}{os.pathsep}{HERE.parent.parent}"
+    paths = f"{HERE}{os.pathsep}{HERE.parents[2]}"
     env = {**os.environ, "WATCHED_FOLDER": str(folder), "PYTHONPATH": paths}
     subprocess.run([sys.executable, "-c", code], env=env, check=True, capture_output=True)
     kinds: dict[str, list[dict[str, Any]]] = {}

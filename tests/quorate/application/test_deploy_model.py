@@ -27,8 +27,8 @@ import pytest
 from quorate import Scheduler
 from quorate.testing.deploy_plan import plan_deploy
 from tests.nightly import first
-from tests.quorate.application_site import Site, site
-from tests.quorate.deploy_histories import (
+from tests.quorate.application.application_site import Site, site
+from tests.quorate.application.deploy_histories import (
     ACCEPTS,
     FLOW,
     GATE,

@@ -14,7 +14,7 @@ import pytest
 pytestmark = pytest.mark.counts_work
 
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 FOLDER = ROOT / "docs" / "use"
 FILE = re.compile(r"^```python\n# (\w+)\.py\n(.*?)^```", re.MULTILINE | re.DOTALL)
 EARLY = """

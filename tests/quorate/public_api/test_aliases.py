@@ -13,7 +13,7 @@ from code_rules import module_name
 
 from quorate.aliases import MERGED, MOVED, RENAMED, SHORT_NAMES, current_name, stored_name
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 RELEASED = Path(__file__).with_name("released_modules.txt").read_text().split()
 STUBS = sorted((ROOT / "quorate-stubs").rglob("*.pyi"))
 REDIRECTS = {p for p in ROOT.glob("quorate/**/*.py") if b".redirect(__name__)" in p.read_bytes()}

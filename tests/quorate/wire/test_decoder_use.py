@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 # These parts of an embedded node decode the client's types.
 FOLDERS = ("quorate", "cluster/api", "cluster/cells", "cluster/actors")
 CALL = re.compile(r"(msgspec\.)?(json|msgpack)\.(Decoder|decode)|msgspec\.convert")

@@ -23,7 +23,7 @@ from quorate.errors import Conflict, NotFound
 from quorate.wire.parsing.pool_minimum_schedule import parse_pool_minimums
 from quorate.wire.scaling import PoolView, ReleasedView
 
-SCRIPT = Path(__file__).parents[2] / "config" / "kubernetes" / "scale.sh"
+SCRIPT = Path(__file__).parents[3] / "config" / "kubernetes" / "scale.sh"
 
 
 def sizes(bounds: ScalingLimits, *wanted: tuple[float, int], present: int = 0) -> list[int]:

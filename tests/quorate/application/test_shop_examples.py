@@ -17,7 +17,7 @@ from quorate.testing import local_node
 pytestmark = pytest.mark.real
 
 
-EXAMPLES = Path(__file__).parents[2] / "examples"
+EXAMPLES = Path(__file__).parents[3] / "examples"
 
 
 @pytest.fixture(autouse=True)

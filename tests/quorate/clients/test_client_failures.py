@@ -32,7 +32,7 @@ from quorate.clients.connection.host_rotation import HostRotation
 from quorate.clients.resources import locks
 from quorate.testing import local_node
 from quorate.wire.compatibility import Mode
-from tests.quorate.client_runs import BOTH, call
+from tests.quorate.clients.client_runs import BOTH, call
 
 LOST, FROZEN, SLOW, CREATED = (0, "lost"), (0, "frozen"), (0, ""), (201, "")
 

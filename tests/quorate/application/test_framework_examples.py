@@ -19,7 +19,7 @@ from quorate.testing import eager
 from quorate.utils import django_connections
 from tests.own_process import in_own_process
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 EXAMPLES = ROOT / "examples"
 
 

@@ -12,7 +12,7 @@ import pytest
 from quorate import Worker
 from quorate.testing import local_node, survives_interruptions
 
-EXAMPLES = Path(__file__).parents[2] / "examples"
+EXAMPLES = Path(__file__).parents[3] / "examples"
 
 
 @pytest.mark.slow

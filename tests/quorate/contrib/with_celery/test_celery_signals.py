@@ -41,7 +41,7 @@ class Site:
     def __init__(self, folder: Path, node: str) -> None:
         self.folder = folder
         self.processes: list[subprocess.Popen[bytes]] = []
-        path = os.pathsep.join(map(str, (Path(__file__).parent, Path(__file__).parents[2])))
+        path = os.pathsep.join(map(str, (Path(__file__).parent, Path(__file__).parents[4])))
         self.env = {**os.environ, "PYTHONPATH": path, "QUORATE_NODES": node, "QUEUE": folder.name}
         self.env.pop("DJANGO_SETTINGS_MODULE", None)
         (folder / "broker").mkdir()

@@ -18,7 +18,7 @@ from quorate.testing import free_port
 pytestmark = pytest.mark.real
 
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 
 def may_unshare() -> bool:

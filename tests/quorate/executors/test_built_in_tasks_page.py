@@ -15,7 +15,7 @@ from quorate.executors.command import CommandPayload
 from quorate.executors.http import HttpPayload
 from quorate.executors.simulate import SimulatePayload
 
-FOLDER = Path(__file__).parents[2] / "docs" / "use"
+FOLDER = Path(__file__).parents[3] / "docs" / "use"
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from quorate import Context, Scheduler, Worker
 
 pytestmark = pytest.mark.usefixtures("no_pauses")
 
-EXAMPLE = Path(__file__).parents[2] / "examples" / "worker.mjs"
+EXAMPLE = Path(__file__).parents[3] / "examples" / "worker.mjs"
 JAVASCRIPT = pytest.param("javascript", marks=pytest.mark.real)
 JAVASCRIPT_TASKS = """
 import { appendFileSync, existsSync } from "node:fs";

@@ -28,7 +28,7 @@ from quorate.executors.process_function import ProcessFunction
 
 pytestmark = pytest.mark.usefixtures("forked")
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 MODULE = """
 import ctypes, os, threading, time
 from quorate import Context, NonRetryable, Scheduler, current

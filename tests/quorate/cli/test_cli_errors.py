@@ -19,7 +19,7 @@ from quorate.cli import main
 from quorate.cli.command_line import COMMANDS
 from quorate.cli.jobs import submit
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 
 def job_count(observed: ObservedNode) -> int:

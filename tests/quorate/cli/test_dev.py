@@ -23,7 +23,7 @@ from quorate.cli.options import UsageError
 from quorate.cli.processes import dev_cluster
 from quorate.cli.processes.dev_cluster import lines_of
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 
 def children_of(pid: int) -> list[int]:

@@ -29,7 +29,7 @@ from quorate import (
 )
 from quorate.cli import main
 from quorate.worker import watchdog, watchdog_process
-from tests.quorate.client_runs import BOTH, call, needs, run
+from tests.quorate.clients.client_runs import BOTH, call, needs, run
 
 
 @contextmanager

@@ -11,7 +11,7 @@ from socket import create_server
 import pytest
 
 from tests import nightly
-from tests.quorate.client_runs import needs, run
+from tests.quorate.clients.client_runs import needs, run
 
 pytestmark = pytest.mark.real
 

@@ -21,7 +21,7 @@ from quorate.cli import main
 from quorate.clients.resources.workflows import Run
 from quorate.errors import WorkerRefused
 from quorate.testing.deploy_plan import plan_deploy
-from tests.quorate.application_site import Site, site
+from tests.quorate.application.application_site import Site, site
 
 __all__ = ["site"]  # a fixture
 

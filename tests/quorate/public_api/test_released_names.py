@@ -20,7 +20,7 @@ from typing import Any, get_type_hints, is_typeddict
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 DOCUMENTED = (
     "quorate", "quorate.celery", "quorate.celery.exceptions", "quorate.cli", "quorate.executors",
     "quorate.extend", "quorate.node", "quorate.outbox", "quorate.sensors", "quorate.tables",

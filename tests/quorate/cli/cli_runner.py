@@ -15,7 +15,7 @@ from observed_nodes import ObservedNode
 
 from quorate.cli import main
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 
 class Ended(NamedTuple):
