@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import NamedTuple
 
 from cluster.actors.dispatch.assignment_wire_format import AssignedJobs, UnreadAssignment, in_parts
@@ -21,7 +21,7 @@ from cluster.actors.workers.registry import Attempts, WorkerRegistry, asked_to_s
 from cluster.actors.workers.session import Session
 from cluster.clock import Clock
 from cluster.machine.shared_value_types import WorkerSpec
-from cluster.machine.workers.capability_labels import LACKS_ALL_REPORTS
+from cluster.machine.workers.capability_labels import ASSUMED_PYTHON, LACKS_ALL_REPORTS, UNDECLARED
 from cluster.raft_state import RaftState
 from quorate.wire.frames import AWAITED_LABEL
 from quorate.wire.frames.from_node import Assignment
@@ -53,6 +53,7 @@ class PollSink:
         # jobs behind at every poll, and they would fail for being released too often.
         self.credit_max = sys.maxsize
         self.fetched_ms: dict[tuple[int, int], int] = {}  # when each attempt was handed out
+        self.listed: set[tuple[int, int]] = set()  # held attempts that the worker has ever listed
         # The attempts that the last heartbeat omitted, and since when they are missing.
         self.missing_ms: dict[tuple[int, int], int] = {}
         # Cancelled in the last heartbeat response. The worker does not report these.
@@ -116,6 +117,17 @@ class PollSink:
             return self.fetched_ms[attempt] > at_ms
         return any((job.job_id, job.attempt) == attempt for job in self.jobs)
 
+    def known_to_worker(self, labels: Collection[str]) -> set[tuple[int, int]]:
+        """Return the attempts that a worker with these labels may have run, even if it omits them.
+
+        A worker without `speaks` may follow release 0.2.0, in which a lost poll response used no
+        retry. Only its own list shows that it has received an attempt."""
+        if LACKS_ALL_REPORTS in labels:
+            return self.listed.union(self.fetched_ms)
+        if UNDECLARED in labels or ASSUMED_PYTHON in labels:
+            return self.listed
+        return set()  # The worker has promised to report every attempt that it starts.
+
     def wake(self) -> None:
         """Wake the waiting poll, so that it checks its conditions again."""
         self._arrived.set()
@@ -149,8 +161,10 @@ class PollingWorkers:
         when it was declared lost under `former_id`."""
         if former_id in self._raft.state.tables.workers:
             former_id = 0
+        sink = PollSink()
+        sink.listed.update(running)
         worker_id, _ = await self._registry.register(
-            spec, former_id, [*running], PollSink(), reclaims=True
+            spec, former_id, [*running], sink, reclaims=True
         )
         return worker_id
 
@@ -271,7 +285,8 @@ class PollingWorkers:
         now_ms: int,
     ) -> None:  # fmt: skip
         """Take back the attempts that the worker does not list. An attempt fails if the worker may
-        have run it: it was handed out, and the worker has not promised to report every attempt."""
+        have run it, unless the worker was told to cancel it."""
+        sink.listed = (sink.listed | claimed) & held.items()
         fetched = sink.fetched_ms = {
             key: at_ms for key, at_ms in sink.fetched_ms.items() if held.get(key[0]) == key[1]
         }
@@ -284,8 +299,9 @@ class PollingWorkers:
         if not missing:
             return
         sink.send_cancel(missing)
-        may_drop = LACKS_ALL_REPORTS in self._raft.state.tables.workers[worker_id].spec.labels
-        dropped = dict(key for key in missing if may_drop and key in fetched)
+        labels = self._raft.state.tables.workers[worker_id].spec.labels
+        may_have_run = sink.known_to_worker(labels).difference(sink.cancelled)
+        dropped = dict(key for key in missing if key in may_have_run)
         if dropped:
             errors = [AttemptError(*key, "dropped", DROPPED_TEXT) for key in dropped.items()]
             await self._registry.fail(worker_id, errors)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.machine.workers.capability_labels import (
+    ASSUMED_PYTHON,
     CELERY_LABEL,
     PREFIX,
     UNDECLARED,
@@ -35,7 +36,7 @@ if TYPE_CHECKING:
     from quorate.wire.workers import WorkerRequest
 
 CAPABILITIES = frozenset((SECRETS, STORED, ALL_REPORTS))
-# The protocol of release 0.2.0 already required ALL_REPORTS.
+# No label for ALL_REPORTS: in release 0.2.0, a lost poll response used no retry.
 UNDECLARED_LABELS = dict.fromkeys((PREFIX + SECRETS, PREFIX + STORED, UNDECLARED), VALUE)
 
 
@@ -55,7 +56,7 @@ def polling_worker_labels(request: WorkerRequest) -> dict[str, str]:
     if request.speaks is not None:
         return labels | _lacking((SECRETS, STORED, ALL_REPORTS), request.speaks)
     is_python = not BUILT_IN_TASKS.isdisjoint(request.tasks)
-    return labels if is_python else labels | UNDECLARED_LABELS
+    return labels | ({ASSUMED_PYTHON: VALUE} if is_python else UNDECLARED_LABELS)
 
 
 def _with_version(labels: dict[str, str]) -> dict[str, str]:

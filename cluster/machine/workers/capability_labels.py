@@ -15,6 +15,8 @@ LACKS_SECRETS, LACKS_STORED = PREFIX + SECRETS, PREFIX + STORED
 LACKS_ALL_REPORTS = PREFIX + ALL_REPORTS
 # The worker has not stated its capabilities, so it may follow the protocol of release 0.2.0.
 UNDECLARED = PREFIX + "speaks"
+# The same, but the worker polls and offers a built-in task, as a Python worker of that release did.
+ASSUMED_PYTHON = UNDECLARED + ".python"
 GRAPHS_PREFIX = f"{GRAPHS_LABEL}."
 VERSION_PREFIX = f"{VERSION_LABEL}."
 CELERY_LABEL = "quorate.celery"  # The worker has the capability `broker`.

@@ -6,7 +6,9 @@ import asyncio
 import json
 from typing import Any
 
+import aiohttp
 import pytest
+from msgspec import msgpack
 from observed_nodes import ObservedCluster, simulation
 
 from cluster.actors.workers.release_limit import RELEASES_MAX
@@ -74,6 +76,117 @@ async def test_a_lost_poll_response_uses_no_retry(cluster: ObservedCluster, spea
     while not (jobs := await poll(cluster, worker)):
         assert cluster.status(handle.id) != "failed"
     assert (jobs[0]["attempt"], jobs[0]["failures"]) == (2, 0)
+
+
+async def heartbeat(cluster: ObservedCluster, worker: str, job: Any) -> Any:
+    """Sends a heartbeat that lists the job as running."""
+    running = [{"job_id": job["job_id"], "attempt": job["attempt"]}]
+    return await ask(cluster, "POST", f"{worker}/heartbeat", running=running)
+
+
+async def runs_until_the_end(cluster: ObservedCluster, worker: str, job_id: str) -> int:
+    """Lists each attempt in one heartbeat and then drops it. Returns the number of attempts."""
+    runs = 0
+    while cluster.status(job_id) != "failed" and runs < 5:
+        for job in await poll(cluster, worker):
+            await heartbeat(cluster, worker, job)
+            runs += 1
+    return runs
+
+
+@pytest.mark.parametrize("max_retries", [0, 2])
+@pytest.mark.parametrize(
+    "offer",
+    [{}, {"speaks": []}, {"tasks": ["work", "http"]}],
+    ids=["no speaks", "empty speaks", "no speaks and a built-in task"],
+)
+@simulation()
+async def test_an_attempt_that_a_worker_lists_and_then_drops_uses_a_retry(
+    cluster: ObservedCluster, offer: dict[str, Any], max_retries: int
+) -> None:
+    worker = await register(cluster, **offer)
+    handle = await cluster.app.submit("work", max_retries=max_retries)
+    assert await runs_until_the_end(cluster, worker, handle.id) == max_retries + 1
+    assert cluster.job(handle.id)["error_type"] == "dropped"
+
+
+@pytest.mark.parametrize("speaks", [None, []], ids=str)
+@pytest.mark.parametrize("is_listed_again", [False, True])
+@simulation(nodes=3)
+async def test_a_new_leader_blames_only_an_attempt_that_was_listed_to_it(
+    cluster: ObservedCluster, speaks: Any, is_listed_again: bool
+) -> None:
+    """Heartbeats are not replicated, so the new leader cannot rule out a lost poll response."""
+    worker = await register(cluster, speaks=speaks)
+    handle = await cluster.app.submit("work", max_retries=0)
+    (job,) = await poll(cluster, worker)
+    await heartbeat(cluster, worker, job)
+    await cluster.move_leader(1)
+    if is_listed_again:
+        await heartbeat(cluster, worker, job)
+    further_runs = await runs_until_the_end(cluster, worker, handle.id)
+    assert further_runs == (0 if is_listed_again else 1)
+    assert cluster.job(handle.id)["error_type"] == "dropped"
+
+
+@simulation()
+async def test_an_attempt_that_a_returning_worker_lists_and_then_drops_uses_a_retry(
+    cluster: ObservedCluster,
+) -> None:
+    lost = await register(cluster)
+    handle = await cluster.app.submit("work", max_retries=1)
+    (job,) = await poll(cluster, lost)
+    await cluster.until(lambda: not cluster.workers)
+    running = [{"job_id": job["job_id"], "attempt": job["attempt"]}]
+    worker = await register(cluster, lost_as=lost.rpartition("/")[2], running=running)
+    assert cluster.status(handle.id) == "running"
+    assert await runs_until_the_end(cluster, worker, handle.id) == 1
+
+
+@pytest.mark.parametrize("speaks", [None, []], ids=str)
+@simulation()
+async def test_a_worker_that_obeys_a_cancellation_has_dropped_nothing(
+    cluster: ObservedCluster, speaks: Any
+) -> None:
+    worker = await register(cluster, speaks=speaks)
+    handle = await cluster.app.submit("work")
+    (job,) = await poll(cluster, worker)
+    for _ in range(3):  # longer than a TTL
+        await asyncio.sleep(4)
+        await heartbeat(cluster, worker, job)
+    await handle.cancel()
+    assert (await heartbeat(cluster, worker, job))["cancel"]
+    assert await poll(cluster, worker) == []
+    assert cluster.status(handle.id) == "cancelled"
+    assert not cluster.leader.registry.held_attempts(*cluster.workers)
+    assert not cluster.leader.registry.completions.failures
+
+
+@pytest.mark.parametrize("max_retries", [0, 2])
+@simulation()
+async def test_an_attempt_that_a_stream_worker_omits_when_it_reconnects_uses_no_retry(
+    cluster: ObservedCluster, max_retries: int
+) -> None:
+    """The stream has no list in its heartbeats, and an omission is its way to return a job."""
+    handle = await cluster.app.submit("work", max_retries=max_retries)
+    offer: dict[str, Any] = {"name": "w", "slots": 1, "queues": ["default"], "tasks": ["work"]}
+    async with aiohttp.ClientSession(cluster.urls[0]) as session:
+
+        async def connect(**fields: Any) -> tuple[aiohttp.ClientWebSocketResponse, str]:
+            socket = await session.ws_connect(
+                "/v1/workers/stream", protocols=["quorate.msgpack.v1"]
+            )
+            await socket.send_bytes(msgpack.encode(["register", offer | fields]))
+            return socket, msgpack.decode(await socket.receive_bytes())[1]
+
+        socket, worker_id = await connect()
+        await socket.send_bytes(msgpack.encode(["credit", 1]))
+        await cluster.until_running(handle)
+        await connect(worker_id=worker_id, running=[[int(handle.id), 1]])
+        assert cluster.status(handle.id) == "running"
+        await connect(worker_id=worker_id, running=[])
+    job = cluster.job(handle.id)
+    assert (job["status"], job["failures"]) == ("pending", 0)
 
 
 @pytest.mark.slow
