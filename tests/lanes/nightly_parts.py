@@ -104,7 +104,7 @@ def all_parts() -> list[Part]:
         Part("bench", ["tests/bench", *_ignoring([full_node])]),
         *in_shards(2, Part("airflow", ["tests/docs/airflow_recipes"])),
         *in_shards(3, Part("released-programs", ["tests/docs/test_released_programs.py"])),
-        *in_shards(6, Part("released-tests", ["tests/releases/test_released_tests.py"])),
+        *in_shards(9, Part("released-tests", ["tests/releases/test_released_tests.py"])),
     ]
     named = {each for part in of_marked_tests for each in part.arguments if each[:6] == "tests/"}
     seeds = ["tests/sim/test_seeds.py", "tests/sim/test_raft_seeds.py"]

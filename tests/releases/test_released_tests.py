@@ -15,10 +15,11 @@ from tests.lanes.results import read_results
 from tests.releases import RELEASES, ROOT, install_wheel, lay_out_release, run, unpack
 from tests.releases.public_tests import FOLDERS, HARNESS, Suite
 
+# Releases divide the SDK's tests into different folders, so those are split by their position.
 AREAS = {
-    "api": "tests/api/**/test_*.py",
-    "sdk": "tests/quorate/test_*.py",
-    "features": "tests/quorate/*/**/test_*.py",
+    "api": ("tests/api", slice(None)),
+    "sdk-1": ("tests/quorate", slice(0, None, 2)),
+    "sdk-2": ("tests/quorate", slice(1, None, 2)),
 }
 REPEATS_MAX = 20
 
@@ -86,7 +87,9 @@ def failures_of(python: Path, folder: Path, tests: list[str]) -> dict[str, str]:
 def test_the_public_tests_pass(python: Path, tmp_path: Path, release: str, area: str) -> None:
     folder = tmp_path / "release"
     lay_out_public_tests(RELEASES[release], folder, python)
-    files = sorted(file.relative_to(folder).as_posix() for file in folder.glob(AREAS[area]))
+    tests, share = AREAS[area]
+    paths = sorted((folder / tests).rglob("test_*.py"))[share]
+    files = [path.relative_to(folder).as_posix() for path in paths]
     listed = {test for each in EXPECTED if release in each.releases for test in each.tests}
     failed = failures_of(python, folder, files)
     names = {test: {test, test.partition("[")[0]} for test in failed}
