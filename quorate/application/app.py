@@ -37,7 +37,7 @@ from ..clients.sync import BlockingRunner, LoopThread, SyncHandle, blocking_prox
 from ..clients.transport import parse_node_urls
 from ..errors import TaskDefinitionError
 from ..wire.applications import APPLICATION_NAME, APPLICATION_NAME_RULE
-from ..wire.compatibility import Mode
+from ..wire.compatibility import Mode, plain_mode
 from ..wire.fork_safety import ProcessLock, late_import
 from ..wire.schedules import ScheduleView
 from . import declaration_sync
@@ -120,6 +120,7 @@ class Scheduler:
             raise ValueError(f"{name!r} is not a valid name: write {APPLICATION_NAME_RULE}")
         self._is_named = name is not None
         self.strict = self._is_named if strict is None else strict
+        self._behaves_as = "" if self._is_named else plain_mode().release
         self.nodes = parse_node_urls(nodes)
         self.key = key
         self._tls_ca, self._tls_cert, self._tls_key = map(
@@ -151,7 +152,7 @@ class Scheduler:
 
     @property
     def _mode(self) -> Mode:
-        return Mode(self.strict, self._is_named)
+        return Mode(self.strict, self._is_named, self._behaves_as)
 
     @property
     def _import_path(self) -> str:

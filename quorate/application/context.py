@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, cast
 from ..clients import current_job
 from ..clients.current_job import comes_first, waiting_for_others
 from ..errors import QuorateError
-from ..wire.compatibility import LAST_TIMEOUTS, UNCHANGED, Mode
+from ..wire.compatibility import LAST_TIMEOUTS, Mode, plain_mode
 from ..wire.parsing.size_limits import PROGRESS_CHARS_MAX
 from ..wire.parsing.trace_ids import traceparent
 from .attempts.attempt_log_buffer import LOG_BYTES_MAX, BoundedLog, JobLogger
@@ -461,7 +461,7 @@ class Context(DurableMethods):
     @property
     def _mode(self) -> Mode:
         task = self._task
-        return UNCHANGED if task is None else task.app._mode
+        return plain_mode() if task is None else task.app._mode
 
     @property
     def non_retryable(self) -> tuple[type[BaseException], ...]:

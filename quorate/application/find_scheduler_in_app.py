@@ -12,6 +12,7 @@ from typing import Any
 
 from ..wire.compatibility import Mode
 from .app import Scheduler
+from .context import Context
 from .worker_defaults import WorkerFlags
 
 CARRIER = "__quorate_scheduler__"
@@ -70,6 +71,7 @@ def has_scheduler(value: Any) -> bool:
     return isinstance(value, Scheduler) or hasattr(type(value), CARRIER)
 
 
-def mode_of(app: Scheduler) -> Mode:
-    """Returns what an application has asked for, for the rows of `quorate.wire.compatibility`."""
+def mode_of(app: Scheduler | Context) -> Mode:
+    """Returns what an application, or the application of a job, has asked for, for the rows of
+    `quorate.wire.compatibility`."""
     return app._mode

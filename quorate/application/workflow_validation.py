@@ -28,13 +28,19 @@ def check_step(flow: Flow, step: FlowNode) -> None:
         raise TaskDefinitionError(f"step {step.id} of {flow.name} {problem}")
     for problem in _graph_problems(flow, step):
         report_problem(flow, step, problem)
+    for problem in _contradictions(step):
+        _report(flow, step, problem, is_refused=DOUBTFUL_STEPS.applies_to(flow._app._mode))
 
 
 def report_problem(flow: Flow, step: FlowNode, problem: str) -> None:
     """Raises TaskDefinitionError or warns. A program may work although one of its steps cannot,
     because it never starts that workflow or never reaches that step."""
+    _report(flow, step, problem, is_refused=DOUBTFUL_STEPS.applies_in_part_to(flow._app._mode))
+
+
+def _report(flow: Flow, step: FlowNode, problem: str, *, is_refused: bool) -> None:
     message = f"step {step.id} of {flow.name} {problem}"
-    if DOUBTFUL_STEPS.applies_to(flow._app._mode):
+    if is_refused:
         raise TaskDefinitionError(message)
     warn_once(message)
 
@@ -63,8 +69,11 @@ def _graph_problems(flow: Flow, step: FlowNode) -> Iterator[str]:
         )
     if any(map(_returns_no_list, sources)):
         yield f"has each={each}, but the return annotation of that step is not a list"
-    ends = {(edge.step, edge.on) for edge in after if edge.at_least is None}
-    for source, on in sorted(ends) if join == "all" else ():
+
+
+def _contradictions(step: FlowNode) -> Iterator[str]:
+    ends = {(edge.step, edge.on) for edge in step.fields["after"] if edge.at_least is None}
+    for source, on in sorted(ends) if step.fields["join"] == "all" else ():
         if on == "failure" and (source, "success") in ends:
             yield (
                 f"can never run, because it waits for {source} both to complete and to fail: use "

@@ -12,7 +12,7 @@ from msgspec import UNSET
 
 from ..errors import BatchRefused, NotFound
 from ..wire.cluster import TransferRequest, UpgradeRequest
-from ..wire.compatibility import UNCHANGED
+from ..wire.compatibility import plain_mode
 from ..wire.fork_safety import import_module
 from .child_jobs import register_child_jobs
 from .connection.credentials import Credentials
@@ -154,7 +154,8 @@ class Client:
             follow_members=follow_members,
             credentials=Credentials(key, TlsFiles(tls_ca, tls_cert, tls_key)),
         )
-        self._mode = UNCHANGED  # A `Scheduler` sets the mode of its client.
+        self._mode = plain_mode()  # A `Scheduler` sets the mode of its client.
+        self.transport._mode = self._mode
         self.jobs = Jobs(self.transport)
         self.large_outputs = LargeOutputStore(large_outputs)
         self._large_payloads = LargePayloads(self.transport, self.large_outputs)

@@ -89,8 +89,10 @@ def tenant_headers(method: str, path: str, mode: Mode) -> dict[str, str]:
         is_strict = _acts_for_tenant(mode) or _acts_for_tenant(_job()._mode)
         meaning = "strict" if is_strict else "compatible"
         headers = {TENANT_HEADER: f"{tenant}; {meaning}", SENDER_HEADER: sender}
+        if is_strict or TENANT_OF_A_JOB.applies_in_part_to(mode):
+            return headers
         # A node of release 0.3.0 would take a new mode for "strict", but ignores a new header.
-        return headers if is_strict else headers | {MEANING_HEADER: NAMES_AS_WRITTEN}
+        return headers | {MEANING_HEADER: NAMES_AS_WRITTEN}
     if method == "POST" and _is_submission(path) and lacks_job():
         names = ",".join(SERVED_TENANTS)
         names = "*" if "*" in names or len(names) > NAMES_CHARACTERS_MAX else names

@@ -34,7 +34,7 @@ from ..utils.new_session import (
     status_fields,
 )
 from ..wire import decoders
-from ..wire.compatibility import BACKGROUND_PROGRAMS
+from ..wire.compatibility import BACKGROUND_PROGRAMS, BEHAVE_AS
 from . import sandbox as confinement
 from .base import Executor, JobLimits, Sandbox, Tools, confinement_of, read_payload
 from .cpu_and_memory_metering import child_peak_memory
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 TAIL_BYTES_MAX = 8 * 1024  # per stream, in the output
 SHELL = "/bin/sh"
-PASSED_ON = ("PATH", "HOME", "LANG", "LC_ALL", "TZ", "TMPDIR", "USER", "LOGNAME")
+PASSED_ON = ("PATH", "HOME", "LANG", "LC_ALL", "TZ", "TMPDIR", "USER", "LOGNAME", BEHAVE_AS)
 # In a command's `env`, says what happens to programs that are still running when the command exits.
 # It is no field of the payload, because older workers refuse unknown fields.
 BACKGROUND = "QUORATE_BACKGROUND"

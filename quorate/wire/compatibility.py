@@ -3,9 +3,13 @@
 A released program keeps its meaning. So a behaviour on which a correct program could rely changes
 only for an application that asks for the change:
 
-* `Scheduler()` behaves as in release 0.2.0.
+* `Scheduler()` behaves as in release 0.2.0. With QUORATE_BEHAVE_AS=0.3.0, it behaves as the
+  `Scheduler()` of release 0.3.0.
 * `Scheduler(strict=True)` behaves as in release 0.3.0.
-* `Scheduler(name=...)` also gets the changes of later releases.
+* `Scheduler(name=...)` behaves as in release 0.4.0.
+
+The table is closed: no row is added, removed or changed. A later change of behaviour is the
+correction of a wrong result, the removal of a refusal, or has its own option or command.
 
 Code never tests `strict` or the name. It asks a row, as in `CHANGED_VALUES.applies_to(mode)`. If a
 node needs the answer, the SDK states it in the request. A feature level never decides it.
@@ -15,7 +19,12 @@ node needs the answer, the SDK states it in the request. A feature level never d
 
 from __future__ import annotations
 
+import os
 from typing import Literal, NamedTuple
+
+from .parsing.env_value_cleanup import strip_quotes
+
+BEHAVE_AS = "QUORATE_BEHAVE_AS"
 
 
 class Mode(NamedTuple):
@@ -23,22 +32,47 @@ class Mode(NamedTuple):
 
     strict: bool = False
     named: bool = False
+    release: str = ""  # The value of BEHAVE_AS. A named application has none.
 
 
-UNCHANGED = Mode()  # `Scheduler()`, and a client without an application
+UNCHANGED = Mode()  # `Scheduler()` without BEHAVE_AS
+
+
+def plain_mode() -> Mode:
+    """Returns the mode of `Scheduler()`, and of a client or worker without an application. Raises
+    ValueError if BEHAVE_AS has an unknown value."""
+    release = strip_quotes(os.environ.get(BEHAVE_AS, ""))
+    if release not in ("", "0.2.0", "0.3.0"):
+        raise ValueError(
+            f"{BEHAVE_AS} is {release!r}: set it to 0.3.0 for a plain Scheduler() that was written "
+            "for release 0.3.0, or to 0.2.0 for one that was written for any other release"
+        )
+    return Mode(release=release)
 
 
 class Behaviour(NamedTuple):
-    """One row of the table. `old` applies unless the application is what `needs` says."""
+    """One row of the table. `old` applies unless the application is what `needs` says.
+
+    `in_0_3` says that the plain `Scheduler()` of release 0.3.0 had the new behaviour. If it had
+    only a part, `part_in_0_3` describes its behaviour instead.
+    """
 
     subject: str
     needs: Literal["strict", "named"]
     old: str
     new: str
+    in_0_3: bool = False
+    part_in_0_3: str = ""
 
     def applies_to(self, mode: Mode) -> bool:
         """Returns whether an application in this mode gets the new behaviour."""
-        return mode.strict if self.needs == "strict" else mode.named
+        if self.needs == "named":
+            return mode.named
+        return mode.strict or (self.in_0_3 and mode.release == "0.3.0")
+
+    def applies_in_part_to(self, mode: Mode) -> bool:
+        """Returns whether an application in this mode gets at least `part_in_0_3`."""
+        return self.applies_to(mode) or (bool(self.part_in_0_3) and mode.release == "0.3.0")
 
 
 # -- values ----------------------------------------------------------------------------------------
@@ -55,6 +89,7 @@ UNION_RESULTS = Behaviour(
     "strict",
     "The caller gets plain JSON, and the worker warns once.",
     "The caller gets the annotated type.",
+    in_0_3=True,
 )
 PARAMETER_CONSTRAINTS = Behaviour(
     "Constraints and validators in `Annotated` or in a pydantic dataclass, such as `Field(gt=0)`",
@@ -155,6 +190,7 @@ CANCELLED_FINALLY = Behaviour(
     "strict",
     "The block runs to its end, and the worker warns once.",
     "The cancellation interrupts the block, except under `ctx.uninterrupted()`.",
+    in_0_3=True,
 )
 DEADLINE_IN_FINALLY = Behaviour(
     "A `total_timeout` that passes during a `finally` block that was entered without an exception, "
@@ -168,30 +204,36 @@ CANCELLATION_WITHOUT_CLEAN_UP = Behaviour(
     "strict",
     "The job ends at once, and frees its unique key.",
     "The job ends when a worker has resumed the function.",
+    in_0_3=True,
 )
 STEPS_IN_HANDLERS = Behaviour(
     "A step in the `except` or `finally` block of the error that fails a function",
     "strict",
     "The job is retried, unless a step has an undo. The worker warns once.",
     "The job is not retried automatically, because the step may have undone earlier work.",
+    part_in_0_3="As with `strict`, unless the block only saves a value, such as `ctx.now()`, or "
+    "has the function's first step.",
 )
 REMOVED_PATCHES = Behaviour(
     "Code without a `ctx.patched()` call that a job has already passed",
     "strict",
     "The job continues, and the worker warns once.",
     "The job stops with `ReplayDiverged`.",
+    in_0_3=True,
 )
 OWN_WAITS = Behaviour(
     "A function that awaits its own `asyncio.Event` or `Queue` beside a durable wait",
     "strict",
     "The function stays on its worker, which warns once.",
     "The function is suspended.",
+    in_0_3=True,
 )
 LIBRARY_TASKS = Behaviour(
     "A busy background task that a library starts between the steps of a function",
     "strict",
     "The function is suspended, unless it holds or awaits that task.",
     "The function stays on its worker.",
+    in_0_3=True,
 )
 
 # -- workflows and pipelines -----------------------------------------------------------------------
@@ -201,42 +243,50 @@ FAILURE_HANDLERS = Behaviour(
     "strict",
     "The step handles the failure, unless it receives the outcome. The SDK warns once.",
     "The step handles the failure only with `handles_failure=True`, or if a join follows it.",
+    in_0_3=True,
 )
 DOUBTFUL_STEPS = Behaviour(
     "A step whose declaration cannot work",
     "strict",
     "The SDK warns once.",
     "The declaration raises `TaskDefinitionError`.",
+    part_in_0_3="As with `strict`, but a step that waits for another both to complete and to fail "
+    "only causes a warning.",
 )
 DEFAULTS_BESIDE_ITEM = Behaviour(
     "In a step with `each`, a parameter with a default that is named after an earlier step",
     "strict",
     "The parameter keeps its default, and the SDK warns once.",
     "The parameter gets the result of that step.",
+    in_0_3=True,
 )
 CHANGED_GRAPHS = Behaviour(
     "A step of an older run that newer code has removed, or for which it expects other inputs",
     "strict",
     "A removed step waits for a worker that has its task. A changed step gets the run's inputs.",
     "The step runs only on a worker that fits, and otherwise fails after `deploy_wait_seconds`.",
+    in_0_3=True,
 )
 PARTIAL_MARKS = Behaviour(
     "Marking an incomplete fan-out as completed, if a later step receives its summary",
     "strict",
     "The step is marked, and the SDK warns once.",
     "The mark is refused, except with `allow_partial=True`.",
+    in_0_3=True,
 )
 BACKFILL_TIMING = Behaviour(
     "A backfill by date after a schedule was changed to run more or less often",
     "strict",
     "The current timing divides the range, and the SDK warns once.",
     "The backfill repeats the recorded intervals, except with `current_timing=True`.",
+    in_0_3=True,
 )
 MISSING_DATES = Behaviour(
     "The list of a pipeline's dates",
     "strict",
     "The list has only the dates with a run.",
     "The list also has the missing dates, whose ids are `None`.",
+    in_0_3=True,
 )
 LATE_DATES = Behaviour(
     "The alerts `failures` and `deadline` on a pipeline",
@@ -289,12 +339,14 @@ SLOW_ANSWERS = Behaviour(
     "strict",
     "The call waits for up to 10 seconds.",
     "The call raises `OutcomeUnknown` after 2 seconds.",
+    in_0_3=True,
 )
 ONE_KEY_FOR_MANY = Behaviour(
     "`task.submit_many(items, key=...)` with different items",
     "strict",
     "All items get that key, and the SDK warns once.",
     "The call is refused.",
+    in_0_3=True,
 )
 SHARED_LOCK_OBJECTS = Behaviour(
     "Threads or asyncio tasks that enter one `app.lock(...)` object",
@@ -302,24 +354,28 @@ SHARED_LOCK_OBJECTS = Behaviour(
     "A task that a holder starts shares the holder's lock, and the SDK warns once. Others exclude "
     "each other.",
     "They exclude each other.",
+    in_0_3=True,
 )
 LOST_ENGINES = Behaviour(
     "A delegated job that loses its pod or its engine more than 20 times",
     "strict",
     "The job starts again without using a retry, and the worker warns once.",
     "Each further loss uses a retry.",
+    in_0_3=True,
 )
 UNSTORED_OUTPUTS = Behaviour(
     "A finished job whose large output cannot be stored for a minute",
     "strict",
     "The job runs again without using a retry, unless `max_retries=0`. The worker warns once.",
     "The attempt fails with `OutputNotStored`, which uses a retry.",
+    in_0_3=True,
 )
 UNMATCHABLE_RULES = Behaviour(
     "A rule whose event name has more than 128 characters",
     "strict",
     "The rule never starts a job, and the SDK warns once.",
     "The rule is refused.",
+    in_0_3=True,
 )
 
 # -- tenants ---------------------------------------------------------------------------------------
@@ -330,18 +386,22 @@ TENANT_OF_A_JOB = Behaviour(
     "They keep their names, and the worker warns once. Two tenants that use one key get separate "
     "jobs.",
     "They belong to the job's tenant.",
+    part_in_0_3="A job goes to the tenant's queue if a worker can run it there. An event belongs "
+    "to the tenant, unless all its receivers are outside the tenant. Locks keep their names.",
 )
 KEYS_IN_TENANTS = Behaviour(
     "A unique key that an API key without a tenant or `--queues` uses in a tenant's queue",
     "strict",
     "The key covers all queues of that tenant, and `ByKey` needs no queue.",
     "The key covers one queue, and `send(ByKey(...))` must name that queue.",
+    in_0_3=True,
 )
 LISTS_BY_KEY = Behaviour(
     "`jobs.list(name=..., key=...)` when no job holds the key",
     "strict",
     "The list is empty.",
     "The list has the jobs whose key has expired.",
+    in_0_3=True,
 )
 CALLS_OUTSIDE_JOBS = Behaviour(
     "A submission that a shared worker makes outside any job",

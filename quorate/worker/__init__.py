@@ -51,7 +51,7 @@ from ..executors.process_pool import RecycleLimits
 from ..utils.stop_signals import listen
 from ..wire.applications import VERSION_LABEL
 from ..wire.cluster import OWN_CELL_HEADER
-from ..wire.compatibility import LEFT_PROCESSES, UNCHANGED, VERSIONED_CODE
+from ..wire.compatibility import LEFT_PROCESSES, VERSIONED_CODE, plain_mode
 from ..wire.outgoing.allowed_ip_rules import AddressRules
 from ..wire.parsing.app_release_label import RELEASE_LABEL
 from ..wire.parsing.worker_price_label import PRICE_LABEL
@@ -180,8 +180,8 @@ class Worker:
     make_executors = staticmethod(executors_for)
     _reports_usage = True
     _start_variables: StartVariables  # Only a worker with an application has them.
-    _mode = UNCHANGED  # that of the application; companions share it
     _announcer: VersionAnnouncer | None = None  # Companions share that of their worker.
+    restarts = False  # The program can restart itself when a function hangs.
     _owns_pools = False  # The process pools of jobs end with this worker.
 
     def __init__(
@@ -244,6 +244,7 @@ class Worker:
         )
         self._http_to = AddressRules.parse(http_to)
         self.app = app
+        self._mode = plain_mode()  # The application's mode replaces it, also in companions.
         self.nodes = parse_node_urls(app.nodes if nodes is None and app is not None else nodes)
         self._credentials = _credentials_of(app, key, tls_ca, tls_cert, tls_key)
         self._sandbox = require_limits(
@@ -269,7 +270,6 @@ class Worker:
         self.protocol = protocol
         self.grace_seconds = to_seconds(grace)
         self.registered = asyncio.Event()
-        self.restarts = False  # The program can restart itself when a function hangs.
         self.fork_server: ForkServer | None = None  # set by a program that made one before its loop
         self.needs_restart = False
         self.has_left = False  # Shutdown is complete, and no result was lost.

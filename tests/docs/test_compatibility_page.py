@@ -42,5 +42,4 @@ def test_no_code_decides_by_the_mode_itself() -> None:
     assert readers == {
         "quorate/application/app.py",  # It builds the mode.
         "quorate/application/context.py",  # It has the public `Context.strict`.
-        "quorate/contrib/engines/base.py",  # An extension builds the mode from that property.
     }

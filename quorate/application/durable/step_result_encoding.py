@@ -12,7 +12,7 @@ from ...clients.values.codec import Codec
 from ...clients.values.comparison import SCALARS
 from ...clients.values.markers import AmbiguousMember
 from ...errors import NonRetryable, PayloadInvalid, QuorateError
-from ...wire.compatibility import CHANGED_VALUES, UNCHANGED, Mode
+from ...wire.compatibility import CHANGED_VALUES, Mode, plain_mode
 from ..context import CURRENT
 from . import step_names as names
 
@@ -37,7 +37,7 @@ _cached_codec = lru_cache(maxsize=1_000)(Codec)  # Building a decoder takes long
 def current_task() -> tuple[str, Mode]:
     """Returns the name of the running task, and the mode of its application."""
     if (get_context := CURRENT.get(None)) is None:
-        return "", UNCHANGED
+        return "", plain_mode()
     context = get_context()
     return context.name, context._mode
 

@@ -69,7 +69,8 @@ class Undos:
     def _refuses_retries(self) -> bool:
         """Whether a step in a handler keeps the job from going on without the error. No program
         that relies on the retry has a step with an undo, because those are newer."""
-        return STEPS_IN_HANDLERS.applies_to(self._function.context._mode) or bool(self.declared)
+        mode = self._function.context._mode
+        return STEPS_IN_HANDLERS.applies_in_part_to(mode) or bool(self.declared)
 
     def note_start(self, call: OpenCall) -> None:
         """Records what a replay must know about this call even if it does not reach it."""

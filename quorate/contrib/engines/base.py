@@ -31,8 +31,8 @@ import msgspec
 
 from ...application.context import Context
 from ...errors import NonRetryable, RetryLater
-from ...extend import StepRecords
-from ...wire.compatibility import LOST_ENGINES, Mode
+from ...extend import StepRecords, mode_of
+from ...wire.compatibility import BEHAVE_AS, LOST_ENGINES
 from .external_run_tracking import ExternalRun, Outcome, StartRecord
 from .program_output_parser import INPUT_BYTES_MAX, ProgramOutput, encode_as_env_vars, place_of
 
@@ -219,7 +219,7 @@ async def _watch(
     except RetryLater as deferral:
         if starting.exception() or (losses := transcript.count_deferral()) <= DEFERRALS_MAX:
             raise
-        if not LOST_ENGINES.applies_to(Mode(context.strict)):
+        if not LOST_ENGINES.applies_to(mode_of(context)):
             if losses == DEFERRALS_MAX + 1:
                 logger.warning(
                     "Job %s has lost its pod or its engine %d times. Only total_timeout limits "
@@ -381,6 +381,8 @@ async def _environment(
         environment["QUORATE_PUBLIC_ID"] = public_id
     if context.logical_time is not None:
         environment |= context.logical_time.environment()
+    if release := mode_of(context).release:
+        environment[BEHAVE_AS] = release
     if context.traceparent:
         environment["TRACEPARENT"] = context.traceparent
     if (size := sum(map(len, environment.values()))) > INPUT_BYTES_MAX:
