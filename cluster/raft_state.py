@@ -49,6 +49,7 @@ from cluster.machine.state import State
 from cluster.startup.consensus_settings import api_url, members_of
 from cluster.state_memory.bounded_copying import ForkBrake, encode_in_readers
 from cluster.state_memory.spilling import Spiller
+from cluster.utils.local_errors import LOCAL_ERRORS
 
 log = logging.getLogger("quorate.raft")
 
@@ -109,6 +110,7 @@ class RaftState:
         self.spiller = Spiller(config.data_dir, self._on_disk_broken)
         self.state.spill = self.spiller.note_added
         self._has_stopped_applying = self._is_broken = False
+        self.has_diverged = False  # A majority has another state: see `DivergenceCheck`.
         self.node_id = config.node_id
         self._applied_index = 0
         self._entry_boundary = asyncio.Event()
@@ -195,8 +197,8 @@ class RaftState:
         self.propose_waiting()
 
     def apply(self, entry: bytes, index: int) -> object:
-        """Apply one committed entry. This never raises: every node rejects a malformed entry in the
-        same way."""
+        """Apply one committed entry. This raises only the `LOCAL_ERRORS`: every node rejects a
+        malformed entry in the same way."""
         return run_to_end(self.apply_in_steps(entry, index))
 
     def apply_in_steps(self, entry: bytes, index: int) -> Yielding[object]:
@@ -218,7 +220,11 @@ class RaftState:
             return self._reject_undecodable(index)
         if self._has_stopped_applying:
             return None
-        results, effects = yield from apply_batch_in_steps(self.state, batch)
+        try:
+            results, effects = yield from apply_batch_in_steps(self.state, batch)
+        except LOCAL_ERRORS:
+            self._has_stopped_applying = self._is_broken = True  # The entry is partly applied.
+            raise
         if self.state.level != self.feature_level:
             self._adopt_level()
         if self._has_stopped_applying:
@@ -333,6 +339,11 @@ class RaftState:
         self.splits.announce(self.state, self._applied_index)
         self._restart_leadership()
 
+    def mark_diverged(self) -> None:
+        """Stop acting as leader, and stop confirming reads, because this replica is wrong."""
+        self.has_diverged = True
+        self._restart_leadership()
+
     def _restart_leadership(self) -> None:
         if self.is_leader:
             self._resign()
@@ -371,7 +382,7 @@ class RaftState:
 
     def dump(self, *, compresses: bool = False) -> Iterator[bytes]:
         if self._is_broken:
-            raise OSError("a scratch file of this node cannot be read")
+            raise OSError("the state of this node is incomplete after a local error")
         allowance = self.copy_allowance() if os.getpid() != self._pid else 0
         encode_all = partial(encode_in_readers, allowance) if allowance else None
         return machine_snapshot.dump(self.state, encode_all, compresses=compresses)
@@ -420,6 +431,9 @@ class RaftState:
             self._resign()
 
     def _begin_leading(self) -> None:
+        if self.has_diverged:  # The node learned it after it had proposed its first batch.
+            self.epoch_opener.open_soon(self.epoch)
+            return
         self.is_leader = True
         log.info(
             "leading: epoch %d open at log index %d, so this node now accepts writes",
@@ -529,6 +543,8 @@ class RaftState:
         index = await self.consensus.read_index(timeout_ms)
         if self.splits.split_off_at:
             raise ReadError(ReadFailure.STOPPED)
+        if self.has_diverged:
+            raise ReadError(ReadFailure.DIVERGED)
         return index
 
     def voters(self) -> tuple[str, ...]:

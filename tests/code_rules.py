@@ -6,7 +6,9 @@ Nothing is executed or imported, so a broken module cannot hide here.
 from __future__ import annotations
 
 import ast
+from collections.abc import Iterator
 from functools import cache
+from importlib.util import resolve_name
 from pathlib import Path
 
 ROOT = Path(__file__).parent.parent
@@ -15,6 +17,8 @@ CODE_CALLS = {"eval", "exec", "compile", "__import__"}
 DETERMINISTIC = ("cluster.machine", "cluster.timerwheel")
 CLOCKLESS = (*DETERMINISTIC, "cluster.policy", "cluster.insight.forecast.discrete_time_model")
 CLOCK_CALLS = {"now", "utcnow", "today"}
+IMPORT_CALLS = ("import_module", "__import__")
+FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
 
 
 def python_files() -> list[Path]:
@@ -60,6 +64,55 @@ def purity_faults(module: str, source: str) -> list[str]:
         ):
             faults.append(f"{module}:{node.lineno} reads a clock: take the time as an argument")
     return faults
+
+
+def source_file(module: str) -> Path | None:
+    """Returns the file of one of the project's modules, or None for any other name."""
+    stem = ROOT.joinpath(*module.split("."))
+    return next(filter(Path.is_file, (stem / "__init__.py", stem.with_suffix(".py"))), None)
+
+
+def _imports_at_start(path: Path) -> Iterator[str]:
+    """Yields the modules from which a file takes names outside its functions."""
+    package = ".".join(path.parent.relative_to(ROOT).parts)
+    waiting: list[ast.AST] = [parsed(path.read_text(encoding="utf-8"))]
+    while waiting:
+        node = waiting.pop()
+        if isinstance(node, ast.Import):
+            yield from (each.name for each in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            base = resolve_name("." * node.level + (node.module or ""), package)
+            for each in node.names:
+                yield f"{base}.{each.name}" if source_file(f"{base}.{each.name}") else base
+        elif isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING":
+            waiting += node.orelse
+        elif not isinstance(node, FUNCTIONS):
+            waiting += ast.iter_child_nodes(node)
+
+
+def reached_from(modules: list[str]) -> dict[str, Path]:
+    """Returns these modules, and each of the project's modules that they import, however
+    indirectly."""
+    reached: dict[str, Path] = {}
+    waiting = [*modules]
+    while waiting:
+        module = waiting.pop()
+        if module not in reached and (path := source_file(module)):
+            reached[module] = path
+            waiting += _imports_at_start(path)
+    return reached
+
+
+def functions_that_import(module: str, source: str) -> set[str]:
+    """Finds the functions that import a module when they are called."""
+    return {
+        f"{module}.{getattr(function, 'name', '<lambda>')}"
+        for function in nodes(source)
+        if isinstance(function, FUNCTIONS)
+        for node in ast.walk(function)
+        if isinstance(node, ast.Import | ast.ImportFrom)
+        or (isinstance(node, ast.Call) and ast.unparse(node.func).endswith(IMPORT_CALLS))
+    }
 
 
 def float_faults(module: str, source: str) -> list[str]:

@@ -20,16 +20,19 @@ from code_rules import (
     ROOT,
     code_faults,
     float_faults,
+    functions_that_import,
     module_name,
     nodes,
     parsed,
     purity_faults,
     python_files,
+    reached_from,
     set_walk_faults,
     under,
 )
 
 from quorate.aliases import current_name
+from quorate.wire.schedule_logical_time import LogicalTime
 
 FILES = python_files()
 PRODUCT = [path for path in FILES if not under(module_name(path), "tests")]
@@ -142,6 +145,27 @@ def test_pure_modules_are_pure() -> None:
         if under(module, *DETERMINISTIC):
             faults += float_faults(module, source) + set_walk_faults(module, source)
     assert faults == []
+
+
+def test_nothing_that_apply_reaches_imports_inside_a_function() -> None:
+    """Such an import reads files, so it can fail on one node and succeed on the others."""
+    machine = [name for name in NAMES if under(name, *DETERMINISTIC)]
+    reached = reached_from([*machine, "cluster.state_memory.spilling"])
+    assert {"cluster.utils.scratch_files", "quorate.wire.parsing.size_limits"} <= reached.keys()
+    importing = [functions_that_import(name, text_of(path)) for name, path in reached.items()]
+    assert {*chain(*importing)} == {
+        "quorate.wire.fork_safety.import_module",  # A function that calls it is found too.
+        "quorate.wire.schedule_logical_time.local_time",  # The next test covers its callers.
+    }
+
+
+def test_the_machine_stores_logical_times_without_loading_their_zones() -> None:
+    methods = {name for name in vars(LogicalTime) if not name.startswith("_")}
+    methods -= {*LogicalTime.__struct_fields__, "read", "texts"}  # Other rows have a field `texts`.
+    call = re.compile(rf"\.({'|'.join(sorted(methods))})\b|\.texts\(|\blocal_time\b")
+    assert call.search("job.logical.run_date")
+    machine = [path for path in PRODUCT if under(module_name(path), *DETERMINISTIC)]
+    assert [path for path in machine if call.search(text_of(path))] == []
 
 
 def test_every_module_says_why_it_exists() -> None:
@@ -321,6 +345,17 @@ def test_code_calls_are_found() -> None:
         "exec()",
         "__import__()",
     ]
+
+
+def test_imports_inside_functions_are_found() -> None:
+    source = (
+        "import os\n"
+        "def plain(): return os\n"
+        "def late():\n  if os: from a import b\n"
+        "class Row:\n  async def load(self): import a\n"
+        "by_name = lambda: importlib.import_module('a')\n"
+    )
+    assert functions_that_import("m", source) == {"m.late", "m.load", "m.<lambda>"}
 
 
 def test_impure_calls_are_found() -> None:

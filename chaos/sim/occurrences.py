@@ -14,7 +14,7 @@ from chaos.sim.checkers import Checker
 from chaos.sim.schedules import Entry
 from cluster.machine.effects import Effects
 from cluster.machine.schedules.fire_and_replan import RAN_AHEAD
-from cluster.machine.schedules.recent_history import OUTCOMES_MAX
+from cluster.machine.schedules.recent_outcomes import OUTCOMES_MAX
 from cluster.machine.shared_value_types import ScheduleEvent
 from cluster.policy.timing import Occurrence, OmittedInstant, iter_instants
 from cluster.policy.timing.catchup import UNCOUNTED

@@ -95,6 +95,13 @@ class WatchesFork(Protocol):
 
 
 @runtime_checkable
+class DetectsDivergence(Protocol):
+    """A state machine that can learn that its state is wrong. It then sends no snapshots."""
+
+    has_diverged: bool
+
+
+@runtime_checkable
 class KnowsRegions(Protocol):
     """A state machine that tells consensus whether regions may be used, and which nodes only copy
     the log.
@@ -149,6 +156,7 @@ class ReadFailure(enum.Enum):
     BEHIND = "this node did not catch up in time"
     OVERLOADED = "too many reads are waiting"
     STOPPED = "this node is stopping"
+    DIVERGED = "the state of this node differs from that of a majority"
 
 
 class ReadError(ConsensusError):

@@ -54,6 +54,7 @@ from .network.message_format import (
 from .public_types import (
     BatchesProposals,
     ConsensusConfig,
+    DetectsDivergence,
     FatalError,
     LogDivergedError,
     ProposalCallback,
@@ -152,6 +153,8 @@ class RaftCore:
         self.election = Election(dependencies, self.space)
         self.replicator = Replicator(dependencies, self.space)
         self.space.match_index = self.doubts.match_index = self.replicator.match_index
+        if isinstance(machine, DetectsDivergence):
+            self.replicator.has_wrong_state = lambda: machine.has_diverged
         self.announcer = CommitAnnouncer(
             dependencies,
             self.proposals,

@@ -1,8 +1,8 @@
 """Applies one log entry (a batch of commands) to the state and returns its results and effects.
 
-In production `apply` raises only `MemoryError`, which stops the node. It checks the leader's epoch,
-advances time and fires due timers, and then runs the commands in order. If a command ends a run of
-a schedule, the schedule is updated before the next command.
+`apply` checks the leader's epoch, advances time and fires due timers, and then runs the commands in
+order. If a command ends a run of a schedule, the schedule is updated before the next command. In
+production it raises only the `LOCAL_ERRORS`, which stop the node.
 
 A batch may touch thousands of jobs, so it can be applied as a generator that yields to the event
 loop. At a yield the state matches no log index, but each job in it is consistent.
@@ -50,6 +50,7 @@ from cluster.machine.time.replicated_timers import (
 )
 from cluster.machine.time.timer_handlers import fire
 from cluster.machine.workflows.submit_pause_cancel_retry import on_attempts_stopped
+from cluster.utils.local_errors import LOCAL_ERRORS
 
 for _name in (name for resource_type in RESOURCE_TYPES for name in resource_type.reducers):
     import_module(f"cluster.machine.{_name}")
@@ -78,7 +79,8 @@ class Strictness:
 
 
 def _record_bug(state: State, bug: Exception) -> None:
-    if Strictness.raise_bugs:
+    """Count an exception that every replica gets. Raise one that only this node may have got."""
+    if Strictness.raise_bugs or isinstance(bug, LOCAL_ERRORS):
         raise bug
     state.totals.rejected_internal += 1
     Strictness.report(bug)
@@ -170,8 +172,6 @@ def _fire_due(state: State, effects: Effects) -> Yielding[None]:
             try:
                 if (steps := fire(state, due_ms, kind, chunk, effects)) is not None:
                     yield from steps
-            except MemoryError:
-                raise
             except Exception as bug:
                 _record_bug(state, bug)
                 break
@@ -190,8 +190,6 @@ def _apply_command(state: State, command: object, effects: Effects) -> Any:
         return Rejected.UNDECODABLE  # Members of older releases cannot decode the command.
     try:
         result = REDUCERS[type(command)](state, command, effects)
-    except MemoryError:
-        raise  # only this node is affected, so continuing would make the replicas diverge
     except Exception as bug:
         _record_bug(state, bug)
         result = Rejected.INTERNAL
@@ -204,8 +202,6 @@ def _run_reducer_steps(state: State, steps: Yielding[Result], effects: Effects) 
     """Run the generator of a command to its result."""
     try:
         result = yield from steps
-    except MemoryError:
-        raise
     except Exception as bug:
         _record_bug(state, bug)
         result = Rejected.INTERNAL
@@ -217,8 +213,6 @@ def _run_reducer_steps(state: State, steps: Yielding[Result], effects: Effects) 
 def _settle_schedules(state: State, effects: Effects) -> None:
     try:
         settle_ended_runs(state, effects)
-    except MemoryError:
-        raise
     except Exception as bug:
         _record_bug(state, bug)
 
@@ -235,8 +229,6 @@ def _notify_watchers(state: State, effects: Effects, position: int) -> Yielding[
             yield
         try:
             yield from notify_dependents_of_job_end.notify_watchers(state, ended[position], effects)
-        except MemoryError:
-            raise
         except Exception as bug:
             _record_bug(state, bug)
         position += 1
@@ -253,8 +245,6 @@ def _notify_stopped(state: State, effects: Effects) -> Yielding[None]:
         state.tables.undo_log.write_for_stopped(row.letter.job.id)
         try:
             yield from _start_waiting_work(state, row, effects)
-        except MemoryError:
-            raise
         except Exception as bug:
             _record_bug(state, bug)
         state.tables.undo_log.close()
@@ -270,8 +260,6 @@ def _handle_stops_and_locks(
         yield from _notify_stopped(state, effects)
     try:
         yield from lock_handover.hand_over_locks(state, effects, ended_from, ready_from)
-    except MemoryError:
-        raise
     except Exception as bug:
         _record_bug(state, bug)
 

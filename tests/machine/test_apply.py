@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 from machine_replicas import dump
@@ -24,6 +25,7 @@ from tests.machine_driver import apply_batch
 
 WORKER = c.RegisterWorker(WorkerSpec("host", 4, ("*",), ()))
 MAIL = JobSpec("mail")
+LOCAL = [MemoryError, OSError, PermissionError, ImportError, ModuleNotFoundError]
 
 
 tell = partial(apply_batch, now_ms=1_000)
@@ -65,12 +67,28 @@ def raising_fire(*_: object) -> None:
 
 
 @pytest.mark.parametrize("strict", [False, True])
-def test_a_memory_error_is_always_raised(monkeypatch: pytest.MonkeyPatch, strict: bool) -> None:
-    """The other replicas may have enough memory, so continuing would make this one diverge."""
+@pytest.mark.parametrize("error", LOCAL)
+def test_a_local_error_is_always_raised(
+    monkeypatch: pytest.MonkeyPatch, strict: bool, error: type[Exception]
+) -> None:
+    """The other replicas do not get that error, so continuing would make this one diverge."""
     monkeypatch.setattr(Strictness, "raise_bugs", strict)
-    monkeypatch.setitem(reducer_registry.REDUCERS, c.TriggerSchedule, raising(MemoryError))
-    with pytest.raises(MemoryError):
+    monkeypatch.setitem(reducer_registry.REDUCERS, c.TriggerSchedule, raising(error))
+    with pytest.raises(error):
         apply(State(), c.Batch(1, 1_000, [c.TriggerSchedule("s1")]))
+
+
+@pytest.mark.parametrize("error", LOCAL)
+def test_a_local_error_in_a_timer_is_raised(
+    monkeypatch: pytest.MonkeyPatch, error: type[Exception]
+) -> None:
+    state = State()
+    tell(state, submit(at_ms=5_000))
+    monkeypatch.setattr(Strictness, "raise_bugs", False)
+    monkeypatch.setattr("cluster.machine.apply.fire", Mock(side_effect=error))
+    with pytest.raises(error):
+        apply(state, c.Batch(1, 6_000, []))
+    assert state.totals.rejected_internal == 0
 
 
 def test_a_row_that_left_the_ready_queue_never_becomes_ready_again() -> None:

@@ -6,6 +6,9 @@ Do not fix a failure here by regenerating the files. Add a command, or a field w
 from __future__ import annotations
 
 import json
+import os
+import subprocess
+import sys
 from typing import get_args
 from unittest.mock import patch
 
@@ -43,6 +46,46 @@ def test_a_golden_log_replays_to_the_same_digests(name: str) -> None:
         assert len(state.tables.jobs) == end["jobs"]
         assert len(state.tables.dead) == end["dead"]
     assert next(entries, None) is None
+
+
+REPLAY_WITHOUT_FILES = """
+import json, sys
+from golden_logs import GOLDEN, LOGS, entries_of
+from cluster.machine.apply import apply
+from cluster.machine.commands import decode_batch
+from cluster.machine.state import State
+
+runs = []
+for name in LOGS:
+    entries = entries_of(name)
+    for end in json.loads((GOLDEN / f"{name}.json").read_text()):
+        runs.append([next(entries) for _ in range(end["entries"])])
+
+def report(event, arguments):
+    if event in ("import", "open"):
+        print(event, arguments[0])
+
+sys.addaudithook(report)
+for run in runs:
+    state = State()
+    for entry in run:
+        apply(state, decode_batch(entry))
+print("replayed")
+"""
+
+
+@pytest.mark.real
+def test_a_new_process_applies_every_command_without_importing_or_opening_a_file() -> None:
+    """Unlike the rule in `test_tidy`, this also sees what libraries and codecs load late."""
+    paths = os.pathsep.join([str(GOLDEN.parent), str(GOLDEN.parents[2])])
+    ended = subprocess.run(
+        [sys.executable, "-c", REPLAY_WITHOUT_FILES],
+        env={**os.environ, "PYTHONPATH": paths},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert ended.stdout == "replayed\n", ended.stderr
 
 
 @pytest.mark.parametrize("name", LOGS)

@@ -1,16 +1,22 @@
 """Detects divergence between nodes: each log entry must produce the same digest on every node.
 
 A node remembers the digests after some entries, and exchanges the latest with its clock readings. A
-difference means a bug or a hardware fault, which would otherwise stay hidden until that node
-becomes the leader.
+difference means a bug or a hardware fault, but does not show which of two nodes is wrong. A node
+has *diverged* if a majority of the voters has one digest for an entry, and this node has another.
+
+A diverged node still stores the log and votes, because its log is correct. It may even win an
+election, which the cluster needs if only this node has the latest entries. It then opens no epoch,
+and transfers its leadership.
 """
 
 from __future__ import annotations
 
 import logging
-from collections import OrderedDict
+from collections import OrderedDict, defaultdict
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
+
+from cluster.consensus import Role, TransferError
 
 if TYPE_CHECKING:
     from cluster.raft_state import RaftState
@@ -26,51 +32,142 @@ class DivergenceCheck:
     """Compares the digests of this node's entries with those of the other members."""
 
     def __init__(self, raft: RaftState) -> None:
+        self._raft = raft
         self._digests: OrderedDict[int, int] = OrderedDict()
+        # A quiet cluster may not reach the next interval for hours, so the last entry counts too.
+        self._last_index = 0
+        self._last_digest = 0
+        self._agreeing: set[str] = set()
         self._differing: dict[str, int] = {}  # by member, the first entry known to differ
+        # By member, the digests of its latest report that differ from this node's.
+        self._mismatches: dict[str, dict[int, int]] = {}
+        self._majority: set[str] = set()  # the voters that have shown that this node has diverged
         raft.on_entry(self._record_digest)
+        raft.on_restored(lambda state: self._forget_own_state())
+        raft.epoch_opener.hold(lambda: not raft.has_diverged)
 
     def _record_digest(self, index: int, digest: int, entry: bytes) -> None:
+        if self._raft.state.is_split_off:
+            return  # The members of a new cell keep the data that the other members delete.
+        self._last_index = index
+        self._last_digest = digest
         if index % DIGEST_INTERVAL == 0:
             self._digests[index] = digest
             if len(self._digests) > DIGESTS_KEPT:
                 self._digests.popitem(last=False)
 
+    def _forget_own_state(self) -> None:
+        """Begin again, because a snapshot has replaced the state that was compared."""
+        self._digests.clear()
+        self._last_index = 0
+        self.keep(())
+        self._raft.has_diverged = False
+
+    def _own_digest(self, index: int) -> int | None:
+        return self._last_digest if 0 < index == self._last_index else self._digests.get(index)
+
     def latest(self) -> dict[str, int]:
         """Return this node's latest digests by log index, for other members to compare."""
         latest = list(self._digests.items())[-DIGESTS_REPORTED:]
+        if self._last_index:
+            latest.append((self._last_index, self._last_digest))
         return {str(index): digest for index, digest in latest}
 
     def compare(self, member: str, digests: Mapping[str, int]) -> None:
         """Compare another member's digests with this node's. Only indexes known to both count."""
-        local_digests = {
-            index: self._digests.get(int(index)) for index in digests if index.isdecimal()
+        common = {
+            int(index): digest
+            for index, digest in digests.items()
+            if index.isdecimal() and self._own_digest(int(index)) is not None
         }
-        common_indexes = [index for index, digest in local_digests.items() if digest is not None]
-        mismatches = [
-            int(index) for index in common_indexes if local_digests[index] != digests[index]
-        ]
-        if mismatches and member not in self._differing:
+        mismatches = {
+            index: digest for index, digest in common.items() if digest != self._own_digest(index)
+        }
+        if mismatches:
+            self._note_mismatches(member, mismatches)
+        elif common:
+            self._note_agreement(member)
+
+    def _note_mismatches(self, member: str, mismatches: dict[int, int]) -> None:
+        self._agreeing.discard(member)
+        self._mismatches[member] = mismatches
+        if member not in self._differing:
             self._differing[member] = min(mismatches)
-            log.error("%s", self.warnings()[0])
-        elif common_indexes and not mismatches and self._differing.pop(member, None) is not None:
+            log.error("%s", self._difference_warning())
+        if not self._raft.has_diverged and (majority := self._opposing_majority()):
+            self._majority = majority
+            self._agreeing.clear()
+            log.critical("%s", self._divergence_warning())
+            self._raft.mark_diverged()
+
+    def _note_agreement(self, member: str) -> None:
+        self._agreeing.add(member)
+        self._mismatches.pop(member, None)
+        if self._differing.pop(member, None) is not None:
             log.warning("the state of %s matches this node's state again", member)
+
+    def _opposing_majority(self) -> set[str]:
+        """Return a majority of the voters that shares a digest which this node lacks, if any."""
+        holders: dict[tuple[int, int], set[str]] = defaultdict(set)
+        for member, mismatches in self._mismatches.items():
+            for index_and_digest in mismatches.items():
+                holders[index_and_digest].add(member)
+        return next(filter(self._is_majority, holders.values()), set())
+
+    def _is_majority(self, members: set[str]) -> bool:
+        voters = self._raft.voters()
+        return 2 * len(members.intersection(voters)) > len(voters)
 
     def keep(self, members: Iterable[str]) -> None:
         """Forget all nodes that are not in `members`."""
-        for gone in self._differing.keys() - set(members):
+        kept = set(members)
+        self._agreeing &= kept
+        for gone in self._differing.keys() - kept:
             del self._differing[gone]
+            del self._mismatches[gone]
+
+    async def act(self) -> None:
+        """On a diverged node, transfer the leadership if the node was elected. The node recovers
+        only if a majority has its state, as after an operator has rebuilt the others from it."""
+        raft = self._raft
+        if not raft.has_diverged:
+            return
+        if self._is_majority({raft.node_id, *self._agreeing}):
+            raft.has_diverged = False
+            log.warning("a majority of the voters has this node's state again, so it may lead")
+        elif raft.consensus.role is Role.LEADER:
+            try:
+                await raft.transfer(self._successor())
+            except TransferError as error:
+                log.warning("this node has diverged, and cannot hand over leadership: %s", error)
+
+    def _successor(self) -> str | None:
+        """Prefer a voter of the majority, because another voter may have diverged too."""
+        voters = self._majority.intersection(self._raft.voters())
+        peers = [each for each in self._raft.consensus.peers() if each.connected]
+        candidates = [each for each in peers if each.id in voters]
+        return max(candidates, key=lambda each: each.match_index).id if candidates else None
 
     def warnings(self) -> list[str]:
         """Return a warning while any member's state differs from this node's."""
-        if not self._differing:
-            return []
-        return [
+        if self._raft.has_diverged:
+            return [self._divergence_warning()]
+        return [self._difference_warning()] if self._differing else []
+
+    def _difference_warning(self) -> str:
+        return (
             "the state of this node differs from that of "
             f"{', '.join(sorted(self._differing))}, since log entry "
             f"{min(self._differing.values())} at the latest: rebuild the node that "
             "differs from the majority (runbook: nodes that differ)"
-        ]
+        )
+
+    def _divergence_warning(self) -> str:
+        return (
+            "the state of this node differs from that of a majority "
+            f"({', '.join(sorted(self._majority))}), so this node is not ready and does not lead: "
+            "rebuild it (runbook: nodes that differ)"
+        )
 
     @property
     def diverged_count(self) -> int:

@@ -261,10 +261,13 @@ class ClockSkewMonitor(Actor):
         self._log_changes()
         self._watch_replicated_time()
         self._watch_releases()
+        await self.divergence_check.act()
 
     def _sample_interval_ms(self) -> int:
         """Return the interval between two requests to the same peer."""
         guard = self._clock.guard
+        if self.divergence_check.diverged_count:
+            return 0  # Only digests that are requested together are for the same entries.
         if self._is_fast_period():
             return round(FAST_CHECK_INTERVAL_S * 1000)
         return RETRY_MS if guard.is_refusing or not guard.has_majority_agreed else SAMPLE_MS
@@ -279,7 +282,8 @@ class ClockSkewMonitor(Actor):
             log.debug("the clock of %s could not be read: %s", peer.id, error)
             return
         self.peers.record_sample(peer.id, answer, sent_ms, self._clock.elapsed_ms())
-        self.divergence_check.compare(peer.id, answer.marks)
+        if answer.node_id == peer.id:
+            self.divergence_check.compare(peer.id, answer.marks)
 
     # -- what is wrong ---------------------------------------------------------------------------
 

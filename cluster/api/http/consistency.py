@@ -30,6 +30,7 @@ T = TypeVar("T")
 _CODES = {
     ReadFailure.BEHIND: "not_ready",
     ReadFailure.STOPPED: "not_ready",
+    ReadFailure.DIVERGED: "not_ready",
     ReadFailure.OVERLOADED: "overloaded",
 }
 

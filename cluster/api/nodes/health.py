@@ -117,6 +117,11 @@ def readiness_checks(services: Services) -> dict[str, str]:
     }
     if services.settings.access_key_file is not None:
         checks["first_key_known"] = _first_key_known(services)
+    if services.raft.has_diverged:
+        checks["not_diverged"] = (
+            "the state of this node differs from that of a majority: rebuild this node (runbook: "
+            "nodes that differ)"
+        )
     if services.cells is not None and services.cells.is_replaced:
         checks["not_replaced"] = "another cluster has replaced this cell"
     return checks
@@ -146,7 +151,7 @@ def _epoch_open(services: Services) -> str:
     raft = services.raft
     if raft.is_new and raft.leader_id not in (None, raft.node_id):
         return "this node waits for the first log entry of the cluster"
-    if raft.leader_id != raft.node_id or raft.is_leader:
+    if raft.leader_id != raft.node_id or raft.is_leader or raft.has_diverged:
         return ""
     if services.region_watch is not None and raft.lacks_lease:
         return "this node was elected, and waits for the standby to renew the lease"

@@ -12,10 +12,11 @@ from contextlib import suppress
 from cluster.consensus.counters import RaftCounters
 from cluster.consensus.log.journal import NO_OP, Journal
 from cluster.consensus.members.member_list import CONFIG_PREFIX
-from cluster.consensus.public_types import AppliesIncrementally, ReplicatedMachine
+from cluster.consensus.public_types import AppliesIncrementally, FatalError, ReplicatedMachine
 from cluster.consensus.pysyncobj_adapter import RaftEngine
 from cluster.consensus.pysyncobj_patches import now
 from cluster.consensus.pysyncobj_safety_guards import SafetyGuards
+from cluster.utils.local_errors import LOCAL_ERRORS
 
 from .proposals import Proposals
 
@@ -114,7 +115,7 @@ class Applier:
 
     def _apply_entry(self, command: bytes, index: int) -> ApplyGenerator:
         """Apply one entry, skipping no-ops and configurations. An exception from the state machine
-        becomes the result and does not stop the log (A11, C1)."""
+        becomes the result and does not stop the log (A11, C1), unless it is a local error."""
         if command[:1] != COMMAND_PREFIX:
             if command != NO_OP and command[:1] != CONFIG_PREFIX:
                 self._counters.errors["unknown_command"] += 1
@@ -124,8 +125,13 @@ class Applier:
             if self._stepwise_machine is not None:
                 return (yield from self._stepwise_machine.apply_in_steps(command[1:], index))
             return self._machine.apply(command[1:], index)
-        except MemoryError:
-            raise  # This error is local, so continuing would make this replica diverge.
+        except LOCAL_ERRORS as error:
+            logger.exception("a local error has interrupted log entry %d", index)
+            raise FatalError(
+                f"log entry {index} could not be applied on this node: {error!r}. The other nodes "
+                "are not affected. Correct the cause and restart this node, which then applies the "
+                "entry again"
+            ) from error
         except Exception as error:
             if not self._guards.on("c1_total_apply"):
                 raise

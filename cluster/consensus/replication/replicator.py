@@ -81,6 +81,7 @@ class Replicator(RaftComponent):
         self._last_append: tuple[tuple[int | str | None, ...], Append] | None = None
         self.snapshots: SnapshotStore | None = None
         self.on_suspect_snapshot: Callable[[int], None] = lambda index: None
+        self.has_wrong_state: Callable[[], bool] = lambda: False
 
     # Life of a leadership ------------------------------------------------------------------
 
@@ -368,6 +369,8 @@ class Replicator(RaftComponent):
     # Snapshots -----------------------------------------------------------------------------
 
     def _send_snapshot(self, peer: str, progress: FollowerProgress, *, heartbeat: bool) -> None:
+        if self.has_wrong_state():
+            return  # The follower would adopt that state.
         if progress.sender is None:
             if self.snapshots is not None:
                 progress.sender = SnapshotSender.open(

@@ -30,6 +30,7 @@ from cluster.machine.durable.child_call_table import (
     with_payload_digest,
 )
 from cluster.machine.durable.cleanup_on_cancel import ask_to_stop, begin_clean_up
+from cluster.machine.durable.resumed_calls import outcome_of, resume_call
 from cluster.machine.durable.step_journal import (
     ENDED,
     JOB_UNSUCCESSFUL,
@@ -92,11 +93,8 @@ def call_child(
         return 0
     if state.level >= LEVEL_14:
         move = with_payload_digest(move)
-        if row.restarts:
-            from cluster.machine.durable.resumed_calls import resume_call
-
-            if resume_call(state, row, move, _spec_of(job, move), effects):
-                return 0
+        if row.restarts and resume_call(state, row, move, _spec_of(job, move), effects):
+            return 0
         row.forget_half_done(lambda wait: wait.stable_name == move.wait.stable_name)
     child_id = _create_child(state, job, move, effects)
     if isinstance(child_id, Rejected):
@@ -106,8 +104,6 @@ def call_child(
     wait = replace(move.wait, awaited_job=child_id, opened_ms=state.now_ms)
     letter = tables.dead.get(child_id)
     if letter is not None:  # A dead letter still holds the unique key.
-        from cluster.machine.durable.resumed_calls import outcome_of
-
         durable_functions(state).open(row, wait)
         end_wait(state, row, wait, JOB_UNSUCCESSFUL, outcome_of(letter), effects)
         return 0

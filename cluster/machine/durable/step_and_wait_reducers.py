@@ -16,6 +16,7 @@ from cluster.machine.command_results import DONE, PerJobCodes, Rejected, Result
 from cluster.machine.durable import event_retention as retention
 from cluster.machine.durable.child_calls import call_child, cancel_calls, close_cancelled_wait
 from cluster.machine.durable.cleanup_on_cancel import end_if_cancellation_ignored
+from cluster.machine.durable.key_seeds import key_seed_of
 from cluster.machine.durable.questions import (
     ANSWERED,
     AnswerQuestion,
@@ -296,8 +297,6 @@ def _declare(state: State, job: Job, row: Function, move: Declare) -> Rejected |
 def _inherit_key_seed(state: State, job: Job, row: Function) -> None:
     """Derive the keys of a new function from its caller, workflow or schedule, if it has one."""
     if state.level >= LEVEL_14 and job.id not in state.tables.functions.by_job:
-        from cluster.machine.durable.key_seeds import key_seed_of
-
         row.key_seed = key_seed_of(state, job, state.tables.watched.of(job.id))
 
 

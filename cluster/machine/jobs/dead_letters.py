@@ -22,6 +22,7 @@ from cluster.machine.base.schedule_timing_types import Count, Id, Ms
 from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
 from cluster.machine.base.yielding_generators import as_yielding
 from cluster.machine.command_results import PerJobCodes, Rejected, Result
+from cluster.machine.durable.retry_obstacles import RetryObstacle, find_obstacle
 from cluster.machine.durable.steps_kept_on_retry import REFUSE, trim_for_retry
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.checkpoints import Checkpoint
@@ -60,7 +61,6 @@ from cluster.machine.time.replicated_timers import DUE, EXPIRE
 
 if TYPE_CHECKING:
     from cluster.machine.base.yielding_generators import Yielding
-    from cluster.machine.durable.retry_obstacles import RetryObstacle
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
     from cluster.machine.time.correct_one_timestamp import ClockCorrection
@@ -271,8 +271,6 @@ def replay_refusal(state: State, dead: DeadJob, command: RetryJobs) -> Rejected 
 
 def obstacle_of(state: State, job_id: int, command: RetryJobs) -> RetryObstacle | None:
     """Return what in its steps keeps this command from retrying a durable function, or None."""
-    from cluster.machine.durable.retry_obstacles import find_obstacle
-
     keep_count = command.keeps if command.changes.payload is None else 0
     return find_obstacle(state, job_id, failed_steps_of(command), command.job_ids, keep_count)
 

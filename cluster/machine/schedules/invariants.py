@@ -14,7 +14,8 @@ from cluster.machine.schedules.overlap import (
     has_room,
     next_backfill_position,
 )
-from cluster.machine.schedules.recent_history import EVENTS_MAX, OUTCOMES_MAX, outcomes
+from cluster.machine.schedules.recent_history import EVENTS_MAX
+from cluster.machine.schedules.recent_outcomes import OUTCOMES_MAX, outcomes
 from cluster.machine.schedules.run_outcome_tracking import run_nominal_ms
 from cluster.machine.schedules.start_and_stop_backfills import KEPT_MAX, OPEN_MAX
 from cluster.machine.state import State

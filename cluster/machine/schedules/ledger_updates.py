@@ -30,6 +30,7 @@ from cluster.machine.schedules.lineage import (
     outdate_users,
     withdraw_events,
 )
+from cluster.machine.schedules.recent_outcomes import outcomes
 from cluster.machine.workflows.table import WORKFLOWS
 from quorate.wire.schedule_logical_time import LogicalTime
 
@@ -77,8 +78,6 @@ def ledger_of_outcomes(row: ScheduleRow, ledger: Ledger | None = None) -> Ledger
     """Add the recent outcomes, which have no intervals, to the summary of a new ledger."""
     ledger = ledger or Ledger(row.id, [])
     if row.recent is not None:
-        from cluster.machine.schedules.recent_history import outcomes  # It imports this module.
-
         for run_id, outcome, nominal_ms, ended_ms in sorted(outcomes(row), key=lambda o: o[2]):
             if not (ledger.covering(nominal_ms) or ledger.find_run(run_id, nominal_ms)):
                 ledger.forget(Interval(nominal_ms, 0, row.plan.timezone, outcome, run_id))

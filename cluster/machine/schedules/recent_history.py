@@ -1,4 +1,4 @@
-"""The recent history of a schedule: the outcomes of its last runs, and its last events.
+"""The recent history of a schedule: its last events. `recent_outcomes` has its last runs.
 
 The history is small, because there may be hundreds of thousands of schedules. Launches are not
 stored as events, since every job carries its schedule and nominal time. Consecutive events of the
@@ -7,30 +7,23 @@ same kind are merged, so a schedule that skips every minute keeps one event for 
 
 from __future__ import annotations
 
-from array import array
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 from cluster.machine.base.schedule_timing_types import MissedRange
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import LEVEL_5
-from cluster.machine.jobs import lifecycle
 from cluster.machine.schedules.ledger_updates import record_skip
 from cluster.machine.shared_value_types import ScheduleEvent
 from cluster.machine.state import State
-from cluster.machine.tables import ScheduleRow, nominal_times
-from cluster.machine.time.correct_one_timestamp import ClockCorrection
+from cluster.machine.tables import ScheduleRow
 
 EVENTS_MAX = 20
-OUTCOMES_MAX = 20
 REASONS_MAX = 50  # distinct reasons in the totals; the leader uses about a dozen
 
 LAUNCH_KINDS = frozenset(("launched", "late", "triggered", "backfilled"))
 NOT_RUN_KINDS = frozenset(("skipped", "missed", "merged"))
 MERGEABLE_KINDS = NOT_RUN_KINDS | {"buffered"}
 MERGED = "merged"
-
-_FIELDS = 3  # integers per outcome: job id with state, nominal time, end time
-_STATE_BITS = 3
 
 
 def record_event(
@@ -103,45 +96,3 @@ def record_missed(
             state, row, effects, kind,
             nominal_ms=each.first_ms, last_ms=each.last_ms, count=each.count, reason=each.reason,
         )  # fmt: skip
-
-
-def record_outcome(
-    row: ScheduleRow,
-    run_id: int,
-    outcome: int,
-    nominal_ms: int,
-    ended_ms: int,
-    *,
-    keeps_success: bool,
-) -> None:
-    """Record the end of a run, replacing an earlier end if the job was retried. With
-    `keeps_success`, the last success is never evicted, because users ask how long ago it was."""
-    if row.recent is None:
-        row.recent = nominal_times()
-    recent = row.recent
-    code = run_id << _STATE_BITS | (outcome - lifecycle.COMPLETED)
-    is_new = max(recent[::_FIELDS], default=0) >> _STATE_BITS < run_id
-    for index in () if is_new else range(0, len(recent), _FIELDS):
-        if recent[index] >> _STATE_BITS == run_id:
-            recent[index], recent[index + 2] = code, ended_ms
-            return
-    recent.extend((code, nominal_ms, ended_ms))
-    if len(recent) > OUTCOMES_MAX * _FIELDS:
-        states = (each & ((1 << _STATE_BITS) - 1) for each in recent[::_FIELDS])
-        first = _FIELDS if keeps_success and not next(states) and all(states) else 0
-        del recent[first : first + _FIELDS]
-
-
-def shift_outcomes(recent: array[int], shift: ClockCorrection) -> None:
-    """Adjust the end times after the cluster's time was set back."""
-    for index in range(_FIELDS - 1, len(recent), _FIELDS):
-        recent[index] = shift.correct_past(recent[index])
-
-
-def outcomes(row: ScheduleRow) -> Iterator[tuple[int, int, int, int]]:
-    """Yield `(job id, state, nominal_ms, ended_ms)` for the last finished runs, oldest first."""
-    recent = tuple(row.recent or ())  # Copy, because another thread may be the reader.
-    for index in range(0, len(recent), _FIELDS):
-        code = recent[index]
-        state = lifecycle.COMPLETED + (code & ((1 << _STATE_BITS) - 1))
-        yield code >> _STATE_BITS, state, recent[index + 1], recent[index + 2]

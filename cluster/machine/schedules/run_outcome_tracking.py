@@ -16,7 +16,7 @@ from cluster.machine.jobs.links.notify_dependents_of_job_end import notify_purge
 from cluster.machine.schedules.ledger import MISSING, TRIGGERED, UNRECORDED, Ledger
 from cluster.machine.schedules.ledger_updates import record_end, record_reopening, stored_ledger
 from cluster.machine.schedules.lineage import date_of_workflow, outdate_users
-from cluster.machine.schedules.recent_history import record_outcome
+from cluster.machine.schedules.recent_outcomes import record_outcome
 from cluster.machine.schedules.runs_by_occurrence import ScheduleRuns
 from cluster.machine.state import State
 from cluster.machine.tables import BackfillRuns, ScheduleRow

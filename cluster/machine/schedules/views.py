@@ -14,7 +14,7 @@ from cluster.machine.jobs.links.commands import Callback, Needs
 from cluster.machine.queue_and_task_controls import QueueSet
 from cluster.machine.schedules.commands import ScheduledWorkflow
 from cluster.machine.schedules.ledger_updates import ledger_of_outcomes
-from cluster.machine.schedules.recent_history import outcomes
+from cluster.machine.schedules.recent_outcomes import outcomes
 from cluster.machine.shared_value_types import JobSpec, ScheduleEvent
 from cluster.machine.state import State
 from cluster.machine.tables import Backfill, BackfillRuns, ScheduleRow

@@ -1,8 +1,4 @@
-"""The reducers of the commands that split a cell, and the first state of the new cell.
-
-`cross_tenant_references` and `tenant_removal` are imported on first use, because most clusters are
-never split.
-"""
+"""The reducers of the commands that split a cell, and the first state of the new cell."""
 
 from __future__ import annotations
 
@@ -25,6 +21,8 @@ from cluster.machine.cell_split_table import (
 )
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.effects import Effects, new_effects
+from cluster.machine.splitting.cross_tenant_references import find_split_blockers
+from cluster.machine.splitting.tenant_removal import keep_only_tenants, remove_tenants
 from cluster.machine.state import State
 
 
@@ -81,9 +79,6 @@ def split_off(state: State, command: SplitOff, effects: Effects) -> Yielding[Res
     """Move the tenants to the new cell, and delete their data on the members that stay. A member of
     the new cell keeps all data and applies no later entry; `initialize_new_cell` then deletes the
     other tenants."""
-    from cluster.machine.splitting.cross_tenant_references import find_split_blockers
-    from cluster.machine.splitting.tenant_removal import remove_tenants
-
     row = splits(state).current
     if row is None or (row.number, row.stage) != (command.number, "copying"):
         return Rejected.UNKNOWN
@@ -115,8 +110,6 @@ def drop_moved(state: State, command: DropMoved, effects: Effects) -> Yielding[R
     """Delete the data of tenants that live in other cells, which a restore has brought back. A job
     of another tenant that depended on a moved job at the time of the backup stays, and waits until
     somebody cancels it."""
-    from cluster.machine.splitting.tenant_removal import remove_tenants
-
     own_cell, table = cells.own_cell(state), splits(state)
     if any(cells.cell_of(state, tenant) == own_cell for tenant in command.tenants):
         return Rejected.NOT_READY
@@ -140,8 +133,6 @@ def _restart_derived_state(state: State, effects: Effects) -> None:
 def initialize_new_cell(state: State) -> None:
     """Turn the state at which a member of the new cell has stopped into the new cell's first state.
     The result is the same on all members."""
-    from cluster.machine.splitting.tenant_removal import keep_only_tenants
-
     table = splits(state)
     row = table.current
     assert state.is_split_off and row is not None, "this replica has not been split off"

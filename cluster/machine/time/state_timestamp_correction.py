@@ -31,7 +31,7 @@ from cluster.machine.jobs.keys.unique_and_idempotency_keys import arm_packed_key
 from cluster.machine.jobs.storage import create_delay_discard
 from cluster.machine.schedules.launching import EXHAUSTED
 from cluster.machine.schedules.ledger import Ledger
-from cluster.machine.schedules.recent_history import OUTCOMES_MAX, outcomes, shift_outcomes
+from cluster.machine.schedules.recent_outcomes import OUTCOMES_MAX, outcomes, shift_outcomes
 from cluster.machine.schedules.run_outcome_tracking import run_nominal_ms
 from cluster.machine.state import State
 from cluster.machine.tables import Job, JobEntry, ScheduleRow, nominal_times

@@ -9,6 +9,7 @@ from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import DONE, Rejected, Result, Submitted
 from cluster.machine.durable.cleanup_on_cancel import begin_clean_up
+from cluster.machine.durable.retry_obstacles import find_obstacle
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import LEVEL_9
 from cluster.machine.jobs import lifecycle
@@ -174,8 +175,6 @@ def retry_workflow(state: State, command: RetryWorkflow, effects: Effects) -> Yi
 
 def _retry_refusal(state: State, flow: Workflow, step_indexes: set[int]) -> Rejected | None:
     """Return why the durable function of one of these steps cannot be retried, or None."""
-    from cluster.machine.durable.retry_obstacles import find_obstacle
-
     for step_index in sorted(step_indexes):
         step = flow.steps[step_index]
         for job_id in filter(state.tables.dead.__contains__, (step.job_id, *step.bad)):
