@@ -9,19 +9,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import sqlite3
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from contextvars import ContextVar
+from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
-from types import FrameType, MappingProxyType
 from typing import Any, cast
 
 import aiohttp
 import pytest
 from aiohttp import web
-from steps import Steps
 
 from bench.harness import varied_body
 from bench.tasks import app
@@ -29,7 +25,6 @@ from cluster import Node, Settings
 from cluster.consensus.raft_protocol import RaftCore
 from cluster.consensus.replication.replicator import ANNOUNCE_AFTER_S
 from cluster.machine.effects import Effects
-from quorate import Context
 from quorate.testing import free_port
 from quorate.worker import Worker
 from quorate.worker.watchdog import Watchdog
@@ -38,16 +33,6 @@ from tests.stopped_clock import StoppedClock, stopped_clock
 PAYLOAD_BYTES = 100
 GIVE_UP_S = 60.0
 POLL_S = 0.01
-REQUEST = (
-    b"POST /v1/jobs/batch HTTP/1.1\r\nHost: localhost\r\nX-Quorate-Key-TTL: 300\r\n"
-    b"Idempotency-Key: %b\r\nContent-Length: %d\r\n\r\n%b"
-)
-AT_WORK: ContextVar[Node | None] = ContextVar("AT_WORK", default=None)
-
-
-@app.task()
-async def say(payload: str, ctx: Context) -> None:
-    ctx.log(payload)
 
 
 class FrameCounter:
@@ -76,17 +61,6 @@ class FrameCounter:
             await send_bytes(socket, data, *arguments)
 
         monkeypatch.setattr(sender, "send_bytes", counted)
-
-
-class StepsOf(Steps):
-    """Counts the instructions of one of the nodes in this process."""
-
-    def __init__(self, node: Node) -> None:
-        super().__init__()
-        self._node = node
-
-    def _enter(self, frame: FrameType, event: str, argument: Any) -> Any:
-        return super()._enter(frame, event, argument) if AT_WORK.get() is self._node else None
 
 
 class NoWatchdog(Watchdog):
@@ -132,45 +106,15 @@ class Rig:
         await self._completed()
         await self._settled()
 
-    async def run_one(self, node: Node) -> StepsOf:
-        """Counts the instructions of `node` for a single job, from the request until all nodes know
-        that it ended. Like the SDK, the request has its own idempotency key."""
-        with (steps := StepsOf(node)).counting():
-            await self._submit(1, {"Idempotency-Key": os.urandom(16).hex()})
-            # The job ends in a later millisecond than it began. Otherwise the timer wheel would not
-            # advance, and would be searched again for every entry.
-            self._clock.forward(0.001)
-            await self._completed()
-        await self._settled()
-        return steps
-
-    async def run_together(self, node: Node, bodies: list[bytes]) -> StepsOf:
-        """Counts like `run_one`, for requests that arrive at once on separate connections."""
-        host, port = str(self.leader.settings.http).split(":")
-        streams = [await asyncio.open_connection(host, int(port)) for _ in bodies]
-        await self._settled()
-        self._clock.forward(0.01)
-        self._submitted += len(bodies)
-        with (steps := StepsOf(node)).counting():
-            for (_, writer), body in zip(streams, bodies, strict=True):
-                writer.write(REQUEST % (os.urandom(16).hex().encode(), len(body), body))
-            for reader, _ in streams:
-                assert b" 201 " in await reader.readuntil(b"}")
-            self._clock.forward(0.01)
-            await self._completed()
-        for _, writer in streams:
-            writer.close()
-        return steps
-
     async def _completed(self) -> None:
         await self.until(lambda: self.leader.raft.state.totals.completed == self._submitted)
         self._clock.forward(ANNOUNCE_AFTER_S)  # The followers learn of the last commit.
         await self.until(self._is_done)
 
-    async def _submit(self, jobs: int, said: Mapping[str, str] = MappingProxyType({})) -> None:
+    async def _submit(self, jobs: int) -> None:
         self._submitted += jobs
         url = f"http://{self.leader.settings.http}/v1/jobs/batch"
-        headers = {"Content-Type": "application/json", "Prefer": "return=minimal", **said}
+        headers = {"Content-Type": "application/json", "Prefer": "return=minimal"}
         body = varied_body(jobs, "noop", PAYLOAD_BYTES)
         async with self._session.post(url, data=body, headers=headers) as answer:
             assert answer.status == 201, await answer.text()
@@ -241,9 +185,7 @@ async def _running(nodes: list[Node]) -> AsyncIterator[aiohttp.ClientSession]:
     async with contextlib.AsyncExitStack() as stack:
         session = await stack.enter_async_context(aiohttp.ClientSession())
         for node in nodes:
-            AT_WORK.set(node)  # inherited by the tasks that the node starts
             await node.start()
-            AT_WORK.set(None)
             stack.push_async_callback(node.stop)
         await asyncio.gather(*(node.ready(GIVE_UP_S) for node in nodes))
         urls = [f"http://{node.settings.http}" for node in nodes]

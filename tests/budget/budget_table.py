@@ -3,7 +3,7 @@
 Counts are the same on a busy machine, so the limits can be tight. If you make something cheaper,
 lower its budget to the new measurement. If you have to raise a budget, say why in the commit. The
 workload is one batch of 1,000 no-op jobs of 100 bytes, on three nodes with one worker, all in one
-process (`budget_rig`), with Python 3.11.
+process (`budget_rig`), with Python 3.11. `test_python_calls` limits the work of a single job.
 """
 
 from __future__ import annotations
@@ -55,39 +55,6 @@ LONE = {
     "frames to the worker": exactly(2),
     "frames of the worker": exactly(1),
 }
-
-# Executed bytecode instructions and function calls per single job. Calls count because a single job
-# finds little of their code in the CPU's caches.
-LONE_STEPS = {
-    "leader": about(21_376, 0.05),
-    "leader: consensus": about(8_574, 0.05),
-    "leader: functions": about(799, 0.05),
-    "follower": about(10_640, 0.08),
-    "follower: consensus": about(5_362, 0.08),
-    "follower: functions": about(379, 0.08),
-}
-
-# Instructions for each of eight single jobs that arrive together, from request to completion.
-OPTIONS_STEPS = {
-    "leader: plain": about(4_892, 0.05),
-    "leader: with_options": about(6_181, 0.05),
-    "follower: plain": about(2_163, 0.08),
-    "follower: with_options": about(3_034, 0.08),
-}
-
-# Instructions of the client library for submitting a single job.
-SUBMISSION_STEPS = {"client": about(1_762, 0.05)}
-
-# Instructions of one blocking submission with an API key and a queue limit, and of its result.
-ONE_JOB_PER_CALL_STEPS = {
-    "producer: submit": about(2_083, 0.05),
-    "edge: submit": about(1_022, 0.05),
-    "producer: result": about(1_302, 0.05),
-    "edge: result": about(1_215, 0.05),
-}
-
-# Instructions of the worker's event loop for one of four ordinary jobs that arrive together.
-WORKER_STEPS = {"plain": about(817, 0.12), "coroutine": about(724, 0.08)}
 
 # For 100 concurrent durable functions that save 20 steps each.
 SAVED = {

@@ -27,7 +27,6 @@ class Steps:
         # The keys are ids, because a code object computes its hash anew for each lookup.
         self._codes: dict[int, CodeType] = {}
         self._counts: defaultdict[int, int] = defaultdict(int)
-        self.functions = 0  # the number of function calls
 
     @property
     def _by_code(self) -> Counter[CodeType]:
@@ -47,17 +46,6 @@ class Steps:
             for code, steps in self._by_code.most_common(count)
         ]
 
-    def within(self, *folders: str) -> int:
-        """Returns the instructions executed in files whose path contains one of `folders`."""
-        files = [str(getattr(module, "__file__", "")) for module in [*sys.modules.values()]]
-        for folder in folders:
-            assert any(folder in file for file in files), f"{folder} matches no imported module"
-        return sum(
-            steps
-            for code, steps in self._by_code.items()
-            if any(folder in code.co_filename for folder in folders)
-        )
-
     @contextlib.contextmanager
     def counting(self) -> Iterator[None]:
         """Counts inside the block. The garbage collector is off, or finalizers would be counted."""
@@ -74,7 +62,6 @@ class Steps:
     def _enter(self, frame: FrameType, event: str, argument: Any) -> Any:
         if frame.f_globals.get("__name__") in LOOP:
             return None
-        self.functions += 1
         self._codes[id(frame.f_code)] = frame.f_code
         frame.f_trace_opcodes, frame.f_trace_lines = True, False
         return self._step

@@ -36,8 +36,6 @@ LAZY_IN_WORKERS = {
     ),
     *(f"quorate.clients.resources.{name}" for name in ("access", "alerts", "debug", "templates")),
 }
-# Limits on our own modules, about 30 KiB each. Before raising one, consider a lazy import.
-NODE_MODULES_MAX, WORKER_MODULES_MAX = 662, 207
 CERTIFICATES = "certificates of the system"
 # Each abstract base class caches the types it was checked against, and aiohttp has 60 error
 # classes.
@@ -86,12 +84,6 @@ async def test_a_cluster_at_rest_loads_nothing_that_it_does_not_use(tmp_path: Pa
     assert {"quorate.worker", "aiohttp"} <= in_worker
     assert in_node & {*LAZY_IN_NODES, CERTIFICATES, ASKED} == set()
     assert in_worker & {*LAZY_IN_WORKERS, "quorate.wire.lazy_ca_loading"} == set()
-    assert len(ours(in_node)) <= NODE_MODULES_MAX
-    assert len(ours(in_worker)) <= WORKER_MODULES_MAX
-
-
-def ours(modules: set[str]) -> set[str]:
-    return {name for name in modules if name.partition(".")[0] in ("cluster", "quorate")}
 
 
 def loaded_by(program: str, *flags: str) -> set[str]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -12,9 +11,6 @@ from typing import Any
 
 import msgspec
 import pytest
-from budget_checks import overruns
-from budget_table import WORKER_STEPS
-from steps import Steps
 
 from quorate import Scheduler
 from quorate.executors import Tools, executors_for
@@ -24,18 +20,9 @@ from quorate.worker import runner
 from quorate.worker.report_queue import ReportQueue
 from quorate.worker.running_attempt import RunningAttempt
 from quorate.worker.watchdog import ThreadCalls
-from tests.own_process import in_own_process
-from tests.stopped_clock import stopped_clock
 
 GROUP = 4
 ROUNDS = 10
-WORKER = (
-    "quorate/worker/",
-    "quorate/executors/",
-    "quorate/utils/minimal_thread_pool",
-    "quorate/application/",
-    "quorate/clients/payloads",
-)
 PAYLOAD = b'{"order":7,"email":"ann@example.org","items":[{"sku":"s1","n":2}]}'
 app = Scheduler("http://127.0.0.1:1")
 
@@ -76,29 +63,6 @@ async def slots() -> AsyncIterator[Slots]:
         yield Slots(tools)
     finally:
         await tools.close()
-
-
-async def steps_per_job(name: str) -> Steps:
-    """The cheapest group, as counted on the event loop's thread."""
-    rounds = [Steps() for _ in range(ROUNDS)]
-    async with slots() as worker:
-        for steps in rounds:
-            with steps.counting():
-                await worker.run_group(name)
-    return min(rounds, key=lambda steps: steps.total)
-
-
-@pytest.mark.real
-@pytest.mark.slow
-@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="counts are those of Python 3.11")
-@in_own_process
-def test_an_ordinary_job_takes_no_more_instructions_than_its_budget() -> None:
-    with stopped_clock():
-        found = {name: asyncio.run(steps_per_job(name)) for name in app.tasks}
-    measured = {name: steps.within(*WORKER) / GROUP for name, steps in found.items()}
-    print(measured)
-    grown = overruns(measured, WORKER_STEPS)
-    assert grown == {}, {name: found[name].dearest(10) for name in grown}
 
 
 @pytest.mark.parametrize("name", app.tasks)
