@@ -139,12 +139,14 @@ class MemberRequest(Request):
 class FeatureLevelAnswer(Answer):
     """The cluster's feature level, the format version that all members can read. `willing` is the
     highest level that all members allow, or 0 while one has not reported. `raises_in_seconds` is
-    the time until the automatic raise, which only the leader knows."""
+    the time until the automatic raise, which only the leader knows. `has_run_at_level_13` says
+    whether the cluster is or was at the level of release 0.3.0."""
 
     level: int
     known: int  # The highest level that the responding node supports.
     willing: int
     raises_in_seconds: float | None
+    has_run_at_level_13: bool | None = None
 
 
 class SpaceView(Answer):

@@ -270,7 +270,10 @@ class StepsAnswer(Answer):
     Until the function is next suspended, a replay need not reach the work between the two record
     numbers in `unchecked`. `is_accepted` is true if an operator has asked for that. `unread` has
     the id of the oldest unread message of each topic. `awaited` has the events that recently ended
-    waits were open for, by `event_number`. Only the last page has `awaited`."""
+    waits were open for, by `event_number`. Only the last page has `awaited`.
+
+    `may_be_of_0_3` is present if the cluster has run at feature level 13, so that a worker of
+    release 0.3.0 may have saved the steps."""
 
     items: list[StepView]
     next_cursor: str | None = None
@@ -295,3 +298,4 @@ class StepsAnswer(Answer):
     unread: dict[str, str] = {}
     key_seed: str | None = None
     awaited: dict[str, list[str]] = {}
+    may_be_of_0_3: bool | UnsetType = UNSET

@@ -51,7 +51,7 @@ from ..executors.process_pool import RecycleLimits
 from ..utils.stop_signals import listen
 from ..wire.applications import VERSION_LABEL
 from ..wire.cluster import OWN_CELL_HEADER
-from ..wire.compatibility import LEFT_PROCESSES, VERSIONED_CODE, plain_mode
+from ..wire.compatibility import LEFT_PROCESSES, UNCHANGED, VERSIONED_CODE, plain_mode
 from ..wire.outgoing.allowed_ip_rules import AddressRules
 from ..wire.parsing.app_release_label import RELEASE_LABEL
 from ..wire.parsing.worker_price_label import PRICE_LABEL
@@ -400,6 +400,7 @@ class Worker:
             tools.warm_processes(self.processes or int(bool(tools.processes().modules))),
             self._declare(),
             self._warn_of_other_cells(),
+            self._warn_of_level_13(steps),
             remove_orphaned_work(executors.values(), self.nodes, self._credentials),
         )
         pending_tasks: list[asyncio.Future[Any]] = [loop.create_task(each) for each in background]
@@ -613,6 +614,13 @@ class Worker:
             logger.error(
                 "some declared schedules, rules or templates could not be stored: %s", error
             )
+
+    async def _warn_of_level_13(self, steps: StepLink) -> None:
+        """Names QUORATE_BEHAVE_AS if a plain application may have been written for 0.3.0."""
+        if self.app is not None and self.app._mode == UNCHANGED:
+            check = steps.check_level_13()
+            await self.registered.wait()
+            await check.may_have_run()
 
     async def _warn_of_other_cells(self) -> None:
         """Warns if the worker serves all queues (`*`) in a cluster with cells but has chosen no

@@ -45,6 +45,7 @@ from ..wire.durable import (
 from ..wire.jobs import JobView
 from .durable_step_frames import PendingMove, StepOutbox
 from .frame_decoding import AttemptKey
+from .level_13_check import Level13Check
 from .node_transport import NodeTransport
 
 logger = logging.getLogger("quorate.worker")
@@ -99,7 +100,10 @@ class WorkerStepStore(Store):
         page = None if after or news else await self._open()
         page = page or await self._read_page(after, news=news)
         if self._declared is None and await self._save_clean_up_record(page):
-            return await self._read_page(after, news=news)
+            page = await self._read_page(after, news=news)
+        check = self._link.level_13_check
+        if check is not None and not news and await check.may_have_run():
+            return replace(page, may_be_of_0_3=True)  # Older nodes and the stream do not say so.
         return page
 
     async def _open(self) -> StepsAnswer | None:
@@ -218,6 +222,12 @@ class StepLink:
         self._cluster_supports_steps = False  # The cluster is known to support steps.
         self._warned_at: float | None = None
         self._failures_unlogged = 0
+        self.level_13_check: Level13Check | None = None
+
+    def check_level_13(self) -> Level13Check:
+        """Makes each journal say whether it may be from release 0.3.0."""
+        self.level_13_check = Level13Check(self._transport)
+        return self.level_13_check
 
     def store_of(self, key: AttemptKey) -> WorkerStepStore:
         return WorkerStepStore(self, key)

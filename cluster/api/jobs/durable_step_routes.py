@@ -435,6 +435,7 @@ def _steps_answer(
             for number, events in (row.awaited or {}).items()
             if is_last and not query.news
         },
+        may_be_of_0_3=services.raft.state.has_strict_defaults or UNSET,
     )
 
 

@@ -98,6 +98,7 @@ def _feature_level(services: Services) -> FeatureLevelAnswer:
         known=raft.support.highest,
         willing=upgrades.survey().highest_allowed,
         raises_in_seconds=upgrades.raises_in_s(),
+        has_run_at_level_13=raft.state.has_strict_defaults,
     )
 
 

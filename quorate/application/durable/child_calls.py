@@ -15,6 +15,7 @@ from msgspec import UNSET, Raw
 from ...clients import payloads, secret_reference
 from ...clients.job_request_builder import JobRequest, encode_requests, job_request
 from ...clients.large_outputs import MARK, LargeOutputStore
+from ...clients.values.codec import StrictOnly
 from ...errors import JobCancelled, JobFailed, JobSkipped, NonRetryable, QuorateError
 from ...wire import decoders
 from ...wire.durable_values import CallOutcome
@@ -87,6 +88,9 @@ async def call(function: Function, name: Name, asked: PreparedCall) -> Any:
         returns = asked.returns if asked.task is None else asked.task.signature().result.annotation
         return await function.run(name, lambda: run(asked), returns, Options(0))
     key = names.key_of(name)
+    annotation = None if asked.task is None else asked.task.signature().result.annotation
+    if type(annotation) is StrictOnly:
+        await function.meaning.require_known_result(key, annotation)
     record = await function.wait(name, DurableRequest("call"), partial(_encode_call, asked))
     assert record is not None, "a call has no timeout"
     outcome = decoders.decode(record.result, type=CallOutcome)

@@ -19,6 +19,7 @@ from ...clients import payloads, secret_reference
 from ...clients.durations import Duration
 from ...clients.job_request_builder import JobRequest
 from ...clients.strict_mode import warn_once, warn_or_raise
+from ...clients.values.codec import StrictOnly
 from ...errors import BeginAgain, NonRetryable, QuorateError, ReplayDiverged
 from ...wire.compatibility import UNDECLARED_CHANGES, UNUSABLE_RESULT_TYPES
 from ...wire.durable import MoveAnswer, StepView
@@ -51,6 +52,7 @@ from .step_store_interface import JOB_LOST_CODES, OWNERSHIP_CHECK, DurableReques
 from .step_threads import STEP
 from .step_undo import Undos
 from .task_scope import call_unowned
+from .unknown_meaning import Meaning
 from .waits_and_suspension import OpenWaits
 
 if TYPE_CHECKING:
@@ -101,6 +103,7 @@ class Function:
         "is_live",
         "is_replayed",
         "journal",
+        "meaning",
         "open",
         "promise",
         "rule",
@@ -141,6 +144,7 @@ class Function:
         self._buffered_log_lines: list[str] = []  # Log lines that may be repeats; see `silences`.
         self.expected = ExpectedWork(self.journal)
         self.rule = ReplayRule(self)
+        self.meaning = Meaning(self)
         self.decisions = Decisions(self)
         self.sequencer = Sequencer(self)
         self.cancellation = JobCancellation(self)
@@ -266,6 +270,8 @@ class Function:
         self.has_read_journal = True
         if self.context.attempt > 1 and not journal.promised:
             journal.promised = None  # The store has promised clean-up all the same.
+        if journal.may_be_of_0_3 or journal.has_outside_error:
+            self.meaning.load()
         if journal.seen or journal.opened:
             self.expected.load()
             self.scope.has_saved_timers = bool(journal.timers)
@@ -462,6 +468,8 @@ class Function:
         if context.unawaited is not None and context.unawaited.unchecked:
             context.unawaited.check_dropped()
         if self.expected.entries or self.journal.undoing or not self.is_alone:
+            if self.meaning.is_unknown:
+                await self.meaning.require_known_retry()
             await self.sequencer.admission(call)
             if self.rule.removed:
                 await self.changed_waits.abandon_removed()
@@ -469,6 +477,8 @@ class Function:
                 self.rule.record_added(call)
         if not self.is_live:
             self.rule.record_no_parameter()
+            if self.meaning.is_unsaved:
+                self.meaning.record()
         if self.promise.is_outdated:
             await self.promise.update()
             if self.sleeps.overtaken():
@@ -650,6 +660,8 @@ class Function:
             if options.undo is not None:
                 await self.undos.declare(step, options, decode)
             await self.enter(step)
+            if type(returns) is StrictOnly:
+                await self.meaning.require_known_result(step.key, returns)
             record = await self.take_record(step) if self.journal.saved else None
             if record is None or record.status == "retrying":
                 await self.admit(step)

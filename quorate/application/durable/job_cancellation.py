@@ -14,6 +14,7 @@ from .calls_from_sync_functions import STOP_SECONDS
 from .clean_up_blocks import chain, is_cleaning_up, stack
 from .stalled_replay import ORDER_SECONDS, REACH_SECONDS, THREAD_SECONDS
 from .task_scope import START
+from .unknown_meaning import CANCELLED_CLEAN_UP
 
 if TYPE_CHECKING:
     from .function_attempt import Function
@@ -105,7 +106,12 @@ class JobCancellation:
         else:
             awaiting = (each for each in call.branch.lineage() if each.call in (None, call))
             is_clean_up = any(map(_is_cleaning_up, awaiting))
-        if is_clean_up and not (self._context.cancelled or self._journal.cancelled_by):
+        if not is_clean_up or self._context.cancelled:
+            return is_clean_up
+        meaning, cause = self._function.meaning, self._journal.cancelled_by
+        if meaning.is_unknown and cause in (None, "deadline"):
+            meaning.stop_soon(CANCELLED_CLEAN_UP)
+        elif not cause:
             warn_once(
                 f"Task {self._context.name} was cancelled during a clean-up block, which runs to "
                 "its end first. Scheduler(strict=True) would interrupt the block, so put its calls "

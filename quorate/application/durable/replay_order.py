@@ -22,6 +22,7 @@ from ...wire.compatibility import REMOVED_PATCHES
 from .asyncio_hooks import LoopHooks, hooks_of
 from .stalled_replay import REACH_SECONDS, THREAD_SECONDS, StalledReplay
 from .task_scope import TIMERS_MAX, Timer
+from .unknown_meaning import REMOVED_PATCH, explain
 
 if TYPE_CHECKING:
     from .expected_work import Expected
@@ -393,6 +394,8 @@ class Sequencer:
                 "move it after the ctx.patched() call. After a rollback, deploy a release that "
                 "calls ctx.patched() with that name before this step."
             )
+        if self._function.meaning.is_unknown:
+            return explain(REMOVED_PATCH)
         error = ReplayDiverged(
             f"job {context.job_id} ({context.name}): {problem} The job continues. Keep the "
             "ctx.patched() call, before any new step, until the jobs that got True have ended."

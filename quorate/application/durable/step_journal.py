@@ -110,7 +110,8 @@ class StepJournal(Struct, eq=False, dict=True):
     own: int = 0  # how many records this attempt has saved since then
     ended_waits: int = 0  # how many waits are known to have been ended from outside
     created_at: str = ""
-    key_seed: str | None = None  # See `StepsAnswer`.
+    key_seed: str | None = None  # See `StepsAnswer`, also for the next field.
+    may_be_of_0_3: bool = False
     restarts: int = 0
     holds: bool = False
     has_clean_up: bool = True  # The function may have clean-up; see `CleanUpPromise`.
@@ -161,6 +162,7 @@ class StepJournal(Struct, eq=False, dict=True):
                     self._numbers.append(item.number)
         self.created_at = "" if answer.created_at is None else answer.created_at.isoformat()
         self.release_since = answer.release_since
+        self.may_be_of_0_3 = answer.may_be_of_0_3 is True
         self.key_round, self.key_seed = answer.key_round, answer.key_seed
         if self.seen or self.opened or answer.was_interrupted:
             self._note_history(answer)

@@ -26,6 +26,7 @@ from .step_result_encoding import decode_step_result
 from .step_retries import UNDO_RETRIES, Options
 from .step_store_interface import DurableRequest
 from .step_threads import STEP, StepThreads
+from .unknown_meaning import RETRY_AFTER_HANDLER, explain
 
 if TYPE_CHECKING:
     from ...clients.payloads import Decoder
@@ -70,7 +71,8 @@ class Undos:
         """Whether a step in a handler keeps the job from going on without the error. No program
         that relies on the retry has a step with an undo, because those are newer."""
         mode = self._function.context._mode
-        return STEPS_IN_HANDLERS.applies_in_part_to(mode) or bool(self.declared)
+        is_refused = STEPS_IN_HANDLERS.applies_in_part_to(mode) or bool(self.declared)
+        return is_refused or self._function.meaning.is_unknown
 
     def note_start(self, call: OpenCall) -> None:
         """Records what a replay must know about this call even if it does not reach it."""
@@ -113,7 +115,8 @@ class Undos:
         key = self._clean_up_step(error)
         if key is None or function.has_raised(error) or isinstance(error, BeginAgain):
             return
-        if not self.is_final(error):
+        is_undecided = function.meaning.is_unknown and not (self.declared or self.is_final(error))
+        if not (is_undecided or self.is_final(error)):
             function.go_live()
             cause = (
                 f"the step {names.format_key(key)!r} has run in the handler of this "
@@ -140,6 +143,8 @@ class Undos:
             await self._save_error(ERROR_OUTSIDE_STEPS, error)
             function.decisions.add(CLEANED_UP, key).after = function.known
             await function.decisions.save()
+        if is_undecided:
+            raise ReplayDiverged(explain(RETRY_AFTER_HANDLER)) from error
 
     def _clean_up_step(self, error: BaseException) -> bytes | None:
         causes = [error]

@@ -116,7 +116,7 @@ class Codec:
 
     @cached_property
     def _names_only_json(self) -> bool:
-        return _names_only_json(self.kind)
+        return names_only_json(self.kind)
 
     def is_safe(self, value: Any) -> bool:
         """Returns whether the value needs neither markers nor a comparison."""
@@ -228,12 +228,12 @@ def _has_overlap(kind: Any, seen: tuple[Any, ...] = ()) -> bool:
     return kind not in seen and any(_has_overlap(part, (*seen, kind)) for part in parts)
 
 
-def _names_only_json(kind: Any, seen: tuple[Any, ...] = ()) -> bool:
+def names_only_json(kind: Any, seen: tuple[Any, ...] = ()) -> bool:
     """Returns whether the annotation names a JSON type for every leaf."""
     for member in () if kind in seen else members_of(kind):
         is_container = origin_of(member) in (list, dict) or is_typed_dict(member)
         if is_container and (parts := parts_of(member)):
-            if not all(_names_only_json(part, (*seen, kind)) for part in parts):
+            if not all(names_only_json(part, (*seen, kind)) for part in parts):
                 return False
         elif not (isinstance(member, type) and member in SCALARS):
             return False

@@ -1,0 +1,74 @@
+"""Finds out whether a cluster has run at feature level 13, the level of release 0.3.0.
+
+A node of a later release records that when it raises the level, so a cluster that was founded at a
+higher level, or has skipped level 13, has no such record. A node of 0.3.0 shows it by its level. A
+node of 0.4.0 at level 14 has the record, but does not report it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+
+from ..clients.response_types import read
+from ..clients.transport import Transport
+from ..errors import QuorateError, Unavailable
+from ..wire.cluster import ClusterAnswer
+from ..wire.compatibility import BEHAVE_AS
+
+logger = logging.getLogger("quorate.worker")
+
+LEVEL_OF_0_3 = 13
+PAUSE_SECONDS = 0.5
+ASK_AGAIN_SECONDS = 30.0  # An older node may be upgraded, or raise its level.
+HAS_RUN = "This cluster has run at feature level 13, the level of release 0.3.0."
+MAY_HAVE_RUN = "The nodes are too old to report whether this cluster has run release 0.3.0."
+ADVICE = (
+    "A plain Scheduler() had other behaviours in that release. If this application was written for "
+    f"it, set {BEHAVE_AS}=0.3.0 for its workers and clients. Otherwise set {BEHAVE_AS}=0.2.0. "
+    "Until then, new work behaves as in 0.2.0, and a durable function from before the upgrade "
+    "stops where the releases differ."
+)
+
+
+class Level13Check:
+    """The check of a worker whose application is plain, while BEHAVE_AS is not set."""
+
+    def __init__(self, transport: Transport) -> None:
+        self._transport = transport
+        self._lock = asyncio.Lock()
+        self._evidence = ""
+        self._expires_at = -math.inf
+
+    async def may_have_run(self) -> bool:
+        """Returns whether the cluster has run at level 13, or cannot tell. Warns once if so."""
+        now = asyncio.get_running_loop().time
+        if now() >= self._expires_at:
+            async with self._lock:
+                while now() >= self._expires_at:
+                    await self._ask()
+        return bool(self._evidence)
+
+    async def _ask(self) -> None:
+        try:
+            response = await self._transport.request("GET", "/v1/cluster")
+            feature_level = read(response.body, ClusterAnswer).feature_level
+        except Unavailable:
+            await asyncio.sleep(PAUSE_SECONDS)
+            return
+        except QuorateError as error:
+            logger.debug("the cluster's feature level is unknown: %s", error)
+            self._expires_at = asyncio.get_running_loop().time() + ASK_AGAIN_SECONDS
+            return
+        is_reported = feature_level.has_run_at_level_13 is not None
+        evidence = ""
+        if feature_level.has_run_at_level_13 or feature_level.level == LEVEL_OF_0_3:
+            evidence = HAS_RUN
+        elif feature_level.level > LEVEL_OF_0_3 and not is_reported:
+            evidence = MAY_HAVE_RUN
+        if evidence and evidence != self._evidence:
+            logger.warning("%s %s", evidence, ADVICE)
+        self._evidence = evidence
+        seconds = math.inf if is_reported or evidence == HAS_RUN else ASK_AGAIN_SECONDS
+        self._expires_at = asyncio.get_running_loop().time() + seconds
