@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from ..wire.cluster import TENANT_HEADER, WARNINGS_HEADER
-from ..wire.cluster_identity import SENDER_HEADER
+from ..wire.cluster_identity import SENDER_HEADER, SOURCE_HEADER
 from ..wire.compatibility import (
     CALLS_OUTSIDE_JOBS,
     TENANT_OF_A_JOB,
@@ -34,6 +34,7 @@ from .strict_mode import warn_once
 T = TypeVar("T")
 
 NAMES_CHARACTERS_MAX = 200
+OUTSIDE = "outside"  # In place of a sender: the request is sent under `outside_tenant`.
 SERVED_TENANTS: list[str] = []  # The possible tenants of this process's workers, or "*".
 
 # The excluded requests name queues or locks in their bodies.
@@ -60,9 +61,10 @@ def job_tenant() -> str:
     Only work with equal values may share a request."""
     get_context = CURRENT.get(None)
     queue = _thread_job.get(ProcessJob).queue if get_context is None else get_context().queue
-    if "." not in queue or _is_outside.get():
+    if "." not in queue:
         return ""
     sender = _job().worker_id or os.environ.get("QUORATE_JOB_ID", "")
+    sender = OUTSIDE if _is_outside.get() else sender
     return f"{found[1]} {sender}" if (found := _match_prefix(queue)) else ""
 
 
@@ -83,9 +85,10 @@ def _acts_for_tenant(mode: Mode) -> bool:
 def tenant_headers(method: str, path: str, mode: Mode) -> dict[str, str]:
     """Returns the header that tells the node for whom a request acts."""
     if origin := job_tenant():
-        if method != "PATCH" and _is_by_id(path):
-            return {}  # An id needs no namespace, so a handle works wherever it was made.
         tenant, _, sender = origin.partition(" ")
+        # An id needs no namespace, so a handle works wherever it was made.
+        if sender == OUTSIDE or (method != "PATCH" and _is_by_id(path)):
+            return {} if method == "GET" else {SOURCE_HEADER: tenant}
         is_strict = _acts_for_tenant(mode) or _acts_for_tenant(_job()._mode)
         meaning = "strict" if is_strict else "compatible"
         headers = {TENANT_HEADER: f"{tenant}; {meaning}", SENDER_HEADER: sender}
@@ -141,6 +144,7 @@ def outside_tenant() -> Iterator[None]:
 
     On a shared worker, use it for resources that belong to no tenant or to another tenant. The API
     key still limits what the requests may do. It has no effect on the methods of `Context`.
+    If the job's tenant is encrypted, its key still encrypts the payloads of the requests.
     """
     token = _is_outside.set(True)
     try:

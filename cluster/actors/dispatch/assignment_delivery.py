@@ -24,6 +24,7 @@ from cluster.actors.dispatch.unresolvable_payloads import (
 )
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.payloads.command_encryption import AWAITS_KEY
+from cluster.actors.payloads.encryption_envelopes import sharing_tenants
 from cluster.actors.payloads.tenant_key_cache import DataKeys
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.workers.connection_types import AttemptError
@@ -230,6 +231,9 @@ class AssignmentSender:
         """Return the jobs whose payloads this node can decrypt. The others are postponed until the
         leader has their tenant's key."""
         undecryptable = [job for job in jobs if data_keys.lacks_key(job.spec_row.spec.queue)]
+        if not data_keys.has_all_keys():
+            others = (job for job in jobs if job not in undecryptable)
+            undecryptable += [job for job in others if _lacks_shared_key(data_keys, job)]
         if undecryptable:
             self._spawn(self._postpone(session.worker_id, undecryptable))
         return [job for job in jobs if job not in undecryptable] if undecryptable else jobs
@@ -278,3 +282,8 @@ class AssignmentSender:
                 return
             except (NotLeader, OutcomeUnknown, Overloaded):
                 await asyncio.sleep(RETRY_S)
+
+
+def _lacks_shared_key(data_keys: DataKeys, job: Job) -> bool:
+    """Return whether the payload comes from the job of a tenant whose key this node lacks."""
+    return any(data_keys.lacks_key(f"{tenant}.") for tenant in sharing_tenants(bytes(job.payload)))

@@ -126,7 +126,7 @@ class PayloadSealer:
 
     def group(self, group: Group) -> Group:
         """Encrypt a group's payloads and follow-up jobs with its queue's key. Raises KeyMissing."""
-        envelopes = self.data_keys.cipher_for_sealing(group.spec.queue)
+        envelopes = self.data_keys.cipher_for_request(group.spec.queue)
         if envelopes is not None or any_contains(group.payloads, MARK):
             group = replace(
                 group, payloads=[_seal_value(envelopes, each) for each in group.payloads]
@@ -138,7 +138,7 @@ class PayloadSealer:
 
     def single_job(self, options: c.JobGroup, job: SingleJob) -> SingleJob:
         """Encrypt a job's payload with its queue's key. Raises KeyMissing."""
-        envelopes = self.data_keys.cipher_for_sealing(options.spec.queue)
+        envelopes = self.data_keys.cipher_for_request(options.spec.queue)
         return replace(job, payload=_seal_value(envelopes, job.payload))
 
     def columns(
@@ -245,18 +245,18 @@ class PayloadSealer:
     def _answer(self, command: AnswerQuestion) -> AnswerQuestion:
         row = self._tables.functions.questions.find(command.question_id)
         envelopes = (
-            DISCARDING_ENVELOPES if row is None else self.data_keys.cipher_for_sealing(row.queue)
+            DISCARDING_ENVELOPES if row is None else self.data_keys.cipher_for_request(row.queue)
         )
         return replace(command, value=_seal_value(envelopes, command.value))
 
     def _message(self, command: SendMessage) -> SendMessage:
-        payload = _seal_value(self.data_keys.cipher_for_sealing(command.queue), command.payload)
+        payload = _seal_value(self.data_keys.cipher_for_request(command.queue), command.payload)
         return replace(command, payload=payload, groups=[*map(self.group, command.groups)])
 
     def _schedule(self, command: c.PutSchedule) -> c.PutSchedule:
         if (stored := views.schedule(self._raft.state, command.schedule_id)) is not None:
             self._require_same_tenant(command, stored, stored.spec.queue)
-        envelopes = self.data_keys.cipher_for_sealing(command.spec.queue)
+        envelopes = self.data_keys.cipher_for_request(command.spec.queue)
         return replace(command, payload=_seal_value(envelopes, command.payload))
 
     def _linked_schedule(self, command: c.PutLinkedSchedule) -> c.PutSchedule:
@@ -287,7 +287,7 @@ class PayloadSealer:
 
     def _encrypt_redefined(self, command: RemakeJobs) -> RemakeJobs:
         """Encrypt each payload with the key of its job's new queue."""
-        envelopes = [self.data_keys.cipher_for_sealing(spec.queue) for spec in command.specs]
+        envelopes = [self.data_keys.cipher_for_request(spec.queue) for spec in command.specs]
         jobs = [
             each
             if each.payload is None
@@ -307,11 +307,13 @@ class PayloadSealer:
         content = {name: value for name, value in content.items() if value}
         if not content:  # Nothing is to be encrypted, so a node that lacks the key may go on.
             return command
-        envelopes = self.data_keys.cipher_for_sealing(f"{self.data_keys.owner_of(command.name)}.")
+        owner_prefix = f"{self.data_keys.owner_of(command.name)}."
+        envelopes = self.data_keys.cipher_for_sealing(owner_prefix)
         if envelopes is None and isinstance(target, Hook | Rule) and not target.tenant:
             # A key without a tenant can define jobs for the queues of an encrypted tenant.
             queue_envelopes = map(self.data_keys.cipher_for_sealing, queues_in(target.job))
             envelopes = next(filter(None, queue_envelopes), None)
+        envelopes = envelopes or self.data_keys.cipher_for_request(owner_prefix)
         target = replace(
             target, **{name: _seal_field(envelopes, each) for name, each in content.items()}
         )
@@ -332,14 +334,14 @@ class PayloadSealer:
         step_index = next((n for n, plan in enumerate(plans) if plan.id == command.step), None)
         if step_index is None:
             return replace(command, output=b"")
-        envelopes = self.data_keys.cipher_for_sealing(plans[step_index].spec.queue)
+        envelopes = self.data_keys.cipher_for_request(plans[step_index].spec.queue)
         if envelopes is not None and any(plan.each == step_index for plan in plans):
             return replace(command, output=envelopes.items(escape_secret_refs(command.output)))
         output = command.output if envelopes is None else escape_secret_refs(command.output)
         return replace(command, output=_seal_value(envelopes, output))
 
     def _step(self, step: StepPlan) -> StepPlan:
-        envelopes = self.data_keys.cipher_for_sealing(step.spec.queue)
+        envelopes = self.data_keys.cipher_for_request(step.spec.queue)
         if envelopes is None:
             step = replace(
                 step,
@@ -361,7 +363,7 @@ class PayloadSealer:
     def _callback(self, callback: Callback | None) -> Callback | None:
         if callback is None:
             return None
-        envelopes = self.data_keys.cipher_for_sealing(callback.spec.queue)
+        envelopes = self.data_keys.cipher_for_request(callback.spec.queue)
         opening = callback.opening
         opening = escape_plaintext(opening) if envelopes is None else envelopes.opening(opening)
         on_success, on_failure = map(self._callback, (callback.on_success, callback.on_failure))
@@ -431,9 +433,7 @@ class PayloadSealer:
             )
         if changes.payload is None:
             return changes
-        envelopes = (
-            self.data_keys.cipher_for_sealing(f"{min(new_tenants)}.") if encrypted_tenants else None
-        )
+        envelopes = self.data_keys.cipher_for_request(f"{min(new_tenants)}.")
         return replace(changes, payload=_seal_value(envelopes, changes.payload))
 
     @property

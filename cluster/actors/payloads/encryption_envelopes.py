@@ -12,10 +12,14 @@ User text may look like an envelope. Such text is either encrypted as it is, or 
 An output or event that the state machine passes to another job must not refer to secrets. The state
 machine marks its envelope by escaping the first colon, and
 `decrypt_envelopes` quotes the contents. This also covers envelopes from releases that did not quote
-before they encrypted."""
+before they encrypted.
+
+A *shared* envelope holds what a tenant's job has sent to a queue or event outside that tenant. The
+tenant's key encrypts it, but it is decrypted for everybody who may read the place where it is."""
 
 from __future__ import annotations
 
+import copy
 import re
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Sequence
@@ -38,12 +42,14 @@ MARK, LITERAL_MARK = b"qbox-", rb"qbox\u002d"  # In JSON, both spell the same st
 VALUE, PART, OPENING, TEXT = b"v", b"p", b"o", b"t"
 # The bytes of JSON syntax before and after each kind of envelope.
 SYNTAX_BYTES = {VALUE: (1, 1), PART: (2, 2), OPENING: (2, 4), TEXT: (0, 0)}
+SHARED = "+shared"  # It follows the tenant in a shared envelope, from feature level 15 on.
 KEY_DELETED_TEXT = b"(encrypted with a key that was deleted)"
 TRUNCATED_TEXT = b"(encrypted)"
 CIPHERTEXT_CHARS_MIN = 44  # A nonce, a tag and one byte in base64. Anything shorter is no envelope.
 
 _ENVELOPE = re.compile(
-    rb"qbox-([vpot])(?::|(\\u003a))([a-z0-9][a-z0-9_-]{0,39}):([A-Za-z0-9+/]*={0,2})(;?)"
+    rb"qbox-([vpot])(?::|(\\u003a))([a-z0-9][a-z0-9_-]{0,39}(?:\+shared)?)"
+    rb":([A-Za-z0-9+/]*={0,2})(;?)"
 )
 _LIST_SYNTAX = re.compile(rb"[\s,\[\]]*")  # Bare list syntax, which needs no encryption.
 
@@ -64,6 +70,13 @@ class TenantCipher:
 
         self._cipher: AESSIV = AESSIV(key)
         self._tenant = tenant.encode()
+
+    def shared(self) -> TenantCipher:
+        """Return the cipher of this tenant's shared envelopes. Their mark is authenticated, so no
+        other envelope can pass for one."""
+        cipher = copy.copy(self)
+        cipher._tenant += SHARED.encode()
+        return cipher
 
     def value(self, text: bytes) -> bytes:
         """Encrypt a whole payload or output. Empty and null values stay unencrypted."""
@@ -147,6 +160,12 @@ class DiscardingCipher(TenantCipher):
 def escape_plaintext(text: bytes) -> bytes:
     """Escape unencrypted JSON, so that nothing in it is mistaken for an envelope."""
     return text.replace(MARK, LITERAL_MARK) if MARK in text else text
+
+
+def sharing_tenants(text: bytes) -> set[str]:
+    """Return the tenants whose keys encrypt the shared envelopes in JSON text."""
+    names = (found[3].decode() for found in _ENVELOPE.finditer(text)) if MARK in text else ()
+    return {name.removesuffix(SHARED) for name in names if name.endswith(SHARED)}
 
 
 def decrypt_envelopes(text: bytes, find: CipherLookup) -> bytes:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import logging
+from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
 from cluster.actors.errors import Overloaded
 from cluster.actors.payloads.encryption_at_rest import CannotEncrypt, Encryption, TenantKeys
 from cluster.actors.payloads.encryption_envelopes import (
     KEY_BYTES,
+    SHARED,
     CipherLookup,
     TenantCipher,
     decrypt_envelopes,
@@ -16,6 +18,7 @@ from cluster.actors.payloads.encryption_envelopes import (
 )
 from cluster.machine.access import tenant_records
 from cluster.machine.access.views import is_tenant
+from cluster.machine.base.feature_levels import LEVEL_15
 
 if TYPE_CHECKING:
     from cluster.machine.access.payload_encryption_keys import PayloadKey
@@ -24,7 +27,10 @@ if TYPE_CHECKING:
 log = logging.getLogger("quorate.payloads")
 
 RETRY_S = 5
+RECHECK_MS = 1_000
 NO_TENANT = tenant_records.NO_TENANT  # The owner of names without a tenant prefix.
+# The tenant from which the data of the current request comes, if its API key has no tenant.
+SOURCE_TENANT: ContextVar[str] = ContextVar("source_tenant", default="")
 
 
 class DataKeyMissing(Overloaded):
@@ -57,6 +63,7 @@ class DataKeys:
         self._raft = raft
         self._keys = keys
         self._cache: dict[str, tuple[PayloadKey, TenantCipher]] = {}
+        self._all_keys_found_ms: int | None = None
 
     @property
     def is_on(self) -> bool:
@@ -84,6 +91,30 @@ class DataKeys:
         row = self._raft.state.tables.payload_keys.find(tenant)
         return self.find(tenant) if row is not None and row.is_used else None
 
+    def cipher_for_request(self, name: str) -> TenantCipher | None:
+        """Like `cipher_for_sealing`, for data that the current request brings. If the name's tenant
+        is not encrypted, the key of SOURCE_TENANT applies. Raises KeyMissing."""
+        cipher = self.cipher_for_sealing(name)
+        source = SOURCE_TENANT.get()
+        if cipher is not None or not source or self._raft.feature_level < LEVEL_15:
+            return cipher
+        cipher = self.cipher_for_sealing(f"{source}.")
+        return None if cipher is None else cipher.shared()
+
+    def has_all_keys(self) -> bool:
+        """Return whether this node can decrypt the data of all tenants. A positive result is
+        reused for a second, because there may be thousands of tenants."""
+        now_ms, found_ms = self._raft.now_ms, self._all_keys_found_ms
+        if found_ms is not None and 0 <= now_ms - found_ms < RECHECK_MS:
+            return True
+        try:
+            for row in self._raft.state.tables.payload_keys.rows():
+                self.find(row.tenant)
+        except DataKeyMissing:
+            return False
+        self._all_keys_found_ms = now_ms
+        return True
+
     def owner_of(self, name: str) -> str:
         """Return the tenant that owns a name, such as an event's or a channel's. `order.paid`
         belongs to the default tenant unless a tenant named `order` exists."""
@@ -103,15 +134,21 @@ class DataKeys:
         return False
 
     def decrypt(self, text: bytes, tenant: str = "") -> bytes:
-        """Decrypt this tenant's envelopes in `text`, or all envelopes if `tenant` is empty. Raises
-        KeyMissing."""
+        """Decrypt this tenant's envelopes and the shared ones in `text`, or all envelopes if
+        `tenant` is empty. Raises KeyMissing."""
         return decrypt_envelopes(text, self._key_finder(tenant))
 
     def decrypt_text(self, text: str, tenant: str = "") -> str:
         return decrypt_text_envelopes(text, self._key_finder(tenant))
 
     def _key_finder(self, tenant: str) -> CipherLookup:
-        return self.find if not tenant else lambda name: self.find(name) if name == tenant else None
+        def find(name: str) -> TenantCipher | None:
+            if not name.endswith(SHARED):
+                return self.find(name) if tenant in ("", name) else None
+            cipher = self.find(name.removesuffix(SHARED))
+            return None if cipher is None else cipher.shared()
+
+        return find
 
     def _unwrapped(self, row: PayloadKey) -> TenantCipher:
         tenant, wrapping = row.tenant, self._keys.find(row.tenant)

@@ -18,6 +18,7 @@ from typing import NoReturn, TypeGuard, cast
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
+from cluster.actors.payloads.tenant_key_cache import SOURCE_TENANT
 from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services_for_api import Services
 from cluster.api.access.api_keys_from_unapplied_log import UnappliedKeys, keys_changed_error
@@ -41,6 +42,7 @@ from cluster.api.access.sending_job import (
     compatible_principal,
     meanings_of,
     sending_job,
+    source_tenant,
     warnings_without_job,
 )
 from cluster.api.access.tenant_name_prefixes import with_tenant
@@ -323,6 +325,7 @@ def _from_worker(
     is_from_worker = TENANT_HEADER in request.headers
     job = sending_job(request, keyring.state, key) if is_from_worker else None
     MEANINGS.set(meanings_of(request, job))
+    SOURCE_TENANT.set(source_tenant(request, key))
     if not is_from_worker:
         return key, key, handler
     warnings = job.warnings if job else warnings_without_job(request, keyring.state, key)

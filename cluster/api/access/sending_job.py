@@ -29,7 +29,7 @@ from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.templates import templates
 from quorate.wire.cluster import TENANT_HEADER
-from quorate.wire.cluster_identity import SENDER_HEADER
+from quorate.wire.cluster_identity import SENDER_HEADER, SOURCE_HEADER
 from quorate.wire.request_meanings import (
     EXPIRED_KEYS,
     KEYS_PER_QUEUE,
@@ -158,6 +158,14 @@ def sending_job(request: web.Request, state: State, key: Principal) -> SendingJo
     is_strict, sender = mode == "strict", request.headers.get(SENDER_HEADER, "")
     keeps_names = not is_strict and NAMES_AS_WRITTEN in stated_meanings(request)
     return SendingJob(key, acting, is_strict, sender, keeps_names)
+
+
+def source_tenant(request: web.Request, key: Principal) -> str:
+    """Returns the tenant whose job has sent a request with a key without a tenant, or ""."""
+    tenant, _, mode = request.headers.get(TENANT_HEADER, "").partition("; ")
+    if key.tenant or mode.startswith("no-job"):
+        return ""
+    return tenant or request.headers.get(SOURCE_HEADER, "")
 
 
 def warnings_without_job(request: web.Request, state: State, key: Principal) -> list[str]:

@@ -18,6 +18,7 @@ from cluster.api.access.principals import prefix_for_tenant
 from cluster.api.access.quota_enforcement import count_pending_jobs
 from cluster.api.access.role_permissions import ADMIN
 from cluster.api.access.sending_job import stated_meanings
+from cluster.api.access.work_outside_tenant import work_that_needs_key
 from cluster.api.broker.broadcasts import BroadcastBuffer
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError, require_level
@@ -203,6 +204,12 @@ async def delete_tenant(call: ApiRequest[None, Query]) -> web.Response:
             f"{flows} workflows and {len(schedules)} schedules{_names_text(schedules)}: delete "
             "the schedules and cancel the jobs and workflows first. If no worker is left to run "
             "the clean-up of durable functions, cancel them with `--no-clean-up`",
+        )
+    if work := await work_that_needs_key(services, name):
+        raise ProblemError(
+            "conflict",
+            f"a job of {name} has created {work} outside the tenant, and its payload is encrypted "
+            f"with the key of {name}: let that work end, or cancel or delete it",
         )
     await _purge_dead_letters(services, name)
     # The nodes learn from the audit log whose history to erase, so this is always recorded.

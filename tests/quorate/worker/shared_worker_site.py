@@ -14,6 +14,7 @@ from quorate.clients import job_tenant
 from quorate.testing import local_node
 
 QUEUES = ["default", "billing", "red.default", "blue.default", "green.mail"]
+KEYS = {"red": "cd" * 32, "green": "ef" * 32}
 
 
 class Site:
@@ -21,6 +22,7 @@ class Site:
 
     def __init__(self, admin: Client, app: Scheduler) -> None:
         self.admin, self.app = admin, app
+        self.recorded: set[str] = set()
 
         @app.task(name="where")
         async def where(ctx: Context, text: str = "") -> str:
@@ -38,6 +40,23 @@ class Site:
         @app.task(name="listen")
         async def listen(ctx: Context) -> Any:
             return (await ctx.event("paid", timeout=600)).payload
+
+        @app.task(name="record")
+        async def record(text: str, job: Any = None) -> None:
+            assert text != "fail"
+            self.recorded.add(text)
+
+        @app.task(name="on_event")
+        async def on_event(event: str, body: dict[str, str]) -> None:
+            self.recorded.add(body["text"])
+
+        @app.task(name="await_event")
+        async def await_event(ctx: Context) -> None:
+            self.recorded.add((await ctx.event("shipped", timeout=600)).payload)
+
+        @app.task(name="inbox")
+        async def inbox(ctx: Context) -> None:
+            self.recorded.add((await ctx.receive("next", timeout=600)).payload)
 
         @app.task(name="probe")
         async def probe(ctx: Context) -> Any:
@@ -77,9 +96,11 @@ async def running(
     strict: bool = False,
     name: str | None = None,
     key: str | None = None,
+    encrypted: tuple[str, ...] = ("red", "green"),
     **settings: Any,
 ) -> AsyncIterator[Site]:
-    (keys := folder / "keys").write_text(f"{'ab' * 32}\nred={'cd' * 32}\ngreen={'ef' * 32}\n")
+    keys = folder / "keys"
+    keys.write_text("\n".join(["ab" * 32, *(f"{each}={KEYS[each]}" for each in encrypted)]) + "\n")
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
         url = await enter(local_node(encryption_key_file=keys, data=folder / "data", **settings))
