@@ -139,14 +139,12 @@ class MemberRequest(Request):
 class FeatureLevelAnswer(Answer):
     """The cluster's feature level, the format version that all members can read. `willing` is the
     highest level that all members allow, or 0 while one has not reported. `raises_in_seconds` is
-    the time until the automatic raise, which only the leader knows. `has_run_at_level_13` says
-    whether the cluster is or was at the level of release 0.3.0."""
+    the time until the automatic raise, which only the leader knows."""
 
     level: int
     known: int  # The highest level that the responding node supports.
     willing: int
     raises_in_seconds: float | None
-    has_run_at_level_13: bool | None = None
 
 
 class SpaceView(Answer):
@@ -189,6 +187,9 @@ class ClusterAnswer(Answer):
     regions: RegionsView | None = None
     storage: StorageView | None = None  # None for tenants, and right after the node's start.
     identity: ClusterIdentity | None = None
+    has_run_at_level_13: Annotated[
+        bool | None, Meta(description="The cluster is or was at the level of release 0.3.0.")
+    ] = None
 
 
 class TransferRequest(Request):

@@ -53,7 +53,7 @@ class Level13Check:
     async def _ask(self) -> None:
         try:
             response = await self._transport.request("GET", "/v1/cluster")
-            feature_level = read(response.body, ClusterAnswer).feature_level
+            status = read(response.body, ClusterAnswer)
         except Unavailable:
             await asyncio.sleep(PAUSE_SECONDS)
             return
@@ -61,11 +61,11 @@ class Level13Check:
             logger.debug("the cluster's feature level is unknown: %s", error)
             self._expires_at = asyncio.get_running_loop().time() + ASK_AGAIN_SECONDS
             return
-        is_reported = feature_level.has_run_at_level_13 is not None
+        is_reported = status.has_run_at_level_13 is not None
         evidence = ""
-        if feature_level.has_run_at_level_13 or feature_level.level == LEVEL_OF_0_3:
+        if status.has_run_at_level_13 or status.feature_level.level == LEVEL_OF_0_3:
             evidence = HAS_RUN
-        elif feature_level.level > LEVEL_OF_0_3 and not is_reported:
+        elif status.feature_level.level > LEVEL_OF_0_3 and not is_reported:
             evidence = MAY_HAVE_RUN
         if evidence and evidence != self._evidence:
             logger.warning("%s %s", evidence, ADVICE)

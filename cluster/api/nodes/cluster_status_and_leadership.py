@@ -68,6 +68,7 @@ async def get_cluster(call: ApiRequest[None, ClusterQuery]) -> ClusterAnswer:
         identity=identity_view(raft),
         regions=regions_view(call.services),
         storage=None if PRINCIPAL.get().tenant else call.services.storage.view(),
+        has_run_at_level_13=raft.state.has_strict_defaults,
     )
 
 
@@ -98,7 +99,6 @@ def _feature_level(services: Services) -> FeatureLevelAnswer:
         known=raft.support.highest,
         willing=upgrades.survey().highest_allowed,
         raises_in_seconds=upgrades.raises_in_s(),
-        has_run_at_level_13=raft.state.has_strict_defaults,
     )
 
 

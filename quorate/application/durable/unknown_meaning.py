@@ -59,7 +59,8 @@ class Meaning:
         """Runs when the journal has been read."""
         journal, mode = self._function.journal, self._function.context._mode
         if journal.may_be_of_0_3 and mode == UNCHANGED:
-            has_begun = journal.seen > journal.inherited or bool(journal.opened)
+            # `BeginAgain` counts as a restart, and drops all records.
+            has_begun = bool(journal.seen or journal.opened or journal.restarts)
             self.is_unsaved = not has_begun
             self.is_unknown = has_begun and RELEASE_0_3 not in journal.not_patched
         if self._has_ended_handler and mode in (UNCHANGED, AS_0_2) and not self.is_unknown:

@@ -9,20 +9,19 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from json import loads
 from pathlib import Path
+from typing import Any
 
 import pytest
-from msgspec.structs import replace
-from shop_of_0_3 import FLOWS, LISTEN, Shop
+from shop_of_0_3 import FLOWS, LISTEN, Shop, decide
 
-from cluster.actors.services_for_api import Services
 from cluster.api.nodes import cluster_status_and_leadership as status_route
-from quorate import Scheduler, Worker
+from quorate import BeginAgain, Context, Scheduler, Worker
 from quorate.testing import local_node, replay_jobs
-from quorate.wire.cluster import FeatureLevelAnswer
+from quorate.wire.cluster import ClusterAnswer
 from quorate.wire.compatibility import BEHAVE_AS
 
 pytestmark = [pytest.mark.counts_work, pytest.mark.slow]
@@ -158,6 +157,59 @@ async def test_the_work_of_other_releases_continues_without_the_variable(
     assert BEHAVE_AS not in caplog.text
 
 
+async def error_after_upgrade(application: Callable[..., Scheduler], task: str) -> str:
+    """Puts a function to sleep with the old code, and wakes it with the new code. The old
+    application is strict, so that it saves no meaning, like one of release 0.3.0."""
+    async with local_node(feature_level_max=13) as url:
+        old = application(url, is_old=True)
+        new = application(url, is_old=False)
+        job = await old.submit(task)
+        async with Worker(old):
+            await asyncio.sleep(1)
+        await old.client.events.send("go")
+        async with Worker(new):
+            await asyncio.sleep(5)
+        view = await job.job()
+        await asyncio.gather(old.close(), new.close())
+    return view.error_message or ""
+
+
+async def test_a_function_stops_at_a_removed_patch() -> None:
+    effects = list[str]()
+
+    def application(url: str, *, is_old: bool) -> Scheduler:
+        app = Scheduler(url, strict=is_old)
+
+        @app.task(name="order")
+        async def order(ctx: Context) -> None:
+            if is_old and await ctx.patched("free"):
+                await ctx.event("go", timeout="1d")
+            else:
+                await ctx.run("charge", effects.append, "charge")
+
+        return app
+
+    assert BEHAVE_AS in await error_after_upgrade(application, "order")
+    assert effects == []
+
+
+async def test_a_function_stops_in_a_later_round() -> None:
+    def application(url: str, *, is_old: bool) -> Scheduler:
+        app = Scheduler(url, strict=is_old)
+
+        @app.task(name="poll")
+        async def poll(ctx: Context, is_due: bool = False) -> None:
+            if is_due:
+                await ctx.run("decide", decide)
+                return
+            await ctx.event("go", timeout="1d")
+            raise BeginAgain({"is_due": True})
+
+        return app
+
+    assert BEHAVE_AS in await error_after_upgrade(application, "poll")
+
+
 async def test_the_check_of_replays_finds_a_function_that_would_stop(tmp_path: Path) -> None:
     async with upgraded("0.3.0", tmp_path) as (shop, _):
         replays = await replay_jobs(shop.app)
@@ -193,12 +245,10 @@ async def test_only_a_plain_worker_names_the_variable_at_its_start(
 async def test_an_older_node_reports_only_its_level(
     level: int, beginnings: list[str], monkeypatch: Patch, caplog: Log
 ) -> None:
-    report = status_route._feature_level
+    def older_answer(**fields: Any) -> ClusterAnswer:
+        return ClusterAnswer(**fields | {"has_run_at_level_13": None})
 
-    def report_level(services: Services) -> FeatureLevelAnswer:
-        return replace(report(services), has_run_at_level_13=None)
-
-    monkeypatch.setattr(status_route, "_feature_level", report_level)
+    monkeypatch.setattr(status_route, "ClusterAnswer", older_answer)
     async with local_node(feature_level_max=level) as url:
         warnings = await warnings_at_start(Scheduler(url), caplog)
     assert [warning[:20] for warning in warnings] == beginnings
