@@ -15,7 +15,7 @@ concurrency:
 jobs:
   test:
     runs-on: ubuntu-latest
-    timeout-minutes: 90
+    timeout-minutes: 60
     container:
       image: python:3.11-bookworm # .ci/install uses Debian's packages.
       options: --init --shm-size=6g # The tests orphan processes, and keep their files in memory.

@@ -9,7 +9,7 @@ from cell_rig import ADMIN, running_cells
 
 from tests.api.dashboard.browser import browsing, needs_chromium
 
-pytestmark = [pytest.mark.real, needs_chromium]
+pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), needs_chromium]
 
 
 async def test_a_user_switches_to_another_cell(tmp_path: Path) -> None:

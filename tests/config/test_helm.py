@@ -26,6 +26,7 @@ from cluster.settings import Settings
 yaml = pytest.importorskip("yaml", reason="PyYAML is missing: pip install --group schedulers")
 pytestmark = [
     pytest.mark.real,
+    pytest.mark.needs_program("helm"),
     pytest.mark.skipif(
         shutil.which("helm") is None,
         reason="helm is not on the PATH (conda-forge: kubernetes-helm)",

@@ -11,6 +11,7 @@ real socket, and never waits for the real clock, so the machine's load cannot ch
 * `results` writes the results of a run to a file.
 * `repeats` runs a real test that failed in CI twice more.
 * `shards` divides a long list of tests among several runs.
+* `parts.mk` divides the tests among the processes that `make` starts.
 * `nightly_parts` lists and runs the parts of `make nightly`.
 """
 

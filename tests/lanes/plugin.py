@@ -36,6 +36,25 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    _thin_matrices(items)
+    for item in items:
+        if _asks_for_mariadb(item):
+            item.add_marker(pytest.mark.needs_program("mariadb"))
+        if item.get_closest_marker("extended") and item.get_closest_marker("counts_work"):
+            raise pytest.UsageError(
+                f"{item.nodeid} counts lost or repeated work, so CI must run it. Remove the marker "
+                "`extended` from it."
+            )
+
+
+def _asks_for_mariadb(item: pytest.Item) -> bool:
+    """A test names the fixture as an argument, or as the value of a parameter."""
+    values = item.callspec.params.values() if hasattr(item, "callspec") else ()
+    names = [*item.fixturenames, *(each for each in values if isinstance(each, str))]
+    return "mariadb" in names or "mariadb_server" in names
+
+
+def _thin_matrices(items: list[pytest.Item]) -> None:
     """Marks all but a few evenly spaced cases of each test with the marker `matrix` as slow."""
     matrices: dict[str, list[pytest.Item]] = defaultdict(list)
     for item in items:

@@ -14,7 +14,7 @@ from cluster.history import pruning_and_merging as upkeep
 from quorate import Client
 from quorate.testing import local_node
 
-pytestmark = [pytest.mark.real, *IN_SHARED_BROWSER]
+pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
 
 
 async def test_an_alert_is_made_and_fires(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,7 +11,12 @@ from browser import IN_SHARED_BROWSER, browsing, expect
 from quorate import Client, Scheduler, Worker
 from quorate.testing import local_node
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, *IN_SHARED_BROWSER]
+pytestmark = [
+    pytest.mark.real,
+    pytest.mark.slow,
+    pytest.mark.needs_program("chromium"),
+    *IN_SHARED_BROWSER,
+]
 
 
 @asynccontextmanager

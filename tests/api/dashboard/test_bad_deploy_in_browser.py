@@ -20,7 +20,12 @@ from quorate import Client
 from quorate.testing import free_port
 from tests import nightly
 
-pytestmark = [pytest.mark.counts_work, pytest.mark.real, *IN_SHARED_BROWSER]
+pytestmark = [
+    pytest.mark.counts_work,
+    pytest.mark.real,
+    pytest.mark.needs_program("chromium"),
+    *IN_SHARED_BROWSER,
+]
 
 CLICKS_MAX = 10
 BATCH, AT_ONCE = 5_000, 1_000

@@ -8,7 +8,7 @@ from browser import IN_SHARED_BROWSER, browsing, expect
 from quorate import Client
 from quorate.testing import local_node
 
-pytestmark = [pytest.mark.real, *IN_SHARED_BROWSER]
+pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
 
 TASK_ID = "8f14e45f-ceea-467f-a0e6-0123456789ab"
 

@@ -12,7 +12,7 @@ from quorate import Client
 from quorate.testing import local_node
 from quorate.wire.alerts import WATCHED
 
-pytestmark = [pytest.mark.real, *IN_SHARED_BROWSER]
+pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
 
 LARGE = 2**62 + 1  # JavaScript would round this number.
 

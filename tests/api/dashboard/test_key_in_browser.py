@@ -10,7 +10,7 @@ from browser import IN_SHARED_BROWSER, browsing, expect
 from quorate import Client
 from quorate.testing import local_node
 
-pytestmark = [pytest.mark.real, *IN_SHARED_BROWSER]
+pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
 
 
 async def test_the_page_asks_for_a_key_at_first_and_after_revocation() -> None:

@@ -9,7 +9,7 @@ from dashboard_dates import LATE, PARTIAL, STALE, STEPS, fill
 from quorate import Client
 from quorate.testing import local_node
 
-pytestmark = [pytest.mark.real, *IN_SHARED_BROWSER]
+pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
 
 
 async def test_late_dates_are_shown_and_can_be_settled() -> None:

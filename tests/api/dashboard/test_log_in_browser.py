@@ -14,7 +14,7 @@ from quorate import Client, Context, Scheduler, Worker
 from quorate.testing import local_node
 from tests.e2e.conftest import FLAGS
 
-pytestmark = [pytest.mark.real, *IN_SHARED_BROWSER]
+pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
 
 WRITTEN = (
     "10%\r100%\nit \x1b[1;31mfailed\x1b[0m twice\x1b[K\n\x1b[38;5;208morange\x1b[0m\r\n<b>end</b>"

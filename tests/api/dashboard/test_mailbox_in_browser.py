@@ -10,7 +10,7 @@ from browser import IN_SHARED_BROWSER, browsing
 from quorate import Context, Scheduler, Worker
 from quorate.testing import local_node
 
-pytestmark = [pytest.mark.real, *IN_SHARED_BROWSER]
+pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
 MARKUP = "<img src=x onerror=alert(1)>"
 
 

@@ -12,7 +12,7 @@ from dashboard_shop import ask
 from quorate import Client
 from quorate.testing import local_node
 
-pytestmark = [pytest.mark.real, *IN_SHARED_BROWSER]
+pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
 
 
 async def test_missing_dates_are_shown_and_can_be_run(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from browser import IN_SHARED_BROWSER, browsing, expect
 from quorate import Client
 from quorate.testing import local_node
 
-pytestmark = [pytest.mark.real, *IN_SHARED_BROWSER]
+pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
 
 
 async def test_jobs_are_found_by_metadata_and_cancelled_together() -> None:

@@ -17,7 +17,7 @@ from chaos.live.processes import LocalCluster
 from quorate import Client
 from quorate.testing import local_node
 
-pytestmark = [pytest.mark.real, *IN_SHARED_BROWSER]
+pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
 
 CLICKS_MAX = 10
 

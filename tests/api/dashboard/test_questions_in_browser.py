@@ -14,7 +14,7 @@ from quorate import Context, Scheduler, Worker
 from quorate.testing import local_node
 from tests.outside.receivers import Hook, receiving
 
-pytestmark = [pytest.mark.real, *IN_SHARED_BROWSER]
+pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
 MARKUP = "<img src=x onerror=alert(1)>"
 
 

@@ -11,7 +11,7 @@ from browser import IN_SHARED_BROWSER, browsing, expect
 from quorate import Client, Context, NonRetryable, Scheduler, Worker
 from quorate.testing import local_node
 
-pytestmark = [pytest.mark.real, *IN_SHARED_BROWSER]
+pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
 
 PLAN = {"text": "<img src=x onerror=alert(1)>"}
 

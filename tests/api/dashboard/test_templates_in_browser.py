@@ -13,7 +13,7 @@ from browser import IN_SHARED_BROWSER, browsing, expect
 from quorate import Client
 from quorate.testing import local_node
 
-pytestmark = [pytest.mark.real, *IN_SHARED_BROWSER]
+pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
 
 PARAMETERS: dict[str, Any] = {
     "day": {"type": "date", "default": "2026-12-24"},

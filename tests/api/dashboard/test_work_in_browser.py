@@ -10,7 +10,7 @@ from dashboard_shop import application, ask, charge, shop_node
 from quorate import Client, Worker
 from quorate.testing import local_node
 
-pytestmark = [pytest.mark.real, *IN_SHARED_BROWSER]
+pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
 
 
 async def test_a_workers_page_shows_its_running_jobs() -> None:

@@ -16,7 +16,7 @@ from quorate.contrib.engines.dask.task_payload import DaskPayload
 from quorate.testing import ContextStub
 
 pytest.importorskip("distributed")
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.needs_program("dask")]
 
 HEAD = "import time, quorate; job = quorate.attach()\n"
 
