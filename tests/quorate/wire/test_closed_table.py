@@ -5,11 +5,13 @@ from __future__ import annotations
 import tomllib
 from pathlib import Path
 
+import probes_of_0_3
 import pytest
 
 from quorate import Client, Scheduler, Worker
 from quorate.cli import main
 from quorate.extend import mode_of
+from quorate.testing import local_node
 from quorate.wire import compatibility
 from quorate.wire.compatibility import BEHAVE_AS, Behaviour, Mode
 
@@ -72,6 +74,33 @@ def test_the_variable_selects_the_rows_of_a_plain_scheduler_of_0_3_0(
     for mode in (mode_of(Scheduler()), Client().transport._mode, Worker()._mode):
         assert rows_of(mode) == STRICT_ROWS - STRICT_IN_0_3 - PARTLY_STRICT_IN_0_3
         assert parts_of(mode) == PARTLY_STRICT_IN_0_3
+
+
+@pytest.mark.slow
+async def test_the_variable_gives_the_results_of_release_0_3_0(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The probes print these results under that release."""
+    monkeypatch.setenv(BEHAVE_AS, "0.3.0")
+    assert await probes_of_0_3.results() == {
+        "union_result": "Cash",
+        "union_step_in_the_test_kit": "Cash",
+        "changed_value": "'1.50'",
+        "value_in_a_handler": "completed",
+        "step_with_impossible_join": "TaskDefinitionError",
+        "step_after_success_and_failure": None,
+        "one_key_for_many": "ValidationError",
+        "task_of_a_lock_holder": "waits",
+        "long_rule": "ValidationError",
+    }
+
+
+@pytest.mark.real
+async def test_a_command_inherits_the_variable(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(BEHAVE_AS, "0.3.0")
+    async with local_node() as url, Client(url) as client, Worker(nodes=url):
+        job = await client.submit("command", {"command": f"printf %s ${BEHAVE_AS}"})
+        assert (await job.result(60))["stdout"] == "0.3.0"
 
 
 def test_an_unknown_value_is_refused(

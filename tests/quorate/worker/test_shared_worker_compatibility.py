@@ -1,4 +1,4 @@
-"""Shared workers of release 0.3.0 keep their meaning, and strict mode is loud."""
+"""Shared workers with QUORATE_BEHAVE_AS=0.3.0 keep that release's meaning, and strict is loud."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from shared_worker_site import QUEUES, result, running, send_as_release_030
+from shared_worker_site import QUEUES, result, running
 
 from quorate import ByKey, Context, JobFailed, Worker, outside_tenant
 from quorate.application.durable.step_store_interface import Store, SuspendTimeouts
@@ -19,6 +19,7 @@ from quorate.errors import Conflict
 from quorate.testing import free_port
 from quorate.wire.cluster import TENANT_HEADER
 from quorate.wire.cluster_identity import SENDER_HEADER
+from quorate.wire.compatibility import BEHAVE_AS
 
 Log = pytest.LogCaptureFixture
 
@@ -26,7 +27,7 @@ Log = pytest.LogCaptureFixture
 @pytest.fixture(autouse=True)
 def fresh_worker_of_030(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(strict_mode, "_warned", set())
-    send_as_release_030(monkeypatch)
+    monkeypatch.setenv(BEHAVE_AS, "0.3.0")
 
 
 async def test_locks_queues_and_events_without_a_tenant_still_work(
