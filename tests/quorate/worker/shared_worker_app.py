@@ -90,7 +90,7 @@ async def sense(day: date) -> None:
 async def outside() -> str:
     await app.client.stats()  # A route of the whole cluster needs no block.
     with outside_tenant():
-        return await (await where.submit("public")).result()
+        return await (await where.submit("private outside")).result()
 
 
 @app.task()

@@ -63,6 +63,7 @@ async def test_each_kind_of_job_stays_in_its_tenant_and_is_encrypted(
         queues = await asyncio.gather(*(run(clients[each], task, payload) for each in TENANTS))
         assert queues == ["red.default", "blue.default"], task
     assert await run(clients["red"], "outside") == "default"
+    await run(clients[""], "in_coroutine", {"text": "public"})
     assert b"public" in journal(tmp_path)
     assert b"private" not in journal(tmp_path)
 
