@@ -92,7 +92,7 @@ def test_the_systemd_node_can_access_the_paths_in_production_toml() -> None:
     writable = {f"/var/lib/{values['StateDirectory']}", values["ReadWritePaths"].removeprefix("-")}
     assert writable == {path for name, path in named if name in ("data", "backup_folder")}
     readable = {Path(path).parent for name, path in named if name not in ("data", "backup_folder")}
-    assert readable == {Path("/etc/quorate")}
+    assert readable == {Path("/etc/quorate"), Path("/etc/quorate/tls")}
     assert f"chgrp -R {values['User']} /etc/quorate && chmod -R g+rX" in unit
     assert not re.findall(r"%[^%]", unit), "older releases of systemd do not know all of these"
 

@@ -2,7 +2,8 @@
 
     customers -> gunicorn (threads) -> nginx -> three nodes (slow disks) <- shared workers -> ledger
 
-`installation` builds the wheels and the environment, and `rig` runs the processes. The tasks write
-their side effects to the `ledger`, which the cluster knows nothing about. `deploys`, `upgrade` and
-`year` are the scenarios.
+As in the manual, the shop is a named application, and the nodes start from `config/production.toml`
+with API keys and TLS. `installation` builds the wheels and the environment, and `rig` runs the
+processes. The tasks write their side effects to the `ledger`, which the cluster knows nothing
+about. `deploys`, `upgrade` and `year` are the scenarios.
 """

@@ -3,6 +3,7 @@
     python -m chaos.live.production deploys --count 300
     python -m chaos.live.production --release ../older-checkout deploys --minutes 5
     python -m chaos.live.production upgrade ../older-checkout
+    python -m chaos.live.production --application plain upgrade ../checkout-of-0.2.0
     python -m chaos.live.production year
 
 After a failure, the exit code is 1, and the folder with the logs and the ledger is kept.
@@ -19,11 +20,12 @@ import tempfile
 from dataclasses import fields
 from math import inf
 from pathlib import Path
+from typing import get_args
 
 from chaos.live.processes import ROOT
 from chaos.live.production.deploys import Deploys
 from chaos.live.production.installation import install
-from chaos.live.production.rig import find_nginx
+from chaos.live.production.rig import Application, find_nginx
 from chaos.live.production.upgrade import Upgrade
 from chaos.live.production.year import Year
 from chaos.live.testbed import NotPossibleError
@@ -39,7 +41,7 @@ def positive(text: str) -> int:
 
 def _deploys(args: argparse.Namespace) -> Deploys:
     seconds = inf if args.count else args.minutes * 60
-    return Deploys(args.count or inf, seconds, args.rate, args.busy, args.seed)
+    return Deploys(args.count or inf, seconds, args.rate, args.busy, args.seed, args.application)
 
 
 def _year(args: argparse.Namespace) -> Year:
@@ -53,6 +55,12 @@ def _parser() -> argparse.ArgumentParser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--release", type=Path, default=ROOT, help="the checkout to install")
+    parser.add_argument(
+        "--application",
+        choices=get_args(Application),
+        default="named",
+        help="the shop's Scheduler: named (default), strict as in 0.3.0, or plain as in 0.2.0",
+    )
     scenarios = parser.add_subparsers(required=True)
     deploys = scenarios.add_parser("deploys", help="replace the workers every few seconds")
     deploys.set_defaults(scenario=_deploys)
@@ -64,8 +72,7 @@ def _parser() -> argparse.ArgumentParser:
     deploys.add_argument("--seed", type=int, default=1)
     upgrade = scenarios.add_parser("upgrade", help="upgrade nodes and workers under load")
     upgrade.add_argument("earlier", type=Path, help="a checkout of the release to start with")
-    upgrade.add_argument("--strict", action="store_true", help="for 0.3.0: a strict application")
-    upgrade.set_defaults(scenario=lambda args: Upgrade(args.earlier, args.strict))
+    upgrade.set_defaults(scenario=lambda args: Upgrade(args.earlier, args.application))
     year = scenarios.add_parser("year", help="a year on small nodes; needs root privileges")
     year.set_defaults(scenario=_year)
     for flag, meaning in {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 import sys
 import venv
@@ -12,11 +13,18 @@ SHOP = Path(__file__).with_name("shop_project")
 
 def install(checkout: Path, folder: Path) -> Path:
     """Installs the release in `checkout`, and returns the environment's `bin` folder. pip builds
-    both wheels, and needs its package index for that."""
+    both wheels, and needs its package index for that. The release's settings are installed too."""
     venv.create(folder, symlinks=True)
     pip = [sys.executable, "-m", "pip", "--python", str(folder), "--disable-pip-version-check"]
-    argv = [*pip, "install", "--no-compile", f"{checkout.resolve()}[secrets]", str(SHOP)]
+    argv = [*pip, "install", "--no-compile", f"{checkout.resolve()}[secrets,tls]", str(SHOP)]
     result = subprocess.run(argv, capture_output=True, text=True, check=False)
     if result.returncode:
         raise RuntimeError(f"pip could not install the rig:\n{result.stderr[-3000:]}")
-    return folder / "bin"
+    programs = folder / "bin"
+    shutil.copy(checkout / "config" / "production.toml", shipped_settings(programs))
+    return programs
+
+
+def shipped_settings(programs: Path) -> Path:
+    """Returns the unchanged `config/production.toml` of the release in this `bin` folder."""
+    return programs.with_name("production.toml")

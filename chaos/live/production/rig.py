@@ -8,21 +8,28 @@ import mmap
 import os
 import secrets
 import shutil
+import ssl
 import sys
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import aiohttp
 
 from chaos.live.judge.health import equal_digests
-from chaos.live.processes import Child, LocalCluster, free_ports
+from chaos.live.processes import Child, LocalCluster, free_ports, loopback_places
+from chaos.live.production.certificates import HOST_NAME, Certificates
+from chaos.live.production.installation import shipped_settings
 from chaos.live.production.ledger import Ledger
 from chaos.live.testbed import NotPossibleError
 from quorate import Client
 from quorate.children import Process, stop_children
 from quorate.wire.tenants import Quotas
+
+# The shop's `Scheduler`: with a name, with `strict=True` as in 0.3.0, or plain as in 0.2.0.
+Application = Literal["named", "strict", "plain"]
 
 TENANTS = ("red", "blue")  # The payloads of red are encrypted.
 NODE = Path(__file__).with_name("cloud_node.py")
@@ -36,9 +43,11 @@ http {{
   uwsgi_temp_path tmp; scgi_temp_path tmp;
   upstream nodes {{ {servers} keepalive 16; }}
   server {{
-    listen 127.0.0.1:{port};
+    listen 127.0.0.1:{port} ssl;
+    ssl_certificate {certificate}; ssl_certificate_key {key};
     location / {{
-      proxy_pass http://nodes; proxy_http_version 1.1;
+      proxy_pass https://nodes; proxy_http_version 1.1;
+      proxy_ssl_verify on; proxy_ssl_trusted_certificate {ca}; proxy_ssl_name {host_name};
       proxy_set_header Connection ""; proxy_set_header Host $http_host;
     }}
   }}
@@ -55,11 +64,21 @@ def find_nginx() -> str:
 
 
 class Rig(LocalCluster):
-    """The cluster with its shop. `faults` collects everything that went wrong."""
+    """The cluster with its shop. `faults` collects everything that went wrong.
+
+    The nodes read the shipped `config/production.toml`. Flags replace only its names, addresses and
+    paths, and add the files of secrets and certificates. An upgrade keeps the earlier file."""
 
     poll_s = 0.2
 
-    def __init__(self, folder: Path, programs: Path, flags: Sequence[str] = ()) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        programs: Path,
+        flags: Sequence[str] = (),
+        application: Application = "named",
+    ) -> None:
+        self.application = application
         self.programs = programs  # Each process starts from the release that this names.
         self.ledger = Ledger(folder / "ledger")
         self.faults: list[str] = []
@@ -67,19 +86,40 @@ class Rig(LocalCluster):
         self.may_cancel = asyncio.Event()  # Customers wait for it before they cancel an order.
         self.may_cancel.set()
         self._key = f"qrt_0_{secrets.token_hex(32)}"
-        self._proxy_port, self._web_port = free_ports(1)[0], 0
+        self._proxy_port = free_ports(1)[0]
+        self._web_ports: dict[str, int] = {}  # Each tenant has its own web server.
         self._worker_numbers = itertools.count(1)
         self._servers: list[Child] = []
         (folder / "admin.key").write_text(self._key)
         (folder / "data.key").write_text(f"{secrets.token_hex(32)}\nred={secrets.token_hex(32)}\n")
         (folder / "clock").write_bytes(bytes(8))
-        keys = ["--access-key-file", "admin.key", "--encryption-key-file", "data.key"]
-        super().__init__(folder, 3, [*keys, *flags], program=NODE, launch=self._launch_installed)
+        (folder / "cluster_secret").write_text(secrets.token_urlsafe(32))
+        flags = [
+            f"--config={shipped_settings(programs)}",
+            "--cluster-secret-file=cluster_secret",
+            "--access-key-file=admin.key",
+            "--encryption-key-file=data.key",
+            *flags,
+        ]
+        places = [
+            replace(place, advertise=place.raft, advertise_http=place.http)
+            for place in loopback_places(3)
+        ]
+        super().__init__(
+            folder, flags=flags, places=places, program=NODE, launch=self._launch_installed
+        )
+        self._certificates = Certificates(folder, programs)
+        self._tls = ssl.create_default_context(cafile=self._certificates.ca)
+        for node in self.nodes:
+            node.argv += self._certificates.issue(node)
+            node.url = f"https://{node.http}"
 
     async def _launch_installed(
         self, argv: Sequence[str], log_path: Path, inherited: Mapping[str, str]
     ) -> Process:
         """Starts a process that sees nothing of this checkout or its environment."""
+        # Release 0.2.0 has no QUORATE_TLS_CA.
+        ca_variable = "SSL_CERT_FILE" if self.application == "plain" else "QUORATE_TLS_CA"
         env = {
             "PATH": f"{self.programs}{os.pathsep}{os.defpath}",
             "PYTHONDONTWRITEBYTECODE": "1",
@@ -87,7 +127,9 @@ class Rig(LocalCluster):
             "PYTHONSAFEPATH": "1",
             "HOME": str(self.folder),
             "SHOP_FOLDER": str(self.folder),
-            "QUORATE_NODES": f"http://127.0.0.1:{self._proxy_port}",
+            "SHOP_APPLICATION": self.application,
+            "QUORATE_NODES": f"https://127.0.0.1:{self._proxy_port}",
+            ca_variable: str(self._certificates.ca),
         }
         argv = [str(self.programs / "python") if word == sys.executable else word for word in argv]
         with log_path.open("ab") as log:
@@ -97,7 +139,7 @@ class Rig(LocalCluster):
 
     async def request(self, *arguments: Any, **options: Any) -> tuple[int, Any]:
         headers = {"Authorization": f"Bearer {self._key}"}
-        return await super().request(*arguments, headers=headers, **options)
+        return await super().request(*arguments, headers=headers, ssl=self._tls, **options)
 
     async def start_process(self, name: str, *argv: str) -> Child:
         """Starts a process that is stopped together with the rig."""
@@ -113,11 +155,7 @@ class Rig(LocalCluster):
         async with self, AsyncExitStack() as stack:
             stack.push_async_callback(stop_children, self._servers)
             await self._create_tenants()
-            servers = " ".join(f"server {node.http};" for node in self.nodes)
-            config = self.folder / "nginx.conf"
-            config.write_text(NGINX_CONFIG.format(servers=servers, port=self._proxy_port))
-            proxy = [find_nginx(), "-e", "stderr", "-p", str(self.folder), "-c", str(config)]
-            await self.start_process("nginx", *proxy)
+            await self._start_proxy()
             await self.start_web("web")
             connector = aiohttp.TCPConnector(force_close=True)
             self._customers = await stack.enter_async_context(
@@ -125,13 +163,32 @@ class Rig(LocalCluster):
             )
             yield
 
+    async def _start_proxy(self) -> None:
+        certificate = self._certificates.of(self.nodes[0])
+        text = NGINX_CONFIG.format(
+            servers=" ".join(f"server {node.http};" for node in self.nodes),
+            port=self._proxy_port,
+            certificate=certificate,
+            key=certificate.with_suffix(".key"),
+            ca=self._certificates.ca,
+            host_name=HOST_NAME,
+        )
+        config = self.folder / "nginx.conf"
+        config.write_text(text)
+        proxy = [find_nginx(), "-e", "stderr", "-p", str(self.folder), "-c", str(config)]
+        await self.start_process("nginx", *proxy)
+
     async def start_web(self, name: str) -> None:
-        """Starts a web server, which takes all further requests."""
+        """Starts a web server for each tenant, which takes all further requests."""
+        await asyncio.gather(*(self._start_web_of(tenant, name) for tenant in TENANTS))
+
+    async def _start_web_of(self, tenant: str, name: str) -> None:
         (port,) = free_ports(1)
         web = f"gunicorn --preload --workers 2 --threads 4 --bind 127.0.0.1:{port}"
-        await self.start_process(name, *web.split(), "shop.web")
+        key = f"--env=QUORATE_KEY_FILE={tenant}.key"
+        await self.start_process(f"{name}-{tenant}", *web.split(), key, "shop.web")
         await self.until(lambda: self._is_listening(port), "gunicorn")
-        self._web_port = port
+        self._web_ports[tenant] = port
 
     async def _is_listening(self, port: int) -> bool:
         with suppress(OSError):
@@ -141,12 +198,13 @@ class Rig(LocalCluster):
         return False
 
     def admin(self) -> Client:
-        return Client(self.urls, key=self._key)
+        return Client(self.urls, key=self._key, tls_ca=self._certificates.ca)
 
     async def _create_tenants(self) -> None:
         async with self.admin() as admin:
             await admin.access.encrypt("red")
             for tenant in TENANTS:
+                # The default of 1,000 submissions a minute for each key is too low for the load.
                 await admin.access.set_quotas(tenant, Quotas(submissions_per_minute=1_000_000))
                 created = await admin.access.create(tenant, role="submitter", tenant=tenant)
                 (self.folder / f"{tenant}.key").write_text(created.key)
@@ -155,7 +213,7 @@ class Rig(LocalCluster):
 
     async def visit(self, tenant: str, action: str, **arguments: Any) -> Any:
         """Sends one request to the shop. A request that fails is a fault, and returns None."""
-        url = f"http://127.0.0.1:{self._web_port}/{tenant}/{action}"
+        url = f"http://127.0.0.1:{self._web_ports[tenant]}/{action}"
         self.open_visits += 1
         try:
             async with self._customers.post(url, json=arguments) as response:
@@ -163,7 +221,7 @@ class Rig(LocalCluster):
                 return await response.json()
         except (aiohttp.ClientError, TimeoutError) as error:
             reason = str(error) or "the request timed out"
-            self.faults.append(f"the shop could not {action} (see web.log): {reason}")
+            self.faults.append(f"the shop could not {action} (see web-{tenant}.log): {reason}")
             return None
         finally:
             self.open_visits -= 1

@@ -18,7 +18,7 @@ from chaos.live.production import ledger
 from chaos.live.production.deploys import QUEUES, send_orders
 from chaos.live.production.fixed_orders import failing_jobs, fixed_orders, place
 from chaos.live.production.installation import install
-from chaos.live.production.rig import PATIENCE_S, Rig
+from chaos.live.production.rig import PATIENCE_S, Application, Rig
 from cluster.machine.base.feature_levels import LEVEL_13
 from quorate import Client
 
@@ -29,11 +29,11 @@ BASELINE_PAUSE_S = 0.15
 
 @dataclass(frozen=True)
 class Upgrade:
-    """`earlier` is a checkout. Each mixture of releases takes orders for `stage_seconds`. With
-    `strict`, the shop is a `Scheduler(strict=True)`, which keeps the meaning of 0.3.0."""
+    """`earlier` is a checkout. Each mixture of releases takes orders for `stage_seconds`. The
+    earlier release must know the kind of `application`."""
 
     earlier: Path
-    strict: bool = False
+    application: Application = "named"
     stage_seconds: float = 10.0
     orders_per_second: float = 20.0
 
@@ -48,9 +48,7 @@ class Upgrade:
 
     def _rig(self, folder: Path, programs: Path) -> Rig:
         folder.mkdir(exist_ok=True)
-        if self.strict:
-            (folder / "strict").touch()
-        return Rig(folder, programs)
+        return Rig(folder, programs, application=self.application)
 
     async def _upgrade(self, rig: Rig, programs: Path, baseline: dict[str, str]) -> list[str]:
         placed: list[str] = []

@@ -18,8 +18,15 @@ log = logging.getLogger(__name__)
 FOLDER = Path(os.environ["SHOP_FOLDER"])
 LEDGER = os.open(FOLDER / "ledger", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
 COOLING_S = 15
+RETRY_S = 60  # Longer than the stalls of the nodes' disks, and than their restarts.
 
-app = Scheduler(strict=True) if (FOLDER / "strict").exists() else Scheduler()
+match os.environ["SHOP_APPLICATION"]:
+    case "named":
+        app = Scheduler(name="shop", retry_seconds=RETRY_S)
+    case "strict":
+        app = Scheduler(strict=True, retry_seconds=RETRY_S)
+    case "plain":
+        app = Scheduler(retry_seconds=RETRY_S)
 
 
 @dataclass

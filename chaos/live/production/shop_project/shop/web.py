@@ -1,8 +1,10 @@
-"""The shop's WSGI application. A request is `POST /tenant/action` with a JSON object."""
+"""The shop's WSGI application. A request is `POST /action` with a JSON object.
+
+gunicorn imports this module before it forks. The key in QUORATE_KEY_FILE decides the tenant.
+"""
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import json
 import os
@@ -10,20 +12,7 @@ import zlib
 from collections.abc import Callable
 from typing import Any
 
-from quorate import Client, SyncClient
-
-from .tasks import FOLDER, Order, archive, purchase
-
-# gunicorn imports this module before it forks. The clients must not bypass the proxy.
-OPTIONS: dict[str, dict[str, Any]] = {
-    tenant: {
-        "key": (FOLDER / f"{tenant}.key").read_text(),
-        "follow_members": False,
-        "retry_seconds": 60,
-    }
-    for tenant in ("red", "blue")
-}
-CLIENTS = {tenant: SyncClient(**options) for tenant, options in OPTIONS.items()}
+from .tasks import Order, app, archive, purchase
 
 
 def new_order(order_id: str, size: int, seconds: float = 0.0) -> Order:
@@ -31,24 +20,20 @@ def new_order(order_id: str, size: int, seconds: float = 0.0) -> Order:
     return Order(order_id, text, zlib.crc32(text.encode()), seconds)
 
 
-def submit(client: SyncClient, task: str, order: str, seconds: float) -> str:
+def submit(task: str, order: str, seconds: float) -> str:
     queue = "checkout" if task in ("checkout", "booking") else "default"
-    return client.submit(task, new_order(order, 200, seconds), queue=queue, max_retries=0).id
+    return app.submit_sync(task, new_order(order, 200, seconds), queue=queue, max_retries=0).id
 
 
-def start_purchase(_: SyncClient, order: str) -> None:
-    async def start() -> None:
-        async with Client(**OPTIONS[order.partition("/")[0]]) as client:
-            await purchase.submit(new_order(order, 200), client=client)
-
-    asyncio.run(start())
+def start_purchase(order: str) -> None:
+    purchase.submit_sync(new_order(order, 200))
 
 
-def cancel(client: SyncClient, job: str) -> None:
-    client.jobs.cancel(job)
+def cancel(job: str) -> None:
+    app.handle_sync(job).cancel()
 
 
-def upload(client: SyncClient, orders: list[str], size: int) -> None:
+def upload(orders: list[str], size: int) -> None:
     jobs = []
     for order in orders:
         customer = {"customer": str(zlib.crc32(order.encode()) % 5000)}
@@ -56,7 +41,7 @@ def upload(client: SyncClient, orders: list[str], size: int) -> None:
         jobs.append(
             archive.job(new_order(order, size), key=order, keys=customer, metadata=metadata)
         )
-    client.submit_many(jobs)
+    app.submit_many_sync(jobs)
 
 
 ACTIONS: dict[str, Callable[..., Any]] = {
@@ -68,7 +53,7 @@ ACTIONS: dict[str, Callable[..., Any]] = {
 
 
 def application(environ: dict[str, Any], start_response: Callable[..., Any]) -> list[bytes]:
-    _, tenant, action = environ["PATH_INFO"].split("/")
-    result = ACTIONS[action](CLIENTS[tenant], **json.load(environ["wsgi.input"]))
+    action = environ["PATH_INFO"].removeprefix("/")
+    result = ACTIONS[action](**json.load(environ["wsgi.input"]))
     start_response("200 OK", [("Content-Type", "application/json")])
     return [json.dumps(result).encode()]
