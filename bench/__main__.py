@@ -9,19 +9,16 @@ import argparse
 import asyncio
 import contextlib
 import importlib
-import os
-import secrets
 import shutil
 import subprocess
 import sys
 import tempfile
 import traceback
-from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 
 from bench import machine, report
-from bench.harness import FULL, QUICK, Result, Scale
+from bench.harness import FULL, QUICK, Result, Scale, requiring_keys
 
 ROWS = {
     "P1": "p1_submit",
@@ -53,6 +50,7 @@ ROWS = {
     "Q3": "q3_tokens",
     "Q4": "q4_why",
     "Q5": "q5_keys",
+    "K": "k_api_key",
 }
 # The manual calls each row by the name of its module, such as `many-pending`.
 NAMES = {row: module.partition("_")[2].replace("_", "-") for row, module in ROWS.items()}
@@ -64,9 +62,7 @@ def main() -> int:
     choices = ", ".join(f"{name} ({row})" for row, name in NAMES.items())
     parser.add_argument("--rows", default=",".join(ROWS), help=f"comma-separated: {choices}")
     parser.add_argument("--scale", choices=("quick", "full"), default="quick")
-    parser.add_argument(
-        "--access", action="store_true", help="require API keys (rows P1 and P2 only)"
-    )
+    parser.add_argument("--access", action="store_true", help="rows P1 and P2 with an admin key")
     parser.add_argument("--no-record", action="store_true", help="do not append to bench/runs.md")
     parser.add_argument("--fill", action="store_true", help="update docs/judge/performance.md")
     arguments = parser.parse_args()
@@ -78,12 +74,12 @@ def main() -> int:
     if arguments.fill and arguments.scale != "full":
         parser.error("--fill needs --scale full: the documented figures come from full runs")
     if arguments.access and not {"P1", "P2"}.issuperset(wanted):
-        parser.error("--access needs --rows P1,P2: the other rows send no API key")
+        parser.error("--access needs --rows P1,P2: the other rows do not support it")
     if arguments.access and arguments.fill:
         parser.error("--fill excludes --access: the documented figures are measured without keys")
     scale = FULL if arguments.scale == "full" else QUICK
     conditions, before = machine.description(), machine.weather()
-    with _asking_for_keys() if arguments.access else contextlib.nullcontext():
+    with requiring_keys() if arguments.access else contextlib.nullcontext():
         results = [result for row in wanted for result in _measure(row, scale)]
     if arguments.access:
         conditions += "\nall requests and the worker show a key"
@@ -95,16 +91,6 @@ def main() -> int:
     if arguments.fill:
         _fill(results)
     return 0 if all(result.holds for result in results) else 1
-
-
-@contextlib.contextmanager
-def _asking_for_keys() -> Iterator[None]:
-    """Enable access keys by putting an admin key into the environment of all processes."""
-    with tempfile.TemporaryDirectory(prefix="quorate-bench-key-") as folder:
-        key, file = f"qrt_0_{secrets.token_hex(32)}", Path(folder, "admin.key")
-        file.write_text(key)
-        os.environ |= {"QUORATE_KEY": key, "QUORATE_ACCESS_KEY_FILE": str(file)}
-        yield
 
 
 def _measure(row: str, scale: Scale) -> list[Result]:

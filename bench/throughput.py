@@ -79,7 +79,8 @@ class Load:
 
     def _for_customers(self, rng: random.Random) -> bytes:
         """Return a batch whose payloads are customer names, padded to `payload_bytes`."""
-        each = [f"c{rng.randrange(self.customers)}" for _ in range(self.batch)]
+        prefix = "c" if self.is_keyed else "x"  # Without a key, jobs of a customer may overlap.
+        each = [f"{prefix}{rng.randrange(self.customers)}" for _ in range(self.batch)]
         jobs = [
             f'{{"name":"{self.name}","payload":"{customer:<{self.payload_bytes - 2}}"'
             + (f',"keys":{{"customer":"{customer}"}}}}' if self.is_keyed else "}")

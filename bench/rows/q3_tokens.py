@@ -16,6 +16,7 @@ from chaos.live.processes import LocalCluster
 
 TOKENS, PERIOD_S, BURST = 60_000, 60.0, 4_000
 KILLS_S = (15.0, 20.0)  # The pause before each kill, starting at the first call.
+RUN_S = 2 * PERIOD_S
 CALLS = 60  # More calls than the limit allows in two minutes.
 
 
@@ -37,7 +38,7 @@ async def measure(scale: Scale, folder: Path) -> list[Result]:
             leader.signal(signal.SIGKILL)
             await leader.wait()
             await leader.start()
-        await asyncio.sleep(2 * PERIOD_S - sum(KILLS_S))
+        await asyncio.sleep(RUN_S - sum(KILLS_S))
     told = [line.split() for line in calls.read_text(encoding="utf-8").splitlines()]
     spent = sorted((float(at), int(tokens)) for at, tokens in told)
     windows = [_within(spent, at) for at, _ in spent]

@@ -133,10 +133,22 @@ async def _lags(cluster: LocalCluster, ids: Sequence[str], runs: int) -> list[fl
     """Return the ms from nominal time to job creation for the last `runs` runs of each."""
     lags = []
     for each in ids[: SAMPLES * 2]:
-        page: Any = await cluster.get(f"/v1/schedules/{each}/runs?limit={runs}")
-        for job in page["items"]:
+        for job in await _last_runs(cluster, each, runs):
             lags.append((_time(job["created_at"]) - _time(job["nominal_at"])) * 1000)
     return lags
+
+
+async def _last_runs(cluster: LocalCluster, schedule_id: str, runs: int) -> list[Any]:
+    """Return a schedule's last runs. A late first run is awaited, so that its lag counts."""
+    found: list[Any] = []
+
+    async def has_run() -> bool:
+        page = await cluster.get(f"/v1/schedules/{schedule_id}/runs?limit={runs}")
+        found.extend(page["items"])
+        return bool(found)
+
+    await cluster.until(has_run, f"a run of {schedule_id}")
+    return found
 
 
 async def _failover(cluster: LocalCluster, scale: Scale) -> dict[str, str]:

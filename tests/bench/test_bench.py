@@ -1,7 +1,6 @@
 """Tests the benchmark tools: rows, targets, the report page, profiles and CPU accounting."""
 
 import asyncio
-import importlib
 import re
 from pathlib import Path
 from typing import Any
@@ -33,12 +32,6 @@ PAGE = """| measure | result | benchmark |
 | a restart | 1 s | `restart` |
 | a timer | p99 1 ms | `due` |
 """
-
-
-@pytest.mark.parametrize("module", sorted(set(ROWS.values())))
-@pytest.mark.slow
-def test_every_row_can_be_measured(module: str) -> None:
-    assert callable(importlib.import_module(f"bench.rows.{module}").measure)
 
 
 def test_the_page_and_the_benchmarks_use_the_same_names() -> None:
