@@ -31,7 +31,7 @@ FLAGS = (*QUIET, "--feature-level-delay-seconds", "0", "--past-mb", "0")
 SUBMITTED_AT_ONCE = 1_000
 PHASE_SECONDS_MAX = 7_200
 
-app = Scheduler("http://127.0.0.1:1")
+app = Scheduler("http://127.0.0.1:1", name="bench")
 
 
 def answer(number: int, turn: int, turns: int) -> str:

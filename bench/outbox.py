@@ -26,7 +26,7 @@ from quorate.outbox.table import TABLE, create_table
 
 ROWS_AT_ONCE = 10_000
 
-app = Scheduler("http://127.0.0.1:1")
+app = Scheduler("http://127.0.0.1:1", name="bench")
 
 
 @app.task()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from quorate import Client, Context, Scheduler
 
-app = Scheduler()
+app = Scheduler(name="bench")
 _served: set[str] = set()
 
 

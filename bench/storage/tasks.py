@@ -10,7 +10,7 @@ from quorate import Context, Scheduler
 
 PAYLOAD_BYTES = 1_000
 
-app = Scheduler()
+app = Scheduler(name="storage")
 
 
 def text(number: int, size: int = PAYLOAD_BYTES) -> str:

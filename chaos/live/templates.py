@@ -36,8 +36,7 @@ def cpu_seconds(pid: int) -> float:
 
 def release(priorities: list[int], chance: random.Random) -> Scheduler:
     """Builds the application for one start, with its declarations in random order."""
-    app = Scheduler()
-    app.name = "shop:app"
+    app = Scheduler(name="shop")
     numbers = chance.sample(range(len(priorities)), len(priorities))
     for number in numbers:
 

@@ -50,7 +50,8 @@ class BatchWorker(SimWorker):
         super().__init__(world, name, spec)
 
     def _make_executors(self) -> dict[str, Executor]:
-        app, batches = Scheduler(), self._call
+        app = Scheduler(name="batches")
+        batches = self._call
 
         @app.task(ALL, batch=Batch(size=6, wait=0.7))
         async def index_all(items: list[str]) -> list[str]:

@@ -21,7 +21,7 @@ def logs(order: int, email: str, items: list[dict[str, Any]], ctx: Context) -> d
 
 
 def make_app(url: str, key: str | None) -> Scheduler:
-    app = Scheduler(url, key=key)
+    app = Scheduler(url, name="cost", key=key)
     functions: tuple[Callable[..., Any], ...] = plain, logs
     for name in TASKS:
         for function in functions:

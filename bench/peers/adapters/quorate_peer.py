@@ -39,7 +39,7 @@ def submit(name: str, arguments: kit.Arguments) -> object:
     )
 
 
-app = Scheduler(kit.URL)
+app = Scheduler(kit.URL, name="peers")
 make = kit.coroutine if os.environ.get("PEERS_ASYNC") else kit.function
 TASKS = {
     name: app.task()(logging_function(name) if HAS_OPTIONS else make(name)) for name in kit.TASKS

@@ -6,7 +6,7 @@ from chaos.live.outbox.plan import NOTES
 from quorate import Context, Scheduler
 from quorate.drill.journal import log_attempt_event
 
-app = Scheduler()
+app = Scheduler(name="shipping")
 
 
 @app.task()

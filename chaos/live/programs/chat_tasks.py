@@ -6,7 +6,7 @@ import asyncio
 
 from quorate import Context, Scheduler
 
-app = Scheduler()
+app = Scheduler(name="chat")
 
 
 @app.task(timeout=None)

@@ -10,7 +10,7 @@ from quorate import Context, NonRetryable, Retry, Scheduler
 
 LOOK_S = 0.02
 
-app = Scheduler()
+app = Scheduler(name="demo")
 
 
 @app.task()

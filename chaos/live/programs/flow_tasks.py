@@ -11,7 +11,7 @@ from pathlib import Path
 
 from quorate import Batch, Context, EndedJob, NonRetryable, Scheduler
 
-app = Scheduler()
+app = Scheduler(name="flows")
 thumbnails = app.workflow("thumbnails")
 order = app.workflow("order")
 friday = app.workflow("friday")

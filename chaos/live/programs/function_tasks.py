@@ -9,7 +9,7 @@ from pathlib import Path
 
 from quorate import Context, Scheduler
 
-app = Scheduler()
+app = Scheduler(name="functions")
 BOOK = Path(os.environ.get("FUNCTIONS_BOOK", "functions.txt"))
 RELEASE = int(os.environ.get("FUNCTIONS_RELEASE", "1"))
 CALL_S = float(os.environ.get("FUNCTIONS_CALL_S", "0.05"))  # per LLM call

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from quorate import Context, Scheduler
 
-app = Scheduler()
+app = Scheduler(name="regions")
 
 
 def note(label: str, ctx: Context) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from quorate import Scheduler
 
-app = Scheduler()
+app = Scheduler(name="reports")
 NOTES_VARIABLE = "QUORATE_REPORT_NOTES"
 BAD_S = 0.3  # slow, so that the jobs that do not fail are still waiting at the rollback
 

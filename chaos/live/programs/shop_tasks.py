@@ -9,7 +9,7 @@ from typing import Any
 
 from quorate import Context, Scheduler
 
-app = Scheduler()
+app = Scheduler(name="shop")
 BOOK = Path(os.environ.get("SHOP_BOOK", "shop.txt"))
 PAUSE_S = 0.002
 

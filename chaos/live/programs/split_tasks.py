@@ -7,6 +7,7 @@ releases offer, because it also runs with them.
 from __future__ import annotations
 
 import asyncio
+import inspect
 import os
 import sys
 import time
@@ -15,7 +16,8 @@ from typing import Any
 
 from quorate import Context, Scheduler
 
-app = Scheduler()
+HAS_NAMES = "name" in inspect.signature(Scheduler).parameters  # Since release 0.4.0.
+app = Scheduler(name="splits") if HAS_NAMES else Scheduler()
 
 
 def note(label: str, ctx: Context) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from quorate import Scheduler
 
-app = Scheduler()
+app = Scheduler(name="stored")
 
 
 def text_of(number: int, size: int) -> str:

@@ -7,7 +7,7 @@ import asyncio
 from quorate import Context, Scheduler
 from quorate.drill.journal import log_attempt_event
 
-app = Scheduler()
+app = Scheduler(name="chaos")
 WORK_S = 0.005
 OVERTIME_S = 2.5  # longer than the timeout that clients set for these jobs
 LINGER_S = 1.0

@@ -28,7 +28,7 @@ class Accounts:
 
     def __init__(self, world: World, name: str, key: str) -> None:
         self.world, self.name = world, name
-        self.app = Scheduler(world.home_urls, key=key, retry_seconds=PATIENCE_S)
+        self.app = Scheduler(world.home_urls, name="accounts", key=key, retry_seconds=PATIENCE_S)
         self.process = SimulatedProcess(f"client-{name}")
         self.worker = SimulatedProcess(f"worker-{name}")
         self.jobs: dict[str, str] = {}  # the acknowledged id of each label

@@ -29,7 +29,7 @@ class Tenant:
 
     def __init__(self, world: World, name: str, key: str) -> None:
         self.world, self.name = world, name
-        self.app = Scheduler(world.home_urls, key=key, retry_seconds=PATIENCE_S)
+        self.app = Scheduler(world.home_urls, name="work", key=key, retry_seconds=PATIENCE_S)
         self.client = self.app.client
         self.process, self.worker = (
             SimulatedProcess(f"client-{name}"),
