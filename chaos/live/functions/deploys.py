@@ -48,6 +48,7 @@ async def play(orders: int, seed: int, folder: Path) -> int:
 
         async def workers(release: int) -> None:
             env = {"FUNCTIONS_BOOK": str(book), "FUNCTIONS_RELEASE": str(release)}
+            env["QUORATE_RELEASE"] = f"v{release}"
             for number in range(2):
                 await cluster.worker(f"r{release}w{number}", APP, slots=50, env=env)
 

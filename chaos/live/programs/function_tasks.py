@@ -56,6 +56,7 @@ async def order(number: int, ctx: Context) -> list[str]:
     else:
         ctx.renamed(old, new)
         done = [await ctx.run(new, pay, number, "reserve")]
+        ctx.removed("notify")
     paid = await ctx.event("paid", f"paid:{number}", timeout="30d")
     done.append("paid" if paid else "unpaid")
     if RELEASE == 2:
