@@ -16,6 +16,7 @@ import aiohttp
 
 from bench.harness import QUIET, TICKS_PER_S, Result, Scale, replicas_equal, rss_mb
 from chaos.live.processes import LocalCluster, NodeChild
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from quorate.wire.frames import SUBPROTOCOL, encode
 
 SETTLE_S = 12.0  # Until the nodes' clock comparisons have slowed to their steady rate.
@@ -74,6 +75,7 @@ def result(
 
 
 async def _idle(cluster: LocalCluster, seconds: float) -> dict[str, Any]:
+    await _settled(cluster)
     leader = await cluster.leader()
     nodes = [leader, *(node for node in cluster.nodes if node is not leader)]
     before, began = [await _spent(cluster, node) for node in nodes], time.perf_counter()
@@ -87,6 +89,17 @@ async def _idle(cluster: LocalCluster, seconds: float) -> dict[str, Any]:
         "wakeups": [(b.wakeups - a.wakeups) / took_s for a, b in pairs],
         "entries": max(b.log_index - a.log_index for a, b in pairs),
     }
+
+
+async def _settled(cluster: LocalCluster) -> None:
+    """Wait until all nodes have applied the entries of their start and of the registrations."""
+
+    async def has_its_level() -> bool:
+        status = await cluster.get("/v1/cluster")
+        return bool(status["feature_level"]["level"] == HIGHEST_LEVEL)
+
+    await cluster.until(has_its_level, "the highest feature level")
+    await replicas_equal(cluster)
 
 
 async def _spent(cluster: LocalCluster, node: NodeChild) -> Spent:

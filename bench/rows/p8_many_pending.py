@@ -126,6 +126,7 @@ async def measure(scale: Scale, folder: Path) -> list[Result]:
         for size, replica in sizes.items():
             timed(replica, costs[size] if turn else {})
             replica.drain(size)
+    gc.unfreeze()
     holds = all(0 <= len(r.state.tables.jobs) - size < HANDFUL for size, r in sizes.items())
     figures, worst = {}, 0.0
     for name in costs[SMALL]:

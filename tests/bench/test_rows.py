@@ -6,9 +6,7 @@ results, and have the figures that its target and the manual's page read.
 
 from __future__ import annotations
 
-import gc
 import importlib
-from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -103,12 +101,10 @@ RUNS = {
 
 
 @pytest.fixture(autouse=True)
-def patient_nodes(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def patient_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     """A process that stalls for two seconds must not cause an election."""
     monkeypatch.setenv("QUORATE_ELECTION_MIN_MS", "3000")
     monkeypatch.setenv("QUORATE_ELECTION_MAX_MS", "4000")
-    yield
-    gc.unfreeze()
 
 
 @pytest.mark.parametrize("row", ROWS, ids=NAMES.get)
