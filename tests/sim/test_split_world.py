@@ -11,7 +11,7 @@ from chaos.sim.splits.world import run_seed
 from cluster.cells import split_coordinator
 from cluster.history import History
 from cluster.machine import cells
-from cluster.machine.splitting import tenant_removal
+from cluster.machine.splitting import reducers
 
 
 @pytest.mark.matrix(1)
@@ -50,7 +50,7 @@ def become_with_old_ids(
 
 
 MUTANTS = {
-    "the old cell keeps the jobs": (tenant_removal, "remove_tenants", remove_nothing, "kept data"),
+    "the old cell keeps the jobs": (reducers, "remove_tenants", remove_nothing, "kept data"),
     "the new cell reuses ids": (cells, "become_cell", become_with_old_ids, "ended twice"),
     "the new cell loses the history": (History, "keep_only", erase_everything, "NotFound"),
     "the new nodes are removed too early": (
