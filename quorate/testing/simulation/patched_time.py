@@ -90,6 +90,9 @@ def _patched(
     def call(*args: Any) -> Any:
         return virtual(*args) if scheduler.is_simulated_thread() else real(*args)
 
+    # A step's annotations are resolved in the module of the wrapped function, which has no `Any`.
+    call.__annotations__ = {}
+
     @stack.callback
     def become_real() -> None:
         nonlocal virtual

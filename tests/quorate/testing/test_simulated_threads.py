@@ -21,7 +21,7 @@ from typing import Any
 import aiohttp
 import pytest
 
-from quorate import Scheduler
+from quorate import Context, Scheduler
 from quorate.testing import Stuck, simulated
 from quorate.testing.simulation import stall_detection as stalls
 
@@ -32,12 +32,22 @@ LOCK = threading.Lock()
 
 async def outcome(function: Callable[..., Any], seed: int = 0) -> tuple[Any, float]:
     """Runs `function` as a task, and returns its result and the simulated hours it took."""
-    app = Scheduler()
+    app = Scheduler(name="shop")
     task = app.task(max_retries=0, timeout="9d")(function)
     async with simulated(app, seed=seed, nodes=1, workers=1) as world:
         begun = world.now
         value = await (await task.submit()).result()
         return value, round((world.now - begun).total_seconds() / HOUR_S, 1)
+
+
+@pytest.mark.parametrize("clock", ["time", "time_ns", "monotonic", "perf_counter", "ctime"])
+async def test_a_clock_function_can_be_a_step(clock: str) -> None:
+    async def work(ctx: Context) -> bool:
+        before = await ctx.run("before", getattr(time, clock))
+        await ctx.run("pause", time.sleep, 5)
+        return bool(await ctx.run("after", getattr(time, clock)) > before)
+
+    assert (await outcome(work))[0] is True
 
 
 @contextmanager
@@ -64,7 +74,7 @@ def reporter() -> Iterator[list[float]]:
 @pytest.mark.real
 async def test_threads_from_before_neither_move_time_nor_see_it() -> None:
     with reporter() as slept:
-        async with simulated(Scheduler(), nodes=1, workers=1) as world:
+        async with simulated(Scheduler(name="shop"), nodes=1, workers=1) as world:
             begun, known = world.now, len(slept)
             while len(slept) < known + 9:
                 threading.Event().wait(0.001)
@@ -182,7 +192,7 @@ async def test_mocks_of_aiohttp_do_not_cut_the_cluster(monkeypatch: pytest.Monke
 
 @pytest.mark.slow
 async def test_a_wait_for_a_lock_can_take_simulated_hours() -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     @app.task(max_retries=0, timeout="9h")
     async def hold() -> int:
@@ -196,7 +206,7 @@ async def test_a_wait_for_a_lock_can_take_simulated_hours() -> None:
 
 
 async def test_a_killed_worker_lets_go_of_its_locks() -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     @app.task(max_retries=9)
     def hold() -> str:
@@ -225,7 +235,7 @@ class TestUnittest(unittest.IsolatedAsyncioTestCase):
 async def test_endless_waits_raise_stuck_with_the_cause(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stalls, "WAIT_S", 2.0)
     monkeypatch.setattr(stalls, "YEARS_S", 86_400.0 * 9)
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     @app.cron("0 0 * * *")
     @app.task()
@@ -275,7 +285,7 @@ async def test_endless_waits_raise_stuck_with_the_cause(monkeypatch: pytest.Monk
 
 @pytest.mark.slow
 async def test_a_sleeping_function_is_interrupted_under_coverage_or_a_debugger() -> None:
-    app, previous = Scheduler(), sys.gettrace()
+    app, previous = Scheduler(name="shop"), sys.gettrace()
 
     @app.task(timeout=1, max_retries=0)
     def endless() -> None:
