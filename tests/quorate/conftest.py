@@ -57,9 +57,15 @@ def own_certificate(tmp_path_factory: pytest.TempPathFactory) -> ssl.SSLContext:
 
 
 @pytest.fixture
-def cluster() -> ObservedCluster:
+def app_name(request: pytest.FixtureRequest) -> str | None:
+    """The name of `app` and `cluster.app`. They have none if the test has the marker `unnamed`."""
+    return None if request.node.get_closest_marker("unnamed") else "shop"
+
+
+@pytest.fixture
+def cluster(app_name: str | None) -> ObservedCluster:
     """The simulated cluster. Decorate the test with `observed_nodes.simulation`."""
-    return ObservedCluster()
+    return ObservedCluster(app_name)
 
 
 @pytest.fixture
@@ -77,8 +83,8 @@ async def observed(tmp_path: Path) -> AsyncIterator[ObservedNode]:
 
 
 @pytest.fixture
-async def app(observed: ObservedNode) -> AsyncIterator[Scheduler]:
-    scheduler = Scheduler(observed.urls, retry_seconds=5)
+async def app(observed: ObservedNode, app_name: str | None) -> AsyncIterator[Scheduler]:
+    scheduler = Scheduler(observed.urls, name=app_name, retry_seconds=5)
     yield scheduler
     await scheduler.close()
 

@@ -1,4 +1,5 @@
-"""A pytest plugin for the tests of earlier releases, which were all written for the real clock."""
+"""A pytest plugin for the tests of earlier releases. They were all written for the real clock, and
+for fixtures whose applications have no name."""
 
 from __future__ import annotations
 
@@ -11,3 +12,4 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_itemcollected(item: pytest.Item) -> None:
     item.add_marker(pytest.mark.real)
+    item.add_marker(pytest.mark.unnamed)

@@ -31,7 +31,7 @@ async def app(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scheduler]:
     monkeypatch.setattr(asking, "CHECK_INTERVAL_S", 0.05)
     monkeypatch.setattr(wire, "REMIND_SECONDS_MIN", 0)
     async with local_node(dashboard_url="https://jobs.example") as url:
-        scheduler = Scheduler(url, retry_seconds=10)
+        scheduler = Scheduler(url, name="shop", retry_seconds=10)
         await scheduler.client.upgrade()
         yield scheduler
         await scheduler.close()

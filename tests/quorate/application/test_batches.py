@@ -19,7 +19,7 @@ from quorate.wire import jobs
 @pytest.fixture
 async def app() -> AsyncIterator[Scheduler]:
     async with local_node() as url:
-        scheduler = Scheduler(url, retry_seconds=10)
+        scheduler = Scheduler(url, name="shop", retry_seconds=10)
         yield scheduler
         await scheduler.close()
 
@@ -129,7 +129,7 @@ async def test_a_cancelled_job_leaves_its_pending_batch(app: Scheduler) -> None:
 
 
 async def test_invalid_batch_definitions_are_refused() -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
     for wrong in ({"size": 0}, {"coalesce": "first"}):
         with pytest.raises(TaskDefinitionError):
             Batch(**wrong)  # type: ignore[arg-type]

@@ -32,7 +32,7 @@ from quorate.wire.workers import WaitsRequest
 async def app(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scheduler]:
     monkeypatch.setattr("quorate.clients.wait_reports_for_deadlocks.FIRST_SECONDS", 0.05)
     async with local_node() as url:
-        scheduler = Scheduler(url, retry_seconds=10)
+        scheduler = Scheduler(url, name="shop", retry_seconds=10)
         yield scheduler
         await scheduler.close()
 

@@ -15,7 +15,7 @@ from quorate.worker.served_tasks_and_queues import default_queues
 
 
 def release(url: str, *names: str, name: str = "shop:app") -> Scheduler:
-    app = Scheduler(url)
+    app = Scheduler(url, name=None)  # the old VERSIONED_CODE
     app.name = name
     for each in names:
         app.cron("0 3 * * *", id=each, tags=["night"])(app.task(each)(lambda: None))
@@ -59,7 +59,7 @@ def test_changes_of_python_files_are_seen(tmp_path: Path) -> None:
 
 
 def test_workers_serve_the_queues_that_schedules_and_templates_name() -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
     task = app.task("t")(lambda: None)
     app.cron("0 3 * * *", queue="night")(task)
     app.template(queue="reports")(task)

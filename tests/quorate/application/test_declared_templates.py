@@ -29,7 +29,7 @@ def content_of(app: Scheduler, name: str) -> dict[str, Any]:
 
 
 def test_parameters_are_those_of_the_function() -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     @app.template(parameters={"pages": {"example": 7}})
     @app.task(queue="reports")
@@ -67,7 +67,7 @@ def test_parameters_are_those_of_the_function() -> None:
 
 
 def test_schedules_and_workflows_are_templates_too() -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     @app.template("nightly", every="1d")
     @app.task()
@@ -91,7 +91,7 @@ def test_schedules_and_workflows_are_templates_too() -> None:
 
 
 def test_invalid_templates_are_refused() -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     @app.template()
     @app.task()
@@ -107,7 +107,7 @@ def test_invalid_templates_are_refused() -> None:
 
 PROGRAM = """
 from quorate import Scheduler
-app = Scheduler()
+app = Scheduler(name="shop")
 def f(a: str, b: frozenset = frozenset("abcdef")): ...
 app.template()(app.task("f", tags=frozenset(["x", "y", "z"]), keys={"k": "1", "j": "2"})(f))
 print(app.templates["f"].digest)
@@ -128,7 +128,7 @@ def test_every_process_has_the_same_digest() -> None:
 
 def release(url: str, priorities: dict[str, int], chance: random.Random) -> Scheduler:
     """Builds the application of one worker, with its tasks and options in random order."""
-    app = Scheduler(url)
+    app = Scheduler(url, name=None)  # the old VERSIONED_CODE
     app.name = "shop:app"
     for name in chance.sample([*priorities], len(priorities)):
         options: list[tuple[str, Any]] = [

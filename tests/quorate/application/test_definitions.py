@@ -51,7 +51,7 @@ class Parcel:
 def test_options_that_no_submission_could_have_are_refused(
     options: dict[str, Any], says: str
 ) -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
     for more in ({}, {"batch": Batch(size=2, wait=0)}):
         with pytest.raises(TaskDefinitionError, match=f"task charge cannot be declared: {says}"):
             app.task("charge", **options, **more)(lambda orders: None)
@@ -61,7 +61,7 @@ def test_options_that_no_submission_could_have_are_refused(
 def test_the_options_of_workflow_steps_are_validated() -> None:
     for options in ({"priority": 99}, {"locks": ["x" * 200]}, {"keys": {"customer": 7}}):
         with pytest.raises(TaskDefinitionError, match=next(iter(options))):
-            Scheduler().workflow("order").task(**options)(lambda: None)
+            Scheduler(name="shop").workflow("order").task(**options)(lambda: None)
 
 
 @pytest.mark.parametrize(
@@ -92,7 +92,7 @@ def test_the_options_of_workflow_steps_are_validated() -> None:
 def test_a_schedule_that_could_not_be_stored_is_refused(
     line: str, options: dict[str, Any], says: str
 ) -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     @app.task()
     async def clean(days: int = 7) -> None: ...
@@ -103,7 +103,7 @@ def test_a_schedule_that_could_not_be_stored_is_refused(
 
 
 def test_a_schedule_must_supply_the_required_arguments() -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     @app.task()
     async def greet(name: str) -> None: ...
@@ -122,7 +122,9 @@ def test_a_schedule_must_supply_the_required_arguments() -> None:
 
 
 def test_an_error_names_its_source_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    source = 'from quorate import Scheduler\napp = Scheduler()\n\n@app.cron("0 25 * * *")\n'
+    source = (
+        'from quorate import Scheduler\napp = Scheduler(name="shop")\n\n@app.cron("0 25 * * *")\n'
+    )
     (tmp_path / "bad_crons.py").write_text(f"{source}@app.task()\ndef clean(): ...\n")
     monkeypatch.syspath_prepend(tmp_path)
     with pytest.raises(UsageError, match=r"'25' is not a valid value.*bad_crons\.py, line 4\)"):
@@ -132,7 +134,7 @@ def test_an_error_names_its_source_line(tmp_path: Path, monkeypatch: pytest.Monk
 
 async def test_a_schedule_that_the_cluster_refuses_does_not_block_the_others() -> None:
     async with local_node() as url:
-        app = Scheduler(url, retry_seconds=5)
+        app = Scheduler(url, name=None, retry_seconds=5)  # the old VERSIONED_CODE
 
         @app.task()
         async def clean() -> None: ...
@@ -173,7 +175,7 @@ def plus(more: int, number: int) -> int:
 @pytest.mark.slow
 async def test_any_callable_can_be_a_task() -> None:
     async with local_node() as url:
-        app = Scheduler(url, retry_seconds=5)
+        app = Scheduler(url, name="shop", retry_seconds=5)
         tasks = [
             app.task("wrapped")(timed(Adder(1).add)),
             app.task("method")(Adder(1).add),
@@ -196,9 +198,9 @@ def test_generators_and_unnamed_callables_are_refused() -> None:
 
     for function in (pages, more, functools.partial(pages)):
         with pytest.raises(TaskDefinitionError, match="has a `yield`"):
-            Scheduler().task("pages")(function)
+            Scheduler(name="shop").task("pages")(function)
     with pytest.raises(TaskDefinitionError, match="no name of its own"):
-        Scheduler().task()(functools.partial(plus, 1))
+        Scheduler(name="shop").task()(functools.partial(plus, 1))
 
 
 def test_a_function_that_no_payload_could_fill_is_refused() -> None:
@@ -211,24 +213,25 @@ def test_a_function_that_no_payload_could_fill_is_refused() -> None:
         with pytest.raises(
             TaskDefinitionError, match=f"task {function.__name__}: .*(order|Parcel)"
         ):
-            Scheduler().task()(function)
+            Scheduler(name="shop").task()(function)
 
 
 def test_a_union_of_record_classes_is_accepted() -> None:
     def either(order: Retry | Parcel) -> None: ...
 
-    assert Scheduler().task()(either).signature().bind(b'{"grams": 1}') == {"order": Parcel(1)}
+    task = Scheduler(name="shop").task()(either)
+    assert task.signature().bind(b'{"grams": 1}') == {"order": Parcel(1)}
 
 
 def test_non_retryable_takes_only_exception_classes() -> None:
     """Otherwise the mistake would only show when a job fails, and keep that job from ending."""
     for wrong in ("ValueError", ["ValueError"], [ValueError("no")]):
         with pytest.raises(TaskDefinitionError, match=r"classes of exceptions, not .*(Value|no)"):
-            Scheduler().task(non_retryable=wrong)(plus)  # type: ignore[call-overload]
+            Scheduler(name="shop").task(non_retryable=wrong)(plus)  # type: ignore[call-overload]
 
 
 def test_types_may_be_defined_below_the_function_that_names_them() -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
     scope: dict[str, Any] = {"app": app, "__name__": "shop"}
     code = """
 from __future__ import annotations
@@ -258,7 +261,7 @@ class Label:
 
 
 def test_the_self_of_celery_is_explained(caplog: pytest.LogCaptureFixture) -> None:
-    @Scheduler().task()
+    @Scheduler(name="shop").task()
     def charge(self: Any, order: int) -> None: ...
 
     (message,) = caplog.messages

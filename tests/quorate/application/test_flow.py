@@ -23,7 +23,7 @@ MODULE = """
 import functools
 from quorate import Context, RetryLater, Scheduler
 
-app = Scheduler()
+app = Scheduler(name="shop")
 
 @app.task(kind="process", max_retries=0)
 def pages(ctx: Context) -> list[int]:
@@ -46,7 +46,7 @@ async def double(number: int) -> int:
 @pytest.fixture
 async def app() -> AsyncIterator[Scheduler]:
     async with local_node() as url:
-        scheduler = Scheduler(url, retry_seconds=10)
+        scheduler = Scheduler(url, name="shop", retry_seconds=10)
         yield scheduler
         await scheduler.close()
 

@@ -22,7 +22,7 @@ MODULE = """
 import json, os
 from quorate import Scheduler
 
-app = Scheduler()
+app = Scheduler(name="shop")
 FILE = os.environ["HOOKS_FILE"]
 
 def note(what):
@@ -156,4 +156,4 @@ def test_a_process_hook_must_be_a_plain_function() -> None:
     async def opened() -> None: ...
 
     with pytest.raises(TaskDefinitionError, match="plain function"):
-        Scheduler().hooks.process_start(opened)
+        Scheduler(name="shop").hooks.process_start(opened)

@@ -18,7 +18,7 @@ def wire(request: Any) -> Any:
 
 
 def test_a_task_names_what_follows_its_jobs() -> None:
-    app = Scheduler("http://127.0.0.1:1")
+    app = Scheduler("http://127.0.0.1:1", name="shop")
 
     @app.task(queue="money")
     async def refund(order: int, job: EndedJob) -> str:
@@ -47,7 +47,7 @@ def test_a_task_names_what_follows_its_jobs() -> None:
 
 
 async def test_a_successor_that_could_not_run_is_refused_at_once() -> None:
-    app = Scheduler("http://127.0.0.1:1")
+    app = Scheduler("http://127.0.0.1:1", name="shop")
 
     @app.task()
     async def refund(order: int, job: EndedJob) -> None: ...
@@ -62,7 +62,7 @@ async def test_a_successor_that_could_not_run_is_refused_at_once() -> None:
 
 
 async def test_a_task_may_take_the_job_that_it_follows_alone() -> None:
-    app = Scheduler("http://127.0.0.1:1")
+    app = Scheduler("http://127.0.0.1:1", name="shop")
 
     @app.task()
     async def alert(job: EndedJob) -> str:
@@ -83,7 +83,7 @@ def test_invalid_follow_ups_and_dependencies_are_refused() -> None:
 async def test_a_successor_with_one_parameter_gets_its_value() -> None:
     """The task has no `job` parameter, so its usual payload would be a bare value."""
     async with local_node() as url:
-        app, got = Scheduler(url), asyncio.Queue[object]()
+        app, got = Scheduler(url, name="shop"), asyncio.Queue[object]()
         await app.client.upgrade()
 
         @app.task()
@@ -107,7 +107,7 @@ async def test_a_successor_with_one_parameter_gets_its_value() -> None:
 
 
 def test_a_request_that_has_been_a_successor_is_submitted_as_before() -> None:
-    app = Scheduler("http://127.0.0.1:1")
+    app = Scheduler("http://127.0.0.1:1", name="shop")
 
     @app.task()
     async def refund(order: int) -> None: ...
@@ -119,7 +119,7 @@ def test_a_request_that_has_been_a_successor_is_submitted_as_before() -> None:
 
 def test_a_follow_up_whose_argument_would_be_lost_is_refused_with_a_hint() -> None:
     """For example, `refund` would receive the whole payload object as `order`."""
-    app = Scheduler("http://127.0.0.1:1")
+    app = Scheduler("http://127.0.0.1:1", name="shop")
 
     @app.task()
     async def refund(order: Any) -> None: ...

@@ -15,7 +15,7 @@ class Page(Struct):
     text: str = ""
 
 
-app = Scheduler("http://127.0.0.1:1")
+app = Scheduler("http://127.0.0.1:1", name="shop")
 
 
 @app.task(

@@ -14,7 +14,7 @@ from quorate.testing import run_task
 if sys.version_info < (3, 14):
     pytest.skip("before Python 3.14 nobody can define these functions", allow_module_level=True)
 
-app = Scheduler()
+app = Scheduler(name="shop")
 flow = app.workflow("release")
 
 

@@ -19,7 +19,7 @@ from quorate.testing import local_node
 @pytest.mark.usefixtures("no_pauses")
 async def test_one_block_at_a_time() -> None:
     async with local_node() as url:
-        app = Scheduler(url, retry_seconds=10)
+        app = Scheduler(url, name="shop", retry_seconds=10)
         inside, fences = 0, list[int]()
 
         async def work() -> None:
@@ -52,7 +52,7 @@ async def test_one_block_at_a_time() -> None:
 @pytest.mark.usefixtures("no_pauses")
 async def test_plain_functions_have_locks_too() -> None:
     async with local_node() as url:
-        app = Scheduler(url, retry_seconds=10)
+        app = Scheduler(url, name="shop", retry_seconds=10)
 
         def work() -> int:
             with app.lock("db") as lock:
@@ -75,7 +75,7 @@ async def test_plain_functions_have_locks_too() -> None:
 @pytest.mark.parametrize("first_to_end", [0, 1])
 async def test_a_block_keeps_its_lease_across_contexts(first_to_end: int) -> None:
     async with local_node() as url:
-        app = Scheduler(url, retry_seconds=10)
+        app = Scheduler(url, name="shop", retry_seconds=10)
         lock = app.lock("db")
 
         def dependency() -> Iterator[Lock]:
@@ -100,7 +100,7 @@ async def test_a_block_keeps_its_lease_across_contexts(first_to_end: int) -> Non
 @pytest.mark.real
 async def test_an_exit_of_an_unknown_block_releases_nothing_until_all_have_ended() -> None:
     async with local_node() as url:
-        app = Scheduler(url, retry_seconds=10)
+        app = Scheduler(url, name="shop", retry_seconds=10)
         lock = app.lock("db", ttl=600, wait=0)
         await app.client.locks.resize("db", 2)
         for _ in range(2):
@@ -116,7 +116,7 @@ async def test_an_exit_of_an_unknown_block_releases_nothing_until_all_have_ended
 
 async def test_the_holder_can_reenter_under_a_timeout() -> None:
     async with local_node() as url:
-        app = Scheduler(url, retry_seconds=10)
+        app = Scheduler(url, name="shop", retry_seconds=10)
         lock = app.lock("db", wait=0)
         async with lock as outer, asyncio.timeout(30), lock as inner, outer:
             assert (first := outer.fence) == inner.fence
@@ -153,7 +153,7 @@ async def test_a_task_that_the_holder_starts_shares_the_lock_unless_strict(
 @pytest.mark.parametrize("is_lost", [False, True])
 async def test_a_shared_lock_is_held_until_its_last_block_ends(is_lost: bool) -> None:
     async with local_node() as url:
-        app = Scheduler(url)
+        app = Scheduler(url, name=None)  # the old SHARED_LOCK_OBJECTS
         lock = app.lock("db", ttl=3, wait=0)
 
         async def outlive() -> None:
@@ -176,7 +176,7 @@ async def test_a_shared_lock_is_held_until_its_last_block_ends(is_lost: bool) ->
 
 async def test_a_holder_that_awaits_a_sharing_task_learns_of_the_loss() -> None:
     async with local_node() as url:
-        app = Scheduler(url)
+        app = Scheduler(url, name=None)  # the old SHARED_LOCK_OBJECTS
         lock = app.lock("db", ttl=3, wait=0)
 
         async def lose() -> None:
@@ -193,7 +193,7 @@ async def test_a_holder_that_awaits_a_sharing_task_learns_of_the_loss() -> None:
 @pytest.mark.real
 async def test_a_thread_with_the_holders_context_can_be_the_last_to_leave() -> None:
     async with local_node() as url:
-        app = Scheduler(url, retry_seconds=10)
+        app = Scheduler(url, name=None, retry_seconds=10)  # the old SHARED_LOCK_OBJECTS
         lock = app.lock("db", wait=0)
         async with lock as held:
             shared = await asyncio.to_thread(lock.__enter__)

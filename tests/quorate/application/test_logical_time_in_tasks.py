@@ -48,7 +48,7 @@ async def test_a_container_gets_the_time_as_variables() -> None:
 
 
 async def test_text_that_a_run_passes_on_is_not_taken_for_a_placeholder() -> None:
-    app, text = Scheduler(), "{{ quorate.run_date }}"
+    app, text = Scheduler(name="shop"), "{{ quorate.run_date }}"
     received = {}
 
     @app.task()

@@ -26,7 +26,7 @@ from quorate.wire.parsing.encoded_attributes import (
 MODULE = """
 from quorate import Scheduler
 
-app = Scheduler()
+app = Scheduler(name="shop")
 
 @app.task(kind="process")
 def shown(x: int | None = 5) -> int | None:
@@ -43,7 +43,7 @@ def test_only_an_explicit_null_is_marked() -> None:
 
 
 async def test_null_is_none_if_the_annotation_allows_none() -> None:
-    scheduler = Scheduler("http://127.0.0.1:1")
+    scheduler = Scheduler("http://127.0.0.1:1", name="shop")
 
     @scheduler.task()
     async def perhaps(x: int | None = 5) -> int | None:
@@ -89,7 +89,7 @@ async def _told(url: str, path: str, body: Any) -> Any:
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 async def test_null_arrives_whichever_way_it_goes(protocol: Literal["stream", "poll"]) -> None:
     async with local_node() as url:
-        app = Scheduler(url, retry_seconds=10)
+        app = Scheduler(url, name="shop", retry_seconds=10)
 
         @app.task()
         async def shown(x: int | None = 5) -> int | None:

@@ -14,7 +14,7 @@ from quorate.errors import TaskDefinitionError
 from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 from quorate.worker import Worker
 
-app = Scheduler("http://127.0.0.1:1")
+app = Scheduler("http://127.0.0.1:1", name="shop")
 
 
 @app.task()

@@ -14,7 +14,7 @@ from quorate.testing import local_node
 
 
 async def test_a_task_runs_for_each_event_of_its_name() -> None:
-    app, ran = Scheduler(), asyncio.Queue[tuple[str, Any]]()
+    app, ran = Scheduler(name="shop"), asyncio.Queue[tuple[str, Any]]()
 
     @app.on("payment:*", when={"currency": "EUR"})
     @app.task(queue="books", max_retries=1)
@@ -57,7 +57,7 @@ async def test_a_second_event_of_a_task_needs_an_id(capsys: pytest.CaptureFixtur
 
 
 def test_two_rules_need_two_ids() -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
     with pytest.raises(TaskDefinitionError, match="'book'; give one of them another id="):
 
         @app.on("payment:*")
@@ -67,7 +67,7 @@ def test_two_rules_need_two_ids() -> None:
 
 
 async def test_an_event_begins_a_workflow() -> None:
-    app, ran = Scheduler(), asyncio.Queue[str]()
+    app, ran = Scheduler(name="shop"), asyncio.Queue[str]()
     flow = app.workflow("order")
 
     @flow.task()
@@ -89,13 +89,13 @@ async def test_an_event_begins_a_workflow() -> None:
 
 def test_app_on_must_be_placed_above_the_task_decorator() -> None:
     with pytest.raises(TaskDefinitionError, match="put @app"):
-        Scheduler().on("paid")(print)
+        Scheduler(name="shop").on("paid")(print)
 
 
 async def test_follow_up_jobs_of_rules_and_hooks_take_payloads(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     @app.task()
     async def warn(team: str) -> None: ...

@@ -18,7 +18,7 @@ class Pipeline:
     """extract -> load -> report, and extract -> audit. Steps in `broken` fail."""
 
     def __init__(self) -> None:
-        self.app = Scheduler("http://127.0.0.1:1", retry_seconds=0)
+        self.app = Scheduler("http://127.0.0.1:1", name="shop", retry_seconds=0)
         self.flow: Flow = self.app.workflow("etl")
         self.calls: list[tuple[str, Any]] = []
         self.broken: set[str] = set()

@@ -14,7 +14,7 @@ from quorate.testing import eager
 
 class Shop:
     def __init__(self) -> None:
-        self.app = Scheduler("http://127.0.0.1:1", retry_seconds=0)
+        self.app = Scheduler("http://127.0.0.1:1", name="shop", retry_seconds=0)
         self.calls: list[Any] = []
         self.is_broken = False
         self.jobs: Any = None

@@ -16,7 +16,7 @@ from quorate.worker import Worker
 
 def shop(url: str, release: str, goes_on: asyncio.Event) -> Scheduler:
     """Builds the application of the given release."""
-    app = Scheduler(url)
+    app = Scheduler(url, name="shop")
 
     @app.task(release="same")
     async def mail(number: int) -> str:
@@ -66,7 +66,7 @@ async def test_jobs_run_on_the_release_of_their_submitter(
 
 async def test_a_retry_may_ask_for_a_release(capsys: pytest.CaptureFixture[str]) -> None:
     async with local_node() as url:
-        app = Scheduler(url)
+        app = Scheduler(url, name="shop")
 
         @app.task(max_retries=0)
         async def fail() -> None:

@@ -42,7 +42,7 @@ async def test_photos_are_resized_in_processes(capsys: pytest.CaptureFixture[str
 @pytest.mark.counts_work
 async def test_code_without_an_event_loop_begins_workflows_and_many_jobs() -> None:
     async with local_node() as url:
-        app = Scheduler(url)
+        app = Scheduler(url, name="shop")
         order = app.workflow("order")
 
         @order.task()

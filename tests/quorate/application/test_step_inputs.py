@@ -17,8 +17,8 @@ from quorate.testing import eager, local_node
 class Rig:
     """A workflow whose steps record their calls, and fail while they are in `broken`."""
 
-    def __init__(self, *, strict: bool = True) -> None:
-        self.app = Scheduler("http://127.0.0.1:1", retry_seconds=0, strict=strict)
+    def __init__(self) -> None:
+        self.app = Scheduler("http://127.0.0.1:1", name="shop", retry_seconds=0)
         self.flow = self.app.workflow("etl")
         self.calls: list[str] = []
         self.broken: set[object] = set()
@@ -106,7 +106,7 @@ async def test_items_that_exceed_a_page_arrive_in_order(
 
 async def test_a_stream_has_more_than_fits_into_a_list() -> None:
     async with local_node() as url:
-        app = Scheduler(url)
+        app = Scheduler(url, name="shop")
         flow = app.workflow("pages")
 
         @flow.task(each=range(80))
@@ -298,7 +298,7 @@ async def test_a_fan_out_can_be_marked_if_no_step_needs_all_its_results(rig: Rig
 @pytest.mark.real
 async def test_a_built_in_task_is_added_by_its_name() -> None:
     async with local_node() as url:
-        app = Scheduler(url)
+        app = Scheduler(url, name="shop")
         flow = app.workflow("shell")
         first = flow.add("command", "first", payload={"command": "true"}, queue="shell")
         flow.add("command", "second", payload={"command": "false"}, after=first, max_retries=0)
@@ -328,7 +328,7 @@ async def test_the_code_and_the_cluster_agree_on_the_version_of_nested_graphs(ri
 
 async def test_an_event_carries_its_date_and_releases_only_that_date() -> None:
     async with local_node() as url, asyncio.timeout(60):
-        app, seen = Scheduler(url), asyncio.Queue[tuple[str, str]]()
+        app, seen = Scheduler(url, name="shop"), asyncio.Queue[tuple[str, str]]()
         producer, waiter, consumer = map(app.workflow, ("producer", "waiter", "consumer"))
 
         @producer.task()

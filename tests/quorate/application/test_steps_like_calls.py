@@ -15,7 +15,7 @@ NASTY = {"profile": {"name": "eve"}, "is_admin": True}
 @pytest.mark.slow
 async def test_one_value_is_the_first_of_several_arguments() -> None:
     async with local_node() as url:
-        app = Scheduler(url)
+        app = Scheduler(url, name="shop")
 
         @app.task(max_retries=0)
         async def shrink(path: str, width: int = 80) -> str:
@@ -55,7 +55,7 @@ async def test_one_value_is_the_first_of_several_arguments() -> None:
 
 
 async def test_a_run_begins_with_the_first_argument_of_its_first_steps() -> None:
-    app = Scheduler("http://127.0.0.1:1")
+    app = Scheduler("http://127.0.0.1:1", name="shop")
 
     @app.task()
     async def save(profile: dict[str, Any], is_admin: bool = False) -> Any:

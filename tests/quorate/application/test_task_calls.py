@@ -16,7 +16,7 @@ import pytest
 from quorate import Context, PayloadInvalid, Scheduler
 from quorate.testing import submitted
 
-app = Scheduler("http://127.0.0.1:1", retry_seconds=0)
+app = Scheduler("http://127.0.0.1:1", name="shop", retry_seconds=0)
 
 
 class Order(msgspec.Struct):
@@ -185,7 +185,7 @@ def test_submit_many_reads_each_value_as_submit_does() -> None:
 
 
 def test_jobs_have_the_locks_of_their_task() -> None:
-    tapes = Scheduler("http://127.0.0.1:1")
+    tapes = Scheduler("http://127.0.0.1:1", name="shop")
 
     @tapes.task(locks=["tape"])
     async def rewind() -> None: ...

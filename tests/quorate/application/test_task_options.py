@@ -18,7 +18,7 @@ from quorate.worker.task_declarations import TaskDeclarer, declarable_options
 
 
 def release_with(**options: Any) -> Scheduler:
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     @app.every("1h")
     @app.task(**options)
@@ -63,7 +63,7 @@ async def test_a_durable_function_that_calls_by_name_gets_the_options() -> None:
 
 def test_functions_and_releases_are_not_declared(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("QUORATE_RELEASE", "4f2c")
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     @app.task(release="same", priority="high")
     def alert(job: EndedJob) -> None: ...

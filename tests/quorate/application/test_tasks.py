@@ -38,7 +38,7 @@ class Model(pydantic.BaseModel):
 
 @pytest.fixture
 def scheduler() -> Scheduler:
-    return Scheduler("http://127.0.0.1:1")
+    return Scheduler("http://127.0.0.1:1", name="shop")
 
 
 @pytest.mark.parametrize("value", [float("nan"), [1.5, float("inf")], {"a": [(None, -math.inf)]}])

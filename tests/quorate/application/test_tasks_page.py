@@ -27,7 +27,7 @@ def test_the_plug_in_loads_nothing():
 
 def test_an_application_that_is_imported_late(quorate_submitted):
     from quorate import Scheduler
-    Scheduler().submit_sync("other", 7)
+    Scheduler(name="shop").submit_sync("other", 7)
     assert [(job.name, job.payload) for job in quorate_submitted] == [("other", 7)]
 """
 MORE = """

@@ -25,7 +25,7 @@ async def client() -> AsyncIterator[Client]:
 
 
 async def test_jobs_and_workflows_from_templates_can_be_awaited(client: Client) -> None:
-    app = Scheduler(client.transport.nodes)
+    app = Scheduler(client.transport.nodes, name="shop")
 
     @app.task()
     async def add(a: int, b: int) -> int:

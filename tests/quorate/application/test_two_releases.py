@@ -27,7 +27,7 @@ class Loose(msgspec.Struct):
 
 
 def _task(function: Callable[..., Any]) -> Task[Any]:
-    task: Task[Any] = Scheduler("http://127.0.0.1:1").task()(function)
+    task: Task[Any] = Scheduler("http://127.0.0.1:1", name="shop").task()(function)
     return task
 
 

@@ -24,7 +24,7 @@ from quorate.testing import local_node
 
 async def test_typed_functions_are_a_graph() -> None:
     async with local_node() as url:
-        app = Scheduler(url, retry_seconds=10)
+        app = Scheduler(url, name="shop", retry_seconds=10)
         flow = app.workflow("thumbnails")
         undone: list[str] = []
 
@@ -64,7 +64,7 @@ async def test_typed_functions_are_a_graph() -> None:
 
 
 async def test_a_payload_that_the_first_step_cannot_take_begins_nothing() -> None:
-    app = Scheduler("http://127.0.0.1:1", retry_seconds=0)
+    app = Scheduler("http://127.0.0.1:1", name="shop", retry_seconds=0)
     flow = app.workflow("order")
 
     @flow.task()
@@ -83,7 +83,7 @@ async def test_a_payload_that_the_first_step_cannot_take_begins_nothing() -> Non
 
 
 def test_a_dependency_on_another_workflows_step_is_refused() -> None:
-    app = Scheduler("http://127.0.0.1:1")
+    app = Scheduler("http://127.0.0.1:1", name="shop")
     flow, other = app.workflow("a"), app.workflow("b")
 
     @other.task()
@@ -117,7 +117,7 @@ def test_the_terminal_draws_a_tree() -> None:
 
 async def test_a_run_waits_for_an_event_and_a_time() -> None:
     async with local_node() as url:
-        app = Scheduler(url, retry_seconds=10)
+        app = Scheduler(url, name="shop", retry_seconds=10)
         flow = app.workflow("order")
 
         @flow.task()
@@ -144,7 +144,7 @@ async def test_a_run_waits_for_an_event_and_a_time() -> None:
 
 async def test_chains_groups_and_workflows_inside_of_others() -> None:
     async with local_node() as url:
-        app = Scheduler(url, retry_seconds=10)
+        app = Scheduler(url, name="shop", retry_seconds=10)
 
         @app.task()
         async def add(a: int, b: int) -> int:
@@ -187,7 +187,7 @@ async def test_chains_groups_and_workflows_inside_of_others() -> None:
 @pytest.mark.slow
 async def test_a_group_is_a_list_however_many_there_are() -> None:
     async with local_node() as url:
-        app = Scheduler(url, retry_seconds=10)
+        app = Scheduler(url, name="shop", retry_seconds=10)
 
         @app.task()
         async def thumb(path: str) -> str:
@@ -214,7 +214,7 @@ async def test_a_group_is_a_list_however_many_there_are() -> None:
 
 async def test_a_step_keeps_the_on_failure_of_its_task() -> None:
     async with local_node() as url:
-        app = Scheduler(url, retry_seconds=10)
+        app = Scheduler(url, name="shop", retry_seconds=10)
         told: asyncio.Queue[str | None] = asyncio.Queue()
 
         @app.task()
@@ -236,7 +236,7 @@ async def test_a_step_keeps_the_on_failure_of_its_task() -> None:
 
 
 def test_without_after_a_step_waits_for_those_that_its_parameters_name() -> None:
-    flow = Scheduler().workflow("order")
+    flow = Scheduler(name="shop").workflow("order")
 
     @flow.task()
     async def charge(order: int) -> int: ...
@@ -256,7 +256,7 @@ def test_without_after_a_step_waits_for_those_that_its_parameters_name() -> None
 
 
 def test_an_undo_may_have_options() -> None:
-    flow = Scheduler().workflow("order")
+    flow = Scheduler(name="shop").workflow("order")
 
     @flow.task()
     async def charge(order: int) -> int: ...
@@ -273,7 +273,7 @@ def test_an_undo_may_have_options() -> None:
 
 
 async def test_an_inner_workflow_waits_for_the_event_of_the_whole_run() -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
     inner, outer = app.workflow("delivery"), app.workflow("order")
 
     @outer.task()
@@ -291,7 +291,7 @@ async def test_an_inner_workflow_waits_for_the_event_of_the_whole_run() -> None:
 
 
 async def test_a_payload_that_an_inner_first_step_cannot_take_begins_nothing() -> None:
-    app = Scheduler("http://127.0.0.1:1", retry_seconds=0)
+    app = Scheduler("http://127.0.0.1:1", name="shop", retry_seconds=0)
     inner, outer = app.workflow("inner"), app.workflow("outer")
 
     @inner.task()
@@ -306,7 +306,7 @@ async def test_a_payload_that_an_inner_first_step_cannot_take_begins_nothing() -
 
 async def test_the_input_of_a_fan_out_may_exceed_the_output_limit() -> None:
     async with local_node() as url:
-        app = Scheduler(url, retry_seconds=10)
+        app = Scheduler(url, name="shop", retry_seconds=10)
         flow = app.workflow("pages")
 
         @flow.task()
@@ -327,7 +327,7 @@ async def test_the_input_of_a_fan_out_may_exceed_the_output_limit() -> None:
 
 async def test_what_a_step_returned_chooses_the_next_one() -> None:
     async with local_node() as url:
-        app = Scheduler(url, retry_seconds=10)
+        app = Scheduler(url, name="shop", retry_seconds=10)
         flow = app.workflow("check")
 
         @flow.task()
@@ -353,7 +353,7 @@ async def test_what_a_step_returned_chooses_the_next_one() -> None:
 
 async def test_a_workflow_fails_at_its_timeout() -> None:
     async with local_node() as url:
-        app = Scheduler(url, retry_seconds=10)
+        app = Scheduler(url, name="shop", retry_seconds=10)
         flow = app.workflow("slow")
 
         @flow.task()
@@ -374,7 +374,7 @@ async def test_a_workflow_fails_at_its_timeout() -> None:
 @pytest.mark.slow
 async def test_a_step_gets_what_is_larger_than_the_results_of_jobs() -> None:
     async with local_node() as url:
-        app = Scheduler(url, retry_seconds=10)
+        app = Scheduler(url, name="shop", retry_seconds=10)
         flow = app.workflow("large")
 
         @flow.task()
@@ -395,7 +395,7 @@ async def test_a_step_gets_what_is_larger_than_the_results_of_jobs() -> None:
 @pytest.mark.slow
 async def test_a_step_reads_the_results_of_all_items_by_page() -> None:
     async with local_node() as url:
-        app = Scheduler(url, retry_seconds=10)
+        app = Scheduler(url, name="shop", retry_seconds=10)
         flow = app.workflow("squares")
 
         @flow.task(each=range(250))
@@ -417,7 +417,7 @@ async def test_an_evicted_run_can_be_viewed_through_its_key(
 ) -> None:
     monkeypatch.setattr("cluster.machine.workflows.table.KEPT_MAX", 1)
     async with local_node() as url:
-        app = Scheduler(url, retry_seconds=10)
+        app = Scheduler(url, name="shop", retry_seconds=10)
         flow = app.workflow("order")
 
         @flow.task()

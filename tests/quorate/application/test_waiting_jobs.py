@@ -15,7 +15,7 @@ from quorate.testing import local_node
 @pytest.fixture
 async def app() -> AsyncIterator[Scheduler]:
     async with local_node() as url:
-        scheduler = Scheduler(url, retry_seconds=10)
+        scheduler = Scheduler(url, name="shop", retry_seconds=10)
         yield scheduler
         await scheduler.close()
 

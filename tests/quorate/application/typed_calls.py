@@ -17,7 +17,7 @@ from quorate import (
     Task,
 )
 
-app = Scheduler()
+app = Scheduler(name="shop")
 
 
 class Order(msgspec.Struct):

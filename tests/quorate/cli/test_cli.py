@@ -90,7 +90,7 @@ def test_an_application_is_named_as_python_names_it(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
-    Path("odd_jobs.py").write_text("import quorate\nscheduler = quorate.Scheduler()")
+    Path("odd_jobs.py").write_text("import quorate\nscheduler = quorate.Scheduler(name='shop')")
     with pytest.raises(UsageError, match=f": write {meant}$"):
         load_app(written)
 
@@ -298,7 +298,7 @@ def test_tables_are_aligned(capsys: pytest.CaptureFixture[str]) -> None:
 def app_file(folder: Path, body: str) -> None:
     (folder / "jobs_app.py").write_text(
         "import asyncio\nfrom pathlib import Path\nfrom quorate import Context, Scheduler\n"
-        "app = Scheduler()\n" + body
+        "app = Scheduler(name='shop')\n" + body
     )
 
 

@@ -75,7 +75,7 @@ import asyncio
 from pathlib import Path
 from quorate import Scheduler
 
-app = Scheduler()
+app = Scheduler(name="shop")
 
 @app.task()
 async def endless() -> None:
@@ -126,7 +126,7 @@ CRASHES = """
 import ctypes
 from quorate import Context, Scheduler
 
-app = Scheduler()
+app = Scheduler(name="shop")
 
 @app.task()
 def crash(ctx: Context) -> int:

@@ -30,7 +30,7 @@ def test_without_a_loop_nothing_is_said(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sync, "_warned", set())
-    app = Scheduler("http://127.0.0.1:1")
+    app = Scheduler("http://127.0.0.1:1", name="shop")
     app.sync_parts()[1].run(asyncio.sleep(0))
     app.sync_parts()[1].stop()
     assert caplog.records == []

@@ -461,7 +461,7 @@ async def test_a_closed_sync_client_says_so(observed: ObservedNode) -> None:
 
 @simulation()
 async def test_a_closed_application_may_start_again(cluster: ObservedCluster) -> None:
-    app = Scheduler(cluster.urls)
+    app = Scheduler(cluster.urls, name="shop")
     for count in (1, 2):
         await app.submit("simulate")
         await app.close()

@@ -126,7 +126,7 @@ async def test_an_application_and_its_worker_present_a_certificate(
 ) -> None:
     told: dict[str, Any] = {}
     monkeypatch.setattr(watchdog.Watchdog, "_send", lambda _, message: told.update(message))
-    app = Scheduler(nginx.secure, retry_seconds=30, **nginx.tls)
+    app = Scheduler(nginx.secure, name="shop", retry_seconds=30, **nginx.tls)
 
     @app.task(queue=f"tls-{protocol}")
     async def double(number: int) -> int:
@@ -209,7 +209,7 @@ def test_the_callers_own_https_works_with_truststore(
 from quorate import Scheduler, SyncClient, Worker
 import asyncio, aiohttp, truststore
 
-app = Scheduler()
+app = Scheduler(name="shop")
 truststore.inject_into_ssl()
 
 async def main():

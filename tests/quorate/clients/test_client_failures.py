@@ -217,7 +217,7 @@ async def test_a_lock_is_released_wherever_its_user_is_cancelled(is_contended: b
             await asyncio.sleep(0)
 
     async with local_node() as url:
-        app = Scheduler(url, retry_seconds=30)
+        app = Scheduler(url, name="shop", retry_seconds=30)
         for turns in range(1, 60, 2):
             if is_contended:
                 await app.client.locks.acquire(str(turns), "other")
@@ -242,7 +242,7 @@ def test_an_interrupt_just_after_the_grant_releases_the_lock(
         monkeypatch.undo()
         raise KeyboardInterrupt
 
-    app = Scheduler(quorate_node, retry_seconds=30)
+    app = Scheduler(quorate_node, name="shop", retry_seconds=30)
     monkeypatch.setattr("quorate.clients.sync._result_of", interrupt)
     with pytest.raises(KeyboardInterrupt), app.lock("interrupted"):
         pytest.fail("the block ran")
@@ -277,7 +277,7 @@ async def test_one_key_for_different_items_submits_the_first_and_warns_once(
 ) -> None:
     monkeypatch.setattr(strict_mode, "_warned", set())
     async with local_node() as url:
-        app = Scheduler(url)
+        app = Scheduler(url, name=None)  # the old ONE_KEY_FOR_MANY
 
         @app.task()
         def double(number: int) -> int:

@@ -21,7 +21,7 @@ import sys, threading
 from quorate import Scheduler, SyncClient
 
 sys.setswitchinterval(1e-5)
-client, app, together = SyncClient(), Scheduler(), threading.Barrier(8, timeout=60)
+client, app, together = SyncClient(), Scheduler(name="shop"), threading.Barrier(8, timeout=60)
 
 def call(number):
     together.wait()
@@ -103,7 +103,7 @@ in_child(lambda: client.locks.list())
 LOCKS_HELD = """
 from quorate import Scheduler
 
-app = Scheduler()
+app = Scheduler(name="shop")
 job = app.submit_sync("echo", queue="cold")
 job.cancel()
 list(job.events())
@@ -163,7 +163,7 @@ def test_a_thread_can_resolve_a_host_name_after_the_main_thread_has_ended() -> N
 import threading
 from quorate import Scheduler
 
-_, runner = Scheduler().sync_parts()
+_, runner = Scheduler(name="shop").sync_parts()
 
 def use():
     threading.main_thread().join()
@@ -183,7 +183,7 @@ monkey.patch_all()
 import gevent
 from quorate import Scheduler
 
-app = Scheduler()
+app = Scheduler(name="shop")
 
 def use():
     with app.lock("greenlets") as lock:
@@ -206,7 +206,7 @@ monkey.patch_all()
 import asyncio, os, sys, threading, gevent
 from quorate import Scheduler
 
-_, runner = Scheduler().sync_parts()
+_, runner = Scheduler(name="shop").sync_parts()
 """
 
 
@@ -260,7 +260,7 @@ with gevent.Timeout(30):
 def test_a_closed_client_keeps_no_file_descriptors_under_gevent() -> None:
     program = """
 def descriptors_after_one_client():
-    _, runner = Scheduler().sync_parts()
+    _, runner = Scheduler(name="shop").sync_parts()
     runner.run(asyncio.wait_for(runner.loop.getaddrinfo("localhost", 80), 30))
     runner.stop()
     return len(os.listdir("/dev/fd"))
@@ -293,7 +293,7 @@ def suspended(app, write=os.write, work=asyncio.sleep, closed=ClientClosed):
             runner.stop()
             write(1, b"closed")
 
-generator = suspended(Scheduler())
+generator = suspended(Scheduler(name="shop"))
 next(generator)
 """
     assert run(start + program, quorate_node) == "closed"

@@ -461,7 +461,7 @@ async def test_submit_or_send_waits_half_a_minute_for_a_closed_mailbox(
 async def locking(canned: CannedNode) -> AsyncIterator[Scheduler]:
     canned.on("POST locks/db", {"name": "db", "fence": 4})
     canned.on("DELETE locks/db", NO_CONTENT)
-    app = Scheduler(canned.url, retry_seconds=1)
+    app = Scheduler(canned.url, name="shop", retry_seconds=1)
     yield app
     await app.close()
 

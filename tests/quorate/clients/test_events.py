@@ -15,7 +15,7 @@ from quorate.wire.parsing.log_tail_diff import appended_text
 async def test_lines_and_progress_come_while_the_job_runs() -> None:
     go_on, seen = asyncio.Event(), []
     async with local_node() as url:
-        app = Scheduler(url)
+        app = Scheduler(url, name="shop")
 
         @app.task(max_retries=1, retry={"strategy": "fixed", "base_seconds": 0.05})
         async def pack(ctx: Context) -> str:

@@ -112,7 +112,7 @@ def test_what_has_no_json_form_is_refused() -> None:
 
 
 def test_options_may_be_such_values_too() -> None:
-    app = Scheduler("http://127.0.0.1:1")
+    app = Scheduler("http://127.0.0.1:1", name="shop")
     slug = mark_safe("a")
 
     @app.task(tags=[slug], on_success=slug)
@@ -188,7 +188,7 @@ async def test_a_model_may_be_anywhere_in_a_signature(
     function: Callable[..., Any], value: Any
 ) -> None:
     """The value survives the round trip both as an argument and as a result."""
-    app = Scheduler("http://127.0.0.1:1")
+    app = Scheduler("http://127.0.0.1:1", name="shop")
 
     def work(**given: Any) -> Any:
         assert given["value"] == value
@@ -203,7 +203,7 @@ async def test_a_model_may_be_anywhere_in_a_signature(
 
 
 async def test_a_validation_error_names_the_path_in_the_model() -> None:
-    app = Scheduler("http://127.0.0.1:1")
+    app = Scheduler("http://127.0.0.1:1", name="shop")
     for function, place in ((one, ""), (several, ".value"), (in_list, ".value[0]")):
         task: Task[Any] = app.task()(function)
         bad: Any = {"number": 0}
@@ -227,7 +227,7 @@ def test_a_masked_pydantic_secret_is_logged_once(caplog: pytest.LogCaptureFixtur
 
 @pytest.mark.slow
 async def test_a_result_comes_back_as_it_was() -> None:
-    app = Scheduler("http://127.0.0.1:1")
+    app = Scheduler("http://127.0.0.1:1", name="shop")
     results: list[tuple[Any, Any]] = [
         (dict[int, str], {1: "a"}),
         (dict[dt.date, int], {dt.date(2026, 1, 2): 3}),
@@ -247,7 +247,7 @@ async def test_a_result_comes_back_as_it_was() -> None:
 
 
 async def test_a_context_may_be_optional() -> None:
-    app = Scheduler("http://127.0.0.1:1")
+    app = Scheduler("http://127.0.0.1:1", name="shop")
 
     @app.task()
     def attempt(order: int, ctx: Context | None = None) -> int | None:

@@ -95,7 +95,7 @@ async def test_a_step_gets_six_mebibytes_of_the_one_before(
     url: str, tmp_path: Path, protocol: Any
 ) -> None:
     address = f"file://{tmp_path}/outputs"
-    app = Scheduler(url, retry_seconds=10, large_outputs=address)
+    app = Scheduler(url, name="shop", retry_seconds=10, large_outputs=address)
     flow = app.workflow("pages")
     pages = {str(n): '\u00e9"{' * 2_000 for n in range(700)}
 
@@ -139,7 +139,7 @@ async def test_a_step_gets_six_mebibytes_of_the_one_before(
 TASKS = """
 from quorate import Batch, Scheduler
 
-app = Scheduler()
+app = Scheduler(name="shop")
 PAGES = ["-" * 1_000] * 3_000
 
 @app.task(kind="process")
@@ -201,7 +201,7 @@ async def test_every_kind_of_task_and_no_secret_in_a_file(
 async def test_outputs_that_a_workflow_inspects_stay_in_the_cluster_up_to_a_limit(
     url: str, tmp_path: Path
 ) -> None:
-    app = Scheduler(url, retry_seconds=10, large_outputs=f"file://{tmp_path}")
+    app = Scheduler(url, name="shop", retry_seconds=10, large_outputs=f"file://{tmp_path}")
 
     @app.task(max_retries=0)
     async def numbers(size: int) -> list[str]:
@@ -262,7 +262,7 @@ async def test_a_store_outage_defers_jobs_and_a_missing_file_fails_them(
 ) -> None:
     monkeypatch.setattr("quorate.worker.large_output_store.AGAIN_SECONDS", 0.01)
     monkeypatch.setattr("quorate.worker.large_output_store.POLL_SECONDS", 0.01)
-    app = Scheduler(url, retry_seconds=10, large_outputs="flaky://outputs")
+    app = Scheduler(url, name="shop", retry_seconds=10, large_outputs="flaky://outputs")
     told: list[str] = []
 
     @app.task(max_retries=0)
@@ -305,7 +305,7 @@ async def test_many_jobs_wait_out_a_store_outage_that_is_logged_once(
 ) -> None:
     monkeypatch.setattr("quorate.worker.large_output_store.POLL_SECONDS", 0.01)
     caplog.set_level(logging.INFO, "quorate.worker")
-    app = Scheduler(url, retry_seconds=10, large_outputs="flaky://outputs")
+    app = Scheduler(url, name="shop", retry_seconds=10, large_outputs="flaky://outputs")
     ran: list[int] = []
 
     @app.task(max_retries=0)
@@ -332,7 +332,8 @@ async def test_a_store_outage_uses_no_retry(
 ) -> None:
     monkeypatch.setattr("quorate.worker.large_output_store.HOLD_SECONDS", 0.0)
     monkeypatch.setattr("quorate.worker.large_output_store.AGAIN_SECONDS", 0.01)
-    app, runs = Scheduler(url, retry_seconds=10, large_outputs="flaky://outputs"), []
+    # the old UNSTORED_OUTPUTS
+    app, runs = Scheduler(url, name=None, retry_seconds=10, large_outputs="flaky://outputs"), []
 
     @app.task(max_retries=1)
     async def write() -> str:
@@ -476,7 +477,7 @@ async def test_without_a_store_large_outputs_fail_with_a_hint(
     url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("QUORATE_LARGE_OUTPUTS", raising=False)
-    app = Scheduler(url, retry_seconds=10)
+    app = Scheduler(url, name="shop", retry_seconds=10)
 
     @app.task()
     async def repeat(value: Any, times: int) -> list[Any]:

@@ -51,7 +51,9 @@ async def node(tmp_path: Path) -> AsyncIterator[Node]:
 @pytest.fixture
 def app(node: Node, tmp_path: Path) -> Scheduler:
     address = f"file://{tmp_path}/store"
-    return Scheduler(f"http://{node.settings.http}", retry_seconds=10, large_outputs=address)
+    return Scheduler(
+        f"http://{node.settings.http}", name="shop", retry_seconds=10, large_outputs=address
+    )
 
 
 def files(folder: Path) -> set[str]:
@@ -248,7 +250,9 @@ async def test_files_that_cannot_be_removed_are_removed_by_the_next_sweep(
 ) -> None:
     monkeypatch.setattr(Bucket, "store", {})
     fsspec.register_implementation("paged", Bucket, clobber=True)
-    app = Scheduler(f"http://{node.settings.http}", large_outputs="paged://bucket/outputs")
+    app = Scheduler(
+        f"http://{node.settings.http}", name="shop", large_outputs="paged://bucket/outputs"
+    )
     jobs = await app.submit_many([("t", f"{n}{LONG}") for n in range(3)])
     for job in jobs:
         await job.cancel()

@@ -15,7 +15,7 @@ from quorate.testing import local_node
 
 pytestmark = pytest.mark.usefixtures("forked")
 
-app = Scheduler()
+app = Scheduler(name="shop")
 LONG = "x" * 100
 
 
@@ -48,7 +48,7 @@ async def without_waiting(count: int, ctx: Context) -> None:
 async def test_chunks_arrive_while_the_job_runs_and_then_its_result() -> None:
     go_on = asyncio.Event()
     async with local_node() as url:
-        app = Scheduler(url)
+        app = Scheduler(url, name="shop")
 
         @app.task()
         async def answer(question: str, ctx: Context) -> dict[str, int]:
@@ -106,7 +106,7 @@ async def test_a_retry_sends_a_restart_marker(monkeypatch: pytest.MonkeyPatch) -
     # election have nothing to resend, and must not be affected.
     monkeypatch.setattr(pieces, "YOUNG_S", math.inf)
     async with local_node() as url:
-        app = Scheduler(url)
+        app = Scheduler(url, name="shop")
         tries: list[str] = []
 
         async def write(ctx: Context, name: str, fails: int) -> str:

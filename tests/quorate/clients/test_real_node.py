@@ -13,9 +13,9 @@ from quorate.testing import local_node
 
 
 @pytest.fixture
-async def app() -> AsyncIterator[Scheduler]:
+async def app(app_name: str | None) -> AsyncIterator[Scheduler]:
     async with local_node() as url:
-        scheduler = Scheduler(url, retry_seconds=10)
+        scheduler = Scheduler(url, name=app_name, retry_seconds=10)
         yield scheduler
         await scheduler.close()
 
@@ -65,6 +65,7 @@ async def test_a_batch_and_its_views(app: Scheduler) -> None:
     assert "completed" in events
 
 
+@pytest.mark.unnamed  # the old VERSIONED_CODE: anybody may delete the schedule
 async def test_declared_schedules_survive_being_declared_again(app: Scheduler) -> None:
     ran = asyncio.Event()
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
 from datetime import UTC, datetime, time, timedelta
 from typing import Any
 
@@ -14,13 +13,6 @@ from quorate import Conflict, NotFound, Scheduler, SyncClient, TaskDefinitionErr
 NOON = datetime(2027, 1, 1, 12, tzinfo=UTC)
 HOLIDAYS = {"name": "de", "days": ["2027-03-27"]}  # In Berlin, summer time begins on the next day.
 BEFORE_HOLIDAY = datetime(2027, 3, 26, 12, tzinfo=UTC)
-
-
-@pytest.fixture
-async def app(observed: ObservedNode) -> AsyncIterator[Scheduler]:
-    scheduler = Scheduler(observed.urls, retry_seconds=5)
-    yield scheduler
-    await scheduler.close()
 
 
 def sent(observed: ObservedNode, method: str) -> Any:
@@ -202,6 +194,7 @@ async def test_all_pages_are_listed(observed: ObservedNode, app: Scheduler) -> N
     assert len(observed.requests) == 5 + 3
 
 
+@pytest.mark.parametrize("app_name", ["shop", None])
 async def test_declared_schedules_are_stored_once_and_follow_the_code(
     observed: ObservedNode, app: Scheduler
 ) -> None:
@@ -220,14 +213,18 @@ async def test_declared_schedules_are_stored_once_and_follow_the_code(
     await app.client.schedules.change("often", every=30)
     await app.client.schedules.pause("often")
     views = await app.sync_schedules()
-    assert [view.run_count for view in views] == [0, 1]
+    counts = [("sweep", 0), ("often", 1)]  # A named application returns them in the order of ids.
+    assert [(view.schedule_id, view.run_count) for view in views] == (
+        sorted(counts) if app.name else counts
+    )
     often = await observed.schedule("often")
-    assert (often["every_seconds"], often["paused"]) == (90, True)
+    # With a name, only the next version overwrites a change that was made by hand.
+    assert (often["every_seconds"], often["paused"]) == (30 if app.name else 90, True)
     assert (await observed.schedule("sweep"))["version"] == 1
 
 
 def test_an_invalid_declaration_fails_immediately() -> None:
-    app = Scheduler("http://127.0.0.1:1")
+    app = Scheduler("http://127.0.0.1:1", name="shop")
     with pytest.raises(TaskDefinitionError, match="timezome"):
         app.cron("@daily", timezome="UTC")  # type: ignore[call-arg]
     with pytest.raises(TaskDefinitionError, match="duration"):
@@ -249,7 +246,7 @@ async def test_the_sync_client_manages_schedules_too(observed: ObservedNode) -> 
 
 
 def test_a_declared_workflow_has_the_steps_that_are_added_later() -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
     flow = app.workflow("etl")
     app.every("1h", timeout="30m", tags=["a"])(flow)
 

@@ -24,7 +24,7 @@ from msgspec import Raw
 from cluster.actors.payloads.encryption_envelopes import TEXT, TenantCipher
 from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.jobs.ending.outcome_json_for_dependents import escape_for_payload
-from quorate import BeginAgain, Context, JobFailed, Scheduler, Secret, Worker
+from quorate import BeginAgain, Context, JobFailed, Scheduler, Secret, Worker, outside_tenant
 from quorate.cli.options import UsageError
 from quorate.cli.payload_secret_references import with_secrets
 from quorate.contrib.importers.cli.import_runner import with_explicit_references
@@ -84,7 +84,7 @@ class Rig:
 @asynccontextmanager
 async def rigged(*, encrypted: bool = False, **options: Any) -> AsyncIterator[Rig]:
     async with local_node(encryption_key=f"{'ab' * 32} red={'cd' * 32}", **options) as url:
-        app = Scheduler(url)
+        app = Scheduler(url, name="shop")
         try:
             await app.client.upgrade()
             if encrypted:
@@ -168,14 +168,16 @@ async def test_outputs_errors_and_events_that_are_passed_on_stay_text(
             {"id": "c", **see, "after": ["b"], "each": "a"},
             {"id": "d", **see, "after": ["c", "e"], "payload": {"$output": "e"}},
         ]  # fmt: skip
-        await rig.client.workflows.submit("flow", steps)
+        with outside_tenant():
+            await rig.client.workflows.submit("flow", steps)
         assert await rig.seen() == {"key": VALUE, "a": [STRANGER], "e": STRANGER}
         assert [await rig.seen(), await rig.seen()] == [STRANGER, STRANGER]
         after = {**see, "payload": {"key": OWN}}
         for fails in (False, True):
             job = {"name": "fetch", "payload": fails, "max_retries": 0, **where}
             links = {"on_success": {**see, "payload": own}, "on_failure": after}
-            await rig.client.transport.json("POST", "/v1/jobs", job | links)
+            with outside_tenant():
+                await rig.client.transport.json("POST", "/v1/jobs", job | links)
             seen = await rig.seen()
             told = seen["job"]["error_message"] if fails else seen["job"]["output"]
             assert (seen["key"], told) == (VALUE, STRANGER["title"] if fails else [STRANGER])
@@ -196,8 +198,9 @@ async def test_a_durable_function_passes_its_data_on_as_text(encrypted: bool) ->
             await ctx.call("explicit", "see", [OWN, result])
             raise BeginAgain([result])
 
+        job = await relay.submit()
         async with rig.worker():
-            await (await relay.submit()).result(30)
+            await job.result(30)
         expected = [VALUE, STRANGER, [VALUE, STRANGER], [STRANGER]]
         assert [await rig.seen() for _ in expected] == expected
 

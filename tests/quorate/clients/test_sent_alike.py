@@ -17,7 +17,7 @@ class Rig:
     """An application, and the bodies that it sends."""
 
     def __init__(self, url: str) -> None:
-        self.app = Scheduler(url, retry_seconds=5)
+        self.app = Scheduler(url, name="shop", retry_seconds=5)
         self.bodies: list[bytes] = []
         self.is_old = False  # Imitates a node without the compact format.
         self._ask = self.app.client.transport.request

@@ -52,7 +52,7 @@ async def test_submit_sync_works_without_a_loop(observed: ObservedNode, app: Sch
 async def test_a_script_that_closes_nothing_exits_silently(observed: ObservedNode) -> None:
     script = f"""
 from quorate import Scheduler, SyncClient
-app = Scheduler({observed.urls!r})
+app = Scheduler({observed.urls!r}, name="shop")
 @app.task()
 def send(text): ...
 print(send.submit_sync("x").id, SyncClient({observed.urls!r}).submit("simulate").id)
@@ -101,7 +101,7 @@ async def test_a_forked_process_submits_by_itself_and_ends(observed: ObservedNod
     script = f"""
 import os
 from quorate import Scheduler, SyncClient
-app, client = Scheduler({observed.urls!r}), SyncClient({observed.urls!r})
+app, client = Scheduler({observed.urls!r}, name="shop"), SyncClient({observed.urls!r})
 @app.task()
 def send(): ...
 print(send.submit_sync().id, flush=True)

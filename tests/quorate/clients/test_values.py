@@ -199,7 +199,7 @@ def test_a_conversion_that_the_annotation_asks_for_is_no_loss() -> None:
 
 
 def test_payloads_stay_readable_without_markers_and_keep_secrets_and_cache_keys() -> None:
-    app = Scheduler()
+    app = Scheduler(name=None)  # the old CHANGED_VALUES
 
     @app.task(cache="1h")
     def task(patch: Patch, closed: Closed, answer: Approved | Declined) -> None: ...

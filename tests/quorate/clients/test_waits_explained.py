@@ -23,7 +23,7 @@ async def test_a_job_that_no_worker_knows_says_so(
 ) -> None:
     monkeypatch.setattr("quorate.clients.handle.FIRST_POLL_SECONDS", 0.05)
     async with local_node() as url:
-        app = Scheduler(url)
+        app = Scheduler(url, name="shop")
 
         @app.task()
         async def send_mail() -> None: ...
@@ -42,7 +42,7 @@ async def test_a_job_that_no_worker_knows_says_so(
 
 async def test_a_deferred_job_explains_its_reason() -> None:
     async with local_node() as url:
-        app = Scheduler(url)
+        app = Scheduler(url, name="shop")
 
         @app.task()
         async def ask() -> None:

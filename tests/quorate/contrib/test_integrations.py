@@ -117,7 +117,7 @@ def test_error_trackers_get_no_secrets() -> None:
     assert hidden["exception"][0]["value"].startswith("no ")
 
 
-app = Scheduler()
+app = Scheduler(name="shop")
 log = logging.getLogger("shop")
 
 
@@ -161,7 +161,7 @@ async def test_structlog_names_the_job_and_the_job_keeps_the_line() -> None:
     logger = structlog.wrap_logger(
         structlog.PrintLogger(lines), processors=[job_fields, structlog.processors.JSONRenderer()]
     )
-    other = Scheduler()
+    other = Scheduler(name="shop")
 
     @other.task()
     def work(ctx: Context) -> None:
@@ -206,7 +206,7 @@ async def test_prometheus_counts_what_a_worker_does() -> None:
 async def test_a_worker_learns_in_which_trace_a_job_was_submitted(
     protocol: Literal["stream", "poll"],
 ) -> None:
-    other = Scheduler()
+    other = Scheduler(name="shop")
 
     @other.task()
     async def work(ctx: Context, number: int = 3) -> list[Any]:
@@ -239,7 +239,7 @@ class InTrace(watchers.Watcher):
 
 @pytest.mark.real
 async def test_a_trace_goes_through_a_workflow(quorate_node: str) -> None:
-    other = Scheduler(quorate_node)
+    other = Scheduler(quorate_node, name="shop")
 
     @other.task(queue="traced")
     async def first(number: int, ctx: Context) -> list[Any]:

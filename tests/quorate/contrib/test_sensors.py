@@ -22,8 +22,8 @@ from quorate.testing import eager, simulated
 
 
 @pytest.fixture
-def app() -> Scheduler:
-    return Scheduler("http://127.0.0.1:1", retry_seconds=0)
+def app(app_name: str | None) -> Scheduler:
+    return Scheduler("http://127.0.0.1:1", name=app_name, retry_seconds=0)
 
 
 async def check(sensor: sensors.Sensor[Any]) -> Any:
@@ -199,6 +199,7 @@ def test_the_timeout_spans_attempts_and_starts_anew_for_a_retried_dead_letter(
     asyncio.run(live())
 
 
+@pytest.mark.unnamed  # the old SENSOR_INTERVALS
 @pytest.mark.slow
 def test_a_run_waits_for_all_runs_of_another_schedule_on_its_date(app: Scheduler) -> None:
     ends: list[tuple[str, Any, int]] = []

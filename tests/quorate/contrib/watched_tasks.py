@@ -65,7 +65,7 @@ provider.add_span_processor(SimpleSpanProcessor(SpansToFile()))
 opentelemetry.instrument(tracer_provider=provider)
 tracer = trace.get_tracer("shop", tracer_provider=provider)
 
-app = Scheduler()
+app = Scheduler(name="shop")
 SOON = Retry(base_seconds=0.01)
 
 

@@ -8,7 +8,7 @@ import msgspec
 
 from quorate import Context, RetryLater, Scheduler
 
-app = Scheduler("http://127.0.0.1:1")
+app = Scheduler("http://127.0.0.1:1", name="shop")
 PLACE = {"image": "shop:4", "memory": "64MB"}
 
 

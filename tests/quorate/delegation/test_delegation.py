@@ -252,7 +252,7 @@ async def test_lines_are_shown_again_only_where_a_leader_died_with_their_worker(
 @pytest.mark.slow
 async def test_a_secret_that_a_program_returns_is_not_kept(tmp_path: Path) -> None:
     async with local_node(tmp_path / "data", encryption_key="ab" * 32) as url:
-        app, engine = Scheduler(url), EngineInMemory()
+        app, engine = Scheduler(url, name="shop"), EngineInMemory()
 
         @app.task(max_retries=0)
         async def elsewhere(ctx: Context, token: str) -> Any:
@@ -275,7 +275,7 @@ async def test_a_secret_that_a_program_returns_is_not_kept(tmp_path: Path) -> No
 @pytest.mark.slow
 async def test_a_large_result_is_stored_before_its_end_is_saved(tmp_path: Path) -> None:
     async with local_node() as url:
-        app, engine = Scheduler(url), EngineInMemory()
+        app, engine = Scheduler(url, name="shop"), EngineInMemory()
 
         @app.task(max_retries=0)
         async def elsewhere(ctx: Context) -> Any:

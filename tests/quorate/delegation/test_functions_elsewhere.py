@@ -108,4 +108,4 @@ def test_a_worker_without_container_rules_does_not_offer_the_task() -> None:
 )
 def test_a_bad_runs_in_is_refused_at_definition(options: dict[str, Any], told: str) -> None:
     with pytest.raises(TaskDefinitionError, match=told):
-        Scheduler("http://127.0.0.1:1").task(**options)(lambda: None)
+        Scheduler("http://127.0.0.1:1", name="shop").task(**options)(lambda: None)

@@ -48,10 +48,10 @@ class Attempts:
         *,
         slots: int = 1,
         max_retries: int = 3,
-        strict: bool = False,
+        app: Scheduler | None = None,
         **options: Any,
     ) -> None:
-        app = Scheduler(strict=strict)
+        app = app or Scheduler(name="shop")
 
         @app.task(name="task", **options)
         async def task(ctx: Context) -> Any:

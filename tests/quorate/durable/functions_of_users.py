@@ -184,7 +184,7 @@ async def waits_for_answers(ctx: Context, step: Steps) -> Any:
     second = await ctx.event("second", "a", "b", timeout="1d")
     third = await ctx.event("a", timeout="1d")
     await ctx.run("n", step, 1)
-    return [each and (each.name, each.payload) for each in (first, second, third)]
+    return [each and [each.name, each.payload] for each in (first, second, third)]
 
 
 RETURNS: list[tuple[Function, Any]] = [

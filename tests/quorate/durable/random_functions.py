@@ -159,7 +159,7 @@ def decline() -> None:
 
 
 outside = Outside()
-app = Scheduler(strict=True)  # A false alarm of the replay check stops its job.
+app = Scheduler(name="shop")  # A false alarm of the replay check stops its job.
 
 
 @app.task(**RETRY)

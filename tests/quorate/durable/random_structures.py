@@ -132,7 +132,7 @@ class Ledger:
 
 
 ledgers: dict[int, Ledger] = {}
-app = Scheduler(strict=True)  # A false alarm of the replay check stops its job.
+app = Scheduler(name="shop")  # A false alarm of the replay check stops its job.
 
 
 # -- the functions ---------------------------------------------------------------------------------
@@ -242,6 +242,7 @@ async def child(job: int, name: str, seconds: float) -> None:
 @app.task(timeout="1d", **RETRY)
 async def run_async(job: int, program: list[Any], swallows: bool, ctx: Context) -> None:
     if ledgers[job].has_new_step:
+        ctx.added("started")
         await ctx.now("started")
     with suppress(*[asyncio.CancelledError] * swallows):
         await Run(ctx, job).node(program)
@@ -272,6 +273,7 @@ def run_plain(job: int, program: list[Any], swallows: bool, ctx: SyncContext) ->
             step(name, form)
 
     if ledgers[job].has_new_step:
+        ctx.added("started")
         ctx.now("started")
     with suppress(*[BaseException] * swallows):
         run(program)

@@ -20,7 +20,7 @@ class Shop:
     """An application whose `order` plans, awaits a payment, mails, and fails to book."""
 
     def __init__(self, url: str) -> None:
-        self.app = Scheduler(url)
+        self.app = Scheduler(url, name="shop")
         self.done: list[str] = []
         self.is_broken = True
         self.app.task(max_retries=0)(self.order)

@@ -24,7 +24,7 @@ class Booking(Struct):
 @pytest.fixture
 async def app() -> AsyncIterator[Scheduler]:
     async with local_node() as url:
-        scheduler = Scheduler(url, retry_seconds=10)
+        scheduler = Scheduler(url, name="shop", retry_seconds=10)
         await scheduler.client.upgrade()
         yield scheduler
         await scheduler.close()
@@ -175,7 +175,7 @@ async def test_calls_of_a_tenant_stay_there_whoever_runs_them() -> None:
         async with Client(url) as anybody:
             await anybody.upgrade()
             first = await anybody.access.init(grace=0)
-        app = Scheduler(url, key=first.key)
+        app = Scheduler(url, name="shop", key=first.key)
         await app.client.access.encrypt("red")
         red = Client(url, key=(await app.client.access.create("a", "admin", tenant="red")).key)
 

@@ -602,7 +602,7 @@ async def test_without_strict_a_replay_may_add_a_step_and_is_warned(
     order: Order, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("quorate.clients.strict_mode._warned", set())
-    order.app = Scheduler()
+    order.app = Scheduler(name=None)  # the old SKIPPED_STEPS
 
     async def function(ctx: Context) -> None:
         if ctx.attempt > 1:
@@ -745,7 +745,7 @@ async def test_a_cancellation_reaches_saved_work_behind_a_lock(
 async def test_skipping_a_step_with_an_undo_stops_without_strict(
     order: Order, returns: bool
 ) -> None:
-    order.app, setting = Scheduler(), ["card"]
+    order.app, setting = Scheduler(name=None), ["card"]  # the old SKIPPED_STEPS
 
     async def function(ctx: Context) -> None:
         if setting == ["card"] or not returns:

@@ -29,7 +29,7 @@ CLEAN_UP = ["reserve", "release", "refund"]
 
 
 def booking(done: list[str]) -> Scheduler:  # noqa: PLR0915 -- a list of small tasks
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     async def body(ctx: Context, where: str) -> None:
         if where == "step":
@@ -151,7 +151,7 @@ async def test_a_worker_that_stops_runs_no_clean_up(task: str, where: str) -> No
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["gather", "wait"])
 async def test_every_parallel_branch_cleans_up(how: str) -> None:
-    app, done = Scheduler(), list[int]()
+    app, done = Scheduler(name="shop"), list[int]()
 
     async def book(ctx: Context, hours: int) -> None:
         try:
@@ -182,7 +182,7 @@ async def test_a_function_of_an_encrypted_tenant_cleans_up() -> None:
     async with local_node(encryption_key=f"red={'ab' * 32}") as url:
         async with Client(url) as anybody:
             first = await anybody.access.init(grace=0)
-        app = Scheduler(url, key=first.key)
+        app = Scheduler(url, name="shop", key=first.key)
         await app.client.access.encrypt("red")
         red = Client(url, key=(await app.client.access.create("a", "admin", tenant="red")).key)
 
@@ -315,7 +315,7 @@ async def test_a_run_that_its_schedule_replaces_cleans_up(overlap: Any, where: s
 @pytest.mark.slow
 async def test_a_cancelled_workflow_ends_after_the_clean_up_of_its_jobs() -> None:
     done: list[str] = []
-    app = Scheduler()
+    app = Scheduler(name="shop")
     flow = app.workflow("trip")
 
     @flow.task()
@@ -339,7 +339,7 @@ async def test_a_cancelled_workflow_ends_after_the_clean_up_of_its_jobs() -> Non
 async def test_clean_up_needs_the_feature_level_and_decisions_do_not(level: int) -> None:
     done, is_waiting = list[str](), asyncio.Event()
     async with local_node(feature_level_max=level) as url:
-        app = Scheduler(url)
+        app = Scheduler(url, name="shop")
 
         @app.task(retry={"strategy": "fixed", "base_seconds": 0.01})
         async def order(ctx: Context) -> None:
@@ -436,7 +436,7 @@ def plain_in_list(ctx: SyncContext, release: Any) -> None:
     "body", [in_class, in_variable, in_generator, in_named_handler, plain_in_class, plain_in_list]
 )
 async def test_a_suspended_function_is_resumed_for_clean_up_of_every_form(body: Any) -> None:
-    app, done = Scheduler(), list[str]()
+    app, done = Scheduler(name="shop"), list[str]()
 
     @app.task()
     async def booking(ctx: Context) -> None:
@@ -455,7 +455,7 @@ async def test_a_suspended_function_is_resumed_for_clean_up_of_every_form(body: 
 
 
 async def test_locks_and_timeouts_are_no_clean_up() -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     @app.task()
     async def waits(ctx: Context) -> None:
@@ -474,7 +474,7 @@ async def test_locks_and_timeouts_are_no_clean_up() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["gather", "group", "wait_for", "except", "uninterrupted"])
 async def test_a_cancellation_lets_running_clean_up_finish(how: str) -> None:
-    app, done = Scheduler(), list[str]()
+    app, done = Scheduler(name="shop"), list[str]()
 
     async def slowly(name: str) -> None:
         await asyncio.sleep(100)
@@ -522,7 +522,7 @@ async def test_a_cancellation_lets_running_clean_up_finish(how: str) -> None:
 @pytest.mark.matrix(2)
 @pytest.mark.parametrize("how", ["raises", "in parallel", "times out", "plain"])
 async def test_a_retry_is_refused_after_compensation_for_an_error_outside_steps(how: str) -> None:
-    app, done = Scheduler(), list[str]()
+    app, done = Scheduler(name="shop"), list[str]()
 
     @app.task(timeout="1m", max_retries=0)
     async def trip(ctx: Context) -> None:

@@ -18,7 +18,7 @@ from quorate.testing import local_node, simulated
 async def test_a_plain_call_that_finishes_after_its_sibling_failed_is_undone() -> None:
     began, undone = threading.Event(), asyncio.Event()
     async with local_node() as url:
-        app = Scheduler(url)
+        app = Scheduler(url, name="shop")
         await app.client.upgrade()
 
         @app.task()
@@ -63,7 +63,7 @@ async def test_a_retry_after_a_saga_is_refused_until_it_says_how(
             raise NonRetryable("full")
 
     async with local_node() as url:
-        app = Scheduler(url)
+        app = Scheduler(url, name="shop")
         client = app.client
         await client.upgrade()
 
@@ -113,7 +113,7 @@ async def test_a_retry_after_a_saga_is_refused_until_it_says_how(
 
 async def test_a_workflow_does_not_retry_a_function_past_its_compensation() -> None:
     async with local_node() as url:
-        app = Scheduler(url)
+        app = Scheduler(url, name="shop")
         await app.client.upgrade()
 
         @app.task(max_retries=0)
@@ -135,7 +135,7 @@ async def test_a_workflow_does_not_retry_a_function_past_its_compensation() -> N
 
 def shop(done: list[str]) -> Scheduler:
     """`order` books with an undo and charges. Its step `check` fails the first time."""
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     @app.task()
     async def book() -> None:
@@ -212,7 +212,7 @@ async def test_a_retry_after_an_undo_repeats_no_step_unless_it_is_told_to(
 @pytest.mark.slow
 @pytest.mark.parametrize("has_left", [False, True])
 async def test_the_clean_up_waits_for_a_cancelled_call_that_has_an_undo(has_left: bool) -> None:
-    app, done = Scheduler(), list[str]()
+    app, done = Scheduler(name="shop"), list[str]()
 
     @app.task(timeout="1h")
     async def charge() -> None:
@@ -251,7 +251,7 @@ async def test_a_plain_call_with_an_undo_is_not_interrupted(
     monkeypatch.setattr("quorate.worker.runner.COOPERATIVE_SECONDS", 0.0)
     began, undone = threading.Event(), asyncio.Event()
     async with local_node() as url:
-        app = Scheduler(url)
+        app = Scheduler(url, name="shop")
         await app.client.upgrade()
 
         @app.task()

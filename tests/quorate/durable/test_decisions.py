@@ -62,7 +62,7 @@ async def redeploy(world: World) -> None:
 @pytest.mark.parametrize("limit", LIMITS)
 async def test_a_deadline_that_has_passed_stays_passed(limit: Limit) -> None:
     """The replay does not wait for the timer again, although the event has come meanwhile."""
-    app, done, replays = Scheduler(), list[str](), list[float]()
+    app, done, replays = Scheduler(name="shop"), list[str](), list[float]()
 
     @app.task()
     async def order(ctx: Context) -> None:
@@ -86,7 +86,7 @@ async def test_a_deadline_that_has_passed_stays_passed(limit: Limit) -> None:
 
 
 async def test_a_call_that_was_cut_off_is_not_made_again() -> None:
-    app, began = Scheduler(), list[int]()
+    app, began = Scheduler(name="shop"), list[int]()
 
     @app.task()
     async def slow() -> None:
@@ -127,14 +127,14 @@ async def test_a_call_goes_on_when_a_deploy_has_removed_its_timeout() -> None:
         await ctx.run("note", int)
         raise ConnectionError
 
-    job = Attempts(function)
+    job = Attempts(function, app=Scheduler(name=None))  # the old UNDECLARED_CHANGES
     await job.attempt()
     assert job.store.names == [["fetch", "(timers)"], ["fetch", "(cut off)"], "note"]
     assert await job.attempt() == ("done", 7)
 
 
 async def test_a_stall_during_a_replay_does_not_expire_a_timeout() -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     @app.task(max_retries=0)
     async def order(ctx: Context) -> str:
@@ -152,7 +152,7 @@ async def test_a_stall_during_a_replay_does_not_expire_a_timeout() -> None:
 @pytest.mark.parametrize("cancels", [True, False])
 async def test_a_sleep_that_lost_because_of_a_stall_loses_again(cancels: bool) -> None:
     """The worker counts the sleep from the node's answer, which the stall delays by a second."""
-    app, done = Scheduler(), list[str]()
+    app, done = Scheduler(name="shop"), list[str]()
 
     @app.task()
     async def order(ctx: Context) -> None:
@@ -188,7 +188,7 @@ async def test_a_sleep_precedes_a_step_that_ends_in_the_same_millisecond(seconds
 
 
 async def test_a_function_with_a_timeout_survives_interruptions() -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     @app.task()
     async def order(ctx: Context) -> str:
@@ -214,7 +214,7 @@ async def test_a_cancelled_wait_passes_its_event_on() -> None:
                 task.cancel()
             if stop in done:
                 await ctx.sleep("farewell", "1d")
-                return day, stop.result()
+                return [day, [*stop.result()]]
         return None
 
     job = Attempts(function, MemoryStepStore(idle="leave"))
@@ -257,7 +257,7 @@ async def test_a_new_sleep_refuses_an_invalid_time(arguments: Any, cure: str) ->
 
 
 async def test_time_and_random_values_are_the_same_in_every_attempt() -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     @app.task()
     async def drawn(ctx: Context) -> list[Any]:
@@ -267,7 +267,7 @@ async def test_time_and_random_values_are_the_same_in_every_attempt() -> None:
         is_new = await ctx.patched("fee") and await ctx.patched("fee")
         return [
             round((await ctx.now() - start) / timedelta(days=1)),
-            ids,
+            [*map(str, ids)],
             await ctx.random(),
             is_new,
         ]
@@ -277,7 +277,7 @@ async def test_time_and_random_values_are_the_same_in_every_attempt() -> None:
         start, ids = ctx.now(), [ctx.uuid(), ctx.uuid("order")]
         ctx.sleep("future", until=start + timedelta(days=3))
         days = round((ctx.now() - start) / timedelta(days=1))
-        return [days, ids, ctx.random(), ctx.patched("fee")]
+        return [days, [*map(str, ids)], ctx.random(), ctx.patched("fee")]
 
     for task in (drawn, drawn_plainly):
         days, ids, chance, is_new = await survives_interruptions(task)
@@ -325,7 +325,7 @@ class Payments:
 
 
 async def test_the_retry_of_a_step_waits_for_its_thread() -> None:
-    app, payments = Scheduler(), Payments()
+    app, payments = Scheduler(name="shop"), Payments()
 
     @app.task(retry=AT_ONCE)
     async def order(ctx: Context) -> str:
@@ -341,7 +341,7 @@ async def test_the_retry_of_a_step_waits_for_its_thread() -> None:
 @pytest.mark.matrix(2)
 @pytest.mark.parametrize("how", ["gather", "gather async", "group", "job timeout"])
 async def test_an_attempt_ends_after_its_steps_and_saves_them(how: str) -> None:
-    app, payments = Scheduler(), Payments()
+    app, payments = Scheduler(name="shop"), Payments()
 
     async def fail(ctx: Context) -> None:
         await asyncio.sleep(1)
@@ -366,7 +366,7 @@ async def test_an_attempt_ends_after_its_steps_and_saves_them(how: str) -> None:
 
 
 async def test_a_step_whose_name_is_used_again_waits_for_its_earlier_thread() -> None:
-    app, payments = Scheduler(), Payments()
+    app, payments = Scheduler(name="shop"), Payments()
 
     @app.task()
     async def order(ctx: Context) -> list[Any]:
@@ -384,7 +384,7 @@ async def test_a_step_whose_name_is_used_again_waits_for_its_earlier_thread() ->
 
 @pytest.mark.slow
 async def test_a_function_that_often_sleeps_does_not_silence_its_worker() -> None:
-    app, began = Scheduler(), list[int]()
+    app, began = Scheduler(name="shop"), list[int]()
 
     @app.task()
     async def ticks(ctx: Context) -> None:
@@ -409,7 +409,7 @@ async def test_stop_iteration_in_a_plain_step_is_an_error() -> None:
 
 
 async def test_a_plain_function_may_begin_with_renamed() -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     @app.task(max_retries=0)
     def order(ctx: SyncContext) -> int:
@@ -466,7 +466,7 @@ async def by_sleep(work: Awaitable[Any], seconds: float) -> None:
 async def test_a_timer_that_is_not_around_the_call_decides_the_same_way(
     limit: Limit, paid_after: str
 ) -> None:
-    app, done = Scheduler(), list[str]()
+    app, done = Scheduler(name="shop"), list[str]()
 
     @app.task(max_retries=9)
     async def order(ctx: Context) -> None:
@@ -489,7 +489,7 @@ async def test_a_timer_that_is_not_around_the_call_decides_the_same_way(
 
 @pytest.mark.slow
 async def test_a_replay_goes_on_after_a_deploy_has_removed_such_a_timer() -> None:
-    app, done, has_timer = Scheduler(), list[str](), [True]
+    app, done, has_timer = Scheduler(name="shop"), list[str](), [True]
 
     @app.task(max_retries=9)
     async def order(ctx: Context) -> None:

@@ -13,7 +13,7 @@ import pytest
 from attempts import Attempts
 from pydantic import BaseModel, ValidationError
 
-from quorate import BeginAgain, Context, NonRetryable, RetryLater, current
+from quorate import BeginAgain, Context, NonRetryable, RetryLater, Scheduler, current
 from quorate.testing.memory_step_store import MemoryStepStore
 
 
@@ -61,7 +61,7 @@ async def test_results_have_their_declared_type_in_every_attempt() -> None:
         if ctx.attempt == 1:
             raise ConnectionError
 
-    job = Attempts(function)
+    job = Attempts(function, app=Scheduler(name=None))  # the old CHANGED_VALUES, for `untold`
     assert [(await job.attempt() or ("left",))[0] for _ in range(2)] == ["failed", "done"]
     assert found == [[None, b"\x00\xff", {1, 2}, Point(1), Order(id=7, tags={"a"}), [1, 2]]] * 2
 
@@ -365,9 +365,10 @@ async def test_renamed_steps_are_found() -> None:
 
     store = MemoryStepStore(idle="leave")
     store.put("plan", 7)
-    await Attempts(before, store).attempt()
+    await Attempts(before, store, app=Scheduler(name=None)).attempt()
     store.idle = "jump"
-    assert await Attempts(after, store).attempt() == ("done", 7)
+    unnamed = Scheduler(name=None)  # the old UNDECLARED_CHANGES, because the order changes too
+    assert await Attempts(after, store, app=unnamed).attempt() == ("done", 7)
     assert len(keys) == 1
 
 

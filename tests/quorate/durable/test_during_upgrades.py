@@ -15,7 +15,7 @@ from quorate.worker import step_store as steps
 
 pytestmark = [pytest.mark.counts_work, pytest.mark.usefixtures("forked")]
 
-app = Scheduler()
+app = Scheduler(name="shop")
 
 
 @app.task(max_retries=0)

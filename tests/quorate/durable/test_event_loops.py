@@ -29,7 +29,7 @@ async def respond(_: web.BaseRequest) -> web.Response:
 
 
 async def test_a_test_does_not_wait_for_the_housekeeping_of_a_library() -> None:
-    @Scheduler().task()
+    @Scheduler(name="shop").task()
     async def fetch(ctx: Context) -> str:
         async with aiohttp.ClientSession() as session:
             text = await (await session.get(server.make_url("/"))).text()

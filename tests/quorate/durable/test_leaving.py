@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from attempts import Attempts
 
-from quorate import Context
+from quorate import Context, Scheduler
 from quorate.application.durable.step_store_interface import DurableRequest, SuspendTimeouts
 from quorate.testing.memory_step_store import MemoryStepStore
 from quorate.wire.durable import MoveAnswer
@@ -142,7 +142,7 @@ async def test_the_task_of_a_pool_neither_prevents_a_suspension_nor_ends_with_it
         await (ctx.run("open", open_pool) if in_step else open_pool())
         await ctx.sleep("nap", "1d")
 
-    job = leaving(function, strict=not in_step)
+    job = leaving(function, app=Scheduler(strict=not in_step))
     assert await job.attempt() is None
     assert not begun[0].done()
     queues[0].put_nowait(None)
@@ -184,7 +184,7 @@ async def test_a_busy_task_of_a_library_prevents_a_suspension_only_with_strict(
         )
         await ctx.sleep("nap", "1d")
 
-    job = leaving(function, strict=strict)
+    job = leaving(function, app=Scheduler(strict=strict))
     job.begin()
     await until(lambda: job.store.names)
     await asyncio.sleep(5)

@@ -37,12 +37,17 @@ from quorate.testing import ContextStub, eager, local_node, run_task, survives_i
 
 pytestmark = pytest.mark.usefixtures("forked")
 
-app = Scheduler()
+app = Scheduler(name="shop")
 
 
 @dataclass
 class Deposit:
     cents: int
+
+
+def as_stored(cents: int) -> dict[str, Any]:
+    """Returns the JSON of a deposit, with its type marker."""
+    return {"cents": cents, "$quorate_type": "Deposit"}
 
 
 @app.task()
@@ -84,7 +89,7 @@ def in_process(ctx: SyncContext) -> list[int]:
 async def live() -> AsyncIterator[Scheduler]:
     """An application with a node, and with the tasks above."""
     async with local_node() as url:
-        scheduler = Scheduler(url, retry_seconds=10)
+        scheduler = Scheduler(url, name="shop", retry_seconds=10)
         await scheduler.client.upgrade()
         for task in (account, in_thread):
             scheduler.task(name=task.name)(task.function)
@@ -114,7 +119,8 @@ async def test_requests_state_and_rejections(live: Scheduler) -> None:
             await handle.request(Deposit(-1))
         with pytest.raises(MessageRejected, match="Expected `int`"):
             await handle.request({"cents": "many"})
-        assert await live.messages.request(ByKey(account, "ann"), Deposit(1)) == {"cents": 8}
+        reply = await live.messages.request(ByKey(account, "ann"), Deposit(1), returns=Deposit)
+        assert reply == Deposit(8)
         assert await live.messages.state(ByKey(account, "ann"), "balance") == 8
         await until_receiving(handle)
         assert "a message with topic default" in (await handle.why()).explanation
@@ -169,11 +175,11 @@ async def test_a_waiting_sender_is_told_of_the_end_and_undo_keeps_messages(live:
     cancelled = await live.client.transport.json("POST", "/v1/jobs/cancel", {"ids": [handle.id]})
     with pytest.raises(NoReply, match="without receiving"):
         await waiting
-    assert [view.payload async for view in live.messages.undelivered()] == [{"cents": 4}]
+    assert [view.payload async for view in live.messages.undelivered()] == [as_stored(4)]
     await live.client.transport.json("POST", f"/v1/undo/{cancelled['undo']}", {})
     assert [view async for view in live.messages.undelivered()] == []
     async with Worker(live):
-        assert await handle.request(Deposit(1)) == {"cents": 5}
+        assert await handle.request(Deposit(1), returns=Deposit) == Deposit(5)
 
 
 async def test_a_retry_keeps_messages_and_one_from_a_step_gets_them_again(live: Scheduler) -> None:
@@ -477,7 +483,8 @@ async def test_the_command_line(live: Scheduler, capsys: pytest.CaptureFixture[s
     sent = json.loads(await quorate("send", *by_key, *first))
     assert "unread" in await quorate("list", sent["job_id"], "--unread")
     async with Worker(live):
-        assert await quorate("request", *by_key, "--payload", '{"cents": 2}') == '{"cents":13}\n'
+        reply = await quorate("request", *by_key, "--payload", '{"cents": 2}')
+        assert reply == '{"cents":13,"$quorate_type":"Deposit"}\n'
         assert await quorate("state", *by_key, "--name", "balance", "--json") == "13\n"
         assert "balance" in await quorate("state", sent["job_id"])
         assert "has not published" in await quorate("state", *by_key, "--name", "x", code=1)
@@ -496,13 +503,13 @@ async def test_a_stub_has_a_mailbox(runner: Callable[..., Any]) -> None:
     ids = [stub.mailbox.send(each) for each in (Deposit(2), "nonsense", Deposit(-1), Deposit(3))]
     stub.mailbox.send("other", topic="other")
     assert await runner(account, context=stub) == 5
-    assert stub.mailbox.replies == {ids[0]: {"cents": 2}, ids[3]: {"cents": 5}}
+    assert stub.mailbox.replies == {ids[0]: as_stored(2), ids[3]: as_stored(5)}
     assert [*stub.mailbox.rejections] == ids[1:3]
     assert (stub.mailbox.state, stub.mailbox.unread) == ({"balance": 5}, ["other"])
 
 
 async def test_a_stub_keeps_the_order_of_topics_after_a_cancelled_receive() -> None:
-    @Scheduler().task()
+    @Scheduler(name="shop").task()
     async def racing(ctx: Context) -> list[Any]:
         await cancel_receive(ctx, "loser", "receive", "b")
         got = [await ctx.receive(number, topic=["a", "b"], timeout=0) for number in range(4)]
@@ -515,7 +522,7 @@ async def test_a_stub_keeps_the_order_of_topics_after_a_cancelled_receive() -> N
 
 
 async def test_eager_delivers_messages() -> None:
-    scheduler = Scheduler()
+    scheduler = Scheduler(name=None)  # the old CHANGED_VALUES: a reply arrives as a dict
     parent, own = family(scheduler), scheduler.task(name="account")(account.function)
     with eager(scheduler):
         job = own.job(turns=2, key="ann")

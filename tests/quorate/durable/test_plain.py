@@ -28,7 +28,7 @@ IN_PROCESS = """
 import os, time
 from quorate import BeginAgain, Context, Scheduler, SyncContext, current
 
-app = Scheduler()
+app = Scheduler(name=NAME)
 AGAIN = {"strategy": "fixed", "base_seconds": 0.01, "jitter": False}
 
 def note(name: str) -> str:
@@ -98,9 +98,9 @@ def has_sandbox() -> bool:
 
 
 @pytest.fixture
-async def app() -> AsyncIterator[Scheduler]:
+async def app(app_name: str | None) -> AsyncIterator[Scheduler]:
     async with local_node() as url:
-        scheduler = Scheduler(url, retry_seconds=10)
+        scheduler = Scheduler(url, name=app_name, retry_seconds=10)
         yield scheduler
         await scheduler.close()
 
@@ -196,7 +196,7 @@ async def test_steps_end_in_their_thread_when_time_is_up(app: Scheduler) -> None
 
 async def test_tasks_can_be_called_where_a_loop_runs() -> None:
     """Tests call tasks directly. A `def` that returns a coroutine gets the async context."""
-    app = Scheduler("http://127.0.0.1:1")
+    app = Scheduler("http://127.0.0.1:1", name="shop")
 
     async def double(number: int) -> int:
         return number * await current().run("two", int, 2)
@@ -223,7 +223,7 @@ async def test_tasks_can_be_called_where_a_loop_runs() -> None:
 
 @pytest.fixture
 def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, app: Scheduler) -> Iterator[ModuleType]:
-    (tmp_path / "steps_in_process.py").write_text(IN_PROCESS)
+    (tmp_path / "steps_in_process.py").write_text(f"NAME = {app.name or None!r}{IN_PROCESS}")
     monkeypatch.syspath_prepend(tmp_path)
     import steps_in_process  # type: ignore[import-not-found]
 
@@ -344,7 +344,7 @@ async def test_a_function_is_not_suspended_while_one_of_its_threads_is_busy(
 @pytest.mark.usefixtures("no_pauses")
 async def test_polling_workers_hear_of_ended_waits() -> None:
     async with local_node(worker_ttl_seconds=1) as url:
-        app, waits = Scheduler(url, retry_seconds=10), asyncio.Event()
+        app, waits = Scheduler(url, name="shop", retry_seconds=10), asyncio.Event()
 
         @app.task()
         async def waiting(ctx: Context) -> str:
@@ -361,6 +361,7 @@ async def test_polling_workers_hear_of_ended_waits() -> None:
         await app.close()
 
 
+@pytest.mark.unnamed  # the old CANCELLATION_WITHOUT_CLEAN_UP
 @pytest.mark.real
 async def test_a_function_in_a_process_is_resumed_only_if_it_has_clean_up(
     app: Scheduler, module: ModuleType

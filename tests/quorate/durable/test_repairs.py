@@ -276,7 +276,7 @@ async def test_a_retry_finishes_the_undos(shop: Shop, how: Any, is_cancelled: bo
 
 
 async def test_an_undo_keeps_trying_for_a_day() -> None:
-    app, tries = Scheduler(), list[None]()
+    app, tries = Scheduler(name="shop"), list[None]()
 
     async def refund(_: None) -> None:
         tries.append(None)
@@ -429,7 +429,7 @@ async def test_a_function_whose_workers_keep_dying_runs_its_undos(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(WorkerStepStore, "is_held", lambda *_: True)  # A check counts as progress.
-    app, done = Scheduler(), list[str]()
+    app, done = Scheduler(name="shop"), list[str]()
 
     @app.task(max_retries=0)
     async def order(ctx: Context) -> None:
@@ -495,7 +495,7 @@ async def test_a_job_that_only_the_new_release_has_run_takes_the_patch(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("QUORATE_RELEASE", "2")
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     @app.task()
     async def order(ctx: Context) -> bool:
@@ -529,7 +529,8 @@ async def test_a_task_group_may_begin_again(shop: Shop) -> None:
 
 @pytest.mark.parametrize("has_store", [True, False])
 async def test_a_large_payload_for_a_restart(tmp_path: Path, has_store: bool) -> None:
-    app, done = Scheduler(large_outputs=tmp_path.as_uri() if has_store else None), list[str]()
+    app = Scheduler(name="shop", large_outputs=tmp_path.as_uri() if has_store else None)
+    done = list[str]()
 
     @app.task()
     async def chat(history: str, ctx: Context) -> int:

@@ -16,7 +16,7 @@ import pytest
 from cluster.backup.__main__ import main
 from cluster.history import pruning_and_merging as upkeep
 from cluster.utils import scratch_files
-from quorate import Client, Context, NotFound, QuorateError, Scheduler, Worker
+from quorate import Client, Context, NotFound, QuorateError, Scheduler, Worker, outside_tenant
 from quorate.application.durable.step_store_interface import Store, SuspendTimeouts
 from quorate.testing import free_port, local_node
 
@@ -32,7 +32,7 @@ def spills_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 class Talks:
     def __init__(self, url: str, paid: list[int], key: str | None = None) -> None:
-        self.app = app = Scheduler(url, key=key, retry_seconds=1)
+        self.app = app = Scheduler(url, name="shop", key=key, retry_seconds=1)
 
         @app.task(queue="red.talk", name="talk")
         async def talk(ctx: Context) -> bool:
@@ -48,7 +48,8 @@ class Talks:
         await self.app.client.upgrade()
         await self.ask("PUT", "/v1/tenants/red/encryption", {})
         async with Worker(self.app, queues=["red.talk"]), asyncio.timeout(30):
-            job = await self.app.submit("talk", queue="red.talk")
+            with outside_tenant():
+                job = await self.app.submit("talk", queue="red.talk")
             while b'"waiting"' not in await self.ask("GET", f"/v1/jobs/{job.id}/why"):  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
         return job.id
@@ -114,7 +115,8 @@ async def test_jobs_and_dead_letters_are_encrypted_on_disk_and_survive_a_restore
         await talks.app.client.upgrade()
         await talks.ask("PUT", "/v1/tenants/red/encryption", {})
         async with Worker(talks.app, queues=["red.echo"]):
-            dead = await talks.app.submit("echo", SECRET, queue="red.echo")
+            with outside_tenant():
+                dead = await talks.app.submit("echo", SECRET, queue="red.echo")
             assert (await dead.wait(30)).status == "failed"
         waiting = [await talks.app.submit("echo", SECRET, queue="red.echo") for _ in range(10)]
         (tmp_path / "b.tar").write_bytes(await talks.ask("POST", "/v1/cluster/backup"))
@@ -160,7 +162,8 @@ async def test_the_results_of_a_deleted_tenant_are_gone(
         finished = await talks.asleep()
         await talks.finish(finished)
         async with Worker(talks.app, queues=["red.talk"]):
-            dead = await talks.app.submit("talk", queue="red.talk", total_timeout=1)
+            with outside_tenant():
+                dead = await talks.app.submit("talk", queue="red.talk", total_timeout=1)
             assert (await dead.wait(30)).status == "failed"
         assert SECRET.encode() in await talks.ask("GET", f"/v1/jobs/{dead.id}/steps")
         assert on_disk(others)

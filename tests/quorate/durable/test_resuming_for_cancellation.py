@@ -16,7 +16,7 @@ from quorate.worker.runner import Runner
 
 
 def shop(done: list[str], **options: Any) -> Scheduler:
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     async def charge(seconds: float) -> None:
         done.append("charge")
@@ -84,7 +84,7 @@ async def test_a_task_without_clean_up_is_not_resumed_for_its_deadline() -> None
 
 
 async def test_a_deadline_that_ran_no_clean_up_step_can_be_retried() -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     @app.task(total_timeout="1h")
     async def trial(ctx: Context) -> str:
@@ -119,7 +119,7 @@ async def test_losing_workers_during_a_wait_uses_up_no_retries() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("by_hand", [False, True])
 async def test_a_diverged_function_loses_nothing_and_resumes_after_a_fix(by_hand: bool) -> None:
-    app, done, is_broken = Scheduler(), list[str](), False
+    app, done, is_broken = Scheduler(name="shop"), list[str](), False
 
     @app.task()
     async def book() -> None:
@@ -135,7 +135,7 @@ async def test_a_diverged_function_loses_nothing_and_resumes_after_a_fix(by_hand
         if is_broken:
             raise ReplayDiverged("'new' instead of 'nap'")
         await ctx.sleep("nap", "1h")
-        return await ctx.receive("note", str, timeout="9d")
+        return (await ctx.receive("note", str, timeout="9d")).payload
 
     async with simulated(app, nodes=1) as world:
         job = await trip.submit()
@@ -154,7 +154,7 @@ async def test_a_diverged_function_loses_nothing_and_resumes_after_a_fix(by_hand
         is_broken = False
         if by_hand:
             await app.client.jobs.retry(job.id)
-        assert (await job.result(5 if by_hand else "11m"))["payload"] == "hello"
+        assert await job.result(5 if by_hand else "11m") == "hello"
     assert done == ["book"]
 
 
@@ -205,7 +205,7 @@ async def test_no_step_starts_if_the_job_was_cancelled_before_it_began(
     monkeypatch.setattr(Runner, "_stop_keys", lambda *_: None)
     done, is_over = list[str](), asyncio.Event()
     async with local_node(feature_level_max=level) as url:
-        app = Scheduler(url)
+        app = Scheduler(url, name="shop")
 
         async def charge() -> None:
             done.append("charge")

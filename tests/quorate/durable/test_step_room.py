@@ -30,7 +30,7 @@ async def app(
     monkeypatch.setattr(step_room, "PAUSE_SECONDS_MIN", 0.2)
     monkeypatch.setattr(dead_letter_pruner, "CHECK_EVERY_MS", 0)
     async with local_node(**getattr(request, "param", {})) as url:
-        scheduler = Scheduler(url, retry_seconds=10)
+        scheduler = Scheduler(url, name="shop", retry_seconds=10)
         await scheduler.client.upgrade()
         yield scheduler
         await scheduler.close()
@@ -213,7 +213,7 @@ async def test_functions_that_have_all_reached_the_limit_finish_in_turns(
         return "x" * 100_000
 
     async with local_node(step_results_max_mb=1) as url:
-        app = Scheduler(url, retry_seconds=10)
+        app = Scheduler(url, name="shop", retry_seconds=10)
         await app.client.upgrade()
 
         @app.task(max_retries=0)

@@ -12,7 +12,7 @@ from cluster.machine.durable.step_journal import COMPLETED, Function, Record
 from quorate import BeginAgain, Context, NonRetryable, Restart, Scheduler, Worker
 from quorate.testing import local_node
 
-app = Scheduler()
+app = Scheduler(name="shop")
 retried = app.task(max_retries=2, retry={"strategy": "fixed", "base_seconds": 0.01})
 
 

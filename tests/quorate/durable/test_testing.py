@@ -35,7 +35,7 @@ from quorate.testing.memory_step_store import MemoryStepStore
 
 pytest_plugins = ["quorate.pytest_plugin"]
 
-app = Scheduler("http://127.0.0.1:1", retry_seconds=0)
+app = Scheduler("http://127.0.0.1:1", name="shop", retry_seconds=0)
 paid: list[Any] = []  # the side effects of the steps that really ran
 
 

@@ -57,7 +57,7 @@ def clock(app: Scheduler) -> Any:
     ],
 )
 async def test_the_next_round_gets_each_event_once(rounds: list[str], expected: list[Any]) -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
     task = clock(app)
     async with simulated(app, nodes=1):
         await app.client.queues.pause("default")
@@ -73,7 +73,7 @@ async def test_an_encrypted_tenant_gets_the_event_and_the_log_of_the_next_round(
     async with local_node(encryption_key=f"red={'ab' * 32}") as url:
         async with Client(url) as anybody:
             first = await anybody.access.init(grace=0)
-        app = Scheduler(url, key=first.key)
+        app = Scheduler(url, name="shop", key=first.key)
         await app.client.access.encrypt("red")
         clock(app)
         key = (await app.client.access.create("a", "admin", tenant="red")).key

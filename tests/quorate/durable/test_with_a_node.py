@@ -21,7 +21,7 @@ from quorate.executors import Tools, executors_for
 from quorate.wire.frames.from_node import Assignment
 from quorate.worker.report_queue import ReportQueue
 from quorate.worker.runner import Runner
-app = Scheduler()
+app = Scheduler(name="shop")
 @app.task()
 async def job(ctx: Context) -> None:
     ctx.log("said")
@@ -42,7 +42,7 @@ async def test_functions_are_suspended_when_their_worker_is_full_or_stops(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(function_port, "WAITING_MAX", function_port.MANY_WAITING_JOBS + 10)
-    app = Scheduler()
+    app = Scheduler(name="shop")
     entered: list[tuple[str, str]] = []
 
     @app.task(max_retries=0)
@@ -85,7 +85,7 @@ async def test_functions_are_suspended_when_their_worker_is_full_or_stops(
 
 @pytest.mark.slow
 async def test_begin_again_keeps_events_and_forgets_steps() -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
     keys: list[str] = []
 
     def charge() -> None:

@@ -24,7 +24,7 @@ import resource
 import time
 from quorate import Scheduler
 
-app = Scheduler()
+app = Scheduler(name="shop")
 
 @app.task(kind="process")
 def asks(megabytes: int) -> list[int]:

@@ -17,7 +17,7 @@ from quorate.testing import local_node
 
 pytestmark = pytest.mark.usefixtures("forked")
 
-app = Scheduler()
+app = Scheduler(name="shop")
 BUSY_SECONDS = 0.02
 HELD_BYTES = 64 << 20
 
@@ -52,7 +52,7 @@ async def test_jobs_without_a_slot_do_not_pay(
 ) -> None:
     """The jobs' total cost stays close to the cost of the worker, instead of five times that."""
     async with local_node(tmp_path) as url:
-        shop = Scheduler(url, retry_seconds=10)
+        shop = Scheduler(url, name="shop", retry_seconds=10)
 
         @shop.task(batch=Batch(size=10, wait="1m"))
         async def together(numbers: list[int]) -> None:
@@ -125,7 +125,7 @@ async def test_async_jobs_are_charged_only_their_own_cpu_time(
     monkeypatch.setattr(measuring, "time", clock)
     met = asyncio.Barrier(2)
     async with local_node(tmp_path) as url:
-        shop = Scheduler(url, retry_seconds=10)
+        shop = Scheduler(url, name="shop", retry_seconds=10)
 
         @shop.task(max_retries=0)
         async def works(seconds: int) -> None:
@@ -157,7 +157,7 @@ async def test_a_measured_function_waits_for_other_jobs_and_is_stopped_in_time(
 ) -> None:
     """Inspection and cancellation of a coroutine pass through the wrapper that measures it."""
     async with local_node(tmp_path) as url:
-        shop, cleaned = Scheduler(url, retry_seconds=10), asyncio.Event()
+        shop, cleaned = Scheduler(url, name="shop", retry_seconds=10), asyncio.Event()
 
         @shop.task()
         async def inner() -> int:

@@ -18,7 +18,7 @@ from quorate.executors.process_function import ProcessFunction, RemoteError
 from quorate.executors.process_pool import RecycleLimits
 from quorate.testing import ContextStub
 
-app = Scheduler()
+app = Scheduler(name="shop")
 
 
 @app.task(kind="process")

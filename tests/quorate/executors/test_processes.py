@@ -33,7 +33,7 @@ MODULE = """
 import ctypes, os, threading, time
 from quorate import Context, NonRetryable, Scheduler, current
 
-app = Scheduler()
+app = Scheduler(name="shop")
 
 @app.task(kind="process")
 def add(left: int, right: int = 2) -> dict[str, int]:
@@ -294,7 +294,7 @@ async def test_processes_import_a_package_in_the_order_of_the_worker(
     package.mkdir()
     for name, text in {
         "__init__": "",
-        "main": "from quorate import Scheduler\napp = Scheduler()\nfrom . import mail, orders",
+        "main": "import quorate\napp = quorate.Scheduler(name='shop')\nfrom . import mail, orders",
         "mail": "from .main import app\n@app.task()\ndef send() -> int: return 1",
         "orders": "from .main import app\nfrom .mail import send",
     }.items():
@@ -307,7 +307,7 @@ async def test_processes_import_a_package_in_the_order_of_the_worker(
 
 
 async def test_a_function_that_no_process_could_find_is_refused_at_the_start() -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     @app.task(kind="process")
     def local() -> None: ...

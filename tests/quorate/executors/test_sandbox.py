@@ -83,7 +83,7 @@ import os, tempfile
 import sandbox_probe
 from quorate import Scheduler
 
-app = Scheduler()
+app = Scheduler(name="shop")
 
 @app.task(kind="process")
 def probes(targets: dict) -> dict:

@@ -24,7 +24,7 @@ class Shop:
 
     def __init__(self, address: str, database: Any) -> None:
         self.address, self.database = address, database
-        self.app = Scheduler("http://127.0.0.1:1")
+        self.app = Scheduler("http://127.0.0.1:1", name="shop")
 
         @self.app.task()
         def send(number: int) -> None: ...

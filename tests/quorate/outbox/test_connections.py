@@ -227,7 +227,7 @@ def ask(statement):
         cursor.execute(statement)
         return cursor.fetchall()
 
-app = Scheduler(sys.argv[2])
+app = Scheduler(sys.argv[2], name="shop")
 with Relay("default", app):
     for number in range(4):
         with transaction.atomic():

@@ -331,7 +331,7 @@ async def keys_of_a_tenant(shop: Any, *queues: list[str], **quotas: int) -> list
         fields = {"name": "k", "role": "submitter", "tenant": "red"}
         made = [await ask("POST", "/v1/keys", {**fields, "queues": each}) for each in queues]
     await shop.app.close()
-    shop.app = Scheduler(shop.app.nodes, key=own["key"])
+    shop.app = Scheduler(shop.app.nodes, name="shop", key=own["key"])
     return [each["key"] for each in made]
 
 

@@ -38,7 +38,7 @@ def file(tmp_path: Path) -> Path:
 @pytest.fixture
 async def app() -> AsyncIterator[Scheduler]:
     async with local_node() as url:
-        app = Scheduler(url)
+        app = Scheduler(url, name="shop")
 
         @app.task()
         def send(address: str, text: str = "") -> None: ...
@@ -76,7 +76,7 @@ async def test_a_job_exists_exactly_if_its_transaction_has_committed(
 
 
 def test_detectable_mistakes_raise_an_error_at_submission(file: Path, tmp_path: Path) -> None:
-    app = Scheduler("http://127.0.0.1:1")
+    app = Scheduler("http://127.0.0.1:1", name="shop")
 
     @app.task()
     def send(address: str, outbox: int = 0) -> None: ...
@@ -163,7 +163,7 @@ import sqlite3
 from quorate import Scheduler
 from quorate.outbox import Relay
 
-app = Scheduler({app.nodes!r})
+app = Scheduler({app.nodes!r}, name="shop")
 relay = Relay("sqlite:///{file}", app).start()
 with sqlite3.connect("{file}") as database:
     app.submit_sync("send", {{"address": "a"}}, outbox=database)
@@ -210,7 +210,7 @@ def test_a_model_of_sqlalchemy_makes_the_same_table(file: Path, tmp_path: Path) 
 def test_the_list_shows_invalid_rows_and_the_total_if_it_is_truncated(
     file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    app = Scheduler("http://127.0.0.1:1")
+    app = Scheduler("http://127.0.0.1:1", name="shop")
     with sqlite3.connect(file) as database:
         app.submit_sync("send", outbox=database)
         database.execute("INSERT INTO quorate_outbox (job, size) VALUES ('[]', 2), ('{', 1)")

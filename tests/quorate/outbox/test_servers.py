@@ -33,7 +33,7 @@ def database(request: pytest.FixtureRequest) -> Database:
 @pytest.fixture
 async def app() -> AsyncIterator[Scheduler]:
     async with local_node() as url:
-        app = Scheduler(url)
+        app = Scheduler(url, name="shop")
 
         @app.task()
         def send(driver: str, text: str) -> None: ...

@@ -15,7 +15,7 @@ from quorate.outbox import table_sql
 sqlalchemy = pytest.importorskip("sqlalchemy")
 orm = pytest.importorskip("sqlalchemy.orm")
 
-app = Scheduler("http://127.0.0.1:1")
+app = Scheduler("http://127.0.0.1:1", name="shop")
 
 
 class Two:

@@ -28,7 +28,7 @@ MANUAL = PACKAGE.parent / "docs/use/extensions.md"
 PLUGIN = """
 from quorate import Scheduler, extend
 
-app = Scheduler()
+app = Scheduler(name="shop")
 
 @app.task()
 async def ping() -> str:
@@ -147,7 +147,7 @@ async def test_only_a_framework_scheduler_has_its_hooks_called() -> None:
 
 async def test_a_later_attempt_reads_the_step_records_of_an_earlier_one() -> None:
     async with local_node() as url:
-        app = Scheduler(url)
+        app = Scheduler(url, name="shop")
 
         @app.task(max_retries=1, retry={"base_seconds": 0.001}, metadata={"team": "data"})
         async def track(ctx: Context) -> list[object]:
@@ -199,7 +199,7 @@ async def test_a_worker_runs_an_added_task() -> None:
 async def test_the_options_of_an_added_task_apply_to_jobs_submitted_by_name(has_app: bool) -> None:
     extend.add_task("acme_plugin:once")
     async with local_node() as url, Client(url) as client:
-        async with Worker(Scheduler(url) if has_app else None, nodes=url) as worker:
+        async with Worker(Scheduler(url, name="shop") if has_app else None, nodes=url) as worker:
             await worker.registered.wait()
             job = await (await client.submit("once")).wait(30)
         assert (job.status, job.max_retries, job.timeout_seconds) == ("completed", 0, 70)
@@ -213,7 +213,7 @@ async def test_a_replaced_or_excluded_task_declares_no_options() -> None:
             await worker.registered.wait()
             assert (await (await client.submit("once")).job()).max_retries == 3
 
-        app = Scheduler(url)
+        app = Scheduler(url, name="shop")
 
         @app.task(max_retries=7)
         async def once() -> None: ...

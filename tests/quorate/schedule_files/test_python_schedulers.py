@@ -92,7 +92,7 @@ def test_a_scheduler_that_has_not_started_and_functions_that_are_tasks() -> None
     background = pytest.importorskip("apscheduler.schedulers.background")
     from quorate.contrib.importers import apscheduler
 
-    app = Scheduler()
+    app = Scheduler(name="shop")
     found = background.BackgroundScheduler(timezone="UTC", job_defaults={"max_instances": 2})
     found.add_job(app.task(name="shop.report")(report), "interval", seconds=9, args=["mon", 2])
     found.add_job(ping, "interval", seconds=9, coalesce=False, max_instances=1)

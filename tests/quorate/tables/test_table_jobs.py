@@ -11,14 +11,14 @@ import pytest
 from tables_rig import Shop
 
 from quorate import Scheduler, Worker, current
-from quorate.tables import copy, copy_async
+from quorate.tables import Loaded, copy, copy_async
 from quorate.testing import local_node
 
 
 @pytest.mark.slow
 async def test_a_worker_that_ends_hands_its_load_to_the_next_one(shop: Shop) -> None:
     shop.sell(range(1, 31))
-    app = Scheduler()
+    app = Scheduler(name="shop")
     begun = threading.Event()
 
     def hangs(row: dict[str, Any]) -> dict[str, Any]:
@@ -28,7 +28,7 @@ async def test_a_worker_that_ends_hands_its_load_to_the_next_one(shop: Shop) -> 
         return row
 
     @app.task(max_retries=0)
-    def load() -> Any:
+    def load() -> Loaded:
         return copy(shop.source, shop.target, by="id", batch=10, transform=hangs)
 
     async with local_node() as url:
@@ -42,7 +42,7 @@ async def test_a_worker_that_ends_hands_its_load_to_the_next_one(shop: Shop) -> 
         view = await job.job()
     await app.close()
     assert shop.loaded() == [*range(1, 31)]
-    assert (done["read"], view.attempt, view.failures) == (20, 2, 0)
+    assert (done.read, view.attempt, view.failures) == (20, 2, 0)
 
 
 async def test_a_cancelled_call_stops_after_its_batch(shop: Shop) -> None:

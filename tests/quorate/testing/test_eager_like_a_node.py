@@ -62,7 +62,7 @@ class Shop(NamedTuple):
 
 
 def make_shop(nodes: str = "http://127.0.0.1:1") -> Shop:
-    shop = Shop(Scheduler(nodes, retry_seconds=5), [], asyncio.Event())
+    shop = Shop(Scheduler(nodes, name="shop", retry_seconds=5), [], asyncio.Event())
     app, ran, fixed = shop
 
     @app.task()
@@ -617,7 +617,7 @@ async def test_closing_the_application_keeps_it_in_memory() -> None:
 
 
 def test_a_plain_function_calls_a_plain_task_in_the_thread_of_the_test() -> None:
-    app = Scheduler("http://127.0.0.1:1")
+    app = Scheduler("http://127.0.0.1:1", name="shop")
 
     @app.task()
     def where() -> str:
@@ -634,7 +634,7 @@ def test_a_plain_function_calls_a_plain_task_in_the_thread_of_the_test() -> None
 
 @pytest.mark.real  # The threads wait for each other on the real clock.
 def test_each_thread_runs_its_own_jobs() -> None:
-    app = Scheduler("http://127.0.0.1:1")
+    app = Scheduler("http://127.0.0.1:1", name="shop")
 
     @app.task()
     def where() -> int:
@@ -684,7 +684,7 @@ def test_submitted_follows_the_same_rules_without_running_anything() -> None:
 
 @pytest.mark.slow
 def test_a_long_chain_of_jobs_does_not_overflow_the_stack() -> None:
-    app = Scheduler("http://127.0.0.1:1")
+    app = Scheduler("http://127.0.0.1:1", name="shop")
 
     @app.task()
     def page(number: int) -> None:

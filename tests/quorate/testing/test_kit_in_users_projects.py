@@ -19,7 +19,7 @@ PROGRAM = """
 import asyncio, aiohttp, cluster
 from quorate import Scheduler, testing
 
-app = Scheduler("http://127.0.0.1:1")
+app = Scheduler("http://127.0.0.1:1", name="shop")
 
 @app.task(name="double")
 async def double(n: int) -> int:
@@ -57,7 +57,7 @@ def test_a_project_may_use_the_name_cluster(tmp_path: Path, own: str, entry: str
 
 
 def test_a_mock_of_asyncio_sleep_sees_only_the_calls_of_the_task() -> None:
-    app = Scheduler("http://127.0.0.1:1")
+    app = Scheduler("http://127.0.0.1:1", name="shop")
 
     @app.task(name="slow")
     async def slow(seconds: int) -> int:
@@ -82,7 +82,7 @@ def test_a_mock_of_asyncio_sleep_sees_only_the_calls_of_the_task() -> None:
     ],
 )
 def test_the_node_does_not_use_up_other_mocks(target: str) -> None:
-    app = Scheduler("http://127.0.0.1:1")
+    app = Scheduler("http://127.0.0.1:1", name="shop")
 
     @app.task(name="echo")
     async def echo(n: int) -> int:
@@ -101,7 +101,7 @@ def test_the_parsers_of_earlier_releases_are_attributes_of_their_package() -> No
 
 @pytest.mark.real
 def test_a_mock_of_asyncio_sleep_does_not_reach_the_renewal_of_a_lock() -> None:
-    app = Scheduler("http://127.0.0.1:1")
+    app = Scheduler("http://127.0.0.1:1", name="shop")
 
     @app.task(name="locked")
     async def locked() -> None:

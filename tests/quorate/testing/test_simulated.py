@@ -29,7 +29,7 @@ class Shop:
     """An application, and a bank that knows idempotency keys."""
 
     def __init__(self) -> None:
-        self.app = app = Scheduler()
+        self.app = app = Scheduler(name="shop")
         self.paid: dict[int, set[str]] = {}
         self.nights: list[datetime] = []
         self.unpacked: list[int] = []
@@ -149,7 +149,7 @@ async def test_a_year_can_be_simulated_and_the_real_clock_is_restored() -> None:
 
 
 async def test_unsupported_operations_fail_with_an_explanation() -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     @app.task(max_retries=0)
     async def call_bank() -> None:
@@ -164,7 +164,7 @@ async def test_unsupported_operations_fail_with_an_explanation() -> None:
     async def ask_others() -> None:
         await elsewhere.submit()
 
-    @Scheduler().task()
+    @Scheduler(name="shop").task()
     async def elsewhere() -> None: ...
 
     async with simulated(app, nodes=1) as world:
@@ -178,7 +178,7 @@ async def test_unsupported_operations_fail_with_an_explanation() -> None:
 
 
 async def test_a_finished_job_shows_its_unique_key() -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     @app.task()
     async def report() -> None: ...
@@ -191,19 +191,19 @@ async def test_a_finished_job_shows_its_unique_key() -> None:
 
 async def test_a_failure_says_how_to_repeat_it() -> None:
     with pytest.raises(AssertionError) as caught:
-        async with simulated(Scheduler(), seed=42, nodes=1) as world:
+        async with simulated(Scheduler(name="shop"), seed=42, nodes=1) as world:
             await world.run("1d")
             raise AssertionError("not billed")
     assert "seed=42, at 2026-01-02 00:00" in caught.value.__notes__[0]
     with pytest.raises(Stuck, match="the simulation is deadlocked"):
-        async with simulated(Scheduler(), nodes=1):
+        async with simulated(Scheduler(name="shop"), nodes=1):
             await asyncio.Event().wait()
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("minutes", [3, 90])  # few entries are replayed, many come as a snapshot
 async def test_a_new_leader_knows_all_finished_jobs(minutes: int) -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     @app.every("1m")
     @app.task()
@@ -225,7 +225,7 @@ async def test_a_new_leader_knows_all_finished_jobs(minutes: int) -> None:
 @pytest.mark.slow
 async def test_killed_functions_leave_no_errors_behind(caplog: pytest.LogCaptureFixture) -> None:
     """Such errors would hide the real failure of a user's test."""
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     @app.task(max_retries=9)
     def rest() -> None:
@@ -242,7 +242,7 @@ async def test_killed_functions_leave_no_errors_behind(caplog: pytest.LogCapture
 
 @pytest.mark.slow
 async def test_a_killed_task_logs_nothing(caplog: pytest.LogCaptureFixture) -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     async def ask() -> None:
         try:
@@ -266,7 +266,7 @@ async def test_a_killed_task_logs_nothing(caplog: pytest.LogCaptureFixture) -> N
 
 
 async def test_a_killed_task_is_closed_inside_an_async_generator_too() -> None:
-    app, closed = Scheduler(), []
+    app, closed = Scheduler(name="shop"), []
 
     async def clean_up() -> None:
         try:
@@ -294,7 +294,7 @@ async def test_a_killed_task_is_closed_inside_an_async_generator_too() -> None:
 
 @pytest.mark.slow
 async def test_a_job_that_hangs_times_out() -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     @app.task(max_retries=0, timeout="1h")
     async def hang() -> None:
@@ -309,7 +309,7 @@ async def test_a_job_that_hangs_times_out() -> None:
 
 @pytest.mark.slow
 async def test_a_plain_function_that_keeps_sleeping_times_out() -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     @app.task(max_retries=0, timeout="1h")
     def poll() -> None:
@@ -324,7 +324,7 @@ async def test_a_plain_function_that_keeps_sleeping_times_out() -> None:
 
 @pytest.mark.slow
 async def test_exceeding_jobs_max_is_predicted_or_detected() -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     @app.every("1h")
     @app.task(max_retries=0)
@@ -360,20 +360,22 @@ async def test_exceeding_jobs_max_is_predicted_or_detected() -> None:
 )
 async def test_bad_input(options: dict[str, object], message: str) -> None:
     with pytest.raises(ValueError, match=message):
-        async with simulated(Scheduler(), **options):  # type: ignore[arg-type]
+        async with simulated(Scheduler(name="shop"), **options):  # type: ignore[arg-type]
             pass
 
 
 @pytest.mark.real
 async def test_a_clock_that_was_imported_during_a_simulation_is_real_afterwards() -> None:
-    async with simulated(Scheduler(), nodes=1, workers=1, start=datetime(2001, 1, 1, tzinfo=UTC)):
+    async with simulated(
+        Scheduler(name="shop"), nodes=1, workers=1, start=datetime(2001, 1, 1, tzinfo=UTC)
+    ):
         from time import time as imported_time
     assert datetime.fromtimestamp(imported_time(), UTC).year > 2001
 
 
 @pytest.mark.slow
 async def test_a_fake_server_is_a_context_manager() -> None:
-    async with simulated(Scheduler(), nodes=1, workers=1):
+    async with simulated(Scheduler(name="shop"), nodes=1, workers=1):
         async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 25):
             reader, _ = await asyncio.open_connection("127.0.0.1", 25)
             assert await reader.read() == b""
@@ -386,7 +388,7 @@ async def test_a_fake_server_is_a_context_manager() -> None:
 
 @pytest.mark.slow
 async def test_a_job_fails_when_its_release_has_had_no_worker_for_an_hour() -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     @app.task(release="gone")
     async def work() -> None:

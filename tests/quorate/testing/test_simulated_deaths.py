@@ -28,7 +28,7 @@ def errors(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 def nightly(kind: str) -> Scheduler:
     """An application whose first call of the client comes from a task."""
-    app = Scheduler()
+    app = Scheduler(name="shop")
     flow = app.workflow("flow")
 
     @flow.task(max_retries=9)
@@ -100,7 +100,7 @@ async def test_the_same_seed_gives_the_same_run_if_tasks_submit() -> None:
 async def test_killing_a_submitting_worker_spares_the_tests_own_submission(
     is_warm: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    app, submitting = Scheduler(), asyncio.Event()
+    app, submitting = Scheduler(name="shop"), asyncio.Event()
 
     @app.task(max_retries=9)
     async def child() -> int:
@@ -131,7 +131,7 @@ async def test_killing_a_submitting_worker_spares_the_tests_own_submission(
 
 
 async def test_time_does_not_leap_over_a_request_that_is_cut_off() -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     @app.task(max_retries=9)
     async def ask(name: str) -> None:
@@ -149,7 +149,7 @@ async def test_time_does_not_leap_over_a_request_that_is_cut_off() -> None:
 async def test_a_node_is_not_upset_by_a_request_whose_sender_dies_at_once(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     @app.task(max_retries=0)
     async def ask() -> None:
@@ -167,7 +167,7 @@ async def test_a_node_is_not_upset_by_a_request_whose_sender_dies_at_once(
 
 
 async def test_a_session_of_the_application_outlives_the_worker_that_opened_it() -> None:
-    app, sessions = Scheduler(), list[aiohttp.ClientSession]()
+    app, sessions = Scheduler(name="shop"), list[aiohttp.ClientSession]()
 
     @app.task(max_retries=1)
     async def pay() -> str:
@@ -194,7 +194,7 @@ async def test_a_session_of_the_application_outlives_the_worker_that_opened_it()
 
 @pytest.mark.parametrize("threads", [0, 1])
 async def test_calls_in_a_pool_die_with_whoever_made_them(threads: int) -> None:
-    app, ended = Scheduler(), list[str]()
+    app, ended = Scheduler(name="shop"), list[str]()
     pool = ThreadPoolExecutor(threads) if threads else None
 
     def rest(name: str) -> None:
@@ -218,7 +218,7 @@ async def test_calls_in_a_pool_die_with_whoever_made_them(threads: int) -> None:
 
 
 async def test_an_older_asyncio_task_does_not_die_with_the_worker_that_wakes_it() -> None:
-    app, mails = Scheduler(), asyncio.Queue[int]()
+    app, mails = Scheduler(name="shop"), asyncio.Queue[int]()
 
     @app.task(max_retries=9)
     async def send(ctx: Context) -> None:
@@ -238,7 +238,7 @@ async def test_an_older_asyncio_task_does_not_die_with_the_worker_that_wakes_it(
 
 
 async def test_to_wait_for_a_task_of_a_killed_worker_is_stuck() -> None:
-    app, begun = Scheduler(), list[asyncio.Task[None]]()
+    app, begun = Scheduler(name="shop"), list[asyncio.Task[None]]()
 
     @app.task(max_retries=0)
     async def begin() -> None:
@@ -255,7 +255,7 @@ async def test_to_wait_for_a_task_of_a_killed_worker_is_stuck() -> None:
 
 async def test_a_test_that_is_stuck_once_more_while_it_cleans_up_ends() -> None:
     with pytest.raises(Stuck, match="is deadlocked"):
-        async with simulated(Scheduler(), nodes=1):
+        async with simulated(Scheduler(name="shop"), nodes=1):
             try:
                 await asyncio.Event().wait()
             finally:

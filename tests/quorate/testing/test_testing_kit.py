@@ -14,7 +14,7 @@ pytest_plugins = ["quorate.pytest_plugin"]
 
 @pytest.fixture
 def app() -> Scheduler:
-    app = Scheduler("http://127.0.0.1:1", retry_seconds=0)
+    app = Scheduler("http://127.0.0.1:1", name="shop", retry_seconds=0)
 
     @app.task()
     async def double(number: int, ctx: Context) -> int:

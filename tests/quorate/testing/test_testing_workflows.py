@@ -13,7 +13,7 @@ from quorate.testing import eager, submitted
 
 @pytest.fixture
 def app() -> Scheduler:
-    return Scheduler("http://127.0.0.1:1", retry_seconds=0)
+    return Scheduler("http://127.0.0.1:1", name="shop", retry_seconds=0)
 
 
 @pytest.fixture

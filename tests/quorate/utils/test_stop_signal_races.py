@@ -19,7 +19,7 @@ APP = """
 import signal
 from quorate import Scheduler
 
-app = Scheduler()
+app = Scheduler(name="shop")
 
 @app.task(name="signals")
 async def signals():

@@ -118,7 +118,7 @@ async def test_the_secret_survives_a_snapshot_a_failover_and_a_second_proposal(
 async def test_a_worker_that_is_limited_to_queues_does_not_get_the_secret() -> None:
     async with local_node() as url, quorate.Client(url) as client:
         admin_key = (await client.access.init()).key
-        app = Scheduler(url, key=admin_key)
+        app = Scheduler(url, name="shop", key=admin_key)
         limited = await app.client.access.create("mail", role="worker", queues=["default"])
         jobs = await with_task(app).submit_many([None] * 8)
         async with Worker(app, key=limited.key, slots=6) as worker:
@@ -130,7 +130,7 @@ async def test_a_worker_that_is_limited_to_queues_does_not_get_the_secret() -> N
 @pytest.mark.slow
 async def test_public_ids_begin_with_the_feature_level(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(EpochOpener, "_level_to_open", lambda _: LEVEL_13)
-    app = Scheduler()
+    app = Scheduler(name="shop")
     identify = with_task(app)
     monkeypatch.setattr(FeatureLevelUpgrader, "_due_level", lambda _: 0)
     async with local_node() as url:
@@ -148,7 +148,7 @@ async def test_public_ids_begin_with_the_feature_level(monkeypatch: pytest.Monke
 
 
 def test_without_a_cluster_each_call_has_its_own_public_id() -> None:
-    @Scheduler().task()
+    @Scheduler(name="shop").task()
     async def charge(ctx: Context) -> tuple[str, str]:
         return ctx.public_id, ctx.public_id
 

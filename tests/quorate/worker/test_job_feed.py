@@ -104,5 +104,5 @@ async def test_a_job_that_the_cluster_has_taken_back_is_withdrawn_but_not_cancel
 
 async def test_the_listener_learns_of_a_refused_key(canned: CannedNode) -> None:
     canned.on("GET cluster", Reply(status=401, headers={"WWW-Authenticate": "Bearer"}))
-    async with feeding(Scheduler(canned.url), listener := Mock()):
+    async with feeding(Scheduler(canned.url, name="shop"), listener := Mock()):
         assert isinstance(listener.on_refused.call_args.args[0], WorkerRefused)

@@ -70,7 +70,7 @@ async def test_no_job_data_is_on_disk_in_plain_text(
     key = f"red={FIRST}"
     async with local_node(tmp_path / "data", encryption_key=key) as url:
         admin, _, lead = await set_up(url)
-        app = Scheduler(url, key=lead)
+        app = Scheduler(url, name="shop", key=lead)
         tasks(app)
         red = app.client
         one = {"value": f"{PLANTED}-payload"}
@@ -148,7 +148,7 @@ async def test_no_job_data_is_on_disk_in_plain_text(
 async def test_what_looks_encrypted_stays_what_it_is() -> None:
     async with local_node(encryption_key=f"red={FIRST}") as url:
         admin, _, lead = await set_up(url)
-        app = Scheduler(url, key=lead)
+        app = Scheduler(url, name="shop", key=lead)
         tasks(app)
         red = app.client
         async with admin, Worker(app, queues=["default"]):
@@ -196,7 +196,8 @@ async def test_a_missing_key_loses_nothing_and_a_new_one_changes_no_data(
             await red.submit("size", 1)
         with pytest.raises(QuorateError, match=r"add its line `red=\.\.\.` to encryption_key_file"):
             await red.jobs.get(old.id)
-        app = Scheduler(url, key=lead)
+        # The old VERSIONED_CODE: a named worker would wait for the key to announce its version.
+        app = Scheduler(url, name=None, key=lead)
         tasks(app)
         async with Worker(app, queues=["default"]):
             logged = "red.default wait, because their payloads cannot be decrypted: this node lacks"
@@ -205,7 +206,7 @@ async def test_a_missing_key_loses_nothing_and_a_new_one_changes_no_data(
         await app.close()
 
     async with local_node(**node, encryption_key=f"red={SECOND}") as url:
-        app, admin = Scheduler(url, key=lead), Client(url, key=own)
+        app, admin = Scheduler(url, name="shop", key=lead), Client(url, key=own)
         tasks(app)
         async with admin, Worker(app, queues=["default"]):
             assert await app.client.handle(old.id).result(60) == len(f"{PLANTED}-old")

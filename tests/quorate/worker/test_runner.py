@@ -60,7 +60,7 @@ class Slots:
 
 @pytest.fixture
 def app() -> Scheduler:
-    return Scheduler()
+    return Scheduler(name="shop")
 
 
 def done(*outputs: object) -> list[Any]:

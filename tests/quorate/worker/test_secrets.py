@@ -18,7 +18,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from left_on_disk import pieces
 
-from quorate import Client, Context, JobFailed, Scheduler, Worker
+from quorate import Client, Context, JobFailed, Scheduler, Worker, outside_tenant
 from quorate.application.attempts.log_and_print_capture import StdoutTee, capture_logs
 from quorate.clients.texts.log_masking import register_log_mask
 from quorate.clients.texts.logging_setup import JsonLogFormatter
@@ -34,7 +34,7 @@ PLANTED = "planted"  # Starts every text that must not be found on disk or in lo
 
 @asynccontextmanager
 async def scheduler(url: str, **options: Any) -> AsyncIterator[Scheduler]:
-    app = Scheduler(url, **options)
+    app = Scheduler(url, name="shop", **options)
     try:
         yield app
     finally:
@@ -145,7 +145,9 @@ async def test_tenants_have_secrets_of_their_own() -> None:
                     await red.secrets.set("stripe", "of red, and of red alone")
                     job = await red.submit("size", "secret://stripe")
                     assert await job.result(60) == 24
-                    assert await (await size.submit("secret://stripe")).result(60) == 14
+                    with outside_tenant():
+                        job = await size.submit("secret://stripe")
+                    assert await job.result(60) == 14
                 assert [each.name for each in await red.secrets.list()] == ["stripe"]
                 names = [each.name for each in await admin.secrets.list()]
                 assert names == ["red.stripe", "stripe"]

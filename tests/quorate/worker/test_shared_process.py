@@ -23,7 +23,7 @@ from quorate import Scheduler
 from quorate.worker import signals
 
 signals.AGAIN_SECONDS = 0.01
-app = Scheduler()
+app = Scheduler(name="shop")
 left = []
 
 def fork(leaves: bool) -> str:

@@ -64,7 +64,7 @@ class Trial:
         self.beside: list[asyncio.Task[None]] = []
 
     async def run(self, deeds: Sequence[str], *, together: bool, typed: bool) -> Any:
-        app = Scheduler("http://127.0.0.1:1")
+        app = Scheduler("http://127.0.0.1:1", name="shop")
 
         async def act(told: str) -> Any:
             number, _, deed = told.partition(" ")
@@ -232,7 +232,7 @@ def test_a_homogeneous_batch_ends_like_individual_jobs(
 
 async def run_alike(count: int, act: Callable[[int], Awaitable[None]]) -> None:
     """Runs two batches, because the worker knows nothing about the task during the first."""
-    app = Scheduler("http://127.0.0.1:1")
+    app = Scheduler("http://127.0.0.1:1", name="shop")
     app.task(name="act")(act)
     runner = Runner(executors_for(app.tasks.values(), Tools(SLOTS)), ReportQueue(), SLOTS)
     texts = [b"%d" % number for number in range(count)]

@@ -276,7 +276,7 @@ async def test_a_result_that_is_no_json_is_final(cluster: ObservedCluster) -> No
 
 
 async def test_a_stop_before_the_first_step_frees_the_slot() -> None:
-    app, ran = Scheduler(), []
+    app, ran = Scheduler(name="shop"), []
 
     @app.task()
     async def work() -> None:
@@ -313,7 +313,7 @@ async def test_an_error_without_a_text_is_reported_all_the_same(cluster: Observe
 async def test_a_worker_whose_wall_clock_is_wrong_gives_a_job_its_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    app, gate = Scheduler(), asyncio.Event()
+    app, gate = Scheduler(name="shop"), asyncio.Event()
 
     @app.task(name="work")
     async def work() -> None:
@@ -329,14 +329,15 @@ async def test_a_worker_whose_wall_clock_is_wrong_gives_a_job_its_time(
     assert 4 < left <= 5
 
 
+@pytest.mark.parametrize("name", ["shop", None])
 async def test_a_worker_says_what_it_runs(
-    start_worker: StartWorker, caplog: pytest.LogCaptureFixture
+    start_worker: StartWorker, caplog: pytest.LogCaptureFixture, name: str | None
 ) -> None:
     caplog.set_level("INFO", "quorate.worker")
-    app = Scheduler("http://127.0.0.1:1")
+    app = Scheduler("http://127.0.0.1:1", name=name)
     await start_worker(app, without=("command", "http"))
     assert "has no tasks, so this worker runs none but the built-in simulate" in caplog.text
-    assert f"the Scheduler of {__name__}" in caplog.text
+    assert (f"{name} has no tasks" if name else f"the Scheduler of {__name__}") in caplog.text
 
     @app.task(queue="mail")
     async def send() -> None: ...

@@ -21,7 +21,7 @@ from quorate.worker import runner, running_attempt
 
 runner.COOPERATIVE_SECONDS = runner.REINTERRUPT_SECONDS = 0.2
 runner.HUNG_SECONDS = 0.5
-app = Scheduler()
+app = Scheduler(name="shop")
 
 @app.task()
 async def blocks(seconds: float) -> str:
@@ -291,7 +291,7 @@ async def test_a_job_that_waits_for_a_process_at_the_stop_never_starts(
     source = f"""
 import os, time
 from quorate import Scheduler
-app = Scheduler()
+app = Scheduler(name="shop")
 
 @app.task(kind="process")
 def work() -> None: ...
@@ -318,7 +318,7 @@ async def test_a_job_that_arrives_with_the_signal_is_handed_back_once(
     source = """
 import signal
 from quorate import Scheduler
-app = Scheduler()
+app = Scheduler(name="shop")
 
 @app.task()
 async def stop() -> None:

@@ -60,7 +60,7 @@ async def test_only_off_peak_hours_save(tmp_path: Path, monkeypatch: pytest.Monk
     monkeypatch.setattr(upkeep, "IDLE_SECONDS", 0.05)
     monkeypatch.setattr(resources, "time_of_day", lambda: time(12))
     async with local_node(tmp_path, worker_ttl_seconds=2) as url, asyncio.timeout(60):
-        app, begun, is_night = Scheduler(url), asyncio.Event(), asyncio.Event()
+        app, begun, is_night = Scheduler(url, name="shop"), asyncio.Event(), asyncio.Event()
 
         @app.task()
         async def by_day() -> None:

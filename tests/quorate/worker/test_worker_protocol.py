@@ -93,7 +93,7 @@ class Subject:
             self._note("end")
 
     def _application(self) -> Scheduler:
-        app = Scheduler(self.node.urls)
+        app = Scheduler(self.node.urls, name="shop")
 
         @app.task(name="echo")
         async def echo(value: Any) -> Any:

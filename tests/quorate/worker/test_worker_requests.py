@@ -58,7 +58,7 @@ class Parts(LinkParts):
     """A worker with three slots, whose task `work` runs until it is stopped."""
 
     def __init__(self, node: CannedNode) -> None:
-        app, reports = Scheduler(node.url), ReportQueue(has_price=True)
+        app, reports = Scheduler(node.url, name="shop"), ReportQueue(has_price=True)
         self.contexts: list[Context] = []
         self.task: asyncio.Task[None] | None = None
 
@@ -452,7 +452,7 @@ async def closing(part: Any) -> AsyncIterator[Any]:
 
 
 async def test_a_job_ends_only_after_its_cost_is_reported(canned: CannedNode) -> None:
-    app, reports = Scheduler(canned.url), ReportQueue()
+    app, reports = Scheduler(canned.url, name="shop"), ReportQueue()
 
     @app.task()
     async def work(ctx: Context) -> None:
@@ -471,7 +471,7 @@ async def test_a_job_ends_only_after_its_cost_is_reported(canned: CannedNode) ->
 async def test_a_cancelled_job_cancels_only_its_own_children(
     canned: CannedNode, verb: str, cancelled: list[list[str]]
 ) -> None:
-    app = Scheduler(canned.url)
+    app = Scheduler(canned.url, name="shop")
 
     @app.task()
     async def work() -> None:
@@ -500,7 +500,7 @@ async def test_a_cancelled_job_cancels_only_its_own_children(
 async def test_a_retry_starts_failed_children_again(
     canned: CannedNode, attempt: int, ids: list[str]
 ) -> None:
-    app, started = Scheduler(canned.url), list[str]()
+    app, started = Scheduler(canned.url, name="shop"), list[str]()
 
     @app.task()
     async def work() -> None:
@@ -672,7 +672,7 @@ async def test_options_are_declared_again_after_a_new_registration_without_repla
     canned: CannedNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(task_declarations, "TASKS_AT_ONCE", 2)
-    app = Scheduler(canned.url)
+    app = Scheduler(canned.url, name="shop")
     for name in "abc":
         app.task(name=name, max_retries=9)(lambda: None)
     canned.on("POST tasks", NO_QUORUM, NO_ROUTE, {})
@@ -706,7 +706,7 @@ async def test_options_are_declared_again_after_a_new_registration_without_repla
 async def test_a_hanging_job_restarts_a_worker_that_can_restart(
     canned: CannedNode, restarts: bool
 ) -> None:
-    app, gate = Scheduler(canned.url), asyncio.Event()
+    app, gate = Scheduler(canned.url, name="shop"), asyncio.Event()
 
     @app.task()
     async def work() -> None:
@@ -819,7 +819,7 @@ async def test_a_version_is_announced_until_the_cluster_answers_and_after_a_new_
 async def test_stop_hooks_run_only_after_a_graceful_end(
     canned: CannedNode, end: str, hooks: list[str]
 ) -> None:
-    app, called = Scheduler(canned.url), list[str]()
+    app, called = Scheduler(canned.url, name="shop"), list[str]()
 
     @app.hooks.worker_stop
     async def close_database() -> None:
