@@ -97,6 +97,7 @@ TARGETS = {
         (Bound("ratio", 1.3), Bound("side by side", 10_000, at_least=True)),
         ("event to the next line", "entered anew"),
     ),
+    "K": Target((Bound("refused for", 0),), ("rate",)),
 }
 
 

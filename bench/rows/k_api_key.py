@@ -40,7 +40,8 @@ async def through_one_key(cluster: LocalCluster, jobs: int) -> Result:
     figures = {
         "rate": f"{accepted / (seconds + wait_s):,.1f} jobs/s",
         "accepted": f"{accepted:,} of {jobs:,} in {seconds:.1f} s",
-        "refusal": f"for {wait_s:.0f} s: {refusal}" if refusal else "none",
+        "refused for": f"{wait_s:.0f} s",
+        "refusal": str(refusal or "none"),
     }
     completed = (await cluster.finished(FINISH_S))["completed"]
     holds = completed == accepted > 0 and await replicas_equal(cluster)

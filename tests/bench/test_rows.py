@@ -134,3 +134,4 @@ async def test_a_quota_shows_in_the_rate_of_one_api_key(tmp_path: Path) -> None:
     assert result.figures["accepted"].startswith("12 of 100 ")
     assert "submissions_per_minute" in result.figures["refusal"]
     assert result.figures["rate"] == "0.2 jobs/s"
+    assert report.TARGETS["K"].reached([result]) == "no"
