@@ -80,8 +80,8 @@ def all_parts() -> list[Part]:
     structures = f"{durable}/test_random_structures.py"
     deploys = "tests/quorate/application/test_deploy_model.py"
     of_marked_tests = [
-        *in_shards(3, Part("rig", [rig, "-k", "through_deploys"])),
-        *in_shards(2, Part("upgrade", [rig, "-k", "an_upgrade"])),
+        *in_shards(4, Part("rig", [rig, "-k", "through_deploys"])),
+        *in_shards(3, Part("upgrade", [rig, "-k", "an_upgrade"])),
         Part("year", [rig, "-k", "for_a_year"], runs_alone=True),
         *in_shards(2, Part("live-regions", ["tests/chaos/test_live_regions.py"])),
         *in_shards(2, Part("live-splits", ["tests/chaos/test_live_splits.py"])),

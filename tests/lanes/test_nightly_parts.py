@@ -37,7 +37,7 @@ def test_every_part_names_files_that_exist() -> None:
 
 def test_a_name_selects_a_part_or_all_its_shards() -> None:
     names = [part.name for part in chosen(all_parts(), ["rig", "recovery-2"])]
-    assert names == ["rig-1", "rig-2", "rig-3", "recovery-2"]
+    assert names == ["rig-1", "rig-2", "rig-3", "rig-4", "recovery-2"]
     with pytest.raises(ValueError, match="no part 'live'"):
         chosen(all_parts(), ["live"])
 

@@ -8,6 +8,7 @@ from pathlib import Path
 from chaos.live.processes import NodeChild
 
 HOST_NAME = "localhost"  # nginx verifies the nodes by a host name, and not by an IP address.
+VALID = "--days=1000"  # The scenario `year` advances the clocks beyond the default.
 
 
 class Certificates:
@@ -22,7 +23,7 @@ class Certificates:
     def issue(self, node: NodeChild) -> list[str]:
         """Creates a node's certificate, and returns the flags for mutual TLS and https."""
         names = ["--node", node.node_id, "--name", HOST_NAME]
-        self._run("cert", "--ca", "authority", *names, "--out", f"tls-{node.name}")
+        self._run("cert", "--ca", "authority", *names, VALID, "--out", f"tls-{node.name}")
         certificate = self.of(node)
         files = {"ca": self.ca, "cert": certificate, "key": certificate.with_suffix(".key")}
         return [
