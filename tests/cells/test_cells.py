@@ -36,7 +36,7 @@ pytestmark = pytest.mark.usefixtures("forked")
 pytest.importorskip("cryptography", reason="TLS and encryption need the package cryptography")
 
 JOB = {"name": "double", "queue": "mail", "payload": {"n": 21}}
-app = Scheduler()
+app = Scheduler(name="shop")
 
 
 @app.task(name="double", queue="mail")

@@ -180,7 +180,7 @@ async def test_the_outbox_sends_whole_batches_to_each_cell(
     path, spy = cells.folder / "shop.db", AsyncMock(wraps=relay.hand_over)
     monkeypatch.setattr(relay, "hand_over", spy)
     assert await asyncio.to_thread(run, ["outbox", "create", f"sqlite:///{path}"]) == 0
-    app = Scheduler(cells.url("home"), key=ADMIN)
+    app = Scheduler(cells.url("home"), name="shop", key=ADMIN)
     with closing(sqlite3.connect(path)) as database, database:
         for queue in ["red.a", "a"] * 100:
             await app.submit("t", queue=queue, outbox=database)

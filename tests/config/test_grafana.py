@@ -21,7 +21,7 @@ def asked_for(expression: str) -> set[str]:
 
 async def test_every_metric_of_the_board_exists() -> None:
     async with local_node() as url:
-        app = Scheduler(url)
+        app = Scheduler(url, name="shop")
         async with Worker(app):
             await (await app.submit("simulate")).result(60)
             text = (await app.client.transport.request("GET", "/metrics")).body.decode()

@@ -57,7 +57,7 @@ def promtool(*words: str, text: bytes = b"") -> subprocess.CompletedProcess[byte
 
 async def test_metrics_are_well_formed_and_all_that_alerts_ask_for() -> None:
     async with local_node() as url:
-        app = Scheduler(url)
+        app = Scheduler(url, name="shop")
         async with Worker(app):
             await (await app.submit("simulate")).result(60)
             response = await app.client.transport.request("GET", "/metrics")

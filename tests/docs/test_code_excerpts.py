@@ -107,7 +107,7 @@ async def test_a_real_job_makes_the_calls_of_every_chain() -> None:
                 loop.call_soon(is_polled.set)
 
     async with local_node() as url:
-        app = Scheduler(url)
+        app = Scheduler(url, name="shop")
 
         @app.task()
         async def resize(path: str) -> str:

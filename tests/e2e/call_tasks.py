@@ -7,7 +7,7 @@ import asyncio
 from quorate import Context, EndedJob, Scheduler
 from tests.e2e.tasks import is_open, record
 
-app = Scheduler()
+app = Scheduler(name="shop")
 PART = 8  # calls of each trip between two faults
 
 

@@ -9,7 +9,7 @@ from typing import Literal
 
 from quorate import EndedJob, Scheduler
 
-app = Scheduler()
+app = Scheduler(name="shop")
 thumbnails = app.workflow("thumbnails")
 order = app.workflow("order")
 parcel = app.workflow("parcel")

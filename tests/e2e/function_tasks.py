@@ -7,7 +7,7 @@ import asyncio
 from quorate import Context, Scheduler, current
 from tests.e2e.tasks import is_open, record
 
-app = Scheduler()
+app = Scheduler(name="shop")
 PART = 16  # steps of each job between two faults
 
 

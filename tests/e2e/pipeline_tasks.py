@@ -6,7 +6,7 @@ from datetime import date
 
 from quorate import Context, Scheduler, SyncContext
 
-app = Scheduler()
+app = Scheduler(name="shop")
 flow = app.workflow("sales")
 
 

@@ -46,7 +46,7 @@ class Proxy:
 async def test_a_worker_behind_a_proxy_works_whoever_leads(
     cluster: LocalCluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     @app.task()
     async def double(text: str) -> str:

@@ -62,8 +62,10 @@ async def until_completed(client: Client, run: Run, least: int) -> None:
 
 @pytest.mark.slow
 async def test_every_failed_order_is_undone_once(tmp_path: Path) -> None:
+    # If the worker's exit is reported to the leader that dies, a last attempt waits for its return.
+    flags = [*SHORT_TTL, "--worker-return-seconds", "5"]
     async with (
-        LocalCluster(tmp_path, flags=SHORT_TTL) as cluster,
+        LocalCluster(tmp_path, flags=flags) as cluster,
         Client(cluster.urls, retry_seconds=60) as client,
     ):
         worker = await cluster.worker("one", APP, slots=20)

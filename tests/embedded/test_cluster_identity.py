@@ -21,7 +21,7 @@ from quorate.worker.websocket_link import LeaderFinder
 
 Start = Callable[..., Awaitable[Node]]
 A, B = "http://a:1", "http://b:1"
-app = Scheduler()
+app = Scheduler(name="shop")
 
 
 @app.task(name="double")

@@ -24,7 +24,7 @@ def no_disk(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def application() -> Scheduler:
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     @app.task()
     async def double(number: int) -> int:

@@ -78,7 +78,7 @@ async def test_a_restart_costs_no_worker_its_jobs(
     times = {"drain_seconds": 0.6, "worker_reconnect_grace_seconds": 0.05}
     async with Node(settings_in(tmp_path, **times)) as node:
         await node.ready()
-        url, app = f"http://{node.settings.http}", Scheduler()
+        url, app = f"http://{node.settings.http}", Scheduler(name="shop")
         begun, asked, restarted = asyncio.Event(), asyncio.Event(), asyncio.Event()
         finished = node.waiters.finished
 

@@ -96,7 +96,7 @@ async def test_tenants_keep_their_keys_and_their_encryption(
 
 
 async def test_lost_events_and_answers_reach_their_functions(disaster: Disaster) -> None:
-    app = Scheduler(disaster.urls, retry_seconds=60)
+    app = Scheduler(disaster.urls, name="shop", retry_seconds=60)
 
     @app.task(name="listen")
     async def listen(ctx: Context) -> Any:
@@ -126,7 +126,7 @@ async def test_lost_events_and_answers_reach_their_functions(disaster: Disaster)
 
 
 async def test_jobs_keep_their_options_and_run_once(disaster: Disaster) -> None:
-    app, runs = Scheduler(disaster.urls, retry_seconds=60), list[Any]()
+    app, runs = Scheduler(disaster.urls, name="shop", retry_seconds=60), list[Any]()
 
     @app.task(name="limit")
     async def limit(days: int | None = 30) -> int | None:
@@ -198,7 +198,7 @@ async def test_jobs_keep_their_options_and_run_once(disaster: Disaster) -> None:
 
 
 async def test_newer_jobs_supersede_lost_ones(disaster: Disaster) -> None:
-    app, submit = Scheduler(disaster.urls, retry_seconds=60), disaster.submit
+    app, submit = Scheduler(disaster.urls, name="shop", retry_seconds=60), disaster.submit
 
     @app.task(name="price")
     async def price(label: str) -> str:
@@ -228,7 +228,7 @@ async def test_newer_jobs_supersede_lost_ones(disaster: Disaster) -> None:
 
 
 async def test_functions_keep_their_steps_calls_and_messages(disaster: Disaster) -> None:
-    app, charges = Scheduler(disaster.urls, retry_seconds=60), list[str]()
+    app, charges = Scheduler(disaster.urls, name="shop", retry_seconds=60), list[str]()
 
     @app.task(name="account")
     async def account(ctx: Context) -> int:
@@ -286,7 +286,7 @@ async def test_functions_keep_their_steps_calls_and_messages(disaster: Disaster)
 async def test_a_workflow_continues_and_finished_work_runs_again_on_request(
     disaster: Disaster,
 ) -> None:
-    app, runs = Scheduler(disaster.urls, retry_seconds=60), list[Any]()
+    app, runs = Scheduler(disaster.urls, name="shop", retry_seconds=60), list[Any]()
 
     @app.task(name="echo")
     async def echo(value: Any, unused: int = 0) -> Any:
@@ -348,7 +348,7 @@ async def test_a_large_job_fails_alone_and_another_cluster_gets_copies(
 
 
 async def test_the_newest_payload_of_a_replicated_key_runs_last(disaster: Disaster) -> None:
-    app, runs = Scheduler(disaster.urls, retry_seconds=60), list[str]()
+    app, runs = Scheduler(disaster.urls, name="shop", retry_seconds=60), list[str]()
 
     @app.task(name="price")
     async def price(label: str) -> None:
@@ -381,7 +381,7 @@ async def test_the_newest_payload_of_a_replicated_key_runs_last(disaster: Disast
 
 
 async def test_requests_that_clients_repeat_are_recognised_or_reported(disaster: Disaster) -> None:
-    app = Scheduler(disaster.urls, retry_seconds=60)
+    app = Scheduler(disaster.urls, name="shop", retry_seconds=60)
 
     @app.task(name="charge")
     async def charge() -> None:
@@ -438,7 +438,7 @@ class Prices:
         )
 
     async def run(self, *ids: str) -> None:
-        app = Scheduler(self.disaster.urls, retry_seconds=60)
+        app = Scheduler(self.disaster.urls, name="shop", retry_seconds=60)
 
         @app.task(name="price")
         async def price(label: str) -> None:
@@ -617,7 +617,7 @@ async def test_copies_run_once_and_yield_to_newer_work(
     assert await copy() == copies
     if level == 12:
         await disaster.standby.stop()
-        disaster.standby = await site.run(replace(nodes[1].settings, feature_level_max=14))
+        disaster.standby = await site.run(replace(nodes[1].settings, feature_level_max=15))
         assert (await site.command("upgrade"))[0] == 0
     assert new_ids((await disaster.recover("--with-finished"))[1]).items() >= copies.items()
     assert len(disaster.standby.raft.state.tables.jobs) == 1  # the workflow's step
@@ -627,7 +627,10 @@ async def test_work_that_no_copy_restores_is_listed_and_left_for_the_import(
     disaster: Disaster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await disaster.site.require_keys(monkeypatch)
-    app, access = Scheduler(disaster.urls, retry_seconds=60), disaster.site.client.access
+    app, access = (
+        Scheduler(disaster.urls, name="shop", retry_seconds=60),
+        disaster.site.client.access,
+    )
 
     @app.task(name="order")
     async def order(ctx: Context) -> None:
@@ -717,7 +720,7 @@ async def test_no_copy_repeats_or_overtakes_a_function_with_completed_steps(
     disaster: Disaster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await disaster.site.require_keys(monkeypatch)
-    app, prices = Scheduler(disaster.urls, retry_seconds=60), Prices(disaster)
+    app, prices = Scheduler(disaster.urls, name="shop", retry_seconds=60), Prices(disaster)
 
     @app.task(name="price")
     async def price(ctx: Context, label: str) -> None:

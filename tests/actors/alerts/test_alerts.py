@@ -128,7 +128,7 @@ async def test_each_schedule_that_fails_is_an_incident(tmp_path: Path) -> None:
 async def test_a_permanently_failed_undo_is_an_incident_until_its_dead_letter_is_purged(
     tmp_path: Path,
 ) -> None:
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     @app.task(max_retries=0)
     def work(payload: dict[str, Any] | None) -> None:

@@ -93,7 +93,7 @@ async def test_a_node_alerts_on_a_slow_task_and_a_failing_one(
     usual = {("task", name): Baseline(1_000, 0, 1, 1) for name in ("slow", "broken")}
     monkeypatch.setattr(watch, "CHECK_INTERVAL_S", 0.05)
     monkeypatch.setattr(anomaly_baselines, "baselines_of", lambda buckets: usual)
-    app = Scheduler()
+    app = Scheduler(name="shop")
 
     @app.task(name="slow")
     async def slow() -> None:

@@ -64,7 +64,7 @@ async def test_a_job_is_a_trace_that_spans_of_its_task_join(
         local_node(tmp_path, traces_to=str(server.make_url("/")), traces_part=0.0) as url,
         Client(url) as client,
     ):
-        tasks = Scheduler(url)
+        tasks = Scheduler(url, name="shop")
 
         @tasks.task()
         async def resize(ctx: Context) -> None:

@@ -51,7 +51,7 @@ def schedule(ledger: Path, seconds: float = 0.0) -> dict[str, Any]:
     }
 
 
-app = Scheduler()
+app = Scheduler(name="shop")
 
 
 @app.task(queue="etl", max_retries=0)

@@ -32,7 +32,7 @@ class BankTimeout(Exception):
 
 
 def application(url: str) -> Scheduler:
-    app = Scheduler(nodes=[url])
+    app = Scheduler(name="shop", nodes=[url])
 
     @app.task(queue="billing", max_retries=0)
     async def charge_card(customer: str, amount: int, card: str | None, ctx: Context) -> str:

@@ -24,7 +24,7 @@ SEEN = "100%\nit failed twice\norange\n<b>end</b>\n"
 
 async def test_a_log_looks_as_in_a_terminal() -> None:
     async with local_node() as url, browsing(url) as at:
-        app = Scheduler(nodes=[url])
+        app = Scheduler(name="shop", nodes=[url])
 
         @app.task()
         async def paint(ctx: Context) -> None:

@@ -16,7 +16,7 @@ MARKUP = "<img src=x onerror=alert(1)>"
 
 async def test_people_see_a_mailbox_and_send_a_message() -> None:
     async with local_node() as url, browsing(url) as at:
-        app = Scheduler(url)
+        app = Scheduler(url, name="shop")
 
         @app.task()
         async def chat(ctx: Context) -> Any:

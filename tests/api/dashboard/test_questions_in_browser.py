@@ -29,13 +29,13 @@ async def test_people_answer_in_the_page_and_by_a_link(monkeypatch: pytest.Monke
     monkeypatch.setattr(asking, "CHECK_INTERVAL_S", 0.05)
     hook = Hook()
     async with local_node() as url, receiving(hook=hook) as place, browsing(url) as at:
-        app = Scheduler(url)
+        app = Scheduler(url, name="shop")
 
         @app.task()
-        async def refund(ctx: Context) -> list[Any]:
+        async def refund(ctx: Context) -> tuple[Refund | None, Any, Any]:
             first = await ctx.ask(f"Refund {MARKUP}?", Refund, timeout="1h", text=f"{MARKUP} & co")
             second = await ctx.ask(f"Sure {MARKUP}?", bool, timeout="1h", to="ops", text=MARKUP)
-            return [first and first.value, second and second.value, second and second.by]
+            return first and first.value, second and second.value, second and second.by
 
         async with Worker(app):
             await app.client.upgrade()
@@ -63,11 +63,11 @@ async def test_people_answer_in_the_page_and_by_a_link(monkeypatch: pytest.Monke
             await at.picture("link")
             await at.click("Answer")
             await at.sees(f"Answered by {MARKUP}, by the link sent to ops")
-            assert await handle.result(30) == [
-                {"ok": True, "amount": 1250, "way": "<b>cash", "why": None},
+            assert await handle.result(30) == (
+                Refund(ok=True, amount=1250, way="<b>cash", why=None),
                 True,
                 f"{MARKUP}, by the link sent to ops",
-            ]
+            )
             await at.page.reload()
             await at.sees(f"Answered by {MARKUP}, by the link sent to ops")
         await app.close()
@@ -91,7 +91,7 @@ class Delivery(Struct):
 
 async def test_the_form_has_inputs_for_dates_and_lists_and_assumes_no_answer() -> None:
     async with local_node() as url, browsing(url, timezone_id="Europe/Berlin") as at:
-        app = Scheduler(url)
+        app = Scheduler(url, name="shop")
 
         @app.task()
         async def deliver(ctx: Context) -> Delivery | None:

@@ -30,7 +30,7 @@ async def test_steps_appear_as_they_end_and_can_be_rerun() -> None:
             raise NonRetryable("the ledger is closed")
 
     async with local_node() as url, Client([url]) as client, browsing(url) as at:
-        app = Scheduler(url)
+        app = Scheduler(url, name="shop")
 
         @app.task(max_retries=0)
         async def order(ctx: Context) -> str:
@@ -65,7 +65,7 @@ async def test_steps_appear_as_they_end_and_can_be_rerun() -> None:
 
 async def test_a_sleep_beside_a_step_is_shown_once_with_its_duration_and_time() -> None:
     async with local_node() as url, browsing(url) as at:
-        app = Scheduler(url)
+        app = Scheduler(url, name="shop")
 
         @app.task()
         async def nap(ctx: Context) -> None:

@@ -28,7 +28,7 @@ from quorate.wire.forecast import ForecastAnswer, RunForecast
 async def test_past_run_times_are_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(upkeep, "IDLE_SECONDS", 0.05)
     async with local_node(tmp_path) as url, Client(url) as client:
-        app = Scheduler(url)
+        app = Scheduler(url, name="shop")
 
         @app.task()
         async def send() -> None: ...

@@ -36,7 +36,7 @@ def test_savings_get_a_note_when_attempts_were_lost() -> None:
 async def test_finished_jobs_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(upkeep, "IDLE_SECONDS", 0.05)
     async with local_node(tmp_path) as url, Client(url) as client:
-        app = Scheduler(url)
+        app = Scheduler(url, name="shop")
 
         @app.task(name='=cmd|"/c calc"', max_retries=0, tags=["nightly"])
         async def work(fails: bool) -> None:
@@ -91,7 +91,7 @@ async def test_jobs_that_came_back_have_not_ended(
     """Two purged jobs are restored by an undo. One then runs, and the other keeps waiting."""
     monkeypatch.setattr(upkeep, "IDLE_SECONDS", 0.05)
     async with local_node(tmp_path) as url, Client(url) as client:
-        app = Scheduler(url)
+        app = Scheduler(url, name="shop")
 
         @app.task()
         async def work() -> None: ...
