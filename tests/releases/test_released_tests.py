@@ -21,6 +21,7 @@ AREAS = {
     "sdk-1": ("tests/quorate", slice(0, None, 2)),
     "sdk-2": ("tests/quorate", slice(1, None, 2)),
 }
+ON_THE_REAL_CLOCK = (RELEASES["0.2.0"], RELEASES["0.3.0"])  # Later tests use virtual time.
 REPEATS_MAX = 20
 
 
@@ -62,8 +63,9 @@ def lay_out_public_tests(commit: str, folder: Path, python: Path) -> None:
     unpack(commit, folder, *FOLDERS)
     for name in HARNESS:
         shutil.copy(ROOT / name, folder / name)
-    with (folder / "tests/conftest.py").open("a") as conftest:  # Child processes read it too.
-        conftest.write('pytest_plugins.append("tests.releases.plugin")\n')
+    if commit in ON_THE_REAL_CLOCK:
+        with (folder / "tests/conftest.py").open("a") as conftest:  # Child processes read it too.
+            conftest.write('pytest_plugins.append("tests.releases.plugin")\n')
     suite = Suite(folder)
     suite.remove_internals()
     print("{} of {} test functions use only public names".format(*suite.count()))
