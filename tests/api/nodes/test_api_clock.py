@@ -102,6 +102,7 @@ async def test_one_node_reads_anothers_clock(api: Api, node: ScriptedNode) -> No
         releases=TIMING_VERSIONS,
         host=host_id(),
         trust=ClockTrust.JUMPED,
+        marks={str(node.raft.applied_index): node.raft.state.digest},
     )
 
 
