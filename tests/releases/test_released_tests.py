@@ -63,9 +63,10 @@ def lay_out_public_tests(commit: str, folder: Path, python: Path) -> None:
     unpack(commit, folder, *FOLDERS)
     for name in HARNESS:
         shutil.copy(ROOT / name, folder / name)
-    if commit in ON_THE_REAL_CLOCK:
-        with (folder / "tests/conftest.py").open("a") as conftest:  # Child processes read it too.
-            conftest.write('pytest_plugins.append("tests.releases.plugin")\n')
+    with (folder / "tests/conftest.py").open("a") as conftest:  # Child processes read it too.
+        conftest.write('pytest_plugins.append("tests.releases.plugin")\n')
+        if commit in ON_THE_REAL_CLOCK:
+            conftest.write('pytest_plugins.append("tests.releases.real_clock")\n')
     suite = Suite(folder)
     suite.remove_internals()
     print("{} of {} test functions use only public names".format(*suite.count()))
