@@ -307,13 +307,11 @@ class PayloadSealer:
         content = {name: value for name, value in content.items() if value}
         if not content:  # Nothing is to be encrypted, so a node that lacks the key may go on.
             return command
-        owner_prefix = f"{self.data_keys.owner_of(command.name)}."
-        envelopes = self.data_keys.cipher_for_sealing(owner_prefix)
+        envelopes = self.data_keys.cipher_for_sealing(f"{self.data_keys.owner_of(command.name)}.")
         if envelopes is None and isinstance(target, Hook | Rule) and not target.tenant:
             # A key without a tenant can define jobs for the queues of an encrypted tenant.
             queue_envelopes = map(self.data_keys.cipher_for_sealing, queues_in(target.job))
             envelopes = next(filter(None, queue_envelopes), None)
-        envelopes = envelopes or self.data_keys.cipher_for_request(owner_prefix)
         target = replace(
             target, **{name: _seal_field(envelopes, each) for name, each in content.items()}
         )
@@ -334,7 +332,7 @@ class PayloadSealer:
         step_index = next((n for n, plan in enumerate(plans) if plan.id == command.step), None)
         if step_index is None:
             return replace(command, output=b"")
-        envelopes = self.data_keys.cipher_for_request(plans[step_index].spec.queue)
+        envelopes = self.data_keys.cipher_for_sealing(plans[step_index].spec.queue)
         if envelopes is not None and any(plan.each == step_index for plan in plans):
             return replace(command, output=envelopes.items(escape_secret_refs(command.output)))
         output = command.output if envelopes is None else escape_secret_refs(command.output)

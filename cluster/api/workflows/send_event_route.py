@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from aiohttp import web
 
-from cluster.actors.payloads.tenant_key_cache import NO_TENANT, SOURCE_TENANT
+from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.quota_enforcement import SUBMISSIONS
@@ -78,7 +78,6 @@ async def send_event(call: ApiRequest[wire.EventRequest, Query]) -> web.Response
         if isinstance(earlier, Rejected):
             raise problem_from_rejection(earlier)
         return _answer(name, earlier, await _readable(services, earlier.job_ids))
-    _require_readable_for_conditions(services, name, payload)
     rules = rules_for(services, name)
     matching_rules = match_rules(services, rules, payload)
     # The jobs start first, because a full queue refuses the event as a whole. If the leader fails
@@ -123,22 +122,6 @@ def _resolve_name(services: Services, name: str) -> str:
             f"Scheduler(strict=True) confirms that. For receivers without a tenant, use {OUTSIDE}."
         )
     return with_tenant(name)
-
-
-def _require_readable_for_conditions(services: Services, name: str, payload: bytes) -> None:
-    """Raises ProblemError if the key of the sending job's tenant would encrypt a payload that the
-    condition of a waiting workflow has to read."""
-    keys, workflows = services.data_keys, services.raft.state.tables.workflows
-    if not SOURCE_TENANT.get() or payload == EXPLICIT_NULL or keys.cipher_for_sealing(name):
-        return
-    for workflow_id, step in workflows.waiting_for(name) if keys.cipher_for_request(name) else ():
-        edges = (edge for plan in workflows.by_id[workflow_id].plans for edge in plan.after)
-        if any(edge.step == step and edge.when is not None for edge in edges):
-            raise ProblemError(
-                "conflict",
-                f"This event comes from a job of an encrypted tenant, so the condition of workflow "
-                f"{workflow_id} cannot read it. Check the payload in a step of that workflow.",
-            )
 
 
 def _has_receivers(services: Services, name: str) -> bool:

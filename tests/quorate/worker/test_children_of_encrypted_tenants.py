@@ -1,5 +1,5 @@
-"""Whatever work the job of an encrypted tenant creates, its payload never reaches a node's disk as
-plain text, and arrives unchanged."""
+"""Whatever child the job of an encrypted tenant creates, its payload never reaches a node's disk
+as plain text, and arrives unchanged."""
 
 from __future__ import annotations
 
@@ -13,13 +13,15 @@ import pytest
 from left_on_disk import pieces
 from shared_worker_site import Site, result, running
 
-from quorate import Client, Context, JobFailed, Worker, outside_tenant
+from quorate import Client, Context, Worker, outside_tenant
 from quorate.errors import Conflict
 from quorate.wire.compatibility import BEHAVE_AS
 
 PLANTED = "planted"  # Starts every text that must not be found on disk.
 Way = Callable[[Site, Context, str], Awaitable[Any]]
 WAYS: dict[str, Way] = {}
+# An event outside the tenant is no child, and stays readable for the conditions of workflows.
+EVENTS = {"event_for_workflow", "event_for_rule", "event_for_function"}
 
 
 def way(function: Way) -> Way:
@@ -147,7 +149,8 @@ async def test_no_way_stores_plain_text(
         Worker(site.app, queues=["red.billing"]),
     ):
         await use_all_ways(site, "red.default", is_outside=is_outside)
-    assert plain_texts(tmp_path) == set()
+    has_common_events = is_outside or application == "plain"
+    assert plain_texts(tmp_path) <= (EVENTS if has_common_events else set())
 
 
 async def test_the_search_finds_the_payloads_of_an_unencrypted_tenant(tmp_path: Path) -> None:
@@ -203,13 +206,19 @@ async def test_a_child_waits_while_the_leader_lacks_the_key(tmp_path: Path) -> N
         assert site.recorded == {f"{PLANTED}-submit!"}
 
 
-async def test_an_event_is_refused_if_a_condition_could_not_read_it(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_waiting", [True, False])
+async def test_a_condition_reads_a_common_event(tmp_path: Path, is_waiting: bool) -> None:
     edge = {"step": "a", "when": {"pointer": "/is_paid", "op": "==", "value": True}}
-    steps = [{"id": "a", "wait_for": {"event": "e"}}, {"id": "b", "name": "where", "after": [edge]}]
+    then = {"id": "b", "name": "record", "payload": {"text": "paid"}, "after": [edge]}
+    steps = [{"id": "a", "wait_for": {"event": "e"}}, then]
     async with running(tmp_path) as site:
-        await site.admin.workflows.submit("flow", steps)
-        with pytest.raises(JobFailed, match="cannot read it"):
-            await site.run(lambda _: site.app.client.events.send("e", {"is_paid": True}))
+        if is_waiting:
+            await site.admin.workflows.submit("flow", steps)
+        await site.run(lambda _: site.app.client.events.send("e", {"is_paid": True}))
+        if not is_waiting:
+            await site.admin.workflows.submit("flow", steps)
+        await asyncio.sleep(5)
+        assert site.recorded == {"paid"}
 
 
 async def test_level_14_stores_only_what_its_nodes_can_decrypt(tmp_path: Path) -> None:
