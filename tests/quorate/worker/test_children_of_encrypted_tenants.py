@@ -149,7 +149,7 @@ async def test_no_way_stores_plain_text(
         Worker(site.app, queues=["red.billing"]),
     ):
         await use_all_ways(site, "red.default", is_outside=is_outside)
-    has_common_events = is_outside or application == "plain"
+    has_common_events = is_outside or not strict
     assert plain_texts(tmp_path) <= (EVENTS if has_common_events else set())
 
 
