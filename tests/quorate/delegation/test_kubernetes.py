@@ -25,6 +25,7 @@ from quorate.contrib.engines.kubernetes.task_payload import KubernetesPayload, b
 from quorate.contrib.engines.program_output_parser import GAP_NOTICE
 from quorate.errors import RetryLater
 from quorate.testing import ContextStub
+from quorate.wire.compatibility import Mode
 
 HEAD = "import time, quorate; job = quorate.attach()\n"
 ROOT = Path(quorate.__file__).parents[1]
@@ -210,7 +211,7 @@ async def test_a_lost_node_costs_no_retry(rig: Rig) -> None:
 async def test_a_job_that_keeps_losing_its_pod_uses_a_retry_if_strict(
     rig: Rig, monkeypatch: pytest.MonkeyPatch, strict: bool
 ) -> None:
-    monkeypatch.setattr(ContextStub, "strict", strict, raising=False)
+    monkeypatch.setattr(ContextStub, "_mode", Mode(strict))
     monkeypatch.setattr(base, "DEFERRALS_MAX", 1)
     stub = ContextStub()
     for error in (RetryLater, base.WorkFailed if strict else RetryLater):
