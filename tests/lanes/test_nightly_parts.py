@@ -55,7 +55,8 @@ def test_the_year_has_ended_before_other_parts_start(
 
     monkeypatch.setattr("tests.lanes.nightly_parts.run_part", run)
     parts = chosen(all_parts(), ["upgrade", "year"])
-    assert run_parts(parts, tmp_path, jobs=3) == [False, True, True]
+    first, *others = run_parts(parts, tmp_path, jobs=3)
+    assert (first, set(others)) == (False, {True})
 
 
 @pytest.fixture

@@ -40,6 +40,12 @@ LONG = "é" * MIB
 OUTPUT = {"$output": "a"}
 
 
+@pytest.fixture(autouse=True)
+def no_sweep_by_chance(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A worker's first sweep comes at a random time, and would take the lock from a test's own."""
+    monkeypatch.setattr(store_sweep, "FIRST_SECONDS", 1e12)
+
+
 @pytest.fixture
 async def node(tmp_path: Path) -> AsyncIterator[Node]:
     addresses = {"http": f"127.0.0.1:{free_port()}", "listen": f"127.0.0.1:{free_port()}"}

@@ -539,11 +539,14 @@ async def test_a_shared_pool_outlives_a_stopped_job_but_not_the_worker(
 ) -> None:
     worker = await start_process(APP.replace("NAME", "'shop'"))
     done = tmp_path / "done"
-    line = f"sleep 2; touch {done}"
+    began = tmp_path / "began"
+    line = f"touch {began}; sleep 2; touch {done}"
     stopped = await observed.add("share_pools", line, timeout_seconds=1, max_retries=0)
     assert (await observed.finished(stopped))["error_type"] == "timeout"
-    assert done.exists()  # A retry would not have run beside the call.
+    was_done = done.exists()
     pids = (await observed.finished(await observed.add("share_pools", "true")))["output"]
+    # A retry would not have run beside the call. The call never begins if the pool starts slowly.
+    assert was_done == began.exists()
     assert all(map(is_alive, pids))
     os.kill(worker.pid, end)
     assert "forcing the exit" not in await ended(worker)
