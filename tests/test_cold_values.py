@@ -113,6 +113,7 @@ class Replicas:
         return resident(self.state)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("level", [LEVEL_12, HIGHEST_LEVEL])
 @pytest.mark.parametrize("as_rows", [True, False])
@@ -283,6 +284,7 @@ async def test_values_wait_in_memory_while_the_disk_is_full(
     assert not await replicas.settle()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 async def test_a_snapshot_loads_without_holding_its_payloads(tmp_path: Path) -> None:
     replicas = Replicas(tmp_path)

@@ -56,6 +56,7 @@ def backlog(jobs: int) -> State:
     return state
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("spills", [False, True])
 def test_the_estimates_are_within_a_fifth_of_the_real_sizes(spills: bool, tmp_path: Path) -> None:
@@ -205,6 +206,7 @@ def test_a_plain_job_is_charged_only_for_a_time_limit(
     assert charge / len(payloads) == pytest.approx(bytes_per_job, abs=2)
 
 
+@pytest.mark.extended
 @pytest.mark.real
 def test_readers_write_the_same_snapshot() -> None:
     state = backlog(2_500)
@@ -215,6 +217,7 @@ def test_readers_write_the_same_snapshot() -> None:
     assert [*snapshot.dump(loaded)] == [*snapshot.dump(snapshot.load(snapshot.dump(state)))]
 
 
+@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.parametrize(("allowance", "readers"), [(1, (30, 30)), (1 << 40, (3, 1))])
 def test_a_reader_ends_when_it_has_copied_its_allowance(

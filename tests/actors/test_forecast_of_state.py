@@ -61,6 +61,7 @@ def test_jobs_that_are_due_in_a_moment_do_not_wait_now() -> None:
     assert (queue.waiting, queue.most) == (3, 1_004)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_runs_of_a_schedule_that_have_not_fired_do_not_wait_now() -> None:
     tick = PutSchedule("tick", JobSpec("send", "mail"), b"1", "", 3_000, NOW_MS + 3_000)

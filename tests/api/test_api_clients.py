@@ -32,6 +32,7 @@ async def document(api, tmp_path):
     return path
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.skipif(
     find_spec("openapi_python_client") is None, reason="needs pip install --group contract"
@@ -55,6 +56,7 @@ async def test_a_python_client(api, document, tmp_path, monkeypatch):
     assert "ok" in await run(tmp_path / "made", sys.executable, "client.py", api.url)
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(
     shutil.which("node") is None or not MODULES.is_dir(),
     reason="needs Node, and npm ci in tests/api/clients",

@@ -24,6 +24,7 @@ def workflow(*steps: Any) -> dict[str, Any]:
     return {"workflow": {"name": "w", "steps": list(steps)}}
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("verb", ["preview", "submit"])
 @pytest.mark.parametrize(

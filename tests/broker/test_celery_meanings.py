@@ -42,6 +42,7 @@ def relayed(tmp_path: Path) -> Iterator[tuple[Project, Relay, Nodes]]:
         yield project, relay, nodes
 
 
+@pytest.mark.extended
 def test_queues_take_turns_and_a_due_countdown_keeps_its_place(project: Project) -> None:
     project.call("record", "first")
     countdown = project.call("record", "countdown", countdown=3)
@@ -98,6 +99,7 @@ def test_an_eta_without_a_zone_is_in_utc(project: Project) -> None:
     assert abs(job.next_run - at) < timedelta(minutes=5)
 
 
+@pytest.mark.extended
 def test_purge_removes_countdowns_only_from_a_queue_without_a_worker(project: Project) -> None:
     project.call("echo", countdown=3_600)
     assert project.app.control.purge() == 1
@@ -109,6 +111,7 @@ def test_purge_removes_countdowns_only_from_a_queue_without_a_worker(project: Pr
     assert [project.jobs(each)[0].status for each in (countdown, ready)] == ["pending", "cancelled"]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_revoke_lasts_without_any_worker(project: Project) -> None:
     other = make_app(f"{project.url}-other")
@@ -127,6 +130,7 @@ def test_a_revoke_lasts_without_any_worker(project: Project) -> None:
     assert {*project.runs()} == {f"revoked:{each}" for each in (countdown.id, member_id, later.id)}
 
 
+@pytest.mark.extended
 def test_purge_spares_a_due_countdown_that_waits_for_a_worker(project: Project) -> None:
     project.worker("solo")
     project.call("echo").get(PATIENCE)
@@ -137,6 +141,7 @@ def test_purge_spares_a_due_countdown_that_waits_for_a_worker(project: Project) 
     assert [project.jobs(each)[0].status for each in (due, ready)] == ["pending", "cancelled"]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_revoke_is_broadcast_before_one_request_cancels_all_tasks(
     project: Project, monkeypatch: Any
@@ -206,6 +211,7 @@ def test_the_replay_of_a_chord_member_warns_with_another_backend(project: Projec
     assert [f"{each.id} is a replayed member" in log for each in results] == [True, True, False]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("is_ordered", [True, False])
 def test_replays_complete_a_chord_that_redis_counts(project: Project, is_ordered: bool) -> None:
@@ -243,6 +249,7 @@ def test_replays_complete_a_chord_that_redis_counts(project: Project, is_ordered
         assert (len(project.jobs(body)), project.runs()) == (1, ["failed"])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_result_keeps_any_number_of_children(project: Project) -> None:
     children = [project.app.AsyncResult(f"{n:036}") for n in range(90_000)]
@@ -292,6 +299,7 @@ def test_transient_messages_wait_in_a_durable_queue(project: Project) -> None:
             views.get(timeout=0.5)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_many_threads_get_their_rpc_results(project: Project) -> None:
     project.app.conf.update(result_backend="rpc://", broker_pool_limit=64)
@@ -320,6 +328,7 @@ def test_beat_pins_a_record_only_until_its_entry_is_due_again(project: Project) 
     assert not beat._record_of("name", hourly, {}).pinned
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_worker_without_prefetch_takes_only_what_it_can_start(project: Project) -> None:
     project.worker(worker_disable_prefetch=True)

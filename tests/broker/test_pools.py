@@ -41,6 +41,7 @@ def served(
         assert not [each for each in nodes.client.workers.list() if made.name in each.name]
 
 
+@pytest.mark.extended
 def test_a_job_has_the_name_and_the_result_of_its_task(served: Project) -> None:
     result = served.call("echo", {"total": 3})
     assert result.get(PATIENCE) == {"total": 3}
@@ -92,6 +93,7 @@ def test_a_waiting_caller_sees_every_state(served: Project) -> None:
     assert [each["result"] for each in seen] == [*({"step": n} for n in range(5)), "progress"]
 
 
+@pytest.mark.extended
 def test_groups_and_chords(served: Project) -> None:
     header, body = [served.signature("echo", n) for n in range(5)], served.signature("echo")
     assert group(header)().get(PATIENCE) == [*range(5)]

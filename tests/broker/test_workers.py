@@ -41,6 +41,7 @@ def test_only_tasks_with_acks_late_or_unstarted_ones_run_after_a_kill(project: P
     assert project.ended_job(early).status == "completed"
 
 
+@pytest.mark.extended
 def test_a_worker_logs_a_waiting_task_that_no_worker_knows(project: Project) -> None:
     project.app.send_task("elsewhere", queue="unserved")
     result, log = project.app.send_task("misspelt"), project.folder / "celery-0.log"
@@ -112,6 +113,7 @@ def test_a_drained_worker_finishes_its_tasks_and_returns_the_rest(project: Proje
     assert sorted(project.runs()) == [*"0123", "go", "go"]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_priorities_protocol_1_and_another_backend(project: Project) -> None:
     project.app.conf.update(result_backend="rpc://", task_protocol=1)

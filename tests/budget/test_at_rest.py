@@ -69,6 +69,7 @@ def program(folder: Path, module: str) -> tuple[Path, Path]:
     return script, told
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 async def test_a_cluster_at_rest_loads_nothing_that_it_does_not_use(tmp_path: Path) -> None:
     node, loaded_by_node = program(tmp_path, "cluster.main")
@@ -98,6 +99,7 @@ def test_the_watchdog_of_a_worker_loads_next_to_nothing() -> None:
     assert loaded & {"contextlib", "enum", "json", "re", "signal", "typing"} == set()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_what_a_node_loads_late_needs_no_package_that_could_be_missing() -> None:
     """Otherwise a missing package would fail some later request instead of the start."""

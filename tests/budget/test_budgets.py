@@ -111,6 +111,7 @@ def count_instructions(folder: Path) -> dict[str, tuple[float, object]]:
     return found
 
 
+@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.slow
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="counts are those of Python 3.11")
@@ -180,6 +181,7 @@ def _blocks() -> int:
     return sys.getallocatedblocks()
 
 
+@pytest.mark.extended
 @pytest.mark.real
 @in_own_process  # The threads and the garbage of other tests would count.
 def test_a_job_holds_no_more_memory_than_its_budget() -> None:

@@ -42,6 +42,7 @@ def counted(costs: growth.Costs, what: str, count: int) -> Iterator[None]:
     found.append(steps.total / count)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("subject", "size"),
     [(growth.keys, 3_000), (growth.schedules, 200), (growth.workers, 60)],
@@ -59,6 +60,7 @@ def test_ten_times_as_many_cost_an_operation_no_more(
     assert max(ratios.values()) <= MOST, ratios
 
 
+@pytest.mark.extended
 def test_a_few_jobs_with_keys_or_locks_do_not_make_a_forecast_visit_all_jobs() -> None:
     def steps_among(count: int) -> int:
         state = state_of(SetControl("queue", "shut", paused=True), jobs("shut", count))

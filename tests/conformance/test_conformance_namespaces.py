@@ -73,6 +73,7 @@ async def callers_of(site: Site, tenant: str) -> list[Caller]:
     return [*whole, await limited(site, tenant, "mail"), await limited(site, tenant, "mail", "x")]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("tenant", ["", ENCRYPTED])
 async def test_all_callers_of_a_queue_share_its_keys(site: Site, tenant: str) -> None:
@@ -87,6 +88,7 @@ async def test_all_callers_of_a_queue_share_its_keys(site: Site, tenant: str) ->
     invariants.check_invariants(site.node.raft.state)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 async def test_tenants_and_limited_keys_of_other_queues_share_nothing(site: Site, way: str) -> None:

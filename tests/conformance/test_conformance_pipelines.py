@@ -58,6 +58,7 @@ async def markers_read(caller: Caller, runs: list[dict[str, str]]) -> set[bytes]
     return found
 
 
+@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)

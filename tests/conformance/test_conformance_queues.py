@@ -84,6 +84,7 @@ async def queue_faults(site: Site, limited: Caller, owner: Caller, only: str = "
     return faults
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("tenant", "role"), [("", "worker"), ("", "operator"), ("red", "worker"), ("red", "operator")]

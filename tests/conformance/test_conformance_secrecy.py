@@ -169,6 +169,7 @@ async def viewer_faults(site: Site, tenant: str, only: str = "") -> dict[str, li
     return {place: sorted(paths) for place, paths in sorted(faults.items())}
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("tenant", nightly.first(1, ["plaintenant", ENCRYPTED]))
 @pytest.mark.usefixtures("every_way")
@@ -177,6 +178,7 @@ async def test_a_key_that_may_not_read_payloads_sees_no_text(site: Site, tenant:
     assert not faults, "\n".join(f"{place} is in {paths}" for place, paths in faults.items())
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 async def test_a_planted_answer_that_is_not_redacted_is_found(
     site: Site, monkeypatch: pytest.MonkeyPatch

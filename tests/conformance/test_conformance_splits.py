@@ -80,6 +80,7 @@ async def test_every_resource_is_in_exactly_one_cell_after_a_split(site: Site) -
     require_none(await split_faults(site))
 
 
+@pytest.mark.extended
 async def test_a_planted_table_that_is_not_divided_is_found(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:

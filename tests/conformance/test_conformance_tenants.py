@@ -237,6 +237,7 @@ async def share_faults(
     return faults
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("section", "filling"), fillings(), ids=[f"{name}: {each.route}" for name, each in fillings()]
@@ -356,6 +357,7 @@ def _is_list(path: str) -> bool:
     return "items" in schema.get("properties", ())
 
 
+@pytest.mark.extended
 @pytest.mark.matrix(1)
 @pytest.mark.parametrize("tenant", ["plaintenant", ENCRYPTED])
 @pytest.mark.usefixtures("every_way")
@@ -374,6 +376,7 @@ async def test_a_schedule_without_a_tenant_keeps_the_tenant_of_its_queue(site: S
     assert "1 schedules (report)" in refused.json["detail"]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 async def test_a_planted_resource_that_outlives_its_tenant_is_found(
     site: Site, monkeypatch: pytest.MonkeyPatch

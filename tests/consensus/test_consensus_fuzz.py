@@ -154,6 +154,7 @@ anything = st.recursive(
 )
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @quick
 @given(
@@ -300,6 +301,7 @@ def check(world: World, committed: list[Any]) -> None:
         assert any(mark in reason for mark in MAY_STOP), reason
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @settings(
     max_examples=200,

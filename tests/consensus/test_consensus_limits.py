@@ -129,6 +129,7 @@ def test_e3_a_batch_is_encoded_once_for_all_followers(
     assert blobs[0].size == 1000 + 1 + ENTRY_HEAD.size  # the payload as it is
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("round_trip", [1, 4, 10])
 @pytest.mark.parametrize("guarded", [True, False])

@@ -52,6 +52,7 @@ sys.exit(asyncio.run(use(Path(sys.argv[1]))))
 """
 
 
+@pytest.mark.extended
 @pytest.mark.real
 def test_four_files_and_four_lines_make_a_resource_type(tmp_path: Path) -> None:
     copy = tmp_path / "copy"

@@ -106,6 +106,7 @@ def test_every_runbook_is_linked_from_the_table_of_symptoms() -> None:
     assert [name for name in names if f"(#{name.lower().replace(' ', '-')})" not in table] == []
 
 
+@pytest.mark.extended
 @pytest.mark.matrix(5)
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_the_commands_of_a_page_parse(page: Path) -> None:
@@ -137,6 +138,7 @@ def test_settings_that_a_node_refuses_are_found() -> None:
     assert "needs --cluster-secret" in refused
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_quoted_log_messages_exist_in_the_source() -> None:
     said = [QUOTED.findall(row) for row in SAID.findall(RUNBOOKS.read_text(encoding="utf-8"))]

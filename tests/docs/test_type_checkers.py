@@ -69,6 +69,7 @@ def output_of(project: Path, *command: str | Path) -> str:
     ).stdout
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(
     not (shutil.which("node") and PYRIGHT.exists()),
     reason="needs Node, and npm ci in tests/docs/pyright",
@@ -85,6 +86,7 @@ def test_pyright_flags_exactly_the_mistakes(project: Path) -> None:
     assert flagged == wrong_lines(project)
 
 
+@pytest.mark.extended
 def test_mypy_flags_exactly_the_mistakes(project: Path) -> None:
     report = output_of(project, sys.executable, "-m", "mypy", "--strict", ".")
     flagged = {(name, int(line)) for name, line in re.findall(r"(?m)^(\S+):(\d+): error", report)}

@@ -114,6 +114,7 @@ async def test_an_overlapping_run_is_skipped(cluster: LocalCluster, client: Clie
     assert (event.reason, event.count >= 1) == ("overlap", True)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("policy", ["cancel_other", "terminate_other"])
 async def test_a_newer_occurrence_stops_the_older_one(
     cluster: LocalCluster, client: Client, policy: Any

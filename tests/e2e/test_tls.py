@@ -59,6 +59,7 @@ async def serves(cluster: LocalCluster, node: NodeChild) -> bool:
     return False
 
 
+@pytest.mark.extended
 async def test_a_node_with_a_certificate_of_another_authority_is_refused(
     tmp_path: Path,
 ) -> None:

@@ -148,6 +148,7 @@ def run_program(folder: Path, source: str) -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.parametrize("first", ["", "import cluster\n"])
 def test_a_program_may_have_a_module_named_cluster(tmp_path: Path, first: str) -> None:

@@ -85,6 +85,7 @@ async def test_a_follower_is_not_ready_before_the_cluster_has_its_level(founders
     assert all("epoch_open" in failing_checks(node.services) for node in nodes)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("limit", [{"release": EarlierNode}, {"feature_level_max": EARLIER}])
 async def test_a_present_founder_limits_the_level_even_while_it_is_away_later(
@@ -99,6 +100,7 @@ async def test_a_present_founder_limits_the_level_even_while_it_is_away_later(
     assert await founders.level() == EARLIER
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("limit", "reason"),

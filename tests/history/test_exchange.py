@@ -207,6 +207,7 @@ async def test_messages_are_small_and_an_entry_may_take_several(nodes: Nodes) ->
     assert await content(target) == await content(source)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("where", [0, 31, 32, 40, -1])
 async def test_a_damaged_message_is_refused_and_nothing_of_it_is_written(

@@ -98,6 +98,7 @@ def large(job_id: int) -> Function:
     return Function(job_id, records, restarts=1, size=sum(each.size for each in records))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 async def test_a_large_journal_is_written_read_and_backed_up_in_parts(tmp_path: Path) -> None:
     history = History.open(tmp_path / "history.sqlite", 0, ManualClock(NOW_MS))

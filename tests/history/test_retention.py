@@ -175,6 +175,7 @@ async def test_the_kept_log_goes_first_then_old_successes_then_failures(site: Si
     assert not site.history.warnings()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("bursts", [[2] * 24, [48]], ids=["steady", "backlog"])
 async def test_the_writer_keeps_the_budget_without_maintenance(
@@ -192,6 +193,7 @@ async def test_the_writer_keeps_the_budget_without_maintenance(
     assert sum(each.jobs for each in totals.values()) == site.last_id
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 async def test_failures_stay_while_new_successes_keep_the_history_at_its_budget(site: Site) -> None:
     await site.fill(8)
@@ -204,6 +206,7 @@ async def test_failures_stay_while_new_successes_keep_the_history_at_its_budget(
     assert await site.ids("failed") == failed
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 async def test_fetched_jobs_keep_the_budget_without_maintenance(site: Site, tmp_path: Path) -> None:
     await site.fill(30)
@@ -428,6 +431,7 @@ async def test_a_new_member_learns_what_its_source_dropped(site: Site, tmp_path:
     await new.history.close()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("file", ["new", "old", "converted"])
 async def test_expired_jobs_return_their_space(site: Site, file: str) -> None:
@@ -463,6 +467,7 @@ async def test_a_running_history_frees_a_full_disk(volume: Path) -> None:
     await site.history.close()
 
 
+@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.parametrize("restarts", [False, True])
 async def test_a_lower_retention_frees_a_full_disk_of_a_history_that_never_drops(
@@ -486,6 +491,7 @@ async def test_a_lower_retention_frees_a_full_disk_of_a_history_that_never_drops
     await site.history.close()
 
 
+@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.parametrize("log_mib", [0, 3])
 @pytest.mark.parametrize("thread", ["writer", "maintenance"])

@@ -142,6 +142,7 @@ def check(store: HistoryDatabase, expected: list[FinishedJob]) -> None:
         assert store.runs(schedule_id, nominal_ms, 1 << 62, 1_000) == wanted
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @settings(max_examples=nightly.size(25, 60), deadline=None, derandomize=True)
 @given(lots, st.integers(0, 100))

@@ -68,12 +68,14 @@ def collect_for_ci(folder: Path, source: str) -> subprocess.CompletedProcess[str
     )
 
 
+@pytest.mark.extended
 @pytest.mark.real
 def test_ci_leaves_out_costly_tests_and_those_that_ask_for_mariadb(tmp_path: Path) -> None:
     collected = re.findall(r"::(\S+)", collect_for_ci(tmp_path, SUITE).stdout)
     assert collected == ["test_plain", "test_by_value[postgresql]"]
 
 
+@pytest.mark.extended
 @pytest.mark.real
 def test_a_test_that_counts_work_cannot_leave_ci_for_its_cost(tmp_path: Path) -> None:
     source = SUITE.replace("def test_costly", "@pytest.mark.counts_work\ndef test_costly")

@@ -153,6 +153,7 @@ class Story:
         self._tell(later_ms=LATER_MS // 2)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_random_bulk_actions_match_the_plain_path(monkeypatch: pytest.MonkeyPatch) -> None:
     """Releases that store these jobs as rows must agree with this one."""

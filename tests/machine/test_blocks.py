@@ -85,6 +85,7 @@ def shown(state: State) -> Any:
     )
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @settings(
     max_examples=EXAMPLES,

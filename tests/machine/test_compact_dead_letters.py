@@ -48,6 +48,7 @@ def fail(state: State, now_ms: int, ids: list[int], checkpoint: bytes = b"") -> 
     run(state, now_ms, c.AssignJobs(1, ids), *saving, c.FailJobs(1, failures))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_dead_letter_on_disk_takes_as_little_memory_as_a_waiting_job(tmp_path: Path) -> None:
     state, spiller, count = State(), Spiller(tmp_path), 4_000
@@ -67,6 +68,7 @@ def test_a_dead_letter_on_disk_takes_as_little_memory_as_a_waiting_job(tmp_path:
         tracemalloc.stop()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("own", ["tag", "checkpoint"])
 def test_what_only_one_dead_letter_has_moves_to_disk_with_it(tmp_path: Path, own: str) -> None:

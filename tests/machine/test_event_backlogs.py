@@ -194,6 +194,7 @@ def test_a_large_backlog_is_stored_in_parts(cluster: Cluster) -> None:
     assert cluster.drain(job, "mail") == [*range(100)]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.usefixtures("small")
 @pytest.mark.parametrize("seed", range(4))

@@ -101,6 +101,7 @@ class Witness:
             self.limited += len(recent) == rate.count
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("part", range(4))
 def test_no_limit_is_ever_exceeded(part: int) -> None:

@@ -40,6 +40,7 @@ def finish(state: State, keys: list[str]) -> None:
     run(state, c.SubmitJobs([group]), c.CancelJobs([*range(first, first + len(keys))]))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("hashes_collide", [False, True])
 def test_packed_keys_give_the_results_of_plain_keys(

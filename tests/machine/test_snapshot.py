@@ -117,11 +117,13 @@ def busy() -> bytes:
     raise AssertionError(f"no move in machine_moves.py fills {set(SECTIONS) - filled}")
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_busy_state_fills_every_section() -> None:
     assert {section for section, _ in records(busy())} == set(SECTIONS)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @settings(deadline=None, max_examples=50)
 @given(sizes=st.lists(st.integers(1, 400), min_size=1, max_size=20))
@@ -137,6 +139,7 @@ def test_chunks_may_be_cut_anywhere(sizes: list[int]) -> None:
     assert dump(restored) == data
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_truncated_snapshot_is_refused() -> None:
     data = busy()
@@ -145,6 +148,7 @@ def test_a_truncated_snapshot_is_refused() -> None:
             snapshot.load([data[:end]])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @settings(deadline=None, max_examples=nightly.size(60, 300))
 @given(at=st.integers(0, 1 << 20), value=st.integers(0, 255))

@@ -211,6 +211,7 @@ def test_advancing_thousands_of_workflows_yields(first: StepPlan) -> None:
     assert len(answer[1].jobs_ready) == COUNT
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_workflow_of_many_steps_and_items_yields() -> None:
     state = State()

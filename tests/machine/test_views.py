@@ -46,6 +46,7 @@ def obvious(state: State, wanted: JobFilter, before_id: int, limit: int) -> list
     return found[:limit]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @settings(
     max_examples=EXAMPLES,

@@ -41,6 +41,7 @@ def look_at_all(
     return advance(state, flow, effects)
 
 
+@pytest.mark.extended
 @pytest.mark.matrix(1)
 @pytest.mark.parametrize("seed", nightly.first(50, range(150)))
 def test_evaluating_only_successors_equals_evaluating_all_steps(

@@ -82,6 +82,7 @@ def without_flags(steps: list[Step]) -> list[Step]:
     return steps
 
 
+@pytest.mark.extended
 @pytest.mark.matrix(1)
 @pytest.mark.parametrize("seed", nightly.first(60, range(200)))
 def test_level_14_keeps_the_rule_of_the_level_before_it(seed: int) -> None:

@@ -56,6 +56,7 @@ def with_teardowns(plans: tuple[StepPlan, ...], rng: random.Random) -> tuple[Ste
     return plans
 
 
+@pytest.mark.extended
 @pytest.mark.matrix(4)
 @pytest.mark.parametrize("seed", range(120))
 def test_a_workflow_finishes_whatever_is_cleared_and_marked(seed: int) -> None:

@@ -93,6 +93,7 @@ async def live(url: str, encrypted: list[str]) -> None:
         await client.queues.pause("mail")
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("encrypted", [False, True])
 async def test_a_word_that_is_everywhere_is_not_in_the_file(

@@ -43,6 +43,7 @@ def shape(value: Any) -> Any:
     return [shape(each) for each in value] if isinstance(value, list | tuple) else value
 
 
+@pytest.mark.extended
 @pytest.mark.matrix(1)
 @pytest.mark.parametrize("name", ["level-8", "v9", "v10", "v11"])
 @pytest.mark.parametrize("begin", [0, 20])

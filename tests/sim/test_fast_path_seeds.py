@@ -49,6 +49,7 @@ def test_nodes_agree_with_their_twins(world: str, seed: int) -> None:
     assert run(world, seed).failures == []
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_node_that_differs_from_its_twin_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Block, "payloads_of", lambda self, ids: [b"0"] * len(ids))

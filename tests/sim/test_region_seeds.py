@@ -77,6 +77,7 @@ MUTANTS = {
 BEGIN = {"the standby does not wait": 4, "the cut is reported too late": 8}
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_broken_rule_is_noticed(name: str, monkeypatch: pytest.MonkeyPatch) -> None:

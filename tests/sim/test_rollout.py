@@ -64,6 +64,7 @@ MUTANTS: tuple[tuple[Mutant, str, int], ...] = (
 )
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("mutant", "complaint", "first"),

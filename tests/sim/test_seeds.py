@@ -53,6 +53,7 @@ def test_clusters_of_one_and_five_nodes_keep_their_invariants() -> None:
         assert run_seed(1, MINUTES, nodes=nodes).failures == []
 
 
+@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.slow
 def test_a_seed_is_one_history() -> None:
@@ -64,6 +65,7 @@ def test_a_seed_is_one_history() -> None:
     assert printed(code) == first.digest
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_finished_simulation_leaves_no_node_in_memory() -> None:
     def nodes() -> int:

@@ -64,6 +64,7 @@ MUTANTS = {
 BEGIN = {"the new cell reuses ids": 20, "the new nodes are removed too early": 14}
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", MUTANTS)

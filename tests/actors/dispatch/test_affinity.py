@@ -61,6 +61,7 @@ async def test_a_full_worker_holds_up_nobody() -> None:
     await rig.resign()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @virtual
 async def test_with_a_backlog_most_jobs_still_find_their_worker() -> None:

@@ -20,6 +20,7 @@ SLOTS = 20
 OUTAGE_S = 600
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["task", "key"])
 @virtual

@@ -282,6 +282,7 @@ steps = st.lists(
 )  # fmt: skip
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("block_jobs_min", [blocks.BLOCK_JOBS_MIN, 2])
 @settings(

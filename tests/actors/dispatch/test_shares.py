@@ -46,6 +46,7 @@ async def test_a_late_key_does_not_wait_for_the_backlog_of_another() -> None:
     await rig.resign()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @virtual
 async def test_running_time_counts_and_weights_are_kept() -> None:

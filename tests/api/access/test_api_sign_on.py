@@ -282,6 +282,7 @@ async def test_a_wrong_issuer_changes_nothing(api: Api, closed: dict[str, str]) 
     assert (await api("DELETE", "/v1/sign-on/ci", **closed)).status == 404
 
 
+@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.skipif(
     shutil.which("node") is None or not (PROVIDER / "node_modules").is_dir(),

@@ -132,6 +132,7 @@ async def api(tmp_path: Path) -> AsyncIterator[Api]:
         yield served
 
 
+@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.parametrize(
     "requests", [400, pytest.param(100_000, marks=[pytest.mark.nightly, pytest.mark.timeout(7200)])]

@@ -98,6 +98,7 @@ CROWDED = (
 )  # fmt: skip
 
 
+@pytest.mark.extended
 @pytest.mark.real
 async def test_table_scans_do_not_block_the_event_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -120,6 +121,7 @@ async def test_table_scans_do_not_block_the_event_loop(
     assert max(found.values()) <= 3_500, found
 
 
+@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.slow
 async def test_extreme_requests_do_not_block_the_event_loop(

@@ -98,6 +98,7 @@ RARE_OPTIONS = [
 ]  # fmt: skip
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 async def test_jobs_with_options_are_those_that_the_ordinary_server_creates(

@@ -81,6 +81,7 @@ def replace(old: Api, new: Api) -> None:
         setattr(raft, stale.__name__, stale)
 
 
+@pytest.mark.extended
 @pytest.mark.matrix(3)
 @pytest.mark.parametrize("row", by_leader(), ids=name_of)
 async def test_no_route_answers_for_a_leader_that_was_replaced(

@@ -320,6 +320,7 @@ async def test_the_comparison_sees_every_option(tmp_path: Path) -> None:
             assert call.newest_job() != complete, name
 
 
+@pytest.mark.extended
 @pytest.mark.matrix(1)
 @pytest.mark.parametrize("sample", REQUESTS)
 @pytest.mark.parametrize("way", WAYS, ids=lambda way: way.copy.__name__)

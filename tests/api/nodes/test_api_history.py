@@ -83,6 +83,7 @@ async def has_only_the_job(node: Api, other: Api, source: PeerHistoryClient) -> 
     node.node.lead()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["fetched", "read", "read before it is written"])
 async def test_neither_node_holds_a_large_journal_in_memory(

@@ -243,6 +243,7 @@ async def test_totals_are_not_shown_before_a_node_that_starts_has_caught_up(api,
     assert b"jobs_scheduled_total 1.0" in (await api("GET", "/metrics")).raw
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 async def test_the_document_is_valid_and_complete(api):
     from openapi_spec_validator import validate  # The import takes half a second.

@@ -449,6 +449,7 @@ async def test_a_node_whose_disk_dead_letters_have_filled_replays_them(api, node
     assert (await api("POST", "/v1/dlq/replay", {"all": True})).json["count"] == 600
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("used", [89.5, 98])
 @pytest.mark.parametrize("changes", [{}, {"payload_merge": {"a": 1}}])

@@ -55,6 +55,7 @@ async def outcome(api: Api, way: str, workflow: dict[str, Any], level: int, then
     return str((await api.get("/v1/workflows"))["items"][0]["status"])
 
 
+@pytest.mark.extended
 @pytest.mark.matrix(12)
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize(

@@ -221,6 +221,7 @@ class RestoredNet(Net):
         raise AssertionError("nobody leads")
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [16, 18, 24, 28, 30, 38])
 def test_no_order_of_messages_and_writes_mixes_two_incarnations(

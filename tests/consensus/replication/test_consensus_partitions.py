@@ -29,6 +29,7 @@ def leaders(net: Net) -> list[NetNode]:
     return [node for node in net.nodes.values() if node.role is Role.LEADER]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [3, 5])
 @guarded_or_not

@@ -133,6 +133,7 @@ def test_an_interval_is_counted_exactly_however_long_it_was() -> None:
     assert steps < 200
 
 
+@pytest.mark.extended
 @pytest.mark.matrix(1)
 @pytest.mark.parametrize("catchup", ["skip", "one", "all"])
 @pytest.mark.parametrize(

@@ -81,6 +81,7 @@ def test_a_long_stretch_without_runs_takes_few_steps(
     assert validate_plan(plan, "s", at(after), {}) == plan
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("timezone", nightly.first(1, ["America/Santiago", "Europe/Berlin", "UTC"]))
 @pytest.mark.parametrize(

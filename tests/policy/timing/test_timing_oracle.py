@@ -76,6 +76,7 @@ class Case:
         return f"{self.expression!r} after {after}: not as cronsim"
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "shard",

@@ -377,6 +377,7 @@ VALID = [
 ]
 
 
+@pytest.mark.extended
 @pytest.mark.matrix(5)
 @pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.parametrize(("kind", "value"), VALID)
@@ -441,6 +442,7 @@ UNLISTED = [
 ]
 
 
+@pytest.mark.extended
 @pytest.mark.matrix(1)
 @pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.parametrize(("kind", "value"), UNLISTED)
@@ -664,6 +666,7 @@ def draw_type(draw: Any, depth: int) -> tuple[Any, Any]:
     return shapes[draw(st.integers(0, len(shapes) - 1))]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @settings(max_examples=size(200, 2_000), derandomize=True, deadline=None)
 @given(data=st.data())

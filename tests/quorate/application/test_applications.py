@@ -624,6 +624,7 @@ async def test_a_plan_warns_if_a_new_name_comes_with_a_renamed_queue(site: Site)
     assert "would run beside the new one" in doubt.problem
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("is_changed", [False, True])
 async def test_a_plan_replays_a_scheduled_function_that_moves_to_a_renamed_queue(

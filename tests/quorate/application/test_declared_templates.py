@@ -114,6 +114,7 @@ print(app.templates["f"].digest)
 """
 
 
+@pytest.mark.extended
 @pytest.mark.real
 def test_every_process_has_the_same_digest() -> None:
     told = {

@@ -31,6 +31,7 @@ def examples(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         sys.modules.pop(name, None)
 
 
+@pytest.mark.extended
 @pytest.mark.real
 async def test_django(
     observed: ObservedNode,
@@ -150,6 +151,7 @@ async def test_fastapi_accepts_only_public_ids(observed: ObservedNode) -> None:
             await service.look(number)
 
 
+@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.slow
 @in_own_process  # Sentry patches logging, threads and every HTTP client.

@@ -149,6 +149,7 @@ async def test_null_arrives_whichever_way_it_goes(protocol: Literal["stream", "p
         await app.close()
 
 
+@pytest.mark.extended
 @pytest.mark.real
 async def test_null_reaches_a_function_in_a_process(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -75,6 +75,7 @@ class Shop:
             check_invariants(snapshot.load(snapshot.dump(state)))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("way", ["yesterday", "interval", "default"])
 async def test_a_rollup_waits_for_the_slices_that_cover_its_interval(way: str) -> None:
     shop = Shop(None if way == "interval" else "shop")
@@ -229,6 +230,7 @@ async def test_a_stale_date_that_is_running_is_repeated_afterwards(depends_on_pa
         assert not await shop.dates("balances", "late") + await shop.dates("report", "late")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("days_before", [0, 4], ids=["trimmed_later", "trimmed_before"])
 @pytest.mark.parametrize("keep_runs", [(9, 2, 9), (2, 2, 9), (2, 2, 2)], ids=str)
 @pytest.mark.parametrize("hours", ["0", "0,12"])
@@ -354,6 +356,7 @@ async def test_a_skip_releases_the_dates_that_wait_in_order(
         assert await shop.dates("balances", "late") == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("keep_runs", [1, 3, 9])
 @pytest.mark.parametrize("verb", ["rerun_stale", "backfill", "rerun"])
 async def test_a_repair_in_order_stops_at_a_date_that_fails(verb: str, keep_runs: int) -> None:
@@ -397,6 +400,7 @@ async def test_a_retry_is_refused_while_the_previous_date_has_failed(keep_runs: 
             await shop.app.client.workflows.retry(second.workflow_id)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("keep_runs", [1, 9])
 @pytest.mark.parametrize("start", ["orders", "sales"])
 async def test_a_repair_includes_the_users_of_queued_dates(start: str, keep_runs: int) -> None:

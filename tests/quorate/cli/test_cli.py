@@ -30,6 +30,7 @@ from quorate.utils.stop_signals import listen
 pytestmark = pytest.mark.usefixtures("forked")
 
 
+@pytest.mark.extended
 @pytest.mark.real
 async def test_submit_show_and_list(observed: ObservedNode, start_worker: StartWorker) -> None:
     await start_worker()
@@ -46,6 +47,7 @@ async def test_submit_show_and_list(observed: ObservedNode, start_worker: StartW
     assert [row["job_id"] for row in listed.json] == ["4", "3"]
 
 
+@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.slow
 async def test_exit_codes(observed: ObservedNode, start_worker: StartWorker) -> None:
@@ -95,6 +97,7 @@ def test_an_application_is_named_as_python_names_it(
         load_app(written)
 
 
+@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.parametrize(
     ("text", "said"),
@@ -149,6 +152,7 @@ async def test_every_flag_has_a_variable(observed: ObservedNode) -> None:
     ] * 2
 
 
+@pytest.mark.extended
 @pytest.mark.real
 async def test_reads_send_their_consistency_level(observed: ObservedNode) -> None:
     await run(observed, "jobs", "list", "--consistency", "linearizable")
@@ -168,6 +172,7 @@ async def test_reads_send_their_consistency_level(observed: ObservedNode) -> Non
         assert (ended.code, "linearizable" in ended.err) == (2, True)
 
 
+@pytest.mark.extended
 @pytest.mark.real
 async def test_cluster_views(observed: ObservedNode, start_worker: StartWorker) -> None:
     await start_worker(name="me")

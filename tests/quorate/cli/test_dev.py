@@ -38,6 +38,7 @@ def children_of(pid: int) -> list[int]:
     return found
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.real
 async def test_dev_goes_on_when_one_node_is_killed_and_ends_with_the_last(tmp_path: Path) -> None:
@@ -84,6 +85,7 @@ async def endless() -> None:
 """
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP])
@@ -158,6 +160,7 @@ async def test_dev_goes_on_when_a_task_crashes_its_worker(tmp_path: Path) -> Non
         assert await process.wait() == 0
 
 
+@pytest.mark.extended
 @pytest.mark.real
 async def test_dev_goes_on_when_the_cluster_asks_for_keys(tmp_path: Path) -> None:
     """This is the state after `quorate access init`, when the workers have no key yet."""
@@ -190,6 +193,7 @@ raise SystemExit(3)
 """
 
 
+@pytest.mark.extended
 @pytest.mark.real
 async def test_dev_ends_although_a_dead_worker_has_left_a_process_behind(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(LEAVES_ONE)
@@ -244,6 +248,7 @@ def test_nodes_with_data_keep_their_ports(tmp_path: Path) -> None:
             dev_cluster.raft_ports(None, 3, tmp_path)
 
 
+@pytest.mark.extended
 @pytest.mark.real
 async def test_dev_runs_a_first_job_and_names_commands_that_work_anywhere(tmp_path: Path) -> None:
     http = free_range(1)

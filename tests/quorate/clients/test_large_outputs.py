@@ -89,6 +89,7 @@ async def url(tmp_path: Path) -> AsyncIterator[str]:
         yield url
 
 
+@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 async def test_a_step_gets_six_mebibytes_of_the_one_before(

@@ -164,6 +164,7 @@ CHANGED = [
 ]
 
 
+@pytest.mark.extended
 @pytest.mark.matrix(3)
 @pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.parametrize(("kind", "value"), PRESERVED)
@@ -436,6 +437,7 @@ def draw_type(draw: Any, depth: int, erases: bool, in_model: bool = False) -> tu
     return reduce(operator.or_, classes), records
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("erases", [False, True])
 @settings(max_examples=150, derandomize=True, deadline=None)

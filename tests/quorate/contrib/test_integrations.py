@@ -67,6 +67,7 @@ def told(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[dict[str, A
     return kinds
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.real
 def test_a_trace_goes_from_the_request_into_each_attempt(

@@ -24,6 +24,7 @@ def in_a_job() -> Iterator[None]:
     CURRENT.reset(token)
 
 
+@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.parametrize(
     ("server", "lock", "slow"),
@@ -48,6 +49,7 @@ def test_a_server_stops_the_query(
         sensors.sql(url, slow).wait_sync(timeout=1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("scheme", "driver"), [("sqlite", "sqlite3"), ("duckdb", "duckdb")])
 def test_a_query_on_a_file_is_interrupted(tmp_path: Path, scheme: str, driver: str) -> None:
     pytest.importorskip(driver).connect(str(tmp_path / "shop.db")).close()

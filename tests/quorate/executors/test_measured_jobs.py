@@ -80,6 +80,7 @@ async def test_jobs_without_a_slot_do_not_pay(
         assert all(each["cpu_seconds"] for cost in costs for each in cost["used"])
 
 
+@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.parametrize(
     ("price", "protocol"), [(None, "stream"), ("0.12/h", "stream"), ("0.12/h", "poll")]

@@ -195,6 +195,7 @@ async def run(observed: ObservedNode, command: Any, **more: Any) -> dict[str, An
     return await observed.finished(job_id)
 
 
+@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.slow
 @needs_landlock

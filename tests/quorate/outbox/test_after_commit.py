@@ -180,6 +180,7 @@ with submitted(app) as jobs:
 """
 
 
+@pytest.mark.extended
 @pytest.mark.real
 def test_django_submits_after_its_commit() -> None:
     pytest.importorskip("django")

@@ -71,6 +71,7 @@ def test_numbers_that_would_change_stay_text(
     assert [value for (value,) in found] == (expected or values)
 
 
+@pytest.mark.extended
 @pytest.mark.matrix(2)
 @pytest.mark.parametrize(
     ("content", "options", "expected"),

@@ -118,6 +118,7 @@ class Places:
         return found
 
 
+@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
@@ -210,6 +211,7 @@ def test_binary_values_survive_every_format_that_has_them(
     assert [value for (value,) in pg.run("SELECT v FROM t4 ORDER BY id")] == values
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_text_survives_any_dialect_of_csv(seed: int, tmp_path: Path) -> None:

@@ -133,6 +133,7 @@ def test_the_time_24_00_is_copied_exactly_or_refused(postgresql: Database, tmp_p
             copy(f"{postgresql.url}#shifts", f"duckdb:///{tmp_path}/w.db#shifts", **options)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_target_file_appears_atomically(shop: Shop, tmp_path: Path) -> None:
     shop.sell(range(1, 31))
@@ -151,6 +152,7 @@ def test_a_target_file_appears_atomically(shop: Shop, tmp_path: Path) -> None:
     assert gzip.decompress(path.read_bytes()).startswith(b"id,amount,at\n")
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("content", "options"),

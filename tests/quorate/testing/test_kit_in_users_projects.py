@@ -45,6 +45,7 @@ assert again is cluster and cluster.node == "mine"
 """
 
 
+@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.parametrize("entry", first(1, ["eager", "simulated", "local_node"]))
 @pytest.mark.parametrize("own", ["cluster.py", "cluster/__init__.py"])

@@ -110,12 +110,14 @@ async def test_every_order_is_paid_once_whoever_dies() -> None:
     assert {night.hour for day, night in nights.items() if day.month == 4} == {0}
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 async def test_the_same_seed_gives_the_same_run() -> None:
     (_, first, _), (_, again, _), (_, other, _) = [await live(seed, 3) for seed in (7, 7, 8)]
     assert first == again != other
 
 
+@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.slow
 def test_the_same_seed_gives_the_same_run_in_every_process() -> None:
@@ -322,6 +324,7 @@ async def test_a_plain_function_that_keeps_sleeping_times_out() -> None:
         assert world.now.hour == 1
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 async def test_exceeding_jobs_max_is_predicted_or_detected() -> None:
     app = Scheduler(name="shop")

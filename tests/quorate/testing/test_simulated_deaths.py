@@ -78,6 +78,7 @@ async def nights(kind: str, seed: int) -> World:
     return world
 
 
+@pytest.mark.extended
 @pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     "kind", ["submits", "begins_workflow", "plain", "durable", "plain_durable", "locks"]
@@ -95,6 +96,7 @@ async def test_the_same_seed_gives_the_same_run_if_tasks_submit() -> None:
     assert first == again
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("is_warm", [False, True])
 async def test_killing_a_submitting_worker_spares_the_tests_own_submission(

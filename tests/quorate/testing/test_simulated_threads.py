@@ -190,6 +190,7 @@ async def test_mocks_of_aiohttp_do_not_cut_the_cluster(monkeypatch: pytest.Monke
     assert await outcome(call) == ("mocked GET http://bank.example.org/", 0.0)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 async def test_a_wait_for_a_lock_can_take_simulated_hours() -> None:
     app = Scheduler(name="shop")
@@ -231,6 +232,7 @@ class TestUnittest(unittest.IsolatedAsyncioTestCase):
         assert await outcome(plain) == (1, 1.0)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 async def test_endless_waits_raise_stuck_with_the_cause(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stalls, "WAIT_S", 2.0)

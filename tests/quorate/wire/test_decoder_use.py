@@ -28,6 +28,7 @@ def unguarded_calls(source: str) -> Iterator[ast.Call]:
                 yield call
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_no_typed_decoder_bypasses_the_lock() -> None:
     assert len([*unguarded_calls("msgspec.json.Decoder(A), msgspec.convert(a, list[A])")]) == 2

@@ -86,6 +86,7 @@ def test_a_project_on_a_server(
     run_tests(environment(quorate_node, tmp_path, database_url=url), 6, "orders.cases.Running")
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_worker_starts_anew_when_the_code_changes(quorate_node: str, tmp_path: Path) -> None:
     shop = shutil.copytree(SHOP, tmp_path / "shop")
@@ -109,6 +110,7 @@ def test_a_worker_starts_anew_when_the_code_changes(quorate_node: str, tmp_path:
         assert worker.wait(30) == 0
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("file", "old", "new"),

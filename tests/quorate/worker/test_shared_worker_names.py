@@ -91,6 +91,7 @@ async def test_work_without_a_tenant_is_shared(site: Site) -> None:
     assert {await site.workflow("k", queue) for queue in TENANTS} == {flow}
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("in_tenant", [False, True])
 async def test_equal_keys_of_two_tenants_stay_apart(site: Site, in_tenant: bool) -> None:

@@ -28,6 +28,7 @@ sys.stdin.read()
 """
 
 
+@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.slow
 @pytest.mark.skipif(

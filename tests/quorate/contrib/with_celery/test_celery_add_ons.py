@@ -105,6 +105,7 @@ def test_a_worker_warns_of_an_earlier_application_in_its_module(
     assert "Move the other application" in caplog.text
 
 
+@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.parametrize(
     "line",

@@ -350,6 +350,7 @@ def test_a_shared_worker_keeps_canvases_in_their_tenant_and_applies_its_time_lim
         thread.stop()
 
 
+@pytest.mark.extended
 @pytest.mark.real
 def test_keys_that_are_limited_to_queues_can_revoke(
     app: Celery, monkeypatch: pytest.MonkeyPatch

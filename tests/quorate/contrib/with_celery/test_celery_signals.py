@@ -162,6 +162,7 @@ wait_for("limits", 3)
     assert seen == {"setting": [70, None], "call": [60, 50], "child": [None, None]}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("way", ["celery-line", REAL_CELERY])
 def test_inspection_replies_have_the_fields_of_celery(way: str, site: Site) -> None:
     kombu, queue = pytest.importorskip("kombu"), site.folder.name
@@ -194,6 +195,7 @@ def test_inspection_replies_have_the_fields_of_celery(way: str, site: Site) -> N
     assert "early" not in replies["revoked"]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_processes_are_forked_and_survive_the_loss_of_their_parent(site: Site) -> None:
     pytest.importorskip("django")

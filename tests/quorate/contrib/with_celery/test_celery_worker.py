@@ -51,6 +51,7 @@ def pool(request: pytest.FixtureRequest, quorate_node: str) -> Iterator[str]:
     project.app.close()
 
 
+@pytest.mark.extended
 def test_tasks_end_as_with_celery(pool: str) -> None:
     add, total, pay = project.add, project.total, project.pay
     assert add.delay(2, 3).get(SECONDS) == 5
