@@ -273,7 +273,7 @@ class RaftCore:
                 logger.exception("consensus failed with an internal error, so this node stops")
             if isinstance(error, LogDivergedError):
                 self.on_diverged(str(error))
-            self.fail(f"consensus: {error!r}")
+            self.fail(f"consensus: {error if isinstance(error, FatalError) else repr(error)}")
 
     def _run(self) -> None:
         self._note_stall()

@@ -37,7 +37,8 @@ class DivergenceCheck:
         # A quiet cluster may not reach the next interval for hours, so the last entry counts too.
         self._last_index = 0
         self._last_digest = 0
-        self._agreeing: set[str] = set()
+        self._agreeing: set[str] = set()  # the members that agree since this node has diverged
+        self._diverged_index = 0  # an entry at which this node had already diverged
         self._differing: dict[str, int] = {}  # by member, the first entry known to differ
         # By member, the digests of its latest report that differ from this node's.
         self._mismatches: dict[str, dict[int, int]] = {}
@@ -85,8 +86,9 @@ class DivergenceCheck:
         }
         if mismatches:
             self._note_mismatches(member, mismatches)
-        elif common:
-            self._note_agreement(member)
+        elif common and max(common) >= self._differing.get(member, 0):
+            # Equal digests of earlier entries say nothing about a difference that began later.
+            self._note_agreement(member, max(common))
 
     def _note_mismatches(self, member: str, mismatches: dict[int, int]) -> None:
         self._agreeing.discard(member)
@@ -96,12 +98,14 @@ class DivergenceCheck:
             log.error("%s", self._difference_warning())
         if not self._raft.has_diverged and (majority := self._opposing_majority()):
             self._majority = majority
+            self._diverged_index = max(mismatches)
             self._agreeing.clear()
             log.critical("%s", self._divergence_warning())
             self._raft.mark_diverged()
 
-    def _note_agreement(self, member: str) -> None:
-        self._agreeing.add(member)
+    def _note_agreement(self, member: str, index: int) -> None:
+        if index >= self._diverged_index:
+            self._agreeing.add(member)
         self._mismatches.pop(member, None)
         if self._differing.pop(member, None) is not None:
             log.warning("the state of %s matches this node's state again", member)

@@ -43,6 +43,8 @@ async def read_barrier(services: Services, message: str = NO_LINEARIZABLE_READ) 
     try:
         await services.raft.read_index(CONFIRM_MS)
     except ReadError as error:
+        if error.reason is ReadFailure.DIVERGED:
+            message = "{error}: send the request to another node"
         raise _problem(error, message.format(error=error)) from None
 
 

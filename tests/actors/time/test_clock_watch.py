@@ -437,3 +437,22 @@ async def test_members_with_a_different_digest_are_named(caplog: pytest.LogCaptu
     await asyncio.sleep(15)
     assert agreement.warnings() == []
     await rig.stop()
+
+
+@virtual
+async def test_equal_digests_from_before_a_divergence_do_not_end_it() -> None:
+    rig = Rig()
+    await rig.start()
+    check = rig.watch.divergence_check
+    for index in range(1, 71):
+        check._record_digest(index, 1_000 + index, b"")
+    rig.others.marks = {peer: {"64": 1_064, "70": 5} for peer in "bc"}
+    await asyncio.sleep(15)
+    assert rig.raft.has_diverged
+    rig.others.marks = {peer: {"64": 1_064, "71": 6} for peer in "bc"}  # They are one entry ahead.
+    await asyncio.sleep(15)
+    assert (rig.raft.has_diverged, check.diverged_count) == (True, 2)
+    rig.others.marks["b"] = {"64": 1_064, "70": 1_070}  # It was rebuilt from this node.
+    await asyncio.sleep(15)
+    assert not rig.raft.has_diverged
+    await rig.stop()
