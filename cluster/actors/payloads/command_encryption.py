@@ -245,7 +245,7 @@ class PayloadSealer:
     def _answer(self, command: AnswerQuestion) -> AnswerQuestion:
         row = self._tables.functions.questions.find(command.question_id)
         envelopes = (
-            DISCARDING_ENVELOPES if row is None else self.data_keys.cipher_for_request(row.queue)
+            DISCARDING_ENVELOPES if row is None else self.data_keys.cipher_for_sealing(row.queue)
         )
         return replace(command, value=_seal_value(envelopes, command.value))
 

@@ -209,7 +209,7 @@ async def delete_tenant(call: ApiRequest[None, Query]) -> web.Response:
         raise ProblemError(
             "conflict",
             f"a job of {name} has created {work} outside the tenant, and its payload is encrypted "
-            f"with the key of {name}: let that work end, or cancel or delete it",
+            f"with the key of {name}: let that work end, or cancel, purge or delete it",
         )
     await _purge_dead_letters(services, name)
     # The nodes learn from the audit log whose history to erase, so this is always recorded.

@@ -193,6 +193,33 @@ async def test_a_tenant_is_deleted_only_when_no_waiting_work_needs_its_key(tmp_p
         await site.admin.access.delete_tenant("red")
 
 
+async def dead_letter(site: Site, _: Context) -> None:
+    await (await site.app.submit("record", {"text": "fail"}, max_retries=0)).wait(30)
+
+
+async def waiting_follow_up(site: Site, _: Context) -> None:
+    follow_up = {"name": "record", "payload": {"text": "later"}}
+    body = {"name": "unserved", "on_success": follow_up}
+    await site.app.client.transport.json("POST", "/v1/jobs", body)
+
+
+async def unread_message(site: Site, _: Context) -> None:
+    await site.app.messages.send(site.app.tasks["inbox"].job(key="box"), "text", topic="other")
+
+
+@pytest.mark.parametrize(
+    ("create", "named"),
+    [(dead_letter, "dead letter"), (waiting_follow_up, "follow-up"), (unread_message, "message")],
+)
+async def test_a_deletion_is_refused_for_each_kind_of_work_that_may_still_run(
+    tmp_path: Path, create: Callable[[Site, Context], Awaitable[None]], named: str
+) -> None:
+    async with running(tmp_path) as site:
+        await site.run(lambda ctx: create(site, ctx))
+        with pytest.raises(Conflict, match=f"{named} .* outside the tenant"):
+            await site.admin.access.delete_tenant("red")
+
+
 async def test_a_child_waits_while_the_leader_lacks_the_key(tmp_path: Path) -> None:
     settings = {"advertise": "127.0.0.1:1"}
     async with running(tmp_path, **settings) as site:
