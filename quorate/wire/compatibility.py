@@ -42,6 +42,8 @@ def plain_mode() -> Mode:
     """Returns the mode of `Scheduler()`, and of a client or worker without an application. Raises
     ValueError if BEHAVE_AS has an unknown value."""
     release = strip_quotes(os.environ.get(BEHAVE_AS, ""))
+    if release == "0.4.0":  # Its plain `Scheduler()` is that of 0.2.0.
+        release = "0.2.0"
     if release not in ("", "0.2.0", "0.3.0"):
         raise ValueError(
             f"{BEHAVE_AS} is {release!r}: set it to 0.3.0 for a plain Scheduler() that was written "

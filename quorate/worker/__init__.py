@@ -620,7 +620,7 @@ class Worker:
         if self.app is not None and self.app._mode == UNCHANGED:
             check = steps.check_level_13()
             await self.registered.wait()
-            await check.may_have_run()
+            await check.has_run()
 
     async def _warn_of_other_cells(self) -> None:
         """Warns if the worker serves all queues (`*`) in a cluster with cells but has chosen no

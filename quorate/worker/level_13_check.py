@@ -2,7 +2,8 @@
 
 A node of a later release records that when it raises the level, so a cluster that was founded at a
 higher level, or has skipped level 13, has no such record. A node of 0.3.0 shows it by its level. A
-node of 0.4.0 at level 14 has the record, but does not report it.
+node of 0.4.0 at level 14 has the record, but does not report it. The worker then only warns,
+because a program that was written for 0.4.0 must keep running.
 """
 
 from __future__ import annotations
@@ -22,13 +23,18 @@ logger = logging.getLogger("quorate.worker")
 LEVEL_OF_0_3 = 13
 PAUSE_SECONDS = 0.5
 ASK_AGAIN_SECONDS = 30.0  # An older node may be upgraded, or raise its level.
-HAS_RUN = "This cluster has run at feature level 13, the level of release 0.3.0."
-MAY_HAVE_RUN = "The nodes are too old to report whether this cluster has run release 0.3.0."
 ADVICE = (
     "A plain Scheduler() had other behaviours in that release. If this application was written for "
-    f"it, set {BEHAVE_AS}=0.3.0 for its workers and clients. Otherwise set {BEHAVE_AS}=0.2.0. "
-    "Until then, new work behaves as in 0.2.0, and a durable function from before the upgrade "
-    "stops where the releases differ."
+    f"it, set {BEHAVE_AS}=0.3.0 for its workers and clients. Otherwise set {BEHAVE_AS}=0.2.0."
+)
+HAS_RUN = (
+    f"This cluster has run at feature level 13, the level of release 0.3.0. {ADVICE} Until then, a "
+    "durable function from before the upgrade stops where the releases differ in its steps. "
+    "Ordinary tasks and new work behave as in 0.2.0, also the jobs that such a function submits."
+)
+MAY_HAVE_RUN = (
+    f"The nodes are too old to report whether this cluster has run release 0.3.0. {ADVICE} Until "
+    "then, all work behaves as in 0.2.0, and no durable function is stopped."
 )
 
 
@@ -41,14 +47,15 @@ class Level13Check:
         self._evidence = ""
         self._expires_at = -math.inf
 
-    async def may_have_run(self) -> bool:
-        """Returns whether the cluster has run at level 13, or cannot tell. Warns once if so."""
+    async def has_run(self) -> bool:
+        """Returns whether the cluster is known to have run at level 13. Warns once if it has, or if
+        its nodes cannot tell."""
         now = asyncio.get_running_loop().time
         if now() >= self._expires_at:
             async with self._lock:
                 while now() >= self._expires_at:
                     await self._ask()
-        return bool(self._evidence)
+        return self._evidence == HAS_RUN
 
     async def _ask(self) -> None:
         try:
@@ -68,7 +75,7 @@ class Level13Check:
         elif status.feature_level.level > LEVEL_OF_0_3 and not is_reported:
             evidence = MAY_HAVE_RUN
         if evidence and evidence != self._evidence:
-            logger.warning("%s %s", evidence, ADVICE)
+            logger.warning("%s", evidence)
         self._evidence = evidence
         seconds = math.inf if is_reported or evidence == HAS_RUN else ASK_AGAIN_SECONDS
         self._expires_at = asyncio.get_running_loop().time() + seconds

@@ -102,7 +102,7 @@ class WorkerStepStore(Store):
         if self._declared is None and await self._save_clean_up_record(page):
             page = await self._read_page(after, news=news)
         check = self._link.level_13_check
-        if check is not None and not news and await check.may_have_run():
+        if check is not None and not news and await check.has_run():
             return replace(page, may_be_of_0_3=True)  # Older nodes and the stream do not say so.
         return page
 

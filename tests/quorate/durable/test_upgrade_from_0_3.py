@@ -238,6 +238,17 @@ async def test_only_a_plain_worker_names_the_variable_at_its_start(
         assert await warnings_at_start(Scheduler(nodes), caplog) == []
 
 
+def older_answer(**fields: Any) -> ClusterAnswer:
+    return ClusterAnswer(**fields | {"has_run_at_level_13": None})
+
+
+async def test_no_function_stops_on_nodes_of_0_4(tmp_path: Path, monkeypatch: Patch) -> None:
+    monkeypatch.setattr(status_route, "ClusterAnswer", older_answer)
+    async with upgraded("0.4.0", tmp_path) as (shop, ids):
+        await shop.wake(ids)
+        assert await shop.outcomes(ids) == UNDER_0_4
+
+
 @pytest.mark.parametrize(
     ("level", "beginnings"),
     [(12, []), (13, ["This cluster has run"]), (14, ["The nodes are too ol"])],
@@ -245,9 +256,6 @@ async def test_only_a_plain_worker_names_the_variable_at_its_start(
 async def test_an_older_node_reports_only_its_level(
     level: int, beginnings: list[str], monkeypatch: Patch, caplog: Log
 ) -> None:
-    def older_answer(**fields: Any) -> ClusterAnswer:
-        return ClusterAnswer(**fields | {"has_run_at_level_13": None})
-
     monkeypatch.setattr(status_route, "ClusterAnswer", older_answer)
     async with local_node(feature_level_max=level) as url:
         warnings = await warnings_at_start(Scheduler(url), caplog)

@@ -59,7 +59,7 @@ def test_strict_and_named_applications_keep_their_rows(
     assert parts_of(lenient) == set()
 
 
-@pytest.mark.parametrize("value", ["", "0.2.0"])
+@pytest.mark.parametrize("value", ["", "0.2.0", "0.4.0"])
 def test_a_plain_application_has_no_row(value: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(BEHAVE_AS, value)
     mode = mode_of(Scheduler())
