@@ -423,6 +423,10 @@ class Context(DurableMethods):
             self._function = Function(self, self.step_store())
         return self._function
 
+    def _require_known_meaning(self, difference: str) -> None:
+        if self._function is not None:
+            self._function.meaning.require_known(difference)
+
     def task_scope(self) -> TaskScope:
         """Returns the tracker of this attempt's asyncio tasks and timers."""
         if self._scope is None:

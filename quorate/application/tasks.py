@@ -11,7 +11,7 @@ import logging
 import sys
 from collections.abc import Callable, Collection, Coroutine, Generator, Iterable, Mapping, Sequence
 from copy import copy
-from functools import wraps
+from functools import cached_property, wraps
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, ParamSpec, Self, TypeVar, Unpack
 
@@ -20,6 +20,7 @@ from msgspec import UNSET
 
 from .. import extension_registry
 from ..clients import payloads
+from ..clients.current_job import require_known_meaning
 from ..clients.handle import Handle, set_converter
 from ..clients.job_request_builder import (
     HomogeneousBatch,
@@ -31,6 +32,7 @@ from ..clients.job_request_builder import (
 from ..clients.large_outputs import MARK as OUTPUT_MARK
 from ..clients.strict_mode import warn_or_raise
 from ..clients.sync import SyncHandle
+from ..clients.values.codec import StrictOnly, names_only_json
 from ..clients.values.comparison import SCALARS
 from ..errors import PayloadInvalid, QuorateError, ValidationError
 from ..utils.lazy_annotations import header_of
@@ -344,6 +346,8 @@ class Task(Undoable, Generic[R]):
     async def _submit_request(self, request: JobRequest, outbox: Any) -> Handle[R]:
         if outbox is not None:
             return (await self._submit_later((request,), outbox))[0]
+        if self._result_difference:
+            require_known_meaning(self._result_difference)
         handle = await self.app.client.submit_request(request)
         return handle.reading(self._result_converter())
 
@@ -360,6 +364,8 @@ class Task(Undoable, Generic[R]):
     def _submit_request_sync(self, request: JobRequest, outbox: Any) -> SyncHandle[R]:
         if outbox is not None:
             return self._submit_later_sync((request,), outbox)[0]
+        if self._result_difference:
+            require_known_meaning(self._result_difference)
         client, thread = self.app.sync_parts()
         handle = thread.call(client.submit_request(request))
         handle.convert = self._result_converter()
@@ -426,7 +432,10 @@ class Task(Undoable, Generic[R]):
                 f"{effect}. Give each job its own key: "
                 "app.submit_many([task.job(item, key=...) for item in items])"
             )
+            require_known_meaning("Only release 0.3.0 refuses one key for different items.")
             warn_or_raise(strict, error, once_per=(ONE_KEY_FOR_MANY, self.name))
+        if self._result_difference:
+            require_known_meaning(self._result_difference)
         return requests, task._take_outbox({})
 
     def _homogeneous_batch(self, items: Sequence[Any]) -> Sequence[JobRequest]:
@@ -476,6 +485,18 @@ class Task(Undoable, Generic[R]):
 
     def _encode_result(self, value: Any) -> bytes:
         return self._checked_result(value, payloads.encode_result(value))
+
+    @cached_property
+    def _result_difference(self) -> str:
+        """How release 0.3.0 differs in reading the result, or "". A function stops at the
+        submission, because a stop at the result would make its step submit the job again."""
+        returns = self.signature().result.annotation
+        if type(returns) is not StrictOnly or names_only_json(returns.kind):
+            return ""
+        return (
+            f"Release 0.3.0 gives the result of task {self.name} its annotated type, and other "
+            "releases return plain JSON."
+        )
 
     def _result_converter(self) -> Callable[[Any], R]:
         if self._converter is not None:

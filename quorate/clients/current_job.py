@@ -33,6 +33,8 @@ class RunningJob(Protocol):
 
     def waits(self, more: int) -> None: ...
 
+    def _require_known_meaning(self, difference: str) -> None: ...
+
 
 # Holds a function, because a job's Context is only created when some code asks for it.
 CURRENT: ContextVar[Callable[[], RunningJob]] = ContextVar("quorate_current")
@@ -51,6 +53,13 @@ def waiting_for_others() -> Iterator[None]:
         yield
     finally:
         context.waits(-1)
+
+
+def require_known_meaning(difference: str) -> None:
+    """Stops the current job if it is a durable function that may have begun under release 0.3.0.
+    Call it before code that behaves otherwise than that release did."""
+    if (get_context := CURRENT.get(None)) is not None:
+        get_context()._require_known_meaning(difference)
 
 
 def comes_first() -> bool:

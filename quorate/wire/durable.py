@@ -273,7 +273,8 @@ class StepsAnswer(Answer):
     waits were open for, by `event_number`. Only the last page has `awaited`.
 
     `may_be_of_0_3` is present if the cluster has run at feature level 13, so that a worker of
-    release 0.3.0 may have saved the steps."""
+    release 0.3.0 may have saved the steps. `has_known_origin` is then true unless the job is a step
+    of a workflow, or has a caller that has not saved that it began under a later release."""
 
     items: list[StepView]
     next_cursor: str | None = None
@@ -299,3 +300,4 @@ class StepsAnswer(Answer):
     key_seed: str | None = None
     awaited: dict[str, list[str]] = {}
     may_be_of_0_3: bool | UnsetType = UNSET
+    has_known_origin: bool | UnsetType = UNSET

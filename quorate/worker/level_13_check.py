@@ -29,8 +29,9 @@ ADVICE = (
 )
 HAS_RUN = (
     f"This cluster has run at feature level 13, the level of release 0.3.0. {ADVICE} Until then, a "
-    "durable function from before the upgrade stops where the releases differ in its steps. "
-    "Ordinary tasks and new work behave as in 0.2.0, also the jobs that such a function submits."
+    "durable function stops at the main differences if it is from before the upgrade, is called by "
+    "such a function, or is a step of a workflow. All other work behaves as in 0.2.0, including "
+    "ordinary tasks and the jobs that a step submits."
 )
 MAY_HAVE_RUN = (
     f"The nodes are too old to report whether this cluster has run release 0.3.0. {ADVICE} Until "

@@ -98,12 +98,14 @@ class WorkerStepStore(Store):
 
     async def read(self, after: int, *, news: bool = False) -> StepsAnswer:
         page = None if after or news else await self._open()
-        page = page or await self._read_page(after, news=news)
+        check = self._link.level_13_check
+        may_be_of_0_3 = check is not None and not news and await check.has_run()
+        if page is None or may_be_of_0_3:  # The stream does not report the job's origin.
+            page = await self._read_page(after, news=news)
         if self._declared is None and await self._save_clean_up_record(page):
             page = await self._read_page(after, news=news)
-        check = self._link.level_13_check
-        if check is not None and not news and await check.has_run():
-            return replace(page, may_be_of_0_3=True)  # Older nodes and the stream do not say so.
+        if may_be_of_0_3:
+            return replace(page, may_be_of_0_3=True)  # Older nodes do not say so.
         return page
 
     async def _open(self) -> StepsAnswer | None:

@@ -29,6 +29,7 @@ from cluster.api.jobs.child_job_submission import (
     rejected_move_answer,
     retry_call_with_history,
 )
+from cluster.api.jobs.function_origin import has_known_origin
 from cluster.api.jobs.job_options import to_ms
 from cluster.api.jobs.lookup_and_listing import find_job, parse_job_id, parse_worker_id
 from cluster.api.jobs.request_to_job_groups import payload_of
@@ -388,7 +389,8 @@ def _page(row: Function, query: StepsQuery) -> list[Record]:
 def _steps_answer(
     services: Services, view: JobView, row: Function, query: StepsQuery, page: list[Record]
 ) -> wire.StepsAnswer:
-    tables, now_ms = services.raft.state.tables, services.raft.now_ms
+    state = services.raft.state
+    tables, now_ms = state.tables, services.raft.now_ms
     is_finished = lifecycle.is_finished(view.state)
     steps = [
         _record_view(each, number, now_ms, is_over=is_finished)
@@ -435,7 +437,8 @@ def _steps_answer(
             for number, events in (row.awaited or {}).items()
             if is_last and not query.news
         },
-        may_be_of_0_3=services.raft.state.has_strict_defaults or UNSET,
+        may_be_of_0_3=state.has_strict_defaults or UNSET,
+        has_known_origin=has_known_origin(state, view.id) if state.has_strict_defaults else UNSET,
     )
 
 

@@ -112,6 +112,7 @@ class StepJournal(Struct, eq=False, dict=True):
     created_at: str = ""
     key_seed: str | None = None  # See `StepsAnswer`, also for the next field.
     may_be_of_0_3: bool = False
+    has_known_origin: bool = False
     restarts: int = 0
     holds: bool = False
     has_clean_up: bool = True  # The function may have clean-up; see `CleanUpPromise`.
@@ -163,6 +164,7 @@ class StepJournal(Struct, eq=False, dict=True):
         self.created_at = "" if answer.created_at is None else answer.created_at.isoformat()
         self.release_since = answer.release_since
         self.may_be_of_0_3 = answer.may_be_of_0_3 is True
+        self.has_known_origin = answer.has_known_origin is True
         self.key_round, self.key_seed = answer.key_round, answer.key_seed
         if self.seen or self.opened or answer.was_interrupted:
             self._note_history(answer)

@@ -69,6 +69,8 @@ class StepRunner:
                             value = await work
                     finally:
                         STEP.reset(token)
+                        if threads.is_discarded:
+                            raise asyncio.CancelledError
                 except Exception as error:
                     if (move := tries.failed(error, began)) is None:
                         raise

@@ -16,6 +16,7 @@ from ...wire.cluster import STRICT_HEADER
 from ...wire.compatibility import Behaviour
 from .. import failure_rule, payloads
 from ..connection.url_paths import path_of
+from ..current_job import require_known_meaning
 from ..pagination import iter_items
 from ..response_types import Page, read
 from ..transport import ATTEMPT_TIMEOUT_SECONDS, Consistency, Transport
@@ -78,7 +79,9 @@ class Resource(Generic[V]):
 
     def _meaning(self, behaviour: Behaviour, is_new: bool | None) -> dict[str, str]:
         """Returns the header that selects the old or the new behaviour. None follows the mode."""
-        is_new = behaviour.applies_to(self._transport._mode) if is_new is None else is_new
+        if is_new is None:
+            require_known_meaning(f"Release 0.3.0 differs in this request: {behaviour.subject}.")
+            is_new = behaviour.applies_to(self._transport._mode)
         return {STRICT_HEADER: "true" if is_new else "false"}
 
     async def _define(self, view: type[T], method: str, path: str, body: Any, **options: Any) -> T:

@@ -6,6 +6,7 @@ from ...errors import ValidationError
 from ...wire.compatibility import UNMATCHABLE_RULES
 from ...wire.event_rules import RuleRequest, RuleView
 from ...wire.parsing.job_fields import LABEL_CHARACTERS_MAX
+from ..current_job import require_known_meaning
 from ..strict_mode import warn_or_raise
 from .base import CrudResource
 
@@ -24,5 +25,6 @@ class EventRules(CrudResource[RuleView]):
                 pointer="/event",
             )
             strict = UNMATCHABLE_RULES.applies_to(self._transport._mode)
+            require_known_meaning(f"Only release 0.3.0 refuses the long event of the rule {name}.")
             warn_or_raise(strict, error, once_per=(UNMATCHABLE_RULES, name))
         return await super()._put(name, body)

@@ -21,7 +21,7 @@ from ...errors import ClientClosed, Conflict, LockLost, OutcomeUnknown, QuorateE
 from ...wire.compatibility import SHARED_LOCK_OBJECTS
 from ...wire.locks import LockHolder, LockRenewal, LockRequest, LockSize, LockView
 from ..connection.sync_async_bridge import now
-from ..current_job import CURRENT
+from ..current_job import CURRENT, require_known_meaning
 from ..durations import Duration, to_seconds
 from ..payloads import encode_payload
 from ..response_types import read
@@ -197,7 +197,13 @@ class Lock:
             return None
         leases = [each.lease for each in self._open[:] if each.lease.pid == os.getpid()]
         parent = next((lease for lease in _entered.get() if lease in leases), None)
-        if parent is None or (share := parent.share(task)) is None:
+        if parent is None:
+            return None
+        require_known_meaning(
+            f"In release 0.3.0, a task that the holder of lock {self.name} starts waits for that "
+            "lock. In other releases, the task shares it."
+        )
+        if (share := parent.share(task)) is None:
             return None
         warn_once(
             f"a task entered the object of lock {self.name} inside a block that holds it, so the "
