@@ -41,7 +41,6 @@ def served(
         assert not [each for each in nodes.client.workers.list() if made.name in each.name]
 
 
-@pytest.mark.extended
 def test_a_job_has_the_name_and_the_result_of_its_task(served: Project) -> None:
     result = served.call("echo", {"total": 3})
     assert result.get(PATIENCE) == {"total": 3}

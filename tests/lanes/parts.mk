@@ -104,8 +104,7 @@ TESTS_lowest = tests/api/http/test_api_msgpack_json.py tests/api/http/test_api_v
 	tests/machine/test_golden_log.py tests/policy/timing/test_timing_zones.py tests/projections \
 	tests/test_fast_zlib.py tests/quorate/clients/test_values.py tests/quorate/application/test_tasks.py \
 	tests/quorate/clients/test_real_node.py tests/quorate/durable/test_event_loops.py \
-	tests/quorate/cli/test_tls_cli.py tests/api/access/test_api_encryption.py \
-	$(if $(filter ci,$(SCOPE)),,tests/broker)
+	tests/quorate/cli/test_tls_cli.py tests/api/access/test_api_encryption.py tests/broker
 test-lowest: setup
 	@test -d build/lowest/site-packages || { echo 'The lowest versions are not installed. Run: .ci/install lowest'; exit 2; }
 	@echo "make $@"; PYTHONPATH="$(CURDIR)/build/lowest/site-packages" $(PYTEST) -m "$(OTHER_VERSIONS)" $(RECORD) $(TESTS_lowest)
@@ -121,7 +120,7 @@ test-native:
 # -- what `.ci/run` and `make test-all` run after `make test` --------------------------------------
 
 FIRST_ci =
-LAST_ci = newest-hooks test-lowest test-native
+LAST_ci = newest-hooks test-native
 FIRST_all = newest-sdk
 LAST_all = newest-features test-lowest test-native
 

@@ -117,7 +117,6 @@ def busy() -> bytes:
     raise AssertionError(f"no move in machine_moves.py fills {set(SECTIONS) - filled}")
 
 
-@pytest.mark.extended
 @pytest.mark.slow
 def test_the_busy_state_fills_every_section() -> None:
     assert {section for section, _ in records(busy())} == set(SECTIONS)

@@ -24,6 +24,7 @@ def run(world: str, seed: int, way: str = "both") -> Told:
     return tell(world, seed, options_of(["--minutes", str(MINUTES), "--fast-paths", way]))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_every_fast_path_is_taken_and_none_once_they_are_off(
     monkeypatch: pytest.MonkeyPatch,

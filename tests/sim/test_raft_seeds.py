@@ -55,7 +55,6 @@ def test_a_lost_disk_is_detected_and_replaced() -> None:
     assert any("loses its disk" in line for report in reports for line in report.tail)
 
 
-@pytest.mark.extended
 @pytest.mark.real
 def test_a_seed_is_one_history() -> None:
     """This also holds in another process, whose hash seed orders sets differently."""
