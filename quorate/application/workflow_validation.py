@@ -72,8 +72,10 @@ def _graph_problems(flow: Flow, step: FlowNode) -> Iterator[str]:
 
 
 def _contradictions(step: FlowNode) -> Iterator[str]:
+    if step.fields["join"] != "all":
+        return
     ends = {(edge.step, edge.on) for edge in step.fields["after"] if edge.at_least is None}
-    for source, on in sorted(ends) if step.fields["join"] == "all" else ():
+    for source, on in sorted(ends):
         if on == "failure" and (source, "success") in ends:
             yield (
                 f"can never run, because it waits for {source} both to complete and to fail: use "

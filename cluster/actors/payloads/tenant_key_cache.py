@@ -104,7 +104,8 @@ class DataKeys:
     def has_all_keys(self) -> bool:
         """Return whether this node can decrypt the data of all tenants. A positive result is
         reused for a second, because there may be thousands of tenants."""
-        now_ms, found_ms = self._raft.now_ms, self._all_keys_found_ms
+        now_ms = self._raft.now_ms
+        found_ms = self._all_keys_found_ms
         if found_ms is not None and 0 <= now_ms - found_ms < RECHECK_MS:
             return True
         try:

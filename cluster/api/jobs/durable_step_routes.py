@@ -390,7 +390,8 @@ def _steps_answer(
     services: Services, view: JobView, row: Function, query: StepsQuery, page: list[Record]
 ) -> wire.StepsAnswer:
     state = services.raft.state
-    tables, now_ms = state.tables, services.raft.now_ms
+    tables = state.tables
+    now_ms = services.raft.now_ms
     is_finished = lifecycle.is_finished(view.state)
     steps = [
         _record_view(each, number, now_ms, is_over=is_finished)

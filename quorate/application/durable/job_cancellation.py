@@ -108,7 +108,8 @@ class JobCancellation:
             is_clean_up = any(map(_is_cleaning_up, awaiting))
         if not is_clean_up or self._context.cancelled:
             return is_clean_up
-        meaning, cause = self._function.meaning, self._journal.cancelled_by
+        meaning = self._function.meaning
+        cause = self._journal.cancelled_by
         if meaning.is_unknown and cause in (None, "deadline"):
             meaning.stop_soon(CANCELLED_CLEAN_UP)
         elif not cause:

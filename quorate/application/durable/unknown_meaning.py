@@ -58,7 +58,8 @@ class Meaning:
 
     def load(self) -> None:
         """Runs when the journal has been read."""
-        journal, mode = self._function.journal, self._function.context._mode
+        journal = self._function.journal
+        mode = self._function.context._mode
         if journal.may_be_of_0_3 and mode == UNCHANGED:
             # `BeginAgain` counts as a restart, and drops all records.
             has_begun = bool(journal.seen or journal.opened or journal.restarts)
