@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import cache, partial
@@ -24,8 +25,7 @@ from cluster.actors.dispatch.unresolvable_payloads import (
 )
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.payloads.command_encryption import AWAITS_KEY
-from cluster.actors.payloads.encryption_envelopes import sharing_tenants
-from cluster.actors.payloads.tenant_key_cache import DataKeys
+from cluster.actors.payloads.tenant_key_cache import KEY_DELETED, DataKeyMissing, DataKeys
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.actors.workers.long_polls import PollSink
@@ -44,6 +44,8 @@ from cluster.machine.jobs.storage.waiting_job_ranges import (
 from cluster.machine.tables import Job
 from cluster.machine.workers.capability_labels import LACKS_SECRETS, version_label
 from cluster.raft_state import RaftState
+
+log = logging.getLogger("quorate.payloads")
 
 KEY_WAIT_MS = 10_000  # The delay for jobs whose payloads this node cannot decrypt.
 RETRY_S = 0.01  # The pause after a rejected proposal, which prevents a busy loop.
@@ -229,14 +231,17 @@ class AssignmentSender:
         self, data_keys: DataKeys, session: Session, jobs: Sequence[Job]
     ) -> Sequence[Job]:
         """Return the jobs whose payloads this node can decrypt. The others are postponed until the
-        leader has their tenant's key."""
-        undecryptable = [job for job in jobs if data_keys.lacks_key(job.spec_row.spec.queue)]
-        if not data_keys.has_all_keys():
-            others = (job for job in jobs if job not in undecryptable)
-            undecryptable += [job for job in others if _lacks_shared_key(data_keys, job)]
-        if undecryptable:
-            self._spawn(self._postpone(session.worker_id, undecryptable))
-        return [job for job in jobs if job not in undecryptable] if undecryptable else jobs
+        leader has their tenant's key, or fail if that key was deleted."""
+        readable: list[Job] = []
+        errors: list[AttemptError] = []
+        for job in jobs:
+            if (error := _decryption_error(data_keys, job)) is None:
+                readable.append(job)
+            else:
+                errors.append(error)
+        if errors:
+            self._spawn(self._fail(session.worker_id, errors))
+        return readable if errors else jobs
 
     def _still_assigned(self, session: Session, jobs: Sequence[Job]) -> Sequence[Job]:
         """Return those of the jobs that the state shows as running on this worker."""
@@ -258,13 +263,7 @@ class AssignmentSender:
         now = [now for now in rows if now and now.state == RUNNING and now.worker_id == worker_id]
         return now + cancelled_before_send(state, ids_of(jobs))
 
-    async def _postpone(self, worker_id: int, jobs: Sequence[Job]) -> None:
-        errors = [
-            AttemptError(
-                job.id, job.attempt, "", AWAITS_KEY, retry_after_ms=KEY_WAIT_MS, postpones=True
-            )
-            for job in jobs
-        ]
+    async def _fail(self, worker_id: int, errors: list[AttemptError]) -> None:
         while self._raft.is_leader:
             with suppress(NotLeader, OutcomeUnknown, Overloaded):
                 await self._registry.fail(worker_id, errors)
@@ -284,6 +283,14 @@ class AssignmentSender:
                 await asyncio.sleep(RETRY_S)
 
 
-def _lacks_shared_key(data_keys: DataKeys, job: Job) -> bool:
-    """Return whether the payload comes from the job of a tenant whose key this node lacks."""
-    return any(data_keys.lacks_key(f"{tenant}.") for tenant in sharing_tenants(bytes(job.payload)))
+def _decryption_error(data_keys: DataKeys, job: Job) -> AttemptError | None:
+    if not data_keys.lacks_key(job.spec_row.spec.queue):
+        try:
+            if not data_keys.needs_deleted_key(bytes(job.payload)):
+                return None
+            return AttemptError(job.id, job.attempt, "key_deleted", KEY_DELETED, retryable=False)
+        except DataKeyMissing as error:
+            log.error("job %d waits, because its payload cannot be decrypted: %s", job.id, error)
+    return AttemptError(
+        job.id, job.attempt, "", AWAITS_KEY, retry_after_ms=KEY_WAIT_MS, postpones=True
+    )

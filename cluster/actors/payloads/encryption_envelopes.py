@@ -168,6 +168,17 @@ def sharing_tenants(text: bytes) -> set[str]:
     return {name.removesuffix(SHARED) for name in names if name.endswith(SHARED)}
 
 
+def has_unreadable_shared(text: bytes, find: CipherLookup) -> bool:
+    """Return whether JSON text has a shared envelope whose key was deleted."""
+    for found in _ENVELOPE.finditer(text) if MARK in text else ():
+        kind, _, tenant, ciphertext, terminator = found.groups()
+        if terminator and tenant.decode().endswith(SHARED):
+            cipher = find(tenant.decode())
+            if cipher is None or cipher.decrypt(kind, ciphertext) is None:
+                return True
+    return False
+
+
 def decrypt_envelopes(text: bytes, find: CipherLookup) -> bytes:
     """Decrypt all envelopes in JSON text. Decrypted content is escaped, so this can safely be
     repeated when a response passes through several nodes."""

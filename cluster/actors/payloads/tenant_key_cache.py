@@ -15,6 +15,7 @@ from cluster.actors.payloads.encryption_envelopes import (
     TenantCipher,
     decrypt_envelopes,
     decrypt_text_envelopes,
+    has_unreadable_shared,
 )
 from cluster.machine.access import tenant_records
 from cluster.machine.access.views import is_tenant
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("quorate.payloads")
 
 RETRY_S = 5
-RECHECK_MS = 1_000
+KEY_DELETED = "The payload was encrypted with the key of a tenant that has since been deleted."
 NO_TENANT = tenant_records.NO_TENANT  # The owner of names without a tenant prefix.
 # The tenant from which the data of the current request comes, if its API key has no tenant.
 SOURCE_TENANT: ContextVar[str] = ContextVar("source_tenant", default="")
@@ -63,7 +64,6 @@ class DataKeys:
         self._raft = raft
         self._keys = keys
         self._cache: dict[str, tuple[PayloadKey, TenantCipher]] = {}
-        self._all_keys_found_ms: int | None = None
 
     @property
     def is_on(self) -> bool:
@@ -101,20 +101,10 @@ class DataKeys:
         cipher = self.cipher_for_sealing(f"{source}.")
         return None if cipher is None else cipher.shared()
 
-    def has_all_keys(self) -> bool:
-        """Return whether this node can decrypt the data of all tenants. A positive result is
-        reused for a second, because there may be thousands of tenants."""
-        now_ms = self._raft.now_ms
-        found_ms = self._all_keys_found_ms
-        if found_ms is not None and 0 <= now_ms - found_ms < RECHECK_MS:
-            return True
-        try:
-            for row in self._raft.state.tables.payload_keys.rows():
-                self.find(row.tenant)
-        except DataKeyMissing:
-            return False
-        self._all_keys_found_ms = now_ms
-        return True
+    def needs_deleted_key(self, payload: bytes) -> bool:
+        """Return whether the payload comes from the job of a tenant that has been deleted. Raises
+        KeyMissing."""
+        return has_unreadable_shared(payload, self._key_finder(""))
 
     def owner_of(self, name: str) -> str:
         """Return the tenant that owns a name, such as an event's or a channel's. `order.paid`

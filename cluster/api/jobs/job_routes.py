@@ -10,7 +10,7 @@ from msgspec.structs import asdict, replace
 
 from cluster.actors.applications.stopped_functions import resuming
 from cluster.actors.payloads.encryption_envelopes import sharing_tenants
-from cluster.actors.payloads.tenant_key_cache import SOURCE_TENANT, tenant_of
+from cluster.actors.payloads.tenant_key_cache import KEY_DELETED, SOURCE_TENANT, tenant_of
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import require_queue_access, restrict_to_visible
@@ -517,6 +517,8 @@ async def group_for_clone(
             f"outside that tenant. Choose a queue of {tenant}, or submit a new job.",
             pointer="/queue",
         )
+    if job_changes.payload is None and services.data_keys.needs_deleted_key(view.payload):
+        raise ProblemError("conflict", f"{KEY_DELETED} Give the clone a new payload.")
     if sources := sharing_tenants(view.payload):  # The copy must be encrypted too.
         SOURCE_TENANT.set(min(sources))
     payload = (

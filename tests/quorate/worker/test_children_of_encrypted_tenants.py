@@ -220,6 +220,23 @@ async def test_a_deletion_is_refused_for_each_kind_of_work_that_may_still_run(
             await site.admin.access.delete_tenant("red")
 
 
+async def test_finished_work_never_runs_again_without_the_deleted_key(tmp_path: Path) -> None:
+    async with running(tmp_path) as site:
+        finished = await child_of_red(site)
+        cancelled = await child_of_red(site, delay="1m")
+        await site.admin.jobs.cancel_many([cancelled])
+        await asyncio.sleep(1)
+        (entry, *_) = (await site.admin.transport.json("GET", "/v1/undo"))["items"]
+        await site.admin.access.delete_tenant("red")
+        site.recorded.clear()
+        with pytest.raises(Conflict, match="Give the clone a new payload"):
+            await site.admin.jobs.clone(finished)
+        await site.admin.transport.json("POST", f"/v1/undo/{entry['id']}", {})
+        await asyncio.sleep(120)
+        job = await site.admin.jobs.get(cancelled)
+        assert (job.status, job.error_type, site.recorded) == ("failed", "key_deleted", set())
+
+
 async def test_a_child_waits_while_the_leader_lacks_the_key(tmp_path: Path) -> None:
     settings = {"advertise": "127.0.0.1:1"}
     async with running(tmp_path, **settings) as site:
