@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import logging
+import os
 from pathlib import Path
 
 try:
@@ -15,6 +17,7 @@ log = logging.getLogger("quorate.vitals")
 RESERVED_DESCRIPTORS = (
     128  # The node's own needs: journal, snapshots, history, peers and pending handshakes.
 )
+RESERVED_SHARE_MAX = 0.05  # of a low limit
 
 
 def limit() -> int:
@@ -51,6 +54,16 @@ def shortage_warning(expected_connections: int) -> str | None:
         f"{RESERVED_DESCRIPTORS}: raise the limit to {needed} (ulimit -n, LimitNOFILE=) or lower "
         "connections_expected"
     )
+
+
+def require_spare(open_descriptor: int) -> None:
+    """Raise OSError if only the descriptors for the node's own needs are left."""
+    lowest_free = os.dup(open_descriptor)
+    os.close(lowest_free)
+    allowed = limit()
+    reserved = min(RESERVED_DESCRIPTORS, allowed * RESERVED_SHARE_MAX)
+    if allowed and lowest_free >= allowed - reserved:
+        raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
 
 
 def count() -> int:

@@ -37,8 +37,8 @@ from cluster.api.http.fast_connection import FastConnection, FastConnections, Re
 from cluster.api.http.fast_result_waits import JobLongPolls
 from cluster.api.http.fast_routes import FastRoutes
 from cluster.api.http.forwarding import SESSION
+from cluster.api.http.listener import ApiListener
 from cluster.api.http.minimal_http import (
-    BACKLOG,
     BATCH_PATH,
     HEAD_BYTES_MAX,
     HEAD_END,
@@ -120,7 +120,7 @@ class Acceptor:
         self._merger: SubmissionMerger | None = None
         self._fast_connections = FastConnections()
         self.busy = BusySignal(services, self._fast_connections)
-        self._listener: asyncio.Server | None = None
+        self._listener: ApiListener | None = None
         self._history_lookups: set[asyncio.Task[None]] = set()
         self.port = 0  # the bound port, known after `open`
         self.submitted_total = 0
@@ -134,16 +134,8 @@ class Acceptor:
 
     async def open(self, host: str, port: int, tls: ServerCertificate | None = None) -> None:
         """Starts listening. Raises OSError if the address cannot be bound."""
-        loop = asyncio.get_running_loop()
-        self._listener = await loop.create_server(
-            self._new_connection,
-            host,
-            port,
-            reuse_address=True,
-            backlog=BACKLOG,
-            ssl=tls.context if tls is not None else None,
-        )
-        self.port = self._listener.sockets[0].getsockname()[1]
+        self._listener = ApiListener(self._new_connection, tls.context if tls is not None else None)
+        self.port = await self._listener.open(host, port)
 
     def _new_connection(self) -> NewConnection:
         connection = (
@@ -168,7 +160,7 @@ class Acceptor:
         """Stops accepting connections, and waits up to `timeout_s` for fast connections to
         finish."""
         if self._listener is not None:
-            self._listener.close()
+            await self._listener.close()
         self._fast_connections.close()
         self.waits.close()
         self._receiver.drain()

@@ -21,7 +21,6 @@ from quorate.wire.base import WAIT_SECONDS_MAX
 from quorate.wire.cluster import TENANT_HEADER
 
 LEADER_HEADER, INDEX_HEADER = "X-Quorate-Leader", "X-Quorate-Index"
-BACKLOG = 1_024  # connections that wait to be accepted
 HEAD_BYTES_MAX = 1_024
 HEAD_END = b"\r\n\r\n"
 BEARER = "Bearer "

@@ -6,26 +6,21 @@ descriptors run out (C12), and cannot count connections that are still in their 
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import errno
 import ipaddress
 import logging
 import os
 import socket
-from collections.abc import Callable
 
 from cluster.consensus.counters import RaftCounters
 from cluster.consensus.public_types import ConsensusStartError
+from cluster.utils.batch_accept import OUT_OF_RESOURCES, BatchAcceptor, OnAccept
 
 logger = logging.getLogger("quorate.consensus.listener")
 
 BACKLOG = 128
 ACCEPT_BATCH_MAX = 16
-ACCEPT_PAUSE_S = 0.1
-OUT_OF_RESOURCES = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
-
-OnAccept = Callable[[socket.socket, str], None]
 
 
 def split_address(address: str) -> tuple[str, int]:
@@ -57,9 +52,7 @@ class RaftListener:
         self._protected = protected
         self._owner_pid = os.getpid()
         self._socket: socket.socket | None = None
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._resume_timer: asyncio.TimerHandle | None = None
-        self._on_accept: OnAccept = lambda accepted, address: accepted.close()
+        self._acceptor: BatchAcceptor | None = None
 
     def bind(self) -> None:
         """Takes the port without accepting yet; ConsensusStartError names the port and the fix."""
@@ -96,19 +89,18 @@ class RaftListener:
 
     def start(self, on_accept: OnAccept) -> None:
         """Calls `on_accept(socket, address of the other side)` for every connection."""
-        self._on_accept = on_accept
-        self._loop = asyncio.get_running_loop()
-        self._resume()
+        if self._socket is not None:
+            self._acceptor = BatchAcceptor(
+                self._socket, ACCEPT_BATCH_MAX, on_accept, self._on_accept_error
+            )
 
     def release(self) -> None:
         """Close the listening socket, if there is one."""
-        if self._resume_timer is not None:
-            self._resume_timer.cancel()
-            self._resume_timer = None
+        if self._acceptor is not None:
+            self._acceptor.stop()
+            self._acceptor = None
         if self._socket is None:
             return
-        if self._loop is not None:
-            self._loop.remove_reader(self._socket)
         if os.getpid() == self._owner_pid:
             # A child that was just forked for a snapshot would otherwise keep the port.
             with contextlib.suppress(OSError):
@@ -116,32 +108,8 @@ class RaftListener:
         self._socket.close()
         self._socket = None
 
-    def _resume(self) -> None:
-        self._resume_timer = None
-        if self._loop is not None and self._socket is not None:
-            self._loop.add_reader(self._socket, self._accept)
-
-    def _accept(self) -> None:
-        """Accept a limited number of connections, so that a flood cannot starve the event loop."""
-        for _ in range(ACCEPT_BATCH_MAX):
-            if self._socket is None:
-                return
-            try:
-                accepted, address = self._socket.accept()
-            except BlockingIOError:
-                return
-            except OSError as error:
-                self._on_accept_error(error)
-                return
-            accepted.setblocking(False)
-            # If the connection is already closed, its reader will notice.
-            with contextlib.suppress(OSError):
-                accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            self._on_accept(accepted, str(address[0]))
-
     def _on_accept_error(self, error: OSError) -> None:
-        """Count an accept error, and pause briefly if resources ran out. Listening always
-        resumes."""
+        """Count an accept error, and log it if resources ran out."""
         name = f"accept_{errno.errorcode.get(error.errno or 0, 'unknown').lower()}"
         self._counters.errors[name] += 1
         if error.errno not in OUT_OF_RESOURCES:
@@ -154,6 +122,3 @@ class RaftListener:
                 error.strerror,
                 occurrences,
             )
-        if self._loop is not None and self._socket is not None:
-            self._loop.remove_reader(self._socket)
-            self._resume_timer = self._loop.call_later(ACCEPT_PAUSE_S, self._resume)

@@ -11,6 +11,7 @@ import struct
 import sys
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from consensus_helpers import free_addresses, running, until
@@ -205,13 +206,18 @@ def errors(node: Any) -> dict[str, int]:
 
 
 @pytest.mark.real
-def test_a_connection_gone_before_it_was_accepted_is_no_reason_to_stop() -> None:
+async def test_a_connection_gone_before_it_was_accepted_is_no_reason_to_stop(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     listener = RaftListener("127.0.0.1:0", RaftCounters(), protected=False)
     listener.bind()
     try:
-        listener._on_accept_error(OSError(errno.ECONNABORTED, "gone"))
+        listener.start(lambda accepted, address: accepted.close())
+        gone = OSError(errno.ECONNABORTED, "gone")
+        monkeypatch.setattr("socket.socket.accept", Mock(side_effect=gone))
+        listener._acceptor._accept_batch()
         assert listener._counters.errors == {"accept_econnaborted": 1}
-        assert listener._resume_timer is None
+        assert listener._acceptor._resume_timer is None
     finally:
         listener.release()
 
