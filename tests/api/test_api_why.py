@@ -87,6 +87,13 @@ async def test_work_for_an_engine_names_the_flag_that_workers_need(api: Api) -> 
     )
 
 
+async def test_a_job_waits_for_returning_workers(api: Api) -> None:
+    api.node.services.registry.returning.expect(range(1_000))
+    await api.worker()
+    told = await why(api, await api.submit())
+    assert [each["gate"] for each in told["obstacles"]] == ["workers_returning"]
+
+
 async def test_a_job_in_line_knows_its_place(api: Api) -> None:
     worker = await api.worker(slots=4)
     for _ in range(4):

@@ -1,7 +1,8 @@
 """A leader duty that detects lost workers and attempts that have passed their timeout.
 
 Heartbeats stay in memory, and only their consequences are proposed. A new leader gives every
-registered worker one full TTL to reconnect, so a failover kills no running job.
+registered worker one full TTL to reconnect, and more while other workers keep returning, so a
+failover kills no running job.
 """
 
 from __future__ import annotations
@@ -150,6 +151,7 @@ class FailureDetector(Actor):
         if self._stalls and self._stalls[-1][1] >= start_ms:
             start_ms = self._stalls.pop()[0]
         self._stalls.append((start_ms, end_ms))
+        self._registry.returning.note_stall(late_ms)
         for session in self._registry.sessions.values():
             session.seen_ms += late_ms
             session.disconnected_at_ms += late_ms
@@ -206,8 +208,10 @@ class FailureDetector(Actor):
 
     def _grace_ms(self, session: Session) -> int:
         """Return how long the worker may stay disconnected."""
-        may_return = session.is_awaited and not session.has_exited
-        return self._return_ms if may_return else session.grace_ms
+        if session.has_exited:
+            return session.grace_ms
+        grace_ms = self._return_ms if session.is_awaited else session.grace_ms
+        return max(grace_ms, self._registry.returning.grace_ms(session, self._ttl_ms))
 
     async def _check_sessions(self) -> None:
         await self._adopt_workers()

@@ -33,6 +33,7 @@ from cluster.actors.workers.connection_types import AttemptError, WorkerSink
 from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
 from cluster.actors.workers.release_limit import excess_releases
 from cluster.actors.workers.retry_decisions import FailurePolicy, Loss
+from cluster.actors.workers.returning_workers import ReturningWorkers
 from cluster.actors.workers.session import NO_USAGE, CpuAndMemory, Session
 from cluster.clock import Clock
 from cluster.consensus import ReadError
@@ -124,6 +125,7 @@ class WorkerRegistry:
         self.completions = CompletionBatcher(raft, proposer)
         self.code_fit = CodeFit(lambda: raft.state, proposer.sealer.data_keys)
         self.deployments = Deployments()
+        self.returning = ReturningWorkers(clock, self._admit_held)
         # Returns the names of the secrets that a job's worker would get. The API sets it.
         self.granted_secrets: Callable[[JobSpec, bytes], Collection[str]] = lambda *job: ()
         self._raft = raft
@@ -284,6 +286,7 @@ class WorkerRegistry:
         if (current := self.sessions.get(session.worker_id)) is not None:
             self._close_connection(current)  # If it has just returned, it must reclaim those jobs.
         session.is_awaited = True
+        self.returning.forget(session.worker_id)
         log.warning(
             "jobs of worker w%d cannot run again, so they fail only if the worker has not "
             "returned within worker_return_seconds",
@@ -426,7 +429,13 @@ class WorkerRegistry:
                 self.completions.tallies.setdefault(session.worker_id, AttemptTally())
         session.sink, session.is_awaited = sink, False
         session.connected_ms = self._clock.monotonic_ms()
+        self.returning.note_connected(session.worker_id)
         self.update_eligibility(session)
+
+    def _admit_held(self, worker_id: int) -> None:
+        if (session := self.sessions.get(worker_id)) is not None:
+            self.update_eligibility(session)
+            self._wake()
 
     def disconnected(self, worker_id: int, sink: WorkerSink) -> None:
         """Record a broken connection, and start the worker's grace period for reconnecting."""
@@ -435,6 +444,7 @@ class WorkerRegistry:
             self.capacity.dismiss(session)
             session.sink = None
             session.credit = 0
+            self.returning.note_disconnected(worker_id)
             session.disconnected_at_ms = self._clock.monotonic_ms()
             self._schedule_liveness_check(session)
 
@@ -610,6 +620,7 @@ class WorkerRegistry:
     # -- following the state ---------------------------------------------------------------------
 
     def _on_leadership(self, leads: bool) -> None:
+        self.returning.expect(self._raft.state.tables.workers if leads else ())
         if leads:
             return
         sessions, self.sessions = self.sessions, {}
@@ -647,6 +658,7 @@ class WorkerRegistry:
         for worker_id in effects.workers_changed:
             self._on_worker_changed(worker_id)
         for worker_id in effects.workers_left:
+            self.returning.forget(worker_id)
             removed = self.sessions.pop(worker_id, None)
             self.completions.failures.pop(worker_id, None)
             if removed is not None:
@@ -681,10 +693,11 @@ class WorkerRegistry:
 
     def update_eligibility(self, session: Session) -> None:
         """Update whether the worker can be given jobs. It cannot while it is draining,
-        disconnected, reserved for a quarantined job or blocked."""
+        disconnected, reserved for a quarantined job, blocked, or held while others return."""
         row = self._raft.state.tables.workers.get(session.worker_id)
         is_available = self.sessions.get(session.worker_id) is session and not session.is_closed
-        if row is None or row.draining or session.sink is None or not is_available:
+        is_held = session.worker_id in self.returning.held
+        if row is None or row.draining or session.sink is None or not is_available or is_held:
             self.capacity.dismiss(session)
         else:
             self.capacity.admit(session, row.spec)

@@ -374,6 +374,9 @@ def _queueing_obstacles(services: Services, view: JobView, position: int) -> Ite
         text = f"the cluster is overloaded, so jobs of priority {HELD_PRIORITY_MIN} to 10 wait"
         is_forced = services.proposer.overload.forced is not None
         yield Obstacle("overload", text, "operator" if is_forced else "passes")
+    if services.registry.returning.held:
+        text = "many workers are reconnecting, and get new jobs when most of them are back"
+        yield Obstacle("workers_returning", text, "passes")
     worker_count, free_slots = services.registry.capacity.worker_counts(
         view.spec.queue, view.spec.name
     )

@@ -1,0 +1,116 @@
+"""Tracks the workers that the leader misses, and puts their return before new work.
+
+After an election or the restart of a proxy, a large fleet needs seconds of the leader's time to
+reconnect. While such a *crowd* returns, a missing worker is probably waiting for its turn, so its
+grace is extended. If the first workers got jobs at once, their results would compete with the other
+workers' registrations. So a worker that connects in a crowd is *held*: it reports results, but gets
+no jobs until the crowd has passed.
+
+Times are monotonic milliseconds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from math import inf
+
+from cluster.actors.workers.session import Session
+from cluster.clock import Clock
+
+MANY_MISSING = 100  # Fewer workers reconnect quickly even beside new work.
+HOLD_CHECK_S = 1.0
+RETURNS_PER_CHECK_MIN = 10  # Fewer returns are no reason to hold back jobs.
+HOLD_MAX_MS = 30_000
+ADMITTED_AT_ONCE = 200
+GRACE_TTLS_MAX = 6
+
+
+class ReturningWorkers:
+    """`admit` is called with the id of each worker that is no longer held."""
+
+    def __init__(self, clock: Clock, admit: Callable[[int], None]) -> None:
+        self.held: dict[int, None] = {}
+        self._clock = clock
+        self._admit = admit
+        self._missing: set[int] = set()
+        self._inherited: set[int] = set()  # the missing workers that this leader has never seen
+        self._inherited_return_ms = -inf  # the latest return of such a worker
+        self._crowd_return_ms = -inf  # the latest return while many workers were missing
+        self._hold_timer: asyncio.TimerHandle | None = None  # set while workers are being held
+        self._hold_end_ms = 0
+        self._returns_since_check = 0
+
+    def expect(self, worker_ids: Iterable[int]) -> None:
+        """Start again after a change of leadership."""
+        self.held.clear()
+        self._end_hold()
+        self._missing = set(worker_ids)
+        self._inherited = set(self._missing)
+
+    def note_disconnected(self, worker_id: int) -> None:
+        self._missing.add(worker_id)
+
+    def note_connected(self, worker_id: int) -> None:
+        """Record a new or returning worker, and hold it if it is part of a crowd."""
+        if worker_id in self._missing:
+            self._note_return(worker_id)
+        if self._hold_timer is not None:
+            self.held[worker_id] = None
+
+    def forget(self, worker_id: int) -> None:
+        """Stop expecting a worker."""
+        self._missing.discard(worker_id)
+        self._inherited.discard(worker_id)
+
+    def note_stall(self, stall_ms: int) -> None:
+        """Leave out a time in which the leader could not take workers back."""
+        self._inherited_return_ms += stall_ms
+        self._crowd_return_ms += stall_ms
+
+    def grace_ms(self, session: Session, ttl_ms: int) -> int:
+        """Return how long a worker may stay disconnected because other workers are returning."""
+        end_ms = self._crowd_return_ms + ttl_ms
+        if session.worker_id in self._inherited:
+            # Only half, so that prompt returns do not delay the loss of a dead worker.
+            end_ms = max(end_ms, self._inherited_return_ms + ttl_ms / 2)
+        grace_ms = max(end_ms - session.disconnected_at_ms, 0)
+        return round(min(grace_ms, GRACE_TTLS_MAX * ttl_ms))
+
+    def _note_return(self, worker_id: int) -> None:
+        now_ms = self._clock.monotonic_ms()
+        if worker_id in self._inherited:
+            self._inherited_return_ms = now_ms
+        self.forget(worker_id)
+        if len(self._missing) < MANY_MISSING:
+            self._end_hold()
+            return
+        self._crowd_return_ms = now_ms
+        if self._hold_timer is None:
+            self._hold_end_ms = now_ms + HOLD_MAX_MS
+            self._hold_until_next_check()
+        self._returns_since_check += 1
+
+    def _hold_until_next_check(self) -> None:
+        self._returns_since_check = 0
+        self._hold_timer = asyncio.get_running_loop().call_later(HOLD_CHECK_S, self._check)
+
+    def _check(self) -> None:
+        keep_returning = self._returns_since_check >= RETURNS_PER_CHECK_MIN
+        if keep_returning and self._clock.monotonic_ms() < self._hold_end_ms:
+            self._hold_until_next_check()
+        else:
+            self._end_hold()
+
+    def _end_hold(self) -> None:
+        if self._hold_timer is not None:
+            self._hold_timer.cancel()
+            self._hold_timer = None
+            self._admit_in_turns(list(self.held))
+
+    def _admit_in_turns(self, worker_ids: list[int]) -> None:
+        for worker_id in worker_ids[:ADMITTED_AT_ONCE]:
+            self.held.pop(worker_id, None)
+            self._admit(worker_id)
+        if rest := worker_ids[ADMITTED_AT_ONCE:]:
+            asyncio.get_running_loop().call_soon(self._admit_in_turns, rest)
