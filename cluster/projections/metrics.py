@@ -340,6 +340,7 @@ GAUGE_HELP = {
     "quorate_submissions_merged": "Submissions that this node has received merged from followers",
     "quorate_http_malformed": "Requests that were not valid HTTP",
     "quorate_listener_errors": "Internal errors in listeners of the replicated log",
+    "quorate_loop_busy_ratio": "Share of the last 10 seconds in which the event loop had work",
     "quorate_loop_longest_stall_seconds": "Longest stall of the event loop",
     "quorate_loop_stalls": "Stalls of the event loop",
     "quorate_memory_limit_bytes": "Memory limit of this node",

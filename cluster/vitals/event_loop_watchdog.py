@@ -16,6 +16,8 @@ from collections.abc import Callable, Iterator
 from pathlib import PurePath
 from types import FrameType
 
+from .busy_share import BusyShare
+
 log = logging.getLogger("quorate.vitals")
 
 PERIODIC_CHECK_S = 1.0
@@ -45,6 +47,7 @@ class LoopWatchdog:
     ) -> None:
         self.stalls_total = 0
         self.longest_stall_s = 0.0
+        self.busy = BusyShare()
         self._observe_ms = observe_ms
         self._warn_s = warn_ms / 1000
         self._exit_s = exit_s if on_stuck is not None else 0.0
@@ -55,6 +58,7 @@ class LoopWatchdog:
         self._thread: threading.Thread | None = None
         self._ended = threading.Event()
         self._loop_thread = 0
+        self._loop_native_id = 0
         self._cpu_clock: int | None = None
         self._started_s = 0.0
         # Written by the loop, read by the thread.
@@ -84,6 +88,7 @@ class LoopWatchdog:
         """Start the watchdog. Call this on the loop, once its timers fire. Earlier lag is
         ignored."""
         self._loop_thread = threading.get_ident()
+        self._loop_native_id = threading.get_native_id()
         if hasattr(time, "pthread_getcpuclockid"):
             self._cpu_clock = time.pthread_getcpuclockid(self._loop_thread)
         self._beat_s, self._beat_cpu_s = self._clock(), time.thread_time()
@@ -146,6 +151,7 @@ class LoopWatchdog:
         """Run one check, and return the seconds to sleep until the next."""
         if now_s - self._periodic_check_at >= PERIODIC_CHECK_S:
             self._periodic_check_at = now_s
+            self.busy.measure(self._loop_native_id, now_s, self._beat_cpu_s)
             self._periodic_check()
         pause_s = self._watch(now_s) if self._warn_s else PERIODIC_CHECK_S
         self._expected_wake_s = self._clock() + pause_s

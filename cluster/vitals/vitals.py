@@ -219,6 +219,7 @@ class Vitals:
     def gauges(self) -> dict[str, float]:
         """Return gauges for `/metrics`. The standard process metrics cover descriptors and RSS."""
         return {
+            "quorate_loop_busy_ratio": self.loop.busy.share,
             "quorate_loop_stalls": self.loop.stalls_total,
             "quorate_loop_longest_stall_seconds": self.loop.longest_stall_s,
             "quorate_memory_used_bytes": memory.used_bytes(self._memory_limit),

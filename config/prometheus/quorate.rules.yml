@@ -52,6 +52,14 @@ groups:
           summary: "{{ $labels.instance }} is {{ $value }} log entries behind"
           description: The node cannot take over as leader. Check its disk, its CPU and its network connection to the leader.
 
+      - alert: QuorateLoopSaturated
+        expr: avg_over_time(quorate_loop_busy_ratio[2m]) > 0.85
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The event loop of {{ $labels.instance }} is {{ $value | humanizePercentage }} busy"
+          description: Requests and jobs wait for this node. Give it a faster core of its own, submit jobs in batches, or add a cell.
+
       - alert: QuorateStandbyBehind
         expr: quorate_standby_lag_seconds > 60
         for: 1m

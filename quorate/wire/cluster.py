@@ -190,6 +190,10 @@ class ClusterAnswer(Answer):
     has_run_at_level_13: Annotated[
         bool | None, Meta(description="The cluster is or was at the level of release 0.3.0.")
     ] = None
+    loop_busy_ratio: Annotated[
+        float | None,
+        Meta(description="The share of the last 10 seconds in which this node's loop had work."),
+    ] = None
 
 
 class TransferRequest(Request):

@@ -364,3 +364,18 @@ tests:
             exp_annotations:
               summary: Prometheus finds no node of the cluster
               description: Check that the nodes exist, and that a scrape job with the name "quorate" selects them.
+
+  - name: a loop that stays saturated alerts despite a dip, and a burst does not
+    interval: 1m
+    input_series:
+      - {series: 'quorate_loop_busy_ratio{job="quorate",instance="a"}', values: "1x4 0.8 1x9"}
+      - {series: 'quorate_loop_busy_ratio{job="quorate",instance="b"}', values: "0.2x5 1x3 0.2x5"}
+    alert_rule_test:
+      - {alertname: QuorateLoopSaturated, eval_time: 4m}
+      - alertname: QuorateLoopSaturated
+        eval_time: 9m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: quorate, instance: a}
+            exp_annotations:
+              summary: The event loop of a is 100% busy
+              description: Requests and jobs wait for this node. Give it a faster core of its own, submit jobs in batches, or add a cell.

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from cluster.vitals import event_loop_watchdog
+from cluster.vitals import busy_share, event_loop_watchdog
 from cluster.vitals import throttle_background_threads as pace
 from cluster.vitals.event_loop_watchdog import PERIODIC_CHECK_S, LoopWatchdog
 
@@ -223,6 +223,41 @@ def test_the_load_follows_the_time_on_the_cpu(
         cpu_s[0] += 0.05 * each
         watched.turn()
     assert watched.watch.load() == pytest.approx(load, abs=0.01)
+
+
+@pytest.mark.parametrize(
+    ("running", "waiting", "seconds", "share"),
+    [(0.2, 0.0, 30, 0.2), (1.0, 0.0, 30, 1.0), (0.3, 0.7, 30, 1.0), (1.0, 0.0, 3, 0.2)],
+    ids=["light load", "saturated", "saturated on a shared core", "a burst"],
+)
+def test_the_loop_is_busy_while_it_runs_or_waits_for_a_core(
+    monkeypatch: pytest.MonkeyPatch, running: float, waiting: float, seconds: int, share: float
+) -> None:
+    used = SimpleNamespace(cpu_s=0.0, waited_s=0.0, thread_time=lambda: used.cpu_s)
+    monkeypatch.setattr(event_loop_watchdog, "time", used)
+    monkeypatch.setattr(busy_share, "seconds_waited_for_core", lambda thread: used.waited_s)
+    watched = Watched()
+
+    def live(seconds: int, running: float, waiting: float) -> None:
+        for _ in range(seconds):
+            watched.now_s += 1
+            used.cpu_s += running
+            used.waited_s += waiting
+            watched.turn()
+            watched.watch.check(watched.now_s)
+
+    live(seconds, running, waiting)
+    assert watched.watch.busy.share == share
+    assert bool(watched.watch.busy.warnings()) == (share == 1)
+    live(10, 0, 0)
+    assert watched.watch.busy.share == 0
+
+
+def test_without_the_kernels_figures_only_cpu_time_counts_as_busy() -> None:
+    busy = busy_share.BusyShare()
+    busy.measure(thread_id=0, at_s=0, cpu_s=0)
+    busy.measure(thread_id=0, at_s=10, cpu_s=4)
+    assert busy.share == 0.4
 
 
 @pytest.mark.parametrize("load", [0.0, 0.5])

@@ -25,6 +25,9 @@ from quorate.wire.cluster import (
 
 routes = Routes("cluster")
 
+WINDOW_MS = 100
+FRESH_PER_WINDOW = 5
+
 
 class ClusterQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
     """By default each node responds from its own state, so these routes work without a leader."""
@@ -35,6 +38,29 @@ class ClusterQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
 _TOP_LEVEL_FIELDS = frozenset(ClusterAnswer.__struct_fields__) | {"leader_http", "is_leader_ready"}
 
 
+class SharedStatus:
+    """Lets a crowd of callers share one status. Every worker asks for the status when the leader
+    is lost, and building it costs more than the worker's registration."""
+
+    def __init__(self) -> None:
+        self._window = 0
+        self._requests = 0
+        self._answers: dict[tuple[object, ...], ClusterAnswer] = {}
+
+    def answer(self, call: ApiRequest[None, ClusterQuery]) -> ClusterAnswer:
+        raft = call.services.raft
+        window = call.services.clock.monotonic_ms() // WINDOW_MS
+        if window != self._window:
+            self._window = window
+            self._requests = 0
+            self._answers.clear()
+        self._requests += 1
+        key = (PRINCIPAL.get(), raft.applied_index, raft.leader_id, raft.is_leader)
+        if self._requests <= FRESH_PER_WINDOW or key not in self._answers:
+            self._answers[key] = _status(call)
+        return self._answers[key]
+
+
 @routes.add(
     "GET",
     "/v1/cluster",
@@ -42,6 +68,12 @@ _TOP_LEVEL_FIELDS = frozenset(ClusterAnswer.__struct_fields__) | {"leader_http",
     need=READ_QUEUE,
 )
 async def get_cluster(call: ApiRequest[None, ClusterQuery]) -> ClusterAnswer:
+    if call.query.consistency == "stale":
+        return call.singleton(SharedStatus).answer(call)
+    return _status(call)
+
+
+def _status(call: ApiRequest[None, ClusterQuery]) -> ClusterAnswer:
     raft = call.services.raft
     status, cells = raft.status(), call.services.cells
     return ClusterAnswer(
@@ -69,6 +101,7 @@ async def get_cluster(call: ApiRequest[None, ClusterQuery]) -> ClusterAnswer:
         regions=regions_view(call.services),
         storage=None if PRINCIPAL.get().tenant else call.services.storage.view(),
         has_run_at_level_13=raft.state.has_strict_defaults,
+        loop_busy_ratio=call.services.vitals.loop.busy.share,
     )
 
 

@@ -51,6 +51,7 @@ def node_warnings(services: Services) -> list[str]:
         *services.upgrades.warnings(),
         *services.vitals.warnings(services.storage.memory_holders()),
         *services.storage.warnings(),
+        *services.vitals.loop.busy.warnings(),
         *services.proposer.overload.warnings(),
         *services.step_capacity.warnings(),
         *services.fetcher.warnings(),

@@ -142,20 +142,20 @@ async def run_status(client: Client, args: Namespace) -> Printer:
     import asyncio
 
     view = await client.transport.json("GET", "/v1/cluster")
-    if not view.get("is_leader") and view.get("leader") and _has_learners(view):
+    if not view.get("is_leader") and view.get("leader"):
         with suppress(QuorateError, TimeoutError):
             async with asyncio.timeout(LEADER_SECONDS):
-                _add_lag(view, await client.cluster(consistency="leader"))
+                _add_leader_facts(view, await client.cluster(consistency="leader"))
     return item_printer(view) if wants_json(args) else partial(_print_status, view)
 
 
-def _has_learners(view: Mapping[str, Any]) -> bool:
-    return any(member.get("standing") == "learner" for member in view.get("members", ()))
-
-
-def _add_lag(view: dict[str, Any], leader_view: Mapping[str, Any]) -> None:
-    """Copies the members' lag and the warnings about learners and standby members from the leader's
-    status into a follower's status. Only the leader has this information."""
+def _add_leader_facts(view: dict[str, Any], leader_view: Mapping[str, Any]) -> None:
+    """Copies what only the leader knows into a follower's status: the busy share of the leader's
+    event loop, the members' lag, and the warnings about both."""
+    view["leader_loop_busy_ratio"] = leader_view.get("loop_busy_ratio")
+    for text in leader_view["warnings"]:
+        if text.startswith("the event loop "):
+            view["warnings"].append(f"on the leader, {text}")
     lags = {member["id"]: member.get("lag_seconds") for member in leader_view["members"]}
     for member in view["members"]:
         member["lag_seconds"] = lags.get(member["id"])

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 from api_fakes import Api
+
+from cluster.api.nodes.cluster_status_and_leadership import FRESH_PER_WINDOW, WINDOW_MS
 
 
 async def test_overload_stages_hold_back_and_then_refuse_jobs(api: Api) -> None:
@@ -31,3 +35,33 @@ async def test_overload_stages_hold_back_and_then_refuse_jobs(api: Api) -> None:
 @pytest.mark.parametrize("body", [{}, {"stage": 4}, {"stage": -1}, {"stage": "auto"}])
 async def test_an_invalid_stage_is_refused(api: Api, body: object) -> None:
     assert (await api("POST", "/v1/cluster/overload", body)).status == 422
+
+
+async def test_a_saturated_loop_is_reported_and_refuses_nothing(api: Api) -> None:
+    api.node.services.vitals.loop.busy.share = 0.97
+    status = await api.get("/v1/cluster")
+    assert status["loop_busy_ratio"] == 0.97
+    assert status["ready"]
+    assert "the event loop is saturated (97% busy)" in status["warnings"][-1]
+    worker = await api.worker()
+    job_id = await api.submit(priority=10)
+    assert [str(job.job_id) for job in await worker.take()] == [job_id]
+
+
+async def test_a_crowd_shares_the_clusters_status_until_it_changes(api: Api) -> None:
+    busy = api.node.services.vitals.loop.busy
+
+    async def is_fresh(query: str = "") -> bool:
+        busy.share += 0.001
+        return bool((await api.get(f"/v1/cluster{query}"))["loop_busy_ratio"] == busy.share)
+
+    with patch.object(api.node.services.clock, "monotonic_ms", return_value=0) as clock:
+        for _ in range(FRESH_PER_WINDOW):
+            assert await is_fresh()
+        assert not await is_fresh()
+        assert await is_fresh("?consistency=leader")
+        await api.submit()
+        assert await is_fresh()
+        assert not await is_fresh()
+        clock.return_value = WINDOW_MS
+        assert await is_fresh()
