@@ -1,382 +1,251 @@
-"""A leader and its workers in one process and in virtual time, to measure the leader's CPU cost.
+"""Takes a fleet of workers on real sockets through a stopped and a killed leader.
 
-These parts are real: the state machine, `RaftState`, proposer, registry, dispatcher, detector,
-timekeeper, recorder, ready queues, metrics, live output, waiters, and the worker stream's frames.
-There are no sockets, disks, followers or history thread. The log commits each entry after
-`COMMIT_S`. Time jumps to the next timer, so the load is CPU seconds per virtual second.
+Three nodes run with default settings. The workers belong to a named application. Each holds ten
+long jobs, and has one more slot for a backlog of short jobs, which keeps the leader busy. The
+workers' ledger must show that no worker was lost, and that every job started exactly once.
 """
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import gc
-import random
+import signal
+import sys
 import tempfile
-import time
-from array import array
-from collections import defaultdict, deque
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
-from typing import Any, cast
+from time import monotonic
 
-from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
-from cluster.actors.dispatch.dispatcher import Dispatcher
-from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
-from cluster.actors.history.recorder import HistoryRecorder
-from cluster.actors.proposals.proposer import Proposer
-from cluster.actors.proposals.result_waiters import ResultWaiters
-from cluster.actors.supervisor import Supervisor
-from cluster.actors.time.timekeeper import Timekeeper
-from cluster.actors.workers.failure_detector import FailureDetector
-from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
-from cluster.actors.workers.registry import WorkerRegistry
-from cluster.api.jobs.output_limits import OutputChecker
-from cluster.api.workers import frame_codec
-from cluster.api.workers.result_commits import ResultCommitter
-from cluster.consensus import ConsensusConfig, ProposalCallback, ProposalOutcome, Role
-from cluster.consensus.members.member_list import MemberList, initial_members
-from cluster.machine.commands import JobGroup, SubmitJobs
-from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
-from cluster.projections.metrics import Metrics
-from cluster.raft_state import RaftState
-from quorate.testing.simulation.clock import SimClock
-from quorate.testing.simulation.loop import VirtualLoop
-from quorate.wire.frames import encode, from_node, from_worker
-from quorate.wire.frames.from_node import Assignment
+import aiohttp
+import uvloop
 
-COMMIT_S = 0.002
-TTL_MS, GRACE_MS = 10_000, 2_000
-BEAT_MS = TTL_MS // 3
-TICK_MS = 10
-SLOTS = 10
-SPEC = WorkerSpec("w", SLOTS, ("default",), ("work",), ttl_ms=TTL_MS)
-JOB = JobSpec("work", timeout_ms=600_000)
-PAYLOAD = b'"' + b"x" * 98 + b'"'
-OUTPUT_BYTES_MAX = 1 << 20
-HEARTBEAT = encode(("heartbeat",))
+from bench.harness import QUIET, Result, replicas_equal
+from bench.protocol_worker import LONG_TASK, SHORT_TASK, Ledger, ProtocolWorker
+from bench.usage import rss_bytes, usage_of
+from chaos.live.processes import LocalCluster
+from cluster.vitals.file_descriptors import raise_limit
+from quorate.wire.applications import VERSION_LABEL
+from quorate.wire.frames.from_worker import Offer
+from quorate.worker.frame_decoding import CAPABILITIES
 
-Held = tuple["Worker", int, int]  # (worker, job id, attempt)
-
-
-class MeasuringLoop(VirtualLoop):
-    """Records the CPU time of its longest iteration, which is how long a message could wait."""
-
-    longest_s = 0.0
-
-    def _run_once(self) -> None:
-        began = time.thread_time()
-        super()._run_once()  # type: ignore[misc]
-        self.longest_s = max(self.longest_s, time.thread_time() - began)
-
-
-class Log:
-    """Consensus of one member, without a disk."""
-
-    def __init__(self, config: ConsensusConfig, machine: RaftState, on_role: Any) -> None:
-        self._machine = machine
-        self._on_role = on_role
-        self._pending: deque[tuple[bytes, ProposalCallback]] = deque()
-        self.role, self.term, self.leader_id = Role.FOLLOWER, 0, cast(str | None, None)
-        self.applied_index = self.commit_index = 0
-        self.bytes_total = 0
-
-    def become(self, role: Role) -> None:
-        self.role = role
-        self.term += role is Role.LEADER
-        self._on_role(role, self.term, None)
-
-    def propose(self, entry: bytes, callback: ProposalCallback) -> None:
-        self._pending.append((entry, callback))
-        self.bytes_total += len(entry)
-        asyncio.get_running_loop().call_later(COMMIT_S, self._commit)
-
-    def _commit(self) -> None:
-        entry, callback = self._pending.popleft()
-        self.applied_index = self.commit_index = self.applied_index + 1
-        callback(ProposalOutcome.APPLIED, self._machine.apply(entry, self.applied_index))
-
-    def peers(self) -> list[Any]:
-        return []
-
-    def members(self) -> MemberList:
-        return initial_members(("me",))
-
-    async def read_index(self, timeout_ms: int) -> int:
-        return self.applied_index
-
-
-class Forgetful:
-    """A stub of the history that discards everything."""
-
-    def add(self, index: int, jobs: Sequence[object]) -> None:
-        pass
-
-    async def flushed(self, index: int) -> None:
-        pass
-
-
-class Worker:
-    """Receives jobs as the worker stream would: it encodes each frame and counts the bytes."""
-
-    __slots__ = ("_inbox", "id", "intake", "is_silent", "place", "running", "sent_bytes")
-
-    intake: ResultCommitter
-
-    def __init__(self, inbox: list[tuple[Worker, list[Assignment]]], place: int) -> None:
-        self.id = 0
-        self.place = place
-        self.running = 0
-        self.sent_bytes = 0
-        self.is_silent = False
-        self._inbox = inbox
-
-    def send_jobs(self, jobs: AssignedJobs) -> None:
-        rows = jobs.rows()
-        self.sent_bytes += len(encode(from_node.Jobs(rows)))
-        self._inbox.append((self, rows))
-
-    def send_cancel(self, attempts: list[tuple[int, int]]) -> None:
-        self.sent_bytes += len(encode(from_node.Cancel(attempts)))
-
-    def send_woken(self, attempts: list[tuple[int, int]]) -> None:
-        """Does nothing, because no durable function waits in this benchmark."""
-
-    def send_stop(self, attempts: list[tuple[int, int]]) -> None:
-        self.sent_bytes += len(encode(from_node.Stop(attempts)))
-
-    def put(self, frame: bytes) -> None:
-        self.sent_bytes += len(frame)
-
-    def send_drain(self) -> None:
-        pass
-
-    def note_activity(self) -> None:
-        pass
-
-    def close_moved(self, leader_http: str | None) -> None:
-        self.sent_bytes += len(encode(from_node.Moved(leader_http)))
-
-
-def _refused(error: Exception) -> None:
-    raise error
-
-
-class Collections:
-    """The garbage collector's pauses by generation, in CPU time of this thread."""
-
-    def __init__(self) -> None:
-        self.longest_s = [0.0, 0.0, 0.0]
-        self.count = [0, 0, 0]
-        self._began = 0.0
-
-    def __call__(self, phase: str, info: dict[str, int]) -> None:
-        if phase == "start":
-            self._began = time.thread_time()
-            return
-        generation, took_s = info["generation"], time.thread_time() - self._began
-        self.longest_s[generation] = max(self.longest_s[generation], took_s)
-        self.count[generation] += 1
-
-    @contextmanager
-    def watched(self) -> Iterator[Collections]:
-        gc.callbacks.append(self)
-        try:
-            yield self
-        finally:
-            gc.callbacks.remove(self)
+ROW = "P11"
+TARGET = "no lost worker and no repeated job"
+TASKS = 300
+LONG_JOBS = 10  # per worker
+BACKLOG = 5  # waiting jobs per worker
+STARTED_TOGETHER = 250
+BATCH_JOBS = 10_000
+OBSERVE_S = 10.0
+AFTERMATH_S = 35.0  # Workers that came back through a follower move to the leader in this time.
+POLL_S = 0.05
+PATIENCE_S = 90.0  # for each step
 
 
 class Fleet:
-    """The leader, its workers, and the loop that drives them. `aside_s` is the CPU time spent on
-    simulating the workers."""
+    """The workers, and the steps of the benchmark."""
 
-    def __init__(self, jobs_last_ms: int, seed: int = 1) -> None:
-        self.clock = SimClock(asyncio.get_running_loop())
-        config = ConsensusConfig("me", "me", (), Path(tempfile.gettempdir()))
-        self.raft = RaftState(
-            config, self.clock, "me", cast(Any, self._make_log), level=HIGHEST_LEVEL
-        )
-        self.ready = ReadyQueues()
-        self.raft.on_effects(lambda effects, _: self.ready.feed(effects))
-        self.metrics = Metrics(lambda: self.raft.state, dict)
-        self.raft.on_effects(lambda effects, _: self.metrics.feed(effects))
-        HistoryRecorder(self.raft, cast(Any, Forgetful()))
-        self.proposer = Proposer(self.raft)
-        self.waiters = ResultWaiters(self.raft)
-        self.registry = WorkerRegistry(
-            self.raft, self.proposer, self.clock, LiveJobOutput(self.raft), GRACE_MS
-        )  # fmt: skip
-        self.dispatcher = Dispatcher(self.raft, self.proposer, self.registry, self.ready)
-        self.detector = FailureDetector(self.raft, self.proposer, self.registry, self.clock, TTL_MS)
-        self.timekeeper = Timekeeper(self.raft, self.proposer, self.clock)
-        self.duties = Supervisor([self.timekeeper, self.dispatcher, self.detector], print)
-        self.workers: list[Worker] = []
-        self.aside_s = 0.0
-        self.jobs_last_ms = jobs_last_ms
-        self._rng = random.Random(seed)
-        self._inbox: list[tuple[Worker, list[Assignment]]] = []
-        # (index in `workers`, job id, attempt) by the tick at which the job ends. These are flat
-        # arrays, because objects would add work for the garbage collector.
-        self._ends: dict[int, array[int]] = defaultdict(lambda: array("q"))
-        self._looked_at = 0  # The last tick of `_ends` that was processed.
-        self._tasks: set[asyncio.Task[None]] = set()
+    def __init__(self, cluster: LocalCluster, size: int) -> None:
+        self._cluster = cluster
+        self._size = size
+        self._ledger = Ledger()
+        self._workers: list[ProtocolWorker] = []
+        self._links: list[asyncio.Task[None]] = []
+        self._submitted = 0
+        self._keeps_backlog = True
+        self._results: list[Result] = []
 
-    def _make_log(self, config: ConsensusConfig, machine: RaftState, on_role: Any) -> Log:
-        self.log = Log(config, machine, on_role)
-        return self.log
-
-    # -- the leader ------------------------------------------------------------------------------
-
-    async def lead(self) -> None:
-        self.log.become(Role.LEADER)
-        await asyncio.sleep(2 * COMMIT_S)
-        assert self.raft.is_leader
-        self.duties.start()
-        await asyncio.sleep(0)
-
-    async def resign(self) -> None:
-        self.log.become(Role.FOLLOWER)
-        await self.duties.stopped()
+    async def run(self) -> list[Result]:
+        async with asyncio.TaskGroup() as tasks:
+            await self._start_workers(tasks)
+            await self._submit(LONG_TASK, self._size * LONG_JOBS)
+            await self._until(lambda: not self._waiting_jobs, "the long jobs to start")
+            await self._observe(f"{self._submitted:,} running jobs", OBSERVE_S)
+            feeder = tasks.create_task(self._keep_backlog())
+            for worker in self._workers:
+                worker.open_slot()
+            await self._observe("with a backlog of short jobs", OBSERVE_S)
+            for fault in (signal.SIGTERM, signal.SIGKILL):
+                await self._replace_leader(fault)
+                await self._observe("under the new leader", AFTERMATH_S)
+            self._keeps_backlog = False
+            await feeder
+            await self._check_outcome()
+            for link in self._links:
+                link.cancel()
+        return self._results
 
     @property
-    def running(self) -> int:
-        return sum(queue.running for queue in self.raft.state.tables.queues.values())
+    def _waiting_jobs(self) -> int:
+        return self._submitted - len(self._ledger.starts)
 
-    async def submit(self, count: int) -> None:
-        await self.proposer.propose(SubmitJobs([JobGroup(JOB, [PAYLOAD] * count)]))
+    def _record(self, what: str, figures: dict[str, str], *, holds: bool = True) -> None:
+        figures["lost workers"] = f"{self._ledger.lost_workers:,}"
+        figures["repeated jobs"] = f"{self._ledger.repeated_jobs:,}"
+        is_intact = not (self._ledger.lost_workers or self._ledger.repeated_jobs)
+        result = Result(ROW, what, figures, TARGET, holds and is_intact)
+        print(result.line(), file=sys.stderr, flush=True)
+        self._results.append(result)
 
-    def booked(self, submitted: int, completed: int) -> bool:
-        """Whether the state's job counts match these numbers and the jobs held by workers."""
-        totals, running = self.raft.state.totals, self.running
-        at_workers = sum(worker.running for worker in self.workers)
-        waiting = sum(queue.ready for queue in self.raft.state.tables.queues.values())
-        return (
-            (totals.submitted, totals.completed) == (submitted, completed)
-            and running + waiting == submitted - completed
-            and running == at_workers + sum(len(jobs) for _, jobs in self._inbox)
+    async def _until(self, condition: Callable[[], bool], what: str) -> None:
+        async def is_met() -> bool:
+            return condition()
+
+        await self._cluster.until(is_met, what, PATIENCE_S)
+
+    async def _until_registered(self, since: float) -> None:
+        await self._until(
+            lambda: all(worker.registered_at > since for worker in reversed(self._workers)),
+            "all workers to register",
         )
 
-    # -- the workers -----------------------------------------------------------------------------
+    async def _announce(self, names: list[str]) -> str:
+        """Announce the application's version, and return the label for its workers."""
+        task = {"parameters": [{"name": "number"}], "options": {"timeout_seconds": 3_600}}
+        manifest = {"queues": ["default"], "tasks": dict.fromkeys(names, task)}
+        body = {"manifest": manifest, "queues": ["default"], "starts_worker": True}
+        status, answer = await self._cluster.request("POST", "/v1/apps/fleet/versions", json=body)
+        if status != 200:
+            raise RuntimeError(f"the application was refused: {answer}")
+        return str(answer["label"])
 
-    async def register(self, count: int) -> None:
-        """Register `count` more workers, without granting credit yet."""
-        places = range(len(self.workers), len(self.workers) + count)
-        fresh = [Worker(self._inbox, place) for place in places]
+    async def _start_workers(self, tasks: asyncio.TaskGroup) -> None:
+        names = [LONG_TASK, SHORT_TASK, *(f"shop.tasks.task_{n}" for n in range(TASKS - 2))]
+        labels = {VERSION_LABEL: await self._announce(names)}
+        urls = [node.url for node in self._cluster.nodes]
+        leader = await self._cluster.leader()
+        follower = await self._follower_pid()
+        memory_before = {pid: rss_bytes(pid) for pid in (leader.pid, follower)}
+        for number in range(1, self._size + 1):
+            offer = Offer(
+                LONG_JOBS + 1, f"worker-{number}", tasks=names, labels=labels, speaks=CAPABILITIES
+            )
+            worker = ProtocolWorker(urls, offer, LONG_JOBS, self._ledger)
+            self._workers.append(worker)
+            self._links.append(tasks.create_task(worker.run()))
+            if number % STARTED_TOGETHER == 0 or number == self._size:
+                await self._until_registered(0.0)
 
-        async def one(worker: Worker) -> None:
-            worker.id, _ = await self.registry.register(SPEC, worker.id, [], worker)
-            outputs = OutputChecker(self.raft, OUTPUT_BYTES_MAX)
-            worker.intake = ResultCommitter(self.registry, worker.id, outputs, worker.put, _refused)
+        def memory(pid: int) -> str:
+            return f"{(rss_bytes(pid) - memory_before[pid]) / self._size / 1024:.0f} KiB"
 
-        await asyncio.gather(*(one(worker) for worker in fresh))
-        self.workers += fresh
+        figures = {"each on the leader": memory(leader.pid), "on a follower": memory(follower)}
+        self._record(f"{self._size:,} workers with {TASKS} tasks", figures)
 
-    async def return_all(self, workers: Sequence[Worker]) -> None:
-        """Reconnect registered workers to this leader, each with its running attempts."""
+    async def _follower_pid(self) -> int:
+        leader = await self._cluster.leader()
+        return next(node.pid for node in self._cluster.nodes if node is not leader)
 
-        async def one(worker: Worker) -> None:
-            held = list(self.registry.held_attempts(worker.id).items())
-            await self.registry.register(SPEC, worker.id, held, worker)
-            self.registry.grant(worker.id, SLOTS - len(held))
+    async def _submit(self, task: str, count: int) -> None:
+        end = self._submitted + count
+        while self._submitted < end:
+            numbers = range(self._submitted, min(self._submitted + BATCH_JOBS, end))
+            await self._submit_batch(task, numbers)
+            self._submitted = numbers.stop
 
-        await asyncio.gather(*(one(worker) for worker in workers))
+    async def _submit_batch(self, task: str, numbers: range) -> None:
+        jobs = [{"name": task, "payload": {"number": number}} for number in numbers]
+        headers = {"Idempotency-Key": f"fleet-{numbers.start}", "Prefer": "return=minimal"}
 
-    def take_in(self, spread: bool = False) -> int:
-        """Start the jobs that workers received. With `spread`, act as if some began long ago."""
-        began, last_ms = time.thread_time(), self.jobs_last_ms
-        now_ms, count = self.clock.monotonic_ms(), 0
-        for worker, jobs in self._inbox:
-            worker.running += len(jobs)
-            for job in jobs:
-                last = self._rng.random() if spread else 0.5 + self._rng.random()
-                end = (now_ms + int(last * last_ms)) // TICK_MS + 1
-                self._ends[end].extend((worker.place, job.job_id, job.attempt))
-                count += 1
-        self._inbox.clear()
-        self.aside_s += time.thread_time() - began
-        return count
+        async def is_accepted() -> bool:
+            with suppress(aiohttp.ClientError, TimeoutError):
+                status, _ = await self._cluster.request(
+                    "POST", "/v1/jobs/batch", json=jobs, headers=headers
+                )
+                return status in (200, 201)
+            return False
 
-    def beat(self, workers: Sequence[Worker]) -> None:
-        """Process one heartbeat frame from each of these workers."""
-        seen, decode = self.registry.note_alive, frame_codec.decode
-        for worker in workers:
-            frame = decode(HEARTBEAT)
-            seen(worker.id)
-            assert frame is not None
+        await self._cluster.until(is_accepted, "a batch to be accepted", PATIENCE_S)
 
-    def _ended(self) -> list[Held]:
-        """Return the jobs that have ended since the last call."""
-        began, now = time.thread_time(), self.clock.monotonic_ms() // TICK_MS
-        slots = [self._ends.pop(slot, None) for slot in range(self._looked_at + 1, now + 1)]
-        ended = [held for slot in slots if slot for held in self._held(slot)]
-        ended = [held for held in ended if not held[0].is_silent]
-        self._looked_at = now
-        self.aside_s += time.thread_time() - began
-        return ended
+    async def _keep_backlog(self) -> None:
+        while self._keeps_backlog:
+            await self._submit(SHORT_TASK, self._size * BACKLOG - self._waiting_jobs)
+            await asyncio.sleep(POLL_S)
 
-    def _held(self, slot: array[int]) -> Iterator[Held]:
-        for place, job_id, attempt in zip(slot[0::3], slot[1::3], slot[2::3], strict=True):
-            yield self.workers[place], job_id, attempt
+    async def _term(self) -> int:
+        return int((await self._cluster.get("/v1/cluster"))["term"])
 
-    def finish(self, held: Sequence[Held]) -> None:
-        """Complete these jobs, each with its own frame from its worker."""
-        began = time.thread_time()
-        told = [
-            (worker, encode(("done", 1, [(job_id, attempt, None, None)], 1)))
-            for worker, job_id, attempt in held
-        ]
-        self.aside_s += time.thread_time() - began
-        registry = self.registry
-        for worker, data in told:  # Handle each frame as a worker connection does.
-            frame = frame_codec.decode(data)
-            assert isinstance(frame, from_worker.Done)
-            registry.note_alive(worker.id)
-            registry.grant(worker.id, frame.credit)
-            worker.intake.add(from_worker.Completed.of(frame))
-        for worker, _, _ in held:
-            worker.running -= 1
+    async def _observe(self, what: str, duration_s: float) -> None:
+        leader = await self._cluster.leader()
+        term = await self._term()
+        usage = usage_of(leader.pid)
+        acknowledged = self._ledger.acknowledged
+        began = monotonic()
+        await asyncio.sleep(duration_s)
+        seconds = monotonic() - began
+        cpu_s = (usage_of(leader.pid) - usage).loop_cpu_s
+        completed = self._ledger.acknowledged - acknowledged
+        status = await self._cluster.get("/v1/cluster", leader)
+        figures = {
+            "leader's loop": f"{cpu_s / seconds:.0%} of a core",
+            "busy": f"{status['loop_busy_ratio']:.0%}",
+            "completed": f"{completed / seconds:,.0f} jobs/s",
+            "elections": str(await self._term() - term),
+        }
+        self._record(what, figures)
 
-    async def settled(self) -> None:
-        """Wait until all submissions and reports are applied."""
-        while (  # noqa: ASYNC110  (virtual time)
-            self._tasks or any(worker.intake.unacknowledged for worker in self.workers)
-        ):
-            await asyncio.sleep(COMMIT_S)
+    async def _replace_leader(self, fault: signal.Signals) -> None:
+        await self._until(lambda: self._waiting_jobs >= self._size, "a backlog")
+        old = await self._cluster.leader()
+        term = await self._term()
+        before = {node.pid: usage_of(node.pid) for node in self._cluster.nodes}
+        backlog = self._waiting_jobs
+        began = monotonic()
+        old.signal(fault)
+        await self._until_registered(began)
+        seconds = monotonic() - began
+        used = {pid: usage_of(pid) - usage for pid, usage in before.items() if pid != old.pid}
+        new = await self._cluster.leader(but=old)
+        figures = {
+            "all workers back after": f"{seconds:.1f} s",
+            "new leader's CPU time per worker": (
+                f"{used[new.pid].loop_cpu_s / self._size * 1000:.2f} ms"
+            ),
+            "elections": str(await self._term() - term),
+        }
+        self._record(f"{fault.name} to the leader, with {backlog:,} waiting jobs", figures)
+        await asyncio.wait_for(old.wait(), PATIENCE_S)
+        await self._cluster.start_nodes()
 
-    def ending(self, count: int) -> list[Held]:
-        """Remove and return the `count` running jobs that would end last."""
-        taken: list[Held] = []
-        for end in sorted(self._ends, reverse=True):
-            slot = self._ends[end]
-            left = max(len(slot) - 3 * (count - len(taken)), 0)
-            taken += self._held(slot[left:])
-            del slot[left:]
-        return taken
+    async def _check_outcome(self) -> None:
+        await self._until(lambda: self._waiting_jobs <= 0, "the backlog to start")
+        for worker in self._workers:
+            worker.finish_long_jobs()
+        counts = await self._cluster.finished(PATIENCE_S)
+        holds = (
+            self._ledger.starts.keys() == set(range(self._submitted))
+            and counts["completed"] == self._submitted
+            and await replicas_equal(self._cluster)
+        )
+        figures = {
+            "submitted": f"{self._submitted:,}",
+            "completed": f"{counts['completed']:,}",
+            "registrations": f"{self._ledger.registrations:,}",
+        }
+        self._record("the ledger", figures, holds=holds)
 
-    # -- time ------------------------------------------------------------------------------------
 
-    async def live(self, seconds: float, jobs_per_s: int = 0) -> dict[str, int]:
-        """Run for `seconds`: workers that are not silent send a heartbeat every third of the TTL,
-        due jobs end, and new jobs are submitted. Return the count of each."""
-        ticks = round(seconds * 1000 / TICK_MS)
-        groups = BEAT_MS // TICK_MS
-        vocal = [worker for worker in self.workers if not worker.is_silent]
-        speaking = [vocal[n::groups] for n in range(groups)]
-        done = {"heartbeats": 0, "completions": 0, "submissions": 0}
-        for tick in range(ticks):
-            self.take_in()
-            self.beat(speaking[tick % groups])
-            done["heartbeats"] += len(speaking[tick % groups])
-            ended = self._ended()
-            self.finish(ended)
-            done["completions"] += len(ended)
-            if jobs_per_s:
-                count = jobs_per_s * TICK_MS // 1000
-                task = asyncio.create_task(self.submit(count))
-                self._tasks.add(task)
-                task.add_done_callback(self._tasks.discard)
-                done["submissions"] += count
-            await asyncio.sleep(TICK_MS / 1000)
-        return done
+async def measure(workers: int, folder: Path) -> list[Result]:
+    raise_limit()
+    gc.disable()  # A collection would pause all workers at once.
+    try:
+        async with LocalCluster(folder, flags=QUIET) as cluster:
+            cluster.poll_s = POLL_S
+            return await Fleet(cluster, workers).run()
+    finally:
+        gc.enable()
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m bench.fleet", description=__doc__)
+    parser.add_argument("--workers", type=int, default=10_000)
+    parser.add_argument("--folder", type=Path, help="a new folder that keeps the nodes' logs")
+    arguments = parser.parse_args()
+    with tempfile.TemporaryDirectory(prefix="quorate-bench-") as scratch:
+        results = uvloop.run(measure(arguments.workers, arguments.folder or Path(scratch)))
+    return 0 if all(result.holds for result in results) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

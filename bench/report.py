@@ -88,7 +88,7 @@ TARGETS = {
     "P8": Target((Bound("worst ratio", 1.3),)),
     "P9": Target((Bound("ready after", 5),)),
     "P10": Target((Bound("worst node", 2),), ("leader", "followers")),
-    "P11": Target((Bound("load", 1),)),
+    "P11": Target((Bound("all workers back after", 30),), ("lost workers", "repeated jobs")),
     "P12": Target((Bound("cpu", 300),), ("held",)),
     "P13": Target((Bound("throughput", 3), Bound("a page", 10))),
     "P14": Target((Bound("p50", 3),), ("submit to start",)),

@@ -9,7 +9,6 @@ import pytest
 
 from bench import background, machine, policy, report, stalls
 from bench.__main__ import NAMES, ROWS, main
-from bench.fleet import Fleet
 from bench.harness import FULL, QUICK, Result
 from bench.histogram import Latencies
 from bench.machine import Weather
@@ -48,7 +47,7 @@ async def test_the_benchmark_of_limits_completes_its_jobs(is_limited: bool) -> N
 
 
 async def test_the_benchmarks_in_one_process_can_write_scratch_files() -> None:
-    for raft in (Leader().raft, Fleet(jobs_last_ms=1).raft, stalls.node()):
+    for raft in (Leader().raft, stalls.node()):
         (spilled,) = raft.spiller._scratch.write([b"payload"])
         assert bytes(spilled) == b"payload"
 

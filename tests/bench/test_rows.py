@@ -78,7 +78,10 @@ RUNS = {
     "P8": TinyRun("P8", {"ROUNDS": 1}),
     "P9": TinyRun("P9 P9L"),
     "P10": TinyRun("P10 P10W", {"SETTLE_S": 0, "IDLE_S": {"tiny": 0.2}, "WORKERS": 2}),
-    "P11": TinyRun("P11 P11 P11", {"WORKERS": {"tiny": 200}, "TOGETHER": 100, "LOST": 10}),
+    "P11": TinyRun(
+        "P11 " * 8,
+        {"WORKERS": {"tiny": 120}, "bench.fleet.OBSERVE_S": 0.2, "bench.fleet.AFTERMATH_S": 0.2},
+    ),
     "P12": TinyRun("P12 P12", {"TIMES": 1}),
     "P13": TinyRun("P13 P13", {"PAGES": 2, "TURNS": 1, "SETTLES_S": 0}),
     "P14": TinyRun("P14", {"WARM_UP_CHAINS": 0}),
