@@ -71,3 +71,20 @@ def test_workers_are_found_by_a_label_as_they_come_change_and_go() -> None:
     }
     assert labels.with_all([("host", "a")]) == ()
     assert labels.with_all([]) is None
+
+
+def test_workers_with_the_same_tasks_share_one_list_of_names() -> None:
+    def spec(names: str) -> WorkerSpec:
+        return WorkerSpec("w", 1, ("default",), tuple(names.split()))
+
+    def lists(state: State) -> int:
+        return len({id(row.spec.tasks) for row in state.tables.workers.values()})
+
+    state = State()
+    book(state, *(c.RegisterWorker(spec(names)) for names in ("a b", "a b", "a c")))
+    assert lists(state) == 2
+    book(state, c.DrainWorker(2), c.RemoveWorker(1), c.UpdateWorker(3, spec("a b")))
+    assert lists(state) == 1
+    loaded = snapshot.load(snapshot.dump(state))
+    book(loaded, c.RegisterWorker(spec("a b")))
+    assert lists(loaded) == 1

@@ -6,11 +6,13 @@ handles the jobs of a removed worker.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from cluster.machine.applications.tables import WorkerVersion, WorkerVersions
 from cluster.machine.base.feature_levels import BASE_LEVEL, LEVEL_7, LEVEL_10, LEVEL_14
@@ -92,8 +94,8 @@ class ReclaimAttempts(Struct, array_like=True, frozen=True, gc=False, tag=380):
 
 
 class WorkerTotals:
-    """Totals over all registered workers, updated incrementally because there may be a hundred
-    thousand. Draining workers count only towards `total_slots`."""
+    """Totals over all registered workers, updated incrementally because there may be many
+    thousands. Draining workers count only towards `total_slots`."""
 
     __slots__ = ("_offers", "active", "slots")
 
@@ -193,12 +195,34 @@ class WorkerLabelIndex:
             assert values == rebuilt.values(name), f"the index of label {name} is wrong"
 
 
+class SharedTaskNames:
+    """Keeps one copy of each list of task names, for as long as a worker has that list."""
+
+    __slots__ = ("_lists", "workers")
+
+    def __init__(self) -> None:
+        self._lists: dict[tuple[str, ...], tuple[str, ...]] = {}
+        self.workers = Counter[tuple[str, ...]]()
+
+    def share(self, spec: WorkerSpec) -> WorkerSpec:
+        """Return an equal spec that has the shared list."""
+        tasks = self._lists.setdefault(spec.tasks, spec.tasks)
+        self.workers[tasks] += 1
+        return replace(spec, tasks=tasks)
+
+    def release(self, spec: WorkerSpec) -> None:
+        self.workers[spec.tasks] -= 1
+        if not self.workers[spec.tasks]:
+            del self.workers[spec.tasks]
+            del self._lists[spec.tasks]
+
+
 def _entry_of(row: WorkerRow) -> WorkerEntry:
     return WorkerEntry(row.id, row.spec, row.registered_ms, list(row.running), row.draining)
 
 
 class Workers(dict[int, WorkerRow]):
-    """The table of workers, by id."""
+    """The table of workers, by id. Invariant: equal `spec.tasks` of rows are the same object."""
 
     section = "workers"
     row = WorkerEntry
@@ -208,8 +232,10 @@ class Workers(dict[int, WorkerRow]):
         self.totals = WorkerTotals()
         self.labels = WorkerLabelIndex(self)
         self.rates: dict[int, WorkerPrice] = {}  # prices of the workers that have one
+        self._task_names = SharedTaskNames()
 
     def add(self, row: WorkerRow) -> None:
+        row.spec = self._task_names.share(row.spec)
         self[row.id] = row
         self._update_rate(row)
         self.totals.add(row)
@@ -218,6 +244,8 @@ class Workers(dict[int, WorkerRow]):
     def change(self, row: WorkerRow, spec: WorkerSpec, draining: bool) -> None:
         self.totals.remove(row)
         self.labels.remove(row)
+        spec = self._task_names.share(spec)
+        self._task_names.release(row.spec)
         row.spec, row.draining = spec, draining
         self._update_rate(row)
         self.totals.add(row)
@@ -234,6 +262,7 @@ class Workers(dict[int, WorkerRow]):
         """Remove a worker. Its price stays until its jobs have been charged: see
         `remove_worker`."""
         del self[row.id]
+        self._task_names.release(row.spec)
         self.totals.remove(row)
         self.labels.remove(row)
 
@@ -257,6 +286,8 @@ class Workers(dict[int, WorkerRow]):
         for row in self.values():
             totals.add(row)
         assert totals == self.totals, "workers are not counted right"
+        lists = Counter(row.spec.tasks for row in self.values())
+        assert lists.items() == self._task_names.workers.items(), "task lists are not counted right"
         self.labels.check()
         rates = {row.id: price_of(row.spec.labels, row.spec.slots) for row in self.values()}
         assert self.rates == {worker_id: rate for worker_id, rate in rates.items() if rate}
