@@ -94,7 +94,7 @@ async def declare_tasks(call: ApiRequest[wire.DeclareRequest, Query]) -> wire.De
                 if merged is None:
                     continue
                 if (
-                    len(definition := _encode_within_limit(merged, tenant, new.queues))
+                    len(definition := encode_within_limit(merged, tenant, new.queues))
                     > DEFINITION_BYTES_MAX
                 ):
                     detail = (
@@ -331,7 +331,7 @@ def _merge_variants(
     return (*others, replace(new, queues=(*equal_queues, *sorted(queues))))
 
 
-def _encode_within_limit(
+def encode_within_limit(
     variants: DeclaredVariants, tenant: str, worker_queues: Sequence[str]
 ) -> bytes:
     """Returns the definition to store. If it is too large, the queues that were declared longest

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from cluster.machine import commands as c
 from cluster.machine.applications import resource_type as commands
 from cluster.machine.applications.tables import Outline, Owned, Version
-from cluster.machine.base.feature_levels import LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_14, LEVEL_15
 from cluster.machine.event_rules import PutRule, Rule
 from cluster.machine.schedules.commands import PutOpenSchedule, UpdateRuns
 from cluster.machine.state import State
@@ -24,7 +24,7 @@ def application(state: State, m: Move) -> c.Command | None:
         return UpdateRuns(tuple(state.tables.outdated_runs.by_id))
     if state.tables.versions.find(version) is None or m.c == 0:
         row = Version(version, "r", b"{}", Outline(("default",)), (f"q{m.d % 2}",), ())
-        return commands.StoreVersion(row)
+        return commands.StoreVersion(row, row.served if state.level >= LEVEL_15 else ())
     flow_id = pick([*state.tables.workflows.by_id], m.d)
     others = {
         1: UpdateRuns((flow_id,)),

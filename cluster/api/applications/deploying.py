@@ -19,10 +19,11 @@ from cluster.api.applications.manifest import (
     version_without_outline,
 )
 from cluster.api.applications.switch import Switch
+from cluster.api.applications.task_defaults import queues_to_record
 from cluster.api.errors import ProblemError, problem_from_rejection
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.schedules.create_and_update import CONCURRENT_CHANGE_REJECTIONS
-from cluster.machine.applications.reducers import widened
+from cluster.machine.applications.reducers import is_switched_to, widened
 from cluster.machine.applications.resource_type import StoreVersion, SwitchVersion
 from cluster.machine.applications.tables import Application, Outline, Version
 from cluster.machine.base.tenant_row_quotas import prefix_owner
@@ -44,8 +45,8 @@ async def announce(services: Services, name: str, request: wire.AnnounceRequest)
     if known is None:
         version, warnings = await _validated(services, version, request.manifest)
         await propose(services, StoreVersion(version))
-    elif widened(known, version) != known:
-        await propose(services, StoreVersion(replace(version, manifest=b"")))
+    else:
+        await _add_queues(services, version)
     state = services.raft.state
     if request.starts_worker or (known is None and not has_workers(state, version.application)):
         deployments.note_starting(version.name, services.clock.monotonic_ms())
@@ -58,6 +59,17 @@ async def announce(services: Services, name: str, request: wire.AnnounceRequest)
     declared = (each for each in row.owned if each.kind == "schedule" and not each.stopped_ms)
     schedules = [without_tenant(each.stored_as) for each in declared] if is_current else []
     return wire.Announced(version.id, without_tenant(version.name), is_current, schedules, warnings)
+
+
+async def _add_queues(services: Services, announced: Version) -> None:
+    """Adds a worker's queues to its stored version. At the limit, the oldest queues make room.
+    Those that this worker serves too are then added again."""
+    for _ in range(TRIES_MAX):
+        known = services.raft.state.tables.versions.find(announced.name)
+        if known is None or (wider := widened(known, announced)) == known:
+            return
+        private = queues_to_record(services, known, wider)
+        await propose(services, StoreVersion(replace(announced, manifest=b""), private))
 
 
 async def _validated(
@@ -104,7 +116,7 @@ def version_to_switch_to(services: Services, row: Application) -> Version | None
     wanted = registry.deployments.wanted_version(
         state, row, services.clock.monotonic_ms(), registry.is_connected
     )
-    if wanted is None or (wanted.name, wanted.served) == (row.current, row.served):
+    if wanted is None or is_switched_to(row, wanted):
         return None
     return wanted
 

@@ -14,6 +14,7 @@ from cluster.api.access.role_permissions import OPERATE_TENANT, READ_TENANT, WOR
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.applications import deploying
 from cluster.api.applications.plan import plan_deploy
+from cluster.api.applications.task_defaults import list_private_queues
 from cluster.api.endpoint_framework import ApiRequest, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.job_rendering import time_field
@@ -105,6 +106,8 @@ async def unpin_version(call: ApiRequest[None, Query]) -> wire.AppView:
 async def delete_app(call: ApiRequest[None, Query]) -> None:
     name, deployments = _row(call).name, call.services.registry.deployments
     async with deployments.lock:
+        if commands := await list_private_queues(call.services, _row(call)):
+            await call.services.proposer.propose_all(commands)
         await propose(call.services, DeleteApplication(name))
         deployments.problems.pop(name, None)
 

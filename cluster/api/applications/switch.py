@@ -28,7 +28,7 @@ from cluster.api.access.role_permissions import DEFINE_TENANT
 from cluster.api.access.sending_job import stating
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.applications.manifest import Declared, acting_for, problems_of
-from cluster.api.applications.task_defaults import default_changes
+from cluster.api.applications.task_defaults import default_changes, private_queues
 from cluster.api.errors import ProblemError, problem_from_rejection
 from cluster.api.hooks.event_rules import changed_rule, require_own_rule
 from cluster.api.hooks.triggered_jobs import decode_triggered_job, decrypted, job_for_response
@@ -80,6 +80,7 @@ class Switch:
         self._owned: dict[tuple[str, str], Owned] = {}  # by kind and stored name
         self._read: list[ReadRow] = []
         self._changes: list[Change] = []
+        self._private: tuple[str, ...] = ()
         self.described: list[PlannedChangeView] = []
         self.timings: dict[str, tuple[str, TimingPlan]] = {}
         self.warnings: list[str] = []
@@ -90,7 +91,7 @@ class Switch:
         row, version = self._row, self._version
         return SwitchVersion(
             row.name, row.version, version.name, version.served, tuple(self._owned.values()),
-            tuple(self._read), tuple(self._changes),
+            tuple(self._read), tuple(self._changes), self._private,
         )  # fmt: skip
 
     async def build(self, declared: Declared) -> None:
@@ -111,8 +112,9 @@ class Switch:
                 if (owned.kind, owned.stored_as) not in self._owned:
                     with problems_of(owned.kind, owned.name):
                         self._stop(owned)
+            self._private = private_queues(services, self._version, self._version.served)
             for read, change in await default_changes(
-                services, self._row, self._version, declared.tasks
+                services, self._row, self._version, declared.tasks, set(self._private)
             ):
                 self._read.append(read)
                 self._changes.append(change)

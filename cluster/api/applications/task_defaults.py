@@ -2,11 +2,15 @@
 
 Most workers serve `default`, so two applications with a task of one name meet there. A queue
 belongs to the application that declares it as the task's own queue, or else to the first one.
+
+A *private* queue is one that workers serve and the code does not name, such as a queue for each
+machine. The application lists these queues once. A task lists them too only if another program has
+a task of its name.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Set
 
 from msgspec.structs import replace
 
@@ -15,17 +19,19 @@ from cluster.actors.time_slicing import TimeSlicer
 from cluster.api import task_declarations as unnamed
 from cluster.api.access.principals import PRINCIPAL, prefix_for_tenant
 from cluster.api.access.queue_scope import ANY
-from cluster.api.applications.manifest import problems_of
+from cluster.api.applications.manifest import acting_for, problems_of
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.declared_task_defaults import (
     DEFAULT_QUEUE,
     DeclaredVariant,
     DeclaredVariants,
     declared_variants,
+    stored_variants,
 )
-from cluster.machine.applications.reducers import stamp_of
+from cluster.machine.applications.reducers import is_in_use, is_switched_to, stamp_of
 from cluster.machine.applications.resource_type import Change, ReadRow
 from cluster.machine.applications.tables import Application, Version
+from cluster.machine.base.feature_levels import LEVEL_15
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.task_declarations import (
     DEFINITION_BYTES_MAX,
@@ -39,7 +45,11 @@ from quorate.wire.tasks import DeclareRequest, NotDeclared
 
 
 async def default_changes(
-    services: Services, row: Application, version: Version, tasks: Mapping[str, TaskOptions]
+    services: Services,
+    row: Application,
+    version: Version,
+    tasks: Mapping[str, TaskOptions],
+    private: Set[str],
 ) -> list[tuple[ReadRow, Change]]:
     """Returns the changes from the current version's defaults to this one's. Call it inside
     `acting_for`. Raises ProblemError."""
@@ -65,12 +75,84 @@ async def default_changes(
     for (tenant, task), own in new.items():
         name, old = row_name(tenant, task), declared_variants(services, tenant, task)
         merged = _merged(services, row.name, tenant, task, old, own)
-        if _comparable(merged) != _comparable(old):
+        if own is not None and private and _is_uncontested(services, row, tenant, task, merged):
+            listed = tuple(queue for queue in merged[0].queues if queue not in private)
+            merged = (replace(merged[0], queues=listed, in_private_queues=True),)
+        if _comparable(merged) != _comparable(stored_variants(services, tenant, task)):
             with problems_of("task", task):
                 change = _command(name, merged)
             changes.append((ReadRow("task", name, stamp_of(state, "task", name)), change))
         await slicer.step()
     return changes
+
+
+def private_queues(services: Services, version: Version, served: Iterable[str]) -> tuple[str, ...]:
+    """Returns the private queues among `served`, without their tenant. Call it inside
+    `acting_for`."""
+    if services.raft.feature_level < LEVEL_15:
+        return ()
+    principal = PRINCIPAL.get()
+    in_code = {*version.outline.queues, *(task.queue for task in version.outline.tasks.values())}
+    names = [
+        queue.removeprefix(principal.prefix)
+        for queue in served
+        if queue not in in_code and principal.sees(queue)
+    ]
+    own = unnamed.queues_by_tenant(services, names).get(principal.tenant, ())
+    return tuple(name for name in own if name not in (DEFAULT_QUEUE, ANY))
+
+
+def queues_to_record(services: Services, old: Version, wider: Version) -> tuple[str, ...]:
+    """Returns the new queues of a version if recording them as private queues has the same result
+    as a switch. Otherwise returns ()."""
+    applications = services.raft.state.tables.applications
+    row = applications.find(old.application)
+    if row is None or not row.private or not is_switched_to(row, old):
+        return ()
+    if wider.allowed != old.allowed:
+        return ()
+    changed = set(wider.served).symmetric_difference(old.served)  # The oldest may have made room.
+    with acting_for(wider):
+        if len(private_queues(services, wider, changed)) < len(changed):
+            return ()
+        added = private_queues(services, wider, changed.difference(old.served))
+    tenant = prefix_owner(row.name)
+    for task in old.outline.tasks:
+        for variant in stored_variants(services, tenant, task):
+            if not variant.in_private_queues or variant.application != row.name:
+                return ()
+    return added
+
+
+async def list_private_queues(services: Services, row: Application) -> list[PutDeclaration]:
+    """Returns the commands that make each task list the private queues itself, as many as fit, so
+    that its defaults there outlast the application. Returns none if it cannot be deleted."""
+    current = services.raft.state.tables.versions.find(row.current)
+    if current is None or not row.private or is_in_use(services.raft.state, row.name):
+        return []
+    tenant = prefix_owner(row.name)
+    slicer = TimeSlicer(services.clock)
+    commands = []
+    for task in current.outline.tasks:
+        stored = stored_variants(services, tenant, task)
+        if stored and stored[0].in_private_queues:
+            variants = declared_variants(services, tenant, task)
+            definition = unnamed.encode_within_limit(variants, tenant, stored[0].queues)
+            commands.append(PutDeclaration(Declaration(row_name(tenant, task), definition)))
+        await slicer.step()
+    return commands
+
+
+def _is_uncontested(
+    services: Services, row: Application, tenant: str, task: str, variants: DeclaredVariants
+) -> bool:
+    """Returns whether no other program can claim a private queue for this task."""
+    if tenant != prefix_owner(row.name) or len(variants) != 1:
+        return False
+    if variants[0].application != row.name:
+        return False
+    homes = unnamed.home_queues(services.raft.state, task, row.name)
+    return not any(home.startswith(prefix_for_tenant(tenant)) for home in homes)
 
 
 def _serves_default(version: Version, tenant: str) -> bool:

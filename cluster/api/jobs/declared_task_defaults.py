@@ -68,7 +68,9 @@ class DeclaredVariant(Struct, frozen=True, eq=False, omit_defaults=True):
 
     `routes`: the declaring key may use both `default` and the declared queue, so jobs that name no
     queue may be moved there. `confined`: the key was limited to some queues, so the follow-up jobs
-    that it declared get no follow-ups from other declarations.
+    that it declared get no follow-ups from other declarations. `in_private_queues`: the options
+    also apply in the private queues of the application, which `declared_variants` adds to `queues`.
+    Only a task's sole variant is stored in that way, and only from feature level 15.
     """
 
     queues: tuple[str, ...]
@@ -78,6 +80,7 @@ class DeclaredVariant(Struct, frozen=True, eq=False, omit_defaults=True):
     release: str = ""
     declared_ms: int = 0
     application: str = ""  # the named application that owns these options
+    in_private_queues: bool = False
 
 
 DeclaredVariants = tuple[DeclaredVariant, ...]  # oldest first; no queue is in two of them
@@ -105,6 +108,26 @@ def find_declaration(services: Services, tenant: str, task: str) -> Declaration 
 def declared_variants(services: Services, tenant: str, task: str) -> DeclaredVariants:
     """Returns the task's declared options, one entry per set of queues. Raises KeyMissing if they
     cannot be decrypted."""
+    variants = stored_variants(services, tenant, task)
+    if not variants or not variants[0].in_private_queues:
+        return variants
+    owner = services.raft.state.tables.applications.find(variants[0].application)
+    return _with_private_queues(variants[0], () if owner is None else owner.private)
+
+
+@lru_cache(maxsize=2_048)
+def _with_private_queues(variant: DeclaredVariant, private: tuple[str, ...]) -> DeclaredVariants:
+    queues = _joined_queues(variant.queues, private)
+    return (replace(variant, queues=queues, in_private_queues=False),)
+
+
+@lru_cache(maxsize=32)  # The tasks of an application share the result.
+def _joined_queues(listed: tuple[str, ...], private: tuple[str, ...]) -> tuple[str, ...]:
+    return listed + private
+
+
+def stored_variants(services: Services, tenant: str, task: str) -> DeclaredVariants:
+    """Like `declared_variants`, but without the private queues that an application lists."""
     row = find_declaration(services, tenant, task)
     if row is None:
         return ()
@@ -119,8 +142,10 @@ def declared_variants(services: Services, tenant: str, task: str) -> DeclaredVar
 
 def declared_since(services: Services, request: Any, since_ms: int) -> bool:
     """Returns whether the task of a request, or of one of its follow-up jobs, was declared at or
-    after `since_ms`."""
-    tenant = PRINCIPAL.get().tenant or tenant_and_queue(services, request.queue or DEFAULT_QUEUE)[0]
+    after `since_ms`. In a private queue it may have been, because no time is recorded there."""
+    tenant, queue = tenant_and_queue(services, request.queue or DEFAULT_QUEUE)
+    if any(queue in row.private for row in services.raft.state.tables.applications.rows()):
+        since_ms = 0
     rows = [find_declaration(services, owner, request.name or "") for owner in {tenant, ""}]
     follow_ups = filter(None, (request.on_success, request.on_failure))
     return any(row is not None and row.changed_ms >= since_ms for row in rows) or any(

@@ -185,6 +185,7 @@ class ValidatedOptionsCache:
         return (
             tables.keys.cache_token,  # It also changes when a snapshot replaces the state.
             tables[Declarations].writes,
+            tables.applications.private_writes,
             tables.controls.queues.get(queue),
             principal.tenant and tables.tenants.find(principal.tenant),
         )

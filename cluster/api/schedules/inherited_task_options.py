@@ -375,6 +375,8 @@ def _input_hash(services: Services, schedule_id: str, only: Collection[str] | No
     )
     if workflow is None and not omissions.has_defaults and not any(task_declarations):
         return None
+    if any(task_declarations):
+        versions.append(tables.applications.private_writes)
     return hash((row.version, omissions, task_declarations, *versions))
 
 

@@ -55,7 +55,12 @@ class TaskDefaultsSyncer(Actor):
         services = self._services()
         state = services.raft.state
         schedules = state.tables[ScheduleOmissionTable]
-        writes = declarations(state).writes, schedules.writes, templates(state).writes
+        writes = (
+            declarations(state).writes,
+            state.tables.applications.private_writes,
+            schedules.writes,
+            templates(state).writes,
+        )
         if len(schedules) and writes != self._synced_writes:
             with suppress(NotLeader, OutcomeUnknown, Overloaded):
                 if await _follow(services, self._input_hashes):

@@ -54,6 +54,10 @@ def workers_of(state: State, version_name: str) -> Collection[int]:
     return state.tables.workers.labels.values(VERSION_LABEL).get(version_name, ())
 
 
+def is_in_use(state: State, application: str) -> bool:
+    return any(workers_of(state, each.name) for each in state.tables.versions.of(application))
+
+
 def widened(old: Version, new: Version) -> Version:
     """Return a stored version with the queues of another worker that has announced it."""
     allowed = _merged(old.allowed, new.allowed) if old.allowed and new.allowed else ()
@@ -68,7 +72,10 @@ def _merged(old: Sequence[str], new: Sequence[str]) -> tuple[str, ...]:
 def store_version(state: State, command: StoreVersion, effects: Effects) -> Result:
     applications, versions, new = state.tables.applications, state.tables.versions, command.row
     if (old := versions.find(new.name)) is not None:
-        versions.put(widened(old, new))
+        wider = widened(old, new)
+        versions.put(wider)
+        if command.private:
+            _add_private_queues(state, old, wider.served, command.private)
         return DONE
     if not new.application or not new.manifest:
         return Rejected.UNKNOWN
@@ -82,6 +89,24 @@ def store_version(state: State, command: StoreVersion, effects: Effects) -> Resu
     versions.put(replace(new, rank=row.last_rank + 1, created_ms=state.now_ms))
     applications.put(replace(row, last_rank=row.last_rank + 1, version=row.version + 1))
     return DONE
+
+
+def is_switched_to(row: Application, version: Version) -> bool:
+    """Return whether the version is current, with task defaults in all its workers' queues."""
+    return (version.name, version.served) == (row.current, row.served)
+
+
+def _add_private_queues(
+    state: State, old: Version, served: tuple[str, ...], private: Sequence[str]
+) -> None:
+    row = state.tables.applications.find(old.application)
+    if row is None or not is_switched_to(row, old):
+        return
+    prefix = f"{prefix_owner(row.name)}."
+    dropped = {queue.removeprefix(prefix) for queue in set(old.served).difference(served)}
+    kept = [queue for queue in row.private if queue not in dropped]
+    row = replace(row, served=served, private=_merged(kept, private), version=row.version + 1)
+    state.tables.applications.put(row)
 
 
 def _drop_idle_versions(state: State, row: Application) -> None:
@@ -112,7 +137,7 @@ def _version_of(state: State, row: Application, name: str) -> Version | None:
 def delete_application(state: State, command: DeleteApplication, effects: Effects) -> Result:
     if state.tables.applications.find(command.name) is None:
         return Rejected.UNKNOWN
-    if any(workers_of(state, each.name) for each in state.tables.versions.of(command.name)):
+    if is_in_use(state, command.name):
         return Rejected.IN_USE
     forget_application(state, command.name)
     return DONE
@@ -170,7 +195,7 @@ def switch_version(state: State, command: SwitchVersion, effects: Effects) -> Yi
     state.tables.applications.put(
         replace(
             row, current=version.name, served=command.served, owned=command.owned, deploys=deploys,
-            version=row.version + 1,
+            version=row.version + 1, private=command.private,
         )
     )  # fmt: skip
     for count, change in enumerate(changes, 1):

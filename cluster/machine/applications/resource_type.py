@@ -17,7 +17,7 @@ from cluster.machine.applications.tables import (
     Versions,
     WorkerVersions,
 )
-from cluster.machine.base.feature_levels import LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_14, LEVEL_15
 from cluster.machine.base.named_resources import Delete, ResourceName
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Count
@@ -45,9 +45,13 @@ ReadKind = Literal["schedule", "rule", "template", "task"]
 
 class StoreVersion(Struct, array_like=True, frozen=True, gc=False, tag=350):
     """Store a version, and create its application if it is new. If the version exists, only its
-    `served` and `allowed` queues grow, and the row needs no manifest."""
+    `served` and `allowed` queues grow, and the row needs no manifest.
+
+    With `private`, the leader has found that all new queues are private and need no switch. If the
+    version is current, they are added to its application too."""
 
     row: Version
+    private: tuple[str, ...] = ()
 
     @property
     def name(self) -> str:
@@ -73,6 +77,7 @@ class SwitchVersion(Struct, array_like=True, frozen=True, gc=False, tag=351):
     owned: tuple[Owned, ...] = ()
     read: tuple[ReadRow, ...] = ()
     changes: tuple[Change, ...] = ()
+    private: tuple[str, ...] = ()
 
 
 class PinVersion(Struct, array_like=True, frozen=True, gc=False, tag=352):
@@ -123,6 +128,7 @@ def _audit_fields(row: Any) -> dict[str, str]:
 RESOURCE_TYPE = ResourceType(
     name="application",
     level=LEVEL_14,
+    later={LEVEL_15: ("Application.private", "StoreVersion.private", "SwitchVersion.private")},
     counts_as="definitions",
     tables=(Applications, Versions, WorkerVersions, ChosenGraphs),
     commands=(StoreVersion, CountAttempts, ChooseGraphs),

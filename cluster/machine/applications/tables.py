@@ -120,7 +120,10 @@ class Deploy(Struct, array_like=True, frozen=True, gc=False):
 
 class Application(Struct, array_like=True, frozen=True, gc=False):
     """An application. `current` and `pinned` are names of versions. `served` has the queues for
-    which the current version's task defaults are stored. `version` counts the row's changes."""
+    which the current version's task defaults are stored. `version` counts the row's changes.
+
+    `private` has those of the served queues that the code does not name, without their tenant.
+    There may be one for each machine, so the defaults of each task do not repeat them."""
 
     name: ResourceName
     current: str = ""
@@ -130,10 +133,12 @@ class Application(Struct, array_like=True, frozen=True, gc=False):
     deploys: tuple[Deploy, ...] = ()
     last_rank: Count = 0
     version: Count = 0
+    private: tuple[str, ...] = ()
 
 
 class Applications(NamedTable[Application]):
-    """The table of applications. The leader detects changes by the local counter `writes`."""
+    """The table of applications. The leader detects changes by the local counter `writes`, and
+    changes of private queues by `private_writes`."""
 
     section, row, rows_max, rows_share = "applications", Application, 1_000, 20
 
@@ -141,8 +146,11 @@ class Applications(NamedTable[Application]):
         super().__init__()
         self.owners: dict[tuple[str, str], tuple[str, Owned]] = {}  # by kind and stored name
         self.writes = 0
+        self.private_writes = 0
 
     def put(self, row: Application) -> None:
+        old = self.find(row.name) or Application(row.name)
+        self.private_writes += row.private != old.private
         self._disown(row.name)
         super().put(row)
         self.owners.update({(each.kind, each.stored_as): (row.name, each) for each in row.owned})

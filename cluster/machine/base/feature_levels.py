@@ -88,5 +88,6 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     "an interval records its first success and its inputs, and can be skipped; "
     "repairs of a durable function count per step, and an operator can accept changed code; "
     "a durable function without clean-up is cancelled at once, as below level 13",
-    LEVEL_15: "a tenant's key also encrypts the work that its jobs create outside the tenant",
+    LEVEL_15: "a tenant's key also encrypts the work that its jobs create outside the tenant; "
+    "an application lists its workers' private queues once, instead of with each task",
 }

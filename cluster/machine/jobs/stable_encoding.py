@@ -12,6 +12,7 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import astuple
 
+from cluster.machine.applications.resource_type import StoreVersion, SwitchVersion
 from cluster.machine.base.cold_values import encode_with_values
 from cluster.machine.durable import step_journal
 from cluster.machine.durable.child_call_table import Called
@@ -65,6 +66,8 @@ ALWAYS_ENCODED: dict[type[Struct], str] = {
     DeadColumns: "specs jobs finished_ms error_types error_messages logs",
     Event: "name payload sent_ms expires_ms",
     PublishEvent: "name payload ttl_ms request_key fingerprint request_ttl_ms job_ids",
+    StoreVersion: "row",
+    SwitchVersion: "name expected_version to served owned read changes",
 }
 # For each type, the defaults of its later fields, last field first.
 _LATER_DEFAULTS = {
