@@ -210,6 +210,7 @@ class Fleet:
 
     async def _check_outcome(self) -> None:
         await self._until(lambda: self._waiting_jobs <= 0, "the backlog to start")
+        term = await self._term()
         for worker in self._workers:
             worker.finish_long_jobs()
         counts = await self._cluster.finished(PATIENCE_S)
@@ -221,9 +222,10 @@ class Fleet:
         figures = {
             "submitted": f"{self._submitted:,}",
             "completed": f"{counts['completed']:,}",
+            "elections": str(await self._term() - term),
             "registrations": f"{self._ledger.registrations:,}",
         }
-        self._record("the ledger", figures, holds=holds)
+        self._record("the ledger, after all long jobs have ended at once", figures, holds=holds)
 
 
 async def measure(workers: int, folder: Path) -> list[Result]:

@@ -116,6 +116,7 @@ class Services:
             self.storage.fill_for_steps,
             self.storage.has_memory_for_steps,
         )
+        self.registry.returning.is_loop_saturated = self.vitals.loop.busy.is_saturated
         self.metrics.add_gauges(self.step_capacity.gauges)
         self.scaling = ScalingService(
             self.raft, self.ready, self.clock, self.history.totals,

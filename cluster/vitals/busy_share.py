@@ -44,8 +44,11 @@ class BusyShare:
         elapsed_s = max(at_s - samples[0].at_s, WINDOW_S)
         self.share = round(min((latest.busy_s - samples[0].busy_s) / elapsed_s, 1.0), 3)
 
+    def is_saturated(self) -> bool:
+        return self.share > SATURATED_SHARE
+
     def warnings(self) -> list[str]:
-        if self.share <= SATURATED_SHARE:
+        if not self.is_saturated():
             return []
         return [
             f"the event loop is saturated ({self.share:.0%} busy), so requests and jobs wait for "

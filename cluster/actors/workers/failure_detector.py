@@ -128,6 +128,7 @@ class FailureDetector(Actor):
             self._extend_deadlines(late_ms)
         elif self._are_commits_stalled():
             self._extend_deadlines(late_ms + round(CHECK_S * 1000))
+        self._registry.returning.check_load(len(self._registry.sessions))
         self.tell("check")
         self._call_in(CHECK_S, self._round)
 

@@ -641,8 +641,9 @@ class WorkerRegistry:
     def _redirect_workers(self) -> None:
         """Redirect this former leader's workers to the new leader."""
         sinks, self._to_redirect = self._to_redirect, []
+        leader_http = self._raft.leader_http
         for sink in sinks:
-            sink.close_moved(self._raft.leader_http)
+            sink.close_moved(leader_http)
 
     def _on_effects(self, effects: Effects, index: int) -> None:
         if not self.sessions:

@@ -31,12 +31,14 @@ class ReturningWorkers:
 
     def __init__(self, clock: Clock, admit: Callable[[int], None]) -> None:
         self.held: dict[int, None] = {}
+        self.is_loop_saturated: Callable[[], bool] = lambda: False  # The node sets it.
+        self._is_slow_to_answer = False
         self._clock = clock
         self._admit = admit
         self._missing: set[int] = set()
         self._inherited: set[int] = set()  # the missing workers that this leader has never seen
         self._inherited_return_ms = -inf  # the latest return of such a worker
-        self._crowd_return_ms = -inf  # the latest return while many workers were missing
+        self._crowd_return_ms = -inf  # the latest sign that a crowd is returning
         self._hold_timer: asyncio.TimerHandle | None = None  # set while workers are being held
         self._hold_end_ms = 0
         self._returns_since_check = 0
@@ -68,13 +70,22 @@ class ReturningWorkers:
         self._inherited_return_ms += stall_ms
         self._crowd_return_ms += stall_ms
 
+    def check_load(self, workers: int) -> None:
+        """Allow for a saturated leader, whose workers may be trying to return without success.
+        Each step of a reconnection takes a turn of the loop, and many workers make turns long."""
+        self._is_slow_to_answer = workers >= MANY_MISSING and self.is_loop_saturated()
+        if self._is_slow_to_answer and len(self._missing) >= MANY_MISSING:
+            self._crowd_return_ms = self._clock.monotonic_ms()
+
     def grace_ms(self, session: Session, ttl_ms: int) -> int:
-        """Return how long a worker may stay disconnected because other workers are returning."""
+        """Return how long a worker may stay disconnected because the leader is occupied."""
         end_ms = self._crowd_return_ms + ttl_ms
         if session.worker_id in self._inherited:
             # Only half, so that prompt returns do not delay the loss of a dead worker.
             end_ms = max(end_ms, self._inherited_return_ms + ttl_ms / 2)
         grace_ms = max(end_ms - session.disconnected_at_ms, 0)
+        if self._is_slow_to_answer:
+            grace_ms = max(grace_ms, ttl_ms)
         return round(min(grace_ms, GRACE_TTLS_MAX * ttl_ms))
 
     def _note_return(self, worker_id: int) -> None:

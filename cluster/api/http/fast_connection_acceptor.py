@@ -55,6 +55,7 @@ from cluster.api.http.minimal_http import (
 )
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.http.tls import ServerCertificate
+from cluster.api.http.turn_limit import TurnLimit
 from cluster.api.jobs.admission import capacity_error
 from cluster.api.jobs.fast_submission import (
     read_batch,
@@ -121,6 +122,7 @@ class Acceptor:
         self._fast_connections = FastConnections()
         self.busy = BusySignal(services, self._fast_connections)
         self._listener: ApiListener | None = None
+        self._hand_overs = TurnLimit()
         self._history_lookups: set[asyncio.Task[None]] = set()
         self.port = 0  # the bound port, known after `open`
         self.submitted_total = 0
@@ -166,7 +168,7 @@ class Acceptor:
         self._receiver.drain()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                while self._fast_connections or self.busy.merged_waiting:  # noqa: ASYNC110
+                while self._has_open_requests():  # noqa: ASYNC110
                     await asyncio.sleep(0.01)
         await self._receiver.close()
         if self._merger is not None:
@@ -174,10 +176,28 @@ class Acceptor:
         if self._routes is not None:
             self._routes.close()
 
+    def _has_open_requests(self) -> bool:
+        return bool(self._fast_connections or self.busy.merged_waiting or self._hand_overs.waiting)
+
     # -- what fast connections ask ------------------------------------------------------------
 
     def hand_over(
         self, transport: asyncio.Transport, received: bytes, *, is_refused: bool = False
+    ) -> None:
+        if self._hand_overs.try_pass():
+            self._give_to_server(transport, received, is_refused)
+            return
+
+        def resume() -> None:
+            if not transport.is_closing():
+                transport.resume_reading()
+                self._give_to_server(transport, received, is_refused)
+
+        transport.pause_reading()
+        self._hand_overs.waiting.append(resume)
+
+    def _give_to_server(
+        self, transport: asyncio.Transport, received: bytes, is_refused: bool
     ) -> None:
         protocol = TimeoutConnection(
             self._server, self._malformed, self, REQUESTS_AFTER_REFUSAL if is_refused else 0

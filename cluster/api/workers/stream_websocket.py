@@ -29,8 +29,9 @@ from cluster.actors.workers.registry import REDIRECT_DELAY_S, outlast_stall
 from cluster.api.access.principals import PRINCIPAL, Keyring, request_api_key
 from cluster.api.access.queue_scope import may_see_worker, require_this_cell, served_queues
 from cluster.api.access.role_permissions import WORK
-from cluster.api.endpoint_framework import ApiRequest, Query, Routes
+from cluster.api.endpoint_framework import HANDLER_STATE, SERVICES, ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError
+from cluster.api.http.turn_limit import TurnLimit
 from cluster.api.jobs.lookup_and_listing import parse_worker_id
 from cluster.api.jobs.output_limits import OutputChecker
 from cluster.api.nodes.member_change_notifications import MEMBER_CHANGES
@@ -111,9 +112,19 @@ async def _serve(connection: WorkerConnection, connections: set[Any]) -> None:
 
 async def close_worker_streams(app: web.Application) -> None:
     """Tells every worker to connect to another node, because this node is stopping."""
-    connections = app[CONNECTIONS]
-    for connection in list(connections):
-        connection.close_moved(connection.services.raft.leader_http)
+    leader_http = app[SERVICES].raft.leader_http
+    for connection in list(app[CONNECTIONS]):
+        connection.close_moved(leader_http)
+
+
+class RegistrationLimit(TurnLimit):
+    """Limits the `register` frames that a node handles in one turn of its event loop."""
+
+
+class FrameLimit(TurnLimit):
+    """Limits the other frames of all workers, which cost much less than a registration."""
+
+    per_turn = 500
 
 
 class WorkerConnection:
@@ -142,6 +153,8 @@ class WorkerConnection:
         self._runs_celery = False  # The worker has the capability `broker`.
         self._is_limited = bool(PRINCIPAL.get().queues)
         self._member_changes = request.app[MEMBER_CHANGES]
+        self._registration_limit = request.app[HANDLER_STATE].of(RegistrationLimit)
+        self._frame_limit = request.app[HANDLER_STATE].of(FrameLimit)
         self._ttl_s = services.settings.worker_ttl_seconds
         self._send_queue = FrameQueue(socket, request.transport, self._ttl_s)
         self._committer: ResultCommitter | None = None  # set after registration
@@ -331,6 +344,7 @@ class WorkerConnection:
             ) from None
         if message.type in (WSMsgType.CLOSE, WSMsgType.CLOSING, WSMsgType.CLOSED, WSMsgType.ERROR):
             return False
+        await self._registration_limit.wait()
         frame = frame_codec.decode(message.data) if message.type is WSMsgType.BINARY else None
         if not isinstance(frame, from_worker.Register):
             raise BadFrame("the first frame that a worker sends must be register")
@@ -413,6 +427,9 @@ class WorkerConnection:
                 if message.type is WSMsgType.TEXT:
                     raise BadFrame("frames must be binary, not text")
                 return
+            if not self._frame_limit.try_pass():
+                registry.note_alive(worker_id)
+                await self._frame_limit.wait()
             if not self.check_api_key():
                 return
             await self._drain_if_key_ended()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 
+import pytest
 from actor_rig import GRACE_MS, SPEC, TTL_MS, FakeSink, Rig, virtual
 
 from cluster.actors.workers.returning_workers import (
@@ -180,3 +181,26 @@ async def test_many_workers_that_crash_together_are_lost_as_soon_as_one() -> Non
     rig, _ = await after_proxy_restart(MANY_MISSING + 20)
     await asyncio.sleep(GRACE_MS / 1000 + SLACK_S)
     assert not rig.raft.state.tables.workers
+
+
+@pytest.mark.parametrize(
+    ("workers", "missing", "grace_s"),
+    [
+        (5, 1, GRACE_MS / 1000),
+        (MANY_MISSING, 1, TTL_S),
+        (MANY_MISSING, MANY_MISSING, GRACE_TTLS_MAX * TTL_S),
+    ],
+)
+@virtual
+async def test_the_saturated_leader_of_a_large_fleet_waits_longer(
+    workers: int, missing: int, grace_s: float
+) -> None:
+    rig, worker_ids = await after_election(workers)
+    sink = await come_back(rig, worker_ids)
+    rig.registry.returning.is_loop_saturated = lambda: True
+    for worker_id in worker_ids[:missing]:
+        rig.registry.disconnected(worker_id, sink)
+    await asyncio.sleep(grace_s - SLACK_S)
+    assert worker_ids[0] in rig.raft.state.tables.workers
+    await asyncio.sleep(2 * SLACK_S)
+    assert worker_ids[0] not in rig.raft.state.tables.workers
