@@ -53,10 +53,12 @@ class Fleet:
         self._workers: list[ProtocolWorker] = []
         self._links: list[asyncio.Task[None]] = []
         self._submitted = 0
+        self._first_term = 0
         self._keeps_backlog = True
         self._results: list[Result] = []
 
     async def run(self) -> list[Result]:
+        self._first_term = await self._term()
         async with asyncio.TaskGroup() as tasks:
             await self._start_workers(tasks)
             await self._submit(LONG_TASK, self._size * LONG_JOBS)
@@ -80,7 +82,8 @@ class Fleet:
     def _waiting_jobs(self) -> int:
         return self._submitted - len(self._ledger.starts)
 
-    def _record(self, what: str, figures: dict[str, str], *, holds: bool = True) -> None:
+    async def _record(self, what: str, figures: dict[str, str], *, holds: bool = True) -> None:
+        figures["elections so far"] = str(await self._term() - self._first_term)
         figures["lost workers"] = f"{self._ledger.lost_workers:,}"
         figures["repeated jobs"] = f"{self._ledger.repeated_jobs:,}"
         is_intact = not (self._ledger.lost_workers or self._ledger.repeated_jobs)
@@ -115,7 +118,7 @@ class Fleet:
         labels = {VERSION_LABEL: await self._announce(names)}
         urls = [node.url for node in self._cluster.nodes]
         leader = await self._cluster.leader()
-        follower = await self._follower_pid()
+        follower = next(node.pid for node in self._cluster.nodes if node is not leader)
         memory_before = {pid: rss_bytes(pid) for pid in (leader.pid, follower)}
         for number in range(1, self._size + 1):
             offer = Offer(
@@ -131,11 +134,7 @@ class Fleet:
             return f"{(rss_bytes(pid) - memory_before[pid]) / self._size / 1024:.0f} KiB"
 
         figures = {"each on the leader": memory(leader.pid), "on a follower": memory(follower)}
-        self._record(f"{self._size:,} workers with {TASKS} tasks", figures)
-
-    async def _follower_pid(self) -> int:
-        leader = await self._cluster.leader()
-        return next(node.pid for node in self._cluster.nodes if node is not leader)
+        await self._record(f"{self._size:,} workers with {TASKS} tasks", figures)
 
     async def _submit(self, task: str, count: int) -> None:
         end = self._submitted + count
@@ -168,7 +167,6 @@ class Fleet:
 
     async def _observe(self, what: str, duration_s: float) -> None:
         leader = await self._cluster.leader()
-        term = await self._term()
         usage = usage_of(leader.pid)
         acknowledged = self._ledger.acknowledged
         began = monotonic()
@@ -181,14 +179,12 @@ class Fleet:
             "leader's loop": f"{cpu_s / seconds:.0%} of a core",
             "busy": f"{status['loop_busy_ratio']:.0%}",
             "completed": f"{completed / seconds:,.0f} jobs/s",
-            "elections": str(await self._term() - term),
         }
-        self._record(what, figures)
+        await self._record(what, figures)
 
     async def _replace_leader(self, fault: signal.Signals) -> None:
         await self._until(lambda: self._waiting_jobs >= self._size, "a backlog")
         old = await self._cluster.leader()
-        term = await self._term()
         before = {node.pid: usage_of(node.pid) for node in self._cluster.nodes}
         backlog = self._waiting_jobs
         began = monotonic()
@@ -202,18 +198,17 @@ class Fleet:
             "new leader's CPU time per worker": (
                 f"{used[new.pid].loop_cpu_s / self._size * 1000:.2f} ms"
             ),
-            "elections": str(await self._term() - term),
         }
-        self._record(f"{fault.name} to the leader, with {backlog:,} waiting jobs", figures)
+        await self._record(f"{fault.name} to the leader, with {backlog:,} waiting jobs", figures)
         await asyncio.wait_for(old.wait(), PATIENCE_S)
         await self._cluster.start_nodes()
 
     async def _check_outcome(self) -> None:
         await self._until(lambda: self._waiting_jobs <= 0, "the backlog to start")
-        term = await self._term()
         for worker in self._workers:
             worker.finish_long_jobs()
         counts = await self._cluster.finished(PATIENCE_S)
+        await self._until_registered(0.0)
         holds = (
             self._ledger.starts.keys() == set(range(self._submitted))
             and counts["completed"] == self._submitted
@@ -222,10 +217,11 @@ class Fleet:
         figures = {
             "submitted": f"{self._submitted:,}",
             "completed": f"{counts['completed']:,}",
-            "elections": str(await self._term() - term),
             "registrations": f"{self._ledger.registrations:,}",
         }
-        self._record("the ledger, after all long jobs have ended at once", figures, holds=holds)
+        await self._record(
+            "the ledger, after all long jobs have ended at once", figures, holds=holds
+        )
 
 
 async def measure(workers: int, folder: Path) -> list[Result]:
