@@ -1,0 +1,140 @@
+"""A slow dispatcher that states the order of `docs/use/queues.md`, by scanning all jobs.
+
+Where the manual leaves a choice, it returns every allowed answer. It shares only the arithmetic of
+the accounts (`FairShares`) with the real dispatcher.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass, field
+
+from cluster.policy.dispatch.fair_sharing import FairShares
+
+
+@dataclass(eq=False)
+class Job:
+    id: int
+    tenant: str
+    queue: str
+    task: str
+    priority: int
+    due_ms: int
+    deadline_ms: int
+    keys: dict[str, str]
+    gpus: int
+    requires: frozenset
+    avoids: frozenset
+    prefers: frozenset
+
+    def subjects(self):
+        own = [("tenant", self.tenant), ("queue", self.queue), ("task", self.task)]
+        return [*own, *self.keys.items()]
+
+
+@dataclass(eq=False)
+class Worker:
+    queues: tuple[str, ...]
+    tasks: tuple[str, ...]
+    labels: frozenset
+    gpus: int
+    takes_turns: bool
+    credit: int = 0
+    running: list[Job] = field(default_factory=list)
+
+    @property
+    def pool(self):
+        return self.queues, self.tasks, self.labels, self.gpus, self.takes_turns
+
+    def fits(self, job):
+        return (
+            self.credit > 0
+            and job.task in self.tasks
+            and (job.queue in self.queues or "*" in self.queues)
+            and job.requires <= self.labels
+            and not job.avoids & self.labels
+            and job.gpus + sum(each.gpus for each in self.running) <= self.gpus
+        )
+
+
+def lowest(items, key):
+    least = min(map(key, items), default=0)
+    return [item for item in items if key(item) <= least + 1e-6]
+
+
+class ReferenceDispatcher:
+    def __init__(self):
+        self.now_ms = 0
+        self.waiting: list[Job] = []
+        self.workers: list[Worker] = []
+        self.options = defaultdict(lambda: defaultdict(int))  # By subject, as in `Job.subjects`.
+        self.used = defaultdict(FairShares)  # By the subject that is shared, or "all".
+        # By pool, tenant and priority: for each queue, the queues that must start before it does.
+        self.owed = defaultdict(dict)
+
+    def may_start(self, job):
+        running = [s for worker in self.workers for each in worker.running for s in each.subjects()]
+        return not any(
+            self.options[s]["paused"] or 0 < self.options[s]["concurrency"] <= running.count(s)
+            for s in job.subjects()
+        )
+
+    def priority(self, job):
+        aging_ms = self.options["queue", job.queue]["aging_ms"]
+        return max(job.priority - ((self.now_ms - job.due_ms) // aging_ms if aging_ms else 0), 1)
+
+    def age(self, job):
+        if job.deadline_ms and self.options["queue", job.queue]["by_deadline"]:
+            return 0, job.deadline_ms, job.id
+        return 1, job.due_ms, job.id
+
+    @property
+    def has_weights(self):
+        return any(each["weight"] for (kind, _), each in self.options.items() if kind == "queue")
+
+    def candidates(self, worker):
+        """Requirements, pauses and limits only filter."""
+        return [job for job in self.waiting if worker.fits(job) and self.may_start(job)]
+
+    def next_jobs(self, worker):
+        """Yield each job that the worker may start next."""
+        jobs = self.candidates(worker)
+        for tenant in lowest({job.tenant for job in jobs}, self.used["all"].virtual_time):
+            urgent = lowest([job for job in jobs if job.tenant == tenant], self.priority)
+            for queue in self._next_queues(worker, urgent):
+                yield from self._next_in_queue(queue, [job for job in urgent if job.queue == queue])
+
+    def _next_queues(self, worker, jobs):
+        queues, tenant = {job.queue for job in jobs}, jobs[0].tenant
+        if self.has_weights:
+            return lowest(queues, self.used["tenant", tenant].virtual_time)
+        if worker.takes_turns:
+            owed = self.owed[worker.pool, tenant, self.priority(jobs[0])]
+            return [queue for queue in queues if not queues & owed.get(queue, set())]
+        return [min(jobs, key=self.age).queue]
+
+    def _next_in_queue(self, queue, jobs):
+        key = self.options["queue", queue]["fair_by"]
+        values = {job.keys.get(key, "") for job in jobs}
+        for value in lowest(values, self.used["queue", queue].virtual_time):
+            yield min([job for job in jobs if job.keys.get(key, "") == value], key=self.age)
+
+    def best_workers(self, job):
+        """Preferences only rank."""
+        fitting = [worker for worker in self.workers if worker.fits(job)]
+        return lowest(fitting, lambda worker: -len(job.prefers & worker.labels))
+
+    def rival_queues(self, job, worker):
+        level = job.tenant, self.priority(job)
+        rivals = [each for each in self.candidates(worker) if each.queue != job.queue]
+        return {each.queue for each in rivals if (each.tenant, self.priority(each)) == level}
+
+    def start(self, job, worker):
+        rivals = self.rival_queues(job, worker)
+        owed = self.owed[worker.pool, job.tenant, self.priority(job)]
+        for queues in owed.values():
+            queues.intersection_update(rivals)
+        owed[job.queue] = rivals
+        self.waiting.remove(job)
+        worker.running.append(job)
+        worker.credit -= 1
