@@ -1,7 +1,8 @@
 """Measures how the leader's CPU time per operation grows when a table is ten times larger.
 
 `python -m bench.growth` varies the number of keys with a limit of one, of schedules, and of workers
-with their own label and queue. The log commits immediately, without disk, followers or sockets.
+with their own label and queue. It then varies the queues, tasks, customers and workers for a job
+with each kind of requirement. The log commits immediately, without disk, followers or sockets.
 `--share 0.1` uses a tenth of the sizes, which is the minimum.
 """
 
@@ -10,11 +11,14 @@ from __future__ import annotations
 import argparse
 import asyncio
 import gc
+import re
 import time
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
+from itertools import chain
 from typing import Any
 
+from bench.dispatch_growth import REQUIREMENTS, SHAPES, Shape, Workload
 from bench.micro import replay
 from bench.micro.leader import Leader
 from bench.placement import FAR_MS, Host
@@ -28,6 +32,7 @@ ROUNDS = 15
 AT_ONCE = 50  # Schedules per log entry.
 HOUR_MS = 3_600_000
 SLOTS = 4
+JOBS_PER_ROUND = 40
 
 Costs = dict[str, list[float]]  # microseconds of each round
 Subject = Callable[[int], Coroutine[Any, Any, Costs]]
@@ -151,6 +156,29 @@ def measure(share: float) -> Iterator[tuple[str, str, float, float]]:
             yield f"{size:,} {what}", name, _usual(few), _usual(found[1][name])
 
 
+def measure_jobs(share: float, only: str = "") -> Iterator[tuple[str, str, float, float]]:
+    """Do what `measure` does, for a whole job. The two sizes run in alternating rounds."""
+
+    async def compare(few: Shape, many: Shape, requirement: str) -> Costs:
+        costs = Costs()
+        workloads = {"few": Workload(few, requirement), "many": Workload(many, requirement)}
+        for workload in workloads.values():
+            await workload.prepare()
+        _settle()
+        for name, workload in [*workloads.items()] * ROUNDS:
+            with timed(costs, name, JOBS_PER_ROUND):
+                await workload.run(JOBS_PER_ROUND)
+        return costs
+
+    for what, (full, shape_of) in SHAPES.items():
+        size = int(full * share)
+        for requirement in REQUIREMENTS:
+            if re.search(only, f"{what}: {requirement}"):
+                costs = asyncio.run(compare(shape_of(size // 10), shape_of(size), requirement))
+                gc.unfreeze()
+                yield f"{size:,} {what}", requirement, _usual(costs["few"]), _usual(costs["many"])
+
+
 def _usual(rounds: list[float]) -> float:
     """Return the lower quartile, because other processes share the machine."""
     return sorted(rounds)[len(rounds) // 4]
@@ -159,8 +187,11 @@ def _usual(rounds: list[float]) -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.growth", description=__doc__)
     parser.add_argument("--share", type=float, default=1.0)
+    parser.add_argument("--jobs", help="only the jobs that match, such as 'customers: release'")
+    options = parser.parse_args()
+    tables = measure(options.share) if options.jobs is None else ()
     print("| among | operation | a tenth | all | ratio |\n|---|---|---|---|---|")
-    for what, name, few, many in measure(parser.parse_args().share):
+    for what, name, few, many in chain(tables, measure_jobs(options.share, options.jobs or "")):
         print(f"| {what} | {name} | {few:.1f} us | {many:.1f} us | {many / few:.2f} |", flush=True)
 
 

@@ -36,8 +36,10 @@ def _taking(jobs: int) -> Work:
     ready = ReadyQueues()
     for each in book(state_after(), replay.submissions(jobs)):
         ready.feed(each)
-    lanes = ready.lanes_of(("default",), ("noop",))
-    return lambda: [ready.take(lanes, replay.BATCH) for _ in range(jobs // replay.BATCH)]
+    (lane,) = ready.lines()
+    return lambda: [
+        lane.take(replay.SPEC.priority, None, replay.BATCH) for _ in range(jobs // replay.BATCH)
+    ]
 
 
 def _trimming(jobs: int) -> Work:

@@ -76,7 +76,8 @@ class Replica:
         self.idle += range(first, first + count)
 
     def assign(self) -> list[int]:
-        jobs = self.ready.take(self.ready.lanes_of(("default",), ("noop",)), HANDFUL)
+        (lane,) = [each for each in self.ready.lines() if each.name == SPEC.name]
+        jobs = lane.take(SPEC.priority, None, HANDFUL)
         ids = [job.id for job in jobs]
         assert self.book(AssignJobs(1, ids)) == Settled([])
         return ids

@@ -290,6 +290,8 @@ class Tables:
         # Readers must sort the ids, because a replayed dead letter is added out of order.
         self.runs: dict[str, dict[int, None]] = {}
         self.tenants_running: dict[str, int] = {}  # running jobs per limited tenant or tenant task
+        # The lanes in which attempts have ended, tracked if the leader sets this. Not replicated.
+        self.freed_lanes: dict[tuple[str, str], None] | None = None
         # Tables that save, load and check themselves. Some depend on other tables.
         self.watched = WatcherIndex()
         self.stopping = StoppingJobs()
@@ -477,6 +479,8 @@ class Tables:
         elif state == lifecycle.RUNNING:
             queue.running += delta
             spec_row.task.running += delta
+            if self.freed_lanes is not None and delta < 0:
+                self.freed_lanes[spec_row.lane] = None
             if self.tenants_running:
                 self.count_tenant(spec_row, delta)
         elif state == lifecycle.SCHEDULED:

@@ -90,9 +90,17 @@ class FakeSink:
 class Rig:
     """The parts of one node, without the API and the disk. Create it inside a running loop."""
 
-    def __init__(self, level: int = HIGHEST_LEVEL, on_fatal: Callable[[str], None] = fail) -> None:
+    def __init__(
+        self,
+        level: int = HIGHEST_LEVEL,
+        on_fatal: Callable[[str], None] = fail,
+        *,
+        fast_paths: bool = True,
+    ) -> None:
         self.clock = SimClock(asyncio.get_running_loop())
-        config = ConsensusConfig("me", "me", (), Path("/nowhere"), on_fatal=on_fatal)
+        config = ConsensusConfig(
+            "me", "me", (), Path("/nowhere"), on_fatal=on_fatal, fast_paths=fast_paths
+        )
         self.raft = RaftState(config, self.clock, "me", cast(Any, self._make_log), level=level)
         self.ready = ReadyQueues()
         self.raft.on_effects(lambda effects, _: self.ready.feed(effects))
@@ -105,7 +113,7 @@ class Rig:
         )
         self.dispatcher = Dispatcher(self.raft, self.proposer, self.registry, self.ready)
         self.immediate = ImmediateDispatch(
-            self.raft, self.proposer, self.registry, self.ready, self.dispatcher
+            self.raft, self.proposer, self.registry, self.ready, self.dispatcher, is_on=fast_paths
         )
         self.submissions = SubmissionBatcher(self.proposer, self.immediate)
         self.detector = FailureDetector(self.raft, self.proposer, self.registry, self.clock, TTL_MS)

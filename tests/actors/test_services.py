@@ -157,7 +157,7 @@ async def test_followers_drop_what_the_leader_assigned_in_every_lane() -> None:
     await rig.submit(5, JobSpec("send"))
     await rig.worker(10, WorkerSpec("both", 10, ("default",), ("work", "send")))
     await asyncio.sleep(0.05)
-    assert sum(map(len, follower.lanes_of(("default",), ("work", "send")))) == 0
+    assert sum(map(len, follower.lanes())) == 0
 
 
 @virtual

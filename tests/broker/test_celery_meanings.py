@@ -43,9 +43,12 @@ def relayed(tmp_path: Path) -> Iterator[tuple[Project, Relay, Nodes]]:
 
 
 @pytest.mark.extended
-def test_queues_take_turns_and_a_due_countdown_keeps_its_place(project: Project) -> None:
+@pytest.mark.parametrize("priority", [0, 6])
+def test_queues_take_turns_and_a_due_countdown_keeps_its_place(
+    project: Project, priority: int
+) -> None:
     project.call("record", "first")
-    countdown = project.call("record", "countdown", countdown=3)
+    countdown = project.call("record", "countdown", countdown=3, priority=priority)
     rest = [project.call("record", "bulk") for _ in range(20)]
     project.call("record", "mail", queue="mail")
     until(lambda: project.jobs(countdown)[0].reason != "scheduled")

@@ -92,6 +92,7 @@ def all_parts() -> list[Part]:
         *in_shards(8, Part("inputs", [inputs])),
         Part("conformance", ["tests/conformance", "tests/contract", *_ignoring([inputs])]),
         Part("machine", ["tests/machine"]),
+        Part("dispatch", ["tests/actors/dispatch"]),
         Part("api", ["tests/api"]),
         Part("functions", [durable, *_ignoring([structures])]),
         Part("structures", [structures]),

@@ -44,7 +44,8 @@ def test_a_mixed_group_matches_groups_of_one_priority(times: tuple[int, ...]) ->
         assert [(row.id, row.payload) for row in rows] == list(enumerate(PAYLOADS, 1))
         assert bytes(row.spec_row.spec.priority for row in rows) == PRIORITIES
     for queues in (ready, others):
-        taken = queues.take(queues.lanes_of(("*",), ("t",)), 9)
+        levels = [(lane, priority) for lane in queues.lanes() for priority, _ in lane.levels]
+        taken = [job for lane, priority in levels for job in lane.take(priority, None, 9)]
         assert [job.id for job in taken] == ([] if times == (2_000,) else [2, 6, 1, 3, 4, 7, 5])
 
 

@@ -117,7 +117,7 @@ def stranded_jobs(
     has_old_tasks = not tables.task_names.keys().isdisjoint(footprint.tasks - outline.tasks.keys())
     if has_old_tasks or any(queue is not None and queue.specs for queue in old_queues):
         for lane, jobs in jobs_by_lane(state).items():
-            if not jobs or not footprint.has(*lane) or tables.workers.totals.offers(*lane):
+            if not jobs or not footprint.has(*lane) or tables.workers.active.offers(*lane):
                 continue
             if problem := footprint.problem(outline, current.served, *lane):
                 yield Stranded(*lane, jobs, problem)
@@ -135,7 +135,7 @@ def stranded_jobs(
         problem = footprint.problem(outline, current.served, *withheld.key, is_bound=True)
         if not problem:
             yield Stranded(*withheld.key, jobs, DIFFERS)
-        elif tables.workers.totals.offers(*withheld.key) or not footprint.problem(
+        elif tables.workers.active.offers(*withheld.key) or not footprint.problem(
             outline, current.served, *withheld.key
         ):  # Otherwise, they were counted above.
             yield Stranded(*withheld.key, jobs, problem)

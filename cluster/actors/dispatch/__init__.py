@@ -1,7 +1,11 @@
 """Decides which worker gets which job.
 
-`Dispatcher` takes jobs from the `ReadyQueues`, pairs them with workers that have credit
-(`DispatchPools`), and proposes the assignments. `AssignmentSender` sends a job only after its
-assignment is committed. A job that was taken but not assigned returns to its old position.
-`ImmediateDispatch` is the fast path, which assigns a job in the log entry that creates it.
+The `Matcher` pairs jobs with workers. It finds a worker's next job in the `OrderIndex`, which
+orders the lines of the `ReadyQueues`, and a job's best worker in the `DispatchPools`. Both indexes
+last between passes. `tests/actors/dispatch/reference_dispatcher.py` states the same rules without
+indexes.
+
+`Dispatcher` proposes the assignments. `AssignmentSender` sends a job only after its assignment is
+committed. A job that was taken but not assigned returns to its old position. `ImmediateDispatch` is
+the fast path, which assigns a job in the log entry that creates it.
 """

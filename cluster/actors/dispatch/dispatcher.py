@@ -16,12 +16,10 @@ from typing import Any
 from cluster.actors.actor import Actor
 from cluster.actors.dispatch.assignment_delivery import RETRY_S, AssignmentSender
 from cluster.actors.dispatch.available_worker_index import WorkerShare
-from cluster.actors.dispatch.divide_jobs_among_workers import LIMITED_AT_ONCE, divide_jobs
-from cluster.actors.dispatch.placement import Placement
+from cluster.actors.dispatch.matching import Matcher
 from cluster.actors.dispatch.poison_job_quarantine import Quarantine
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
-from cluster.actors.dispatch.sticky_routing import StickyRouter
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.workers.registry import WorkerRegistry
@@ -41,20 +39,18 @@ RUNNING = lifecycle.RUNNING
 ASSIGN_JOBS_MAX = 1_000
 # Applies while any job needs a lock, which makes assigning ten times slower.
 ASSIGN_LOCKED_MAX = 250
-SHARES_MAX = 500  # Workers served before yielding to the event loop.
-TAKEN_AT_ONCE = 2_000  # Jobs taken before yielding to the event loop.
 ASSIGNING_MAX = 4_000  # Assignments in flight. Further jobs stay in their queues, in order.
 IN_FLIGHT_JOBS_MAX = 10_000  # Jobs in those assignments, whose results may all arrive at once.
 DELIVERED_AT_ONCE = 1_000  # Jobs sent to workers before yielding to the event loop.
 RECHECK_MS = 1_000  # How often to check again while an overload holds jobs back.
-QUEUES_CHECKED_MAX = 200  # Searching more queues for a ready job costs more than an empty round.
+QUEUES_CHECKED_MAX = 200  # Searching more queues for a ready job costs more than an empty pass.
 
 _ready_of = attrgetter("ready")
 
 
 class Dispatcher(Actor):
-    """The actor that assigns jobs. Each wake-up runs one round, and a burst of wake-ups shares a
-    round."""
+    """The actor that assigns jobs. Each wake-up runs one short pass, and a burst of wake-ups shares
+    a pass."""
 
     name = "dispatcher"
 
@@ -68,9 +64,9 @@ class Dispatcher(Actor):
         self._ready = ready
         self._headroom = Headroom(lambda: raft.state, lambda: raft.now_ms)
         ready.watch(raft.state, self._headroom)
-        self._placement = Placement(raft, registry, ready)
-        self._affinity = StickyRouter(raft, registry, ready)
-        self._quarantine = Quarantine(raft, registry, ready, self._placement)
+        self._matcher = Matcher(raft, registry, ready, self._headroom)
+        self._resources = self._matcher.resources
+        self._quarantine = Quarantine(raft, registry, ready, self._resources)
         self._wake_timer: asyncio.TimerHandle | None = None  # The next timed wake-up.
         self._needs_rebuild = False  # Set when it is unknown whether taken jobs were assigned.
         self._in_flight = 0  # Unanswered assignments and follow-up tasks.
@@ -78,9 +74,7 @@ class Dispatcher(Actor):
         # Results not yet processed.
         self._queued_results: deque[tuple[list[WorkerShare], Result]] = deque()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._is_throttled = (
-            False  # A round ended early because too many assignments were in flight.
-        )
+        self._is_throttled = False  # Passes wait, because too many assignments are in flight.
         self.delivery = AssignmentSender(raft, proposer, registry, self._spawn, self._wake_later)
         raft.on_effects(
             self._on_effects, "jobs_ready", "workers_changed", "controls_changed",
@@ -96,8 +90,8 @@ class Dispatcher(Actor):
 
     @property
     def is_idle(self) -> bool:
-        """Whether no round is pending, which means that no worker with credit has a job to take."""
-        return self._active and not self._mailbox
+        """Whether no pass is pending, which means that no worker with credit has a job to take."""
+        return self._active and not (self._mailbox or self._is_throttled)
 
     @property
     def is_assigning(self) -> bool:
@@ -134,8 +128,8 @@ class Dispatcher(Actor):
     def _waits_for_job_end(self) -> bool:
         """Whether any job is waiting for a running job to end."""
         return (
-            self._headroom.waits_for_job_end
-            or self._placement.has_freed_resources
+            self._ready.blocked.waits_for_job_end
+            or self._resources.has_changes
             or self._quarantine.has_trials
         )
 
@@ -150,27 +144,22 @@ class Dispatcher(Actor):
             self._ready.rebuild(self._raft.state)
             self._needs_rebuild = False
             self._headroom.forget()
-            self._placement.forget()
-            self._affinity.forget()
+            self._resources.forget_in_flight()
         self.wake()
 
     async def on_stop(self) -> None:
         self._quarantine.forget()
-        self._placement.pause()
+        self._matcher.stop()
         self._proposer.overload.clear()
 
     async def receive(self, message: Any) -> None:
-        self._headroom.begin_round()
         is_overloaded = self._proposer.overload.stage > 0
         self._ready.held_from_priority = HELD_PRIORITY_MIN if is_overloaded else None
         try:
-            self._ready.begin_round(self._raft.now_ms)
-            await self._round()
+            self._ready.begin_pass(self._raft.now_ms)
+            has_more_work = self._run_pass()
             recheck_ms = self._raft.now_ms + RECHECK_MS if is_overloaded else 0
-            wake_times = (
-                self._headroom.opens_ms, self._ready.opens_ms, self._placement.opens_ms,
-                self._quarantine.opens_ms, recheck_ms,
-            )  # fmt: skip
+            wake_times = self._ready.opens_ms, self._quarantine.opens_ms, recheck_ms
             if pending_wake_times := [at for at in wake_times if at]:
                 self._wake_at(min(pending_wake_times))
             elif self._wake_timer is not None:
@@ -178,6 +167,9 @@ class Dispatcher(Actor):
         except Exception:  # The supervisor logs the error and restarts this actor.
             self._needs_rebuild = True
             raise
+        if has_more_work:
+            self.wake()
+            await asyncio.sleep(0)
 
     def _wake_at(self, opens_ms: int) -> None:
         if self._wake_timer is not None:
@@ -189,40 +181,24 @@ class Dispatcher(Actor):
 
     # -- choosing --------------------------------------------------------------------------------
 
-    async def _round(self) -> None:
-        """Repeat passes until no worker can take another job, because no wake-up comes for
-        leftovers."""
-        jobs_at_last_yield = self._jobs_in_flight
-        taken_max = TAKEN_AT_ONCE if self._ready.headroom is None else LIMITED_AT_ONCE
+    def _run_pass(self) -> bool:
+        """Propose the assignments of one pass. Return whether another pass should follow, because
+        no wake-up comes for leftovers."""
+        if self._in_flight >= ASSIGNING_MAX or self._jobs_in_flight >= IN_FLIGHT_JOBS_MAX:
+            self._is_throttled = True
+            return False
         jobs_max = (
             ASSIGN_LOCKED_MAX if self._raft.state.tables.lock_queues.by_job else ASSIGN_JOBS_MAX
         )
-        while self._in_flight < ASSIGNING_MAX and self._jobs_in_flight < IN_FLIGHT_JOBS_MAX:
-            trials = self._quarantine.start_trials()
-            planned = self._placement.place_jobs(jobs_max) if self._ready.has_placed else []
-            divided = divide_jobs(self._registry.capacity, self._ready, jobs_max, SHARES_MAX)
-            planned += (
-                self._affinity.route_to_home_workers(divided) if self._ready.sticky else divided
-            )
-            has_more_work = self._placement.has_more_work
-            if not (planned or trials or has_more_work):
-                return
-            shares = trials + self._quarantine.separate_suspects(planned)
-            if not shares and not has_more_work:
-                # Only quarantined jobs were found. The next pass takes the jobs behind them.
-                continue
-            bundles = _bundles(
-                shares, jobs_max if self._raft.feature_level >= ASSIGN_MANY_LEVEL else 0
-            )
-            if not all(list(map(self._assign, bundles))):
-                return  # A retry is already scheduled.
-            should_yield = (
-                has_more_work or len(shares) >= SHARES_MAX or self._quarantine.has_more_work
-            )
-            if should_yield or self._jobs_in_flight - jobs_at_last_yield >= taken_max:
-                await asyncio.sleep(0)
-                jobs_at_last_yield = self._jobs_in_flight
-        self._is_throttled = True
+        trials = self._quarantine.start_trials()
+        planned = self._matcher.run_pass(jobs_max)
+        safe = self._quarantine.separate_suspects(planned)
+        if trials or safe:
+            bundled_max = jobs_max if self._raft.feature_level >= ASSIGN_MANY_LEVEL else 0
+            if not all(list(map(self._assign, _bundles(trials + safe, bundled_max)))):
+                return False  # A retry is already scheduled.
+        has_new_suspects = len(safe) < len(planned) or self._quarantine.has_more_work
+        return bool(trials) or has_new_suspects or self._matcher.has_more_work
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(work)
@@ -288,6 +264,8 @@ class Dispatcher(Actor):
                 self._requeue_refused(shares, set(result.refused))
             for session, jobs in shares:
                 self.delivery.deliver(session, jobs, len(jobs))
+            if self._resources.has_changes or self._ready.blocked.has_changes:
+                self.wake()  # Until now, these jobs counted both as running and as in flight.
         self._count_finished(len(shares), _jobs_in(shares))
 
     def on_assignment_failed(self, shares: list[WorkerShare], error: Exception) -> None:
@@ -304,7 +282,7 @@ class Dispatcher(Actor):
         for _, jobs in shares:
             job_ids = ids_of(jobs)
             self._ready.clear_in_flight(job_ids)
-            self._placement.clear_in_flight(job_ids)
+            self._resources.clear_in_flight(job_ids)
             self._quarantine.clear_in_flight(job_ids)
 
     def _requeue(self, shares: list[WorkerShare]) -> None:
@@ -316,7 +294,8 @@ class Dispatcher(Actor):
 
     def _requeue_refused(self, shares: list[WorkerShare], refused: set[int]) -> None:
         """Return refused jobs to their queues. `AssignmentSender.deliver` refunds their credit."""
-        for _, jobs in reversed(shares):
+        for session, jobs in reversed(shares):
+            self._resources.note_refusal(session)
             refused_jobs = [job for job in rows_of(jobs, self._raft.state) if job.id in refused]
             self._ready.requeue([*filter(self._is_live, refused_jobs)])
 

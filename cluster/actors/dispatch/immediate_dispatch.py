@@ -1,7 +1,7 @@
 """The fast path of dispatch: assigns new jobs in the log entry that creates them.
 
 A later assignment costs a second commit, which is most of a job's latency when workers are free.
-This module chooses the workers that the dispatcher's next round would choose. If that choice is not
+This module chooses the workers that the dispatcher's next pass would choose. If that choice is not
 simple, or other jobs are waiting, it leaves the jobs to the dispatcher.
 
 An entry is often built before the previous one is applied. The ready queues do not show the jobs of
@@ -112,10 +112,10 @@ class ImmediateDispatch:
     def _room_for_new(self, spec: JobSpec) -> int:
         room = self._ready.room_for_new(spec)
         if self._waiting_lanes and room:
-            free_worker = self._registry.capacity.worker_with_most_credit
+            capacity = self._registry.capacity
             for lanes in self._waiting_lanes.values():
                 for lane, older in lanes.items():
-                    if free_worker(lane) is not None and self._ready.room_for_new(older):
+                    if capacity.serving(lane) & capacity.free and self._ready.room_for_new(older):
                         # The older jobs may need the same worker or key. The new jobs would hold
                         # back those of the next entry in turn, so that entry waits.
                         self._proposer.skips_overlap = True
@@ -160,11 +160,9 @@ class ImmediateDispatch:
                 passed_over += 1
             elif self.in_flight + passed_over < room[place]:
                 options = command.options[place]
-                if capacity.is_mixed:
-                    session = self._choose_among_mixed(options)
-                else:
-                    spec = options.spec
-                    session = capacity.worker_with_most_credit((spec.queue, spec.name))
+                spec, costs = options.spec, capacity.preemption_costs
+                is_preemptible = costs.prefer_new(options) if capacity.is_mixed else None
+                session = capacity.choose_worker((spec.queue, spec.name), is_preemptible)
             if session is None or session.credit <= passed_over:
                 worker_ids.append(0)
                 continue
@@ -258,14 +256,6 @@ class ImmediateDispatch:
                 command = AssignNext(session.worker_id, count)
                 proposals.append((command, _AssignmentCallback(self, session, count)))
         return proposals
-
-    def _choose_among_mixed(self, group: JobGroup) -> Session | None:
-        """Return the worker for a single job when only some workers are preemptible."""
-        queue, name, capacity = group.spec.queue, group.spec.name, self._registry.capacity
-        recipients = capacity.choose_recipients(
-            queue, name, 1, 1, 1, capacity.preemption_costs.prefer_new(group)
-        )
-        return recipients[0].session if recipients else None
 
     def _choose_workers(self, group: JobGroup) -> list[Recipient]:
         """Choose workers for the group. Return none if its jobs are not due or not first in

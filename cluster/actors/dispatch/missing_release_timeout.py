@@ -11,7 +11,8 @@ from itertools import islice
 from typing import Any
 
 from cluster.actors.actor import Actor
-from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
+from cluster.actors.dispatch.queues.aging_and_deadline_lanes import DeadlineQueue
+from cluster.actors.dispatch.queues.keyed_lane import KeyedLane, KeyLine
 from cluster.actors.dispatch.queues.lanes import Lane
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
@@ -110,12 +111,14 @@ def _due_by(lane: KeyedLane, due_ms: int) -> Iterator[int]:
         yield from _due_in_line(line, due_ms)
 
 
-def _due_in_line(line: Lane, due_ms: int) -> Iterator[int]:
+def _due_in_line(line: Lane | KeyLine, due_ms: int) -> Iterator[int]:
     """Yield the ids of ready jobs that were due by `due_ms`. Each priority is ordered by due
-    time."""
+    time, unless the queue is ordered by deadline."""
     for _, entries in line.levels:
         for entry in entries:
             if entry.run_at_ms > due_ms:
+                if isinstance(entries, DeadlineQueue):
+                    continue
                 break
             if entry.state == lifecycle.READY:
                 yield from entry.ids()

@@ -17,8 +17,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from cluster.actors.dispatch.available_worker_index import WorkerShare
-from cluster.actors.dispatch.placement import Placement
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
+from cluster.actors.dispatch.worker_resources import WorkerResources
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
 from cluster.machine.jobs import lifecycle
@@ -60,12 +60,16 @@ class Quarantine:
     """
 
     def __init__(
-        self, raft: RaftState, registry: WorkerRegistry, ready: ReadyQueues, placement: Placement
+        self,
+        raft: RaftState,
+        registry: WorkerRegistry,
+        ready: ReadyQueues,
+        resources: WorkerResources,
     ) -> None:
         self._raft = raft
         self._registry = registry
         self._ready = ready
-        self._placement = placement
+        self._resources = resources
         self._lost_jobs: deque[Job] = deque()  # Jobs of lost workers, not yet examined.
         self._waiting: dict[int, Job] = {}
         self._taken: set[int] = set()  # The waiting suspects that were removed from their queues.
@@ -135,7 +139,7 @@ class Quarantine:
                 safe_shares.append(WorkerShare(session, jobs))
                 continue
             rest = [job for job in jobs if job.id not in held_back]
-            self._placement.clear_in_flight([job.id for job in jobs])
+            self._resources.clear_in_flight([job.id for job in jobs])
             session.credit += len(jobs)
             begun_trials = [trial for trial in self._trials.values() if trial.has_begun]
             in_flight_ids = {trial.job.id for trial in begun_trials if not trial.is_decided}

@@ -87,6 +87,7 @@ class CompletionBatcher:
         # By worker id, the failed attempts since its last success.
         self.failures: dict[int, int] = {}
         self.tallies: dict[int, AttemptTally] = {}  # by the id of a named application's worker
+        self.on_queued: Callable[[CompletionReport], None] | None = None  # See `WorkerResources`.
         # Returns commands to append after these completions, in the same log entry.
         # `ImmediateDispatch` sets it to its `assign_successors`.
         self.successor_assignments: Callable[[Sequence[CompletionReport]], list[Proposal]] = (
@@ -113,6 +114,8 @@ class CompletionBatcher:
             self._proposer.propose_lazily(merged)  # It calls `merged.build` in a later turn.
             self._open_merged = merged
         merged.add(report)
+        if self.on_queued is not None:
+            self.on_queued(report)
         if report.worker_id in self.tallies:
             self.tallies[report.worker_id].completed += len(report.job_ids)
 

@@ -17,11 +17,12 @@ class Session:
     """One registered worker, connected or not. Times are monotonic milliseconds.
 
     `sink` is None while the worker is disconnected. `credit` is how many more jobs it may be sent.
-    A worker that can be given jobs belongs to a pool, which orders its members by credit.
+    A worker that can be given jobs belongs to a pool, and has a `bit` in `DispatchPools`.
     """
 
     __slots__ = (
         "_credit",
+        "bit",
         "blocked_seconds",
         "check_slot",
         "connected_ms",
@@ -40,7 +41,6 @@ class Session:
         "pool",
         "seen_ms",
         "sink",
-        "turn",
         "unresolved",
         "usage",
         "version",
@@ -51,8 +51,8 @@ class Session:
         self.worker_id = worker_id
         self.sink = sink
         self._credit = 0
-        self.pool: DispatchPool | None = None  # see `set_pool`
-        self.turn = 0  # Of workers with equal credit, the one with the lowest turn gets a job.
+        self.pool: DispatchPool | None = None
+        self.bit = 0
         self.draining = False
         self.seen_ms = now_ms
         self.disconnected_at_ms = now_ms if sink is None else 0
@@ -82,27 +82,18 @@ class Session:
         return self.is_reserved or self.blocked_seconds > 0
 
     @property
+    def position(self) -> int:
+        return self.bit.bit_length() - 1
+
+    @property
     def credit(self) -> int:
         return self._credit
 
     @credit.setter
     def credit(self, credit: int) -> None:
-        pool = self.pool
-        if pool is not None:
-            pool.drop(self, self._credit)
-            pool.put(self, credit)
-            if pool.capacity.news is not None and credit > self._credit:
-                pool.capacity.news[self] = None
-        self._credit = credit
-
-    def set_pool(self, pool: DispatchPool | None) -> None:
-        """Move the session to `pool`, where the dispatcher finds it. None removes it from its
-        pool."""
         if self.pool is not None:
-            self.pool.drop(self, self._credit)
-        if pool is not None:
-            pool.put(self, self._credit)
-        self.pool = pool
+            self.pool.capacity.change_credit(self, self._credit, credit)
+        self._credit = credit
 
     def refund(self, credit: int) -> None:
         """Return the credit for jobs that were not sent after all. Disconnected and polling workers

@@ -177,7 +177,7 @@ async def list_releases(call: ApiRequest[None, Query]) -> ReleasesAnswer:
         await slicer.step()
         if (
             not (name := release_of(lane.wants))
-            or lane.head() is None
+            or not lane.has_jobs
             or not principal.sees(lane.queue)
         ):
             continue

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping
 from itertools import chain, islice
 from typing import NamedTuple
 
-from cluster.actors.dispatch.queues.key_blocked_jobs import KeyQueue
+from cluster.actors.dispatch.queues.keyed_lane import KeyLine
 from cluster.actors.dispatch.queues.lanes import Lane
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.history.hourly_and_daily_totals import DUE_STEP_MS
@@ -214,7 +214,7 @@ def count_waiting(ready: ReadyQueues, state: State) -> Yielding[list[DemandGroup
         jobs = min(len(lane), queue.ready if queue is not None else 0)
         if not jobs:
             continue
-        if isinstance(lane, KeyQueue):
+        if isinstance(lane, KeyLine):
             groups.append(DemandGroup(JobProfile.of(lane.key, lane.row), jobs))
         elif tables.job_keys.jobs:
             groups += yield from _group_by_keys(lane, jobs, tables.job_keys.jobs)

@@ -121,6 +121,8 @@ def _complete_and_clean_up(
             state.timers.drop(timer, count)
         spec_row.queue.running -= count
         spec_row.task.running -= count
+        if tables.freed_lanes is not None:
+            tables.freed_lanes[spec_row.lane] = None
         if tables.tenants_running:
             tables.count_tenant(spec_row, -count)
         spec_row.jobs -= count

@@ -32,7 +32,7 @@ def gate_facts(state: State, queue: str, name: str) -> GateFacts:
     tables = state.tables
     blocking = _blocking_kinds(state, limit_checks(tables, (queue, name)))
     return GateFacts(
-        tables.workers.totals.offers(queue, name), *tables.controls.pauses(queue, name),
+        tables.workers.active.offers(queue, name), *tables.controls.pauses(queue, name),
         "queue" in blocking, "task" in blocking, "breaker" in blocking, "tenant" in blocking,
     )  # fmt: skip
 

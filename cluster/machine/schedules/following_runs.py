@@ -121,7 +121,7 @@ def next_move(state: State, run: OutdatedRun) -> Move:
     if any(each.state not in PENDING for each in jobs):
         return "wait"
     _, owned = tables.applications.owners.get(("schedule", row.id), ("", None))
-    if owned is None and all(tables.workers.totals.offers(*each.spec_row.lane) for each in jobs):
+    if owned is None and all(tables.workers.active.offers(*each.spec_row.lane) for each in jobs):
         return "wait"
     is_same_kind = (flow is None) == (tables.schedule_workflows.find(row.id) is None)
     if not is_same_kind or (owned is not None and owned.stopped_ms):

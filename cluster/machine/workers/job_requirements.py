@@ -11,6 +11,7 @@ import re
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from heapq import nsmallest
+from itertools import islice
 from typing import TYPE_CHECKING, Annotated
 
 from msgspec import Meta, Struct
@@ -24,12 +25,12 @@ from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 
 if TYPE_CHECKING:
     from cluster.machine.state import State
-    from cluster.machine.workers.table import WorkerRow
 
 
 RESOURCE_PREFIX = "resource."  # prefix of the labels that announce resources
 AMOUNT_SCALE = 1_000
 WANTS_MAX = limits.WANTS_MAX
+UNREAD_MAX = 10_000
 
 _AMOUNT = re.compile(r"(\d{1,9})(?:\.(\d{1,3}))?", re.ASCII)
 
@@ -93,31 +94,26 @@ def meets_requirements(labels: Mapping[str, str], wants: Wants) -> bool:
     )
 
 
-def covers(more: Amounts, less: Amounts) -> bool:
-    """Return whether `more` has at least as much of each resource. Both list the same names in
-    order."""
-    return all(offered >= needed for (_, offered), (_, needed) in zip(more, less, strict=True))
-
-
-def preferences_met(labels: Mapping[str, str], wants: Wants) -> int:
-    """Return how many of the job's preferences a worker with these labels meets."""
-    return sum(labels.get(name) == value for name, value in wants.prefers)
-
-
 class ResourceReservations:
     """The resources that running jobs have reserved on each worker."""
 
     def __init__(self) -> None:
         self._reserved: dict[tuple[int, str], int] = {}
-        # Workers on which resources were freed, tracked if the leader sets this. Not replicated.
-        self.freed: set[int] | None = None
+        # Workers whose reservations have changed, tracked if the leader sets this. Not replicated.
+        self.changed: set[int] | None = None
+        # The same, since `ActiveWorkers` has last read the reservations. None stands for all.
+        self.unread: set[int] | None = None
 
     def reserved_amount(self, worker_id: int, name: str) -> int:
         return self._reserved.get((worker_id, name), 0)
 
     def reserve(self, worker_id: int, wants: Wants, sign: int) -> None:
-        if self.freed is not None and sign < 0 and wants.resources:
-            self.freed.add(worker_id)
+        if self.changed is not None and wants.resources:
+            self.changed.add(worker_id)
+        if self.unread is not None and wants.resources:
+            self.unread.add(worker_id)
+            if len(self.unread) > UNREAD_MAX:
+                self.unread = None
         for name, amount in wants.resources:
             key = worker_id, name
             reserved = self._reserved.get(key, 0) + sign * amount
@@ -155,76 +151,33 @@ def reservations_of(held: Iterable[tuple[int, Wants | None]]) -> ResourceReserva
 
 NO_RELEASE = "no worker of release "
 SAMPLE_VALUES_MAX = 5
-CACHED_ANSWERS_MAX = 20  # cached answers for jobs that differ only in resource amounts
-
-MISSING, FULL, ROOM = range(3)  # ordered: a larger request never gets a higher value
+SORTED_VALUES_MAX = 100
 
 
 class RequirementChecker:
     """Checks requirements against the workers of one queue and task. Reuse an instance for a whole
-    list of jobs, because it caches its lookups."""
+    list of jobs, because it caches its samples of labels."""
 
     def __init__(self, state: State, queue: str, name: str) -> None:
-        self._state = state
-        self._queue = queue
-        self._name = name
-        self._cached_workers: list[WorkerRow] | None = None
+        self._workers = state.tables.workers.active
+        self._reservations = state.tables.job_keys.reservations
+        self._lane = queue, name
         self._label_samples: dict[str, str] = {}
-        self._max_amounts: dict[str, int] = {}
-        self._answers: dict[tuple[object, ...], list[tuple[Amounts, int]]] = {}
 
     def find(self, wants: Wants) -> tuple[str, bool]:
         """Return why no worker can ever meet the requirements ("" if one can), and whether one has
         room now."""
-        amounts = wants.resources
-        cache_key = wants.requires, wants.avoids, *(name for name, _ in amounts)
-        answers = self._answers.setdefault(cache_key, [])
-        lower_bound = max(
-            (answer for more, answer in answers if covers(more, amounts)), default=MISSING
-        )
-        upper_bound = min(
-            (answer for less, answer in answers if covers(amounts, less)), default=ROOM
-        )
-        if lower_bound < upper_bound:
-            lower_bound = self._check_workers(wants)
-            answers[:] = [*answers[1 - CACHED_ANSWERS_MAX :], (amounts, lower_bound)]
-        return self._describe_unmet(wants) if lower_bound == MISSING else "", lower_bound == ROOM
+        serving = self._workers.serving(*self._lane)
+        suitable = self._workers.suitable(wants, serving)
+        if not suitable:
+            return self._describe_unmet(wants, serving), False
+        return "", bool(self._workers.with_room(wants, suitable, self._reservations))
 
-    def _check_workers(self, wants: Wants) -> int:
-        workers, reservations = self._state.tables.workers, self._state.tables.job_keys.reservations
-        candidate_ids = workers.labels.with_all(wants.requires)
-        rows = (
-            self._eligible_workers()
-            if candidate_ids is None
-            else self._serving_workers(workers[each] for each in candidate_ids)
-        )
-        answer = MISSING
-        for row in rows:
-            if meets_requirements(row.spec.labels, wants):
-                if reservations.jobs_that_fit(row.id, row.spec.labels, wants):
-                    return ROOM
-                answer = FULL
-        return answer
-
-    def _eligible_workers(self) -> list[WorkerRow]:
-        if self._cached_workers is None:
-            self._cached_workers = [*self._serving_workers(self._state.tables.workers.values())]
-        return self._cached_workers
-
-    def _serving_workers(self, rows: Iterable[WorkerRow]) -> Iterable[WorkerRow]:
-        for row in rows:
-            queues = row.spec.queues
-            serves_queue = self._queue in queues or "*" in queues
-            if serves_queue and not row.draining and self._name in row.spec.tasks:
-                yield row
-
-    def _describe_unmet(self, wants: Wants) -> str:
-        """Describe the first requirement that no worker meets."""
-        workers = self._state.tables.workers
+    def _describe_unmet(self, wants: Wants, serving: int) -> str:
+        """Describe the first requirement that no worker in the set `serving` meets."""
         for name, value in wants.requires:
-            worker_ids = workers.labels.values(name).get(value, ())
-            if not any(self._serving_workers(workers[each] for each in worker_ids)):
-                other_values = self._sample_values(name)
+            if not serving & self._workers.labelled((name, value)):
+                other_values = self._sample_values(name, serving)
                 if name == RELEASE_LABEL:
                     available = (
                         f"; the available workers have {other_values}" if other_values else ""
@@ -237,29 +190,21 @@ class RequirementChecker:
                 )
                 return f"it requires a worker with {name}={value}, and {detail}"
         for name, value in wants.avoids:
-            if all(row.spec.labels.get(name) == value for row in self._eligible_workers()):
+            if not serving & ~self._workers.labelled((name, value)):
                 text = f"it avoids workers with {name}={value}, and there is no other worker"
                 return explanation(name) or text
         for name, amount in wants.resources:
-            max_amount = self._max_amount(name)
+            max_amount = self._workers.offered.largest(name, serving)
             if max_amount < amount:
                 available = f"more than {amount_text(max_amount)}" if max_amount else "any"
                 return f"it needs {amount_text(amount)} {name}, and no worker has {available}"
         return "no single worker has all that it needs"
 
-    def _sample_values(self, name: str) -> str:
+    def _sample_values(self, name: str, serving: int) -> str:
         """List a few of the values that the workers have for this label."""
         if name not in self._label_samples:
-            values = {
-                v
-                for row in self._eligible_workers()
-                if (v := row.spec.labels.get(name)) is not None
-            }
+            by_value = self._workers.by_label.get(name, {})
+            served = (value for value, workers in by_value.items() if workers & serving)
+            values = islice(served, SORTED_VALUES_MAX)
             self._label_samples[name] = ", ".join(nsmallest(SAMPLE_VALUES_MAX, values))
         return self._label_samples[name]
-
-    def _max_amount(self, name: str) -> int:
-        if name not in self._max_amounts:
-            amounts = (offered_amount(row.spec.labels, name) for row in self._eligible_workers())
-            self._max_amounts[name] = max(amounts, default=0)
-        return self._max_amounts[name]

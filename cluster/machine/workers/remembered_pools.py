@@ -83,7 +83,7 @@ class PastPools(KeyedTable[PoolKey, PastPool]):
 
 def is_or_was_served(state: State, queue: str, name: str) -> bool:
     """Return whether a current worker or a remembered pool serves this queue and task."""
-    return state.tables.workers.totals.offers(queue, name) or any(
+    return state.tables.workers.active.offers(queue, name) or any(
         name in spec.tasks and (queue in spec.queues or "*" in spec.queues)
         for spec in (row.spec for row in state.tables[PastPools].rows())
     )

@@ -25,6 +25,7 @@ from cluster.machine.queue_and_task_controls import QueueSet
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.workers.attempt_cost import WorkerPrice, price_of
 from cluster.machine.workers.remembered_pools import PastPools
+from cluster.machine.workers.worker_sets import ActiveWorkers
 from quorate.wire.applications import VERSION_LABEL
 
 if TYPE_CHECKING:
@@ -122,12 +123,6 @@ class WorkerTotals:
             self._offers[offer] = count
         else:
             del self._offers[offer]
-
-    def offers(self, queue: str, name: str) -> bool:
-        """Return whether any active worker serves this queue and task."""
-        return any(
-            name in tasks and (queue in queues or "*" in queues) for queues, tasks in self._offers
-        )
 
     def serving_count(self, queue: str, name: str) -> int:
         """Return how many active workers serve this queue and task. An empty string matches any."""
@@ -230,6 +225,7 @@ class Workers(dict[int, WorkerRow]):
     def __init__(self) -> None:
         super().__init__()
         self.totals = WorkerTotals()
+        self.active = ActiveWorkers()
         self.labels = WorkerLabelIndex(self)
         self.rates: dict[int, WorkerPrice] = {}  # prices of the workers that have one
         self._task_names = SharedTaskNames()
@@ -240,8 +236,11 @@ class Workers(dict[int, WorkerRow]):
         self._update_rate(row)
         self.totals.add(row)
         self.labels.add(row)
+        if not row.draining:
+            self.active.add(row.id, row.spec)
 
     def change(self, row: WorkerRow, spec: WorkerSpec, draining: bool) -> None:
+        self.active.discard(row.id)
         self.totals.remove(row)
         self.labels.remove(row)
         spec = self._task_names.share(spec)
@@ -250,6 +249,8 @@ class Workers(dict[int, WorkerRow]):
         self._update_rate(row)
         self.totals.add(row)
         self.labels.add(row)
+        if not row.draining:
+            self.active.add(row.id, row.spec)
 
     def _update_rate(self, row: WorkerRow) -> None:
         rate = price_of(row.spec.labels, row.spec.slots)
@@ -263,6 +264,7 @@ class Workers(dict[int, WorkerRow]):
         `remove_worker`."""
         del self[row.id]
         self._task_names.release(row.spec)
+        self.active.discard(row.id)
         self.totals.remove(row)
         self.labels.remove(row)
 

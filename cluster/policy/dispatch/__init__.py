@@ -4,7 +4,7 @@ The dispatcher, immediate dispatch and the `reason` of a pending job all evaluat
 the same `GateInputs`, so they agree.
 
 A `Gate` is a condition that can block a due job, such as a pause or a limit. `FairShares` keeps the
-fair-share accounts of a queue. `HashRing` maps keys to workers by consistent hashing.
+fair-share accounts of a queue. `Rendezvous` maps keys to workers by consistent hashing.
 `PreemptionCost` determines whether a job prefers a spot worker.
 """
 

@@ -1,68 +1,86 @@
-"""Weighted fair sharing of a queue, by start-time fair queueing.
+"""Weighted fair sharing of workers, by start-time fair queueing.
 
-Each participant (`participant`) has a virtual time, and the lowest goes next. Starting a job
-advances it by the expected run time divided by the weight, which is corrected when the job ends. So
-a burst is charged at once, long jobs cost more than short ones, and an idle participant saves up no
-credit.
+Each participant has a virtual time, and the lowest goes next. Starting a job advances it by the
+expected run time divided by the weight, which is corrected when the job ends. So a burst is charged
+at once, and long jobs cost more than short ones. A participant that was idle catches up with the
+others at its first start, so it saves up no credit.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable
-from itertools import groupby
+from dataclasses import dataclass
+from itertools import groupby, islice
 from typing import NamedTuple
 
 INITIAL_RUN_TIME_MS = 1_000.0  # the assumed run time until a first job has ended
 EWMA_WEIGHT = 0.2  # weight of the latest run time in the moving average
 PRUNE_THRESHOLD_MIN = 10_000
+REFUNDED_JOBS_MAX = 16  # Refunds let a participant start at most this many jobs in a row.
+REFUNDS_KEPT = 10_000
+
+
+@dataclass(slots=True, eq=False)
+class Account:
+    participant: str
+    time_ms: float = 0.0
+    expected_ms: float = INITIAL_RUN_TIME_MS
+    refund_ms: float = 0.0  # How far refunds allow `time_ms` to lag behind the others.
 
 
 class FairShareCharge(NamedTuple):
-    participant: str
+    account: Account
     charged_ms: float
     weight: int
 
 
 class FairShares:
-    """The fair-share accounts of one queue. Times are virtual, in milliseconds of one slot."""
+    """The accounts of competing tenants, queues or key values. Times are virtual, in milliseconds
+    of one slot."""
 
     def __init__(self) -> None:
-        self._virtual_times_ms: dict[str, float] = {}
-        self._mean_run_ms: dict[str, float] = {}
-        self._virtual_now_ms = 0.0  # the virtual time of the participant served last
+        self._accounts: dict[str, Account] = {}
+        self._virtual_now_ms = 0.0  # the latest virtual time at which a job has started
         self._charges: dict[int, FairShareCharge] = {}  # by job
         self._prune_threshold = PRUNE_THRESHOLD_MIN
-        self.oldest_due_ms: dict[str, int] = {}  # by task name: since when its first job is due
+        self._refunded: deque[str] = deque(maxlen=REFUNDS_KEPT)
+        self.refund_count = 0
 
-    def join(self, participant: str) -> None:
-        """Note that a participant has a waiting job. Its idle time earns no credit."""
-        if self._virtual_times_ms.get(participant, 0.0) < self._virtual_now_ms:
-            self._virtual_times_ms[participant] = self._virtual_now_ms
-
-    def virtual_time(self, participant: str) -> int:
+    def virtual_time(self, participant: str) -> float:
         """Return a participant's virtual time. The lowest is served first."""
-        return int(self._virtual_times_ms.get(participant, self._virtual_now_ms))
+        account = self._accounts.get(participant)
+        return account.time_ms if account is not None else 0.0
 
-    def burst_size(self, participant: str, competitor_time: int, weight: int) -> int:
-        """Return how many jobs a fair-share participant may start in a row before its virtual time
-        passes `competitor_time`, that of its next competitor."""
-        ahead_ms = competitor_time - self._virtual_times_ms.get(participant, self._virtual_now_ms)
-        return max(int(ahead_ms * weight / self._expected_ms(participant)), 0) + 1
+    def last_refunded(self, count: int) -> Iterable[str]:
+        """Return the participants whose time the last `count` refunds have lowered. At most
+        REFUNDS_KEPT refunds are known."""
+        return islice(reversed(self._refunded), count)
+
+    def burst_size(self, participant: str, competitor_time: float, weight: int) -> int:
+        """Return how many jobs a participant may start in a row before its virtual time passes
+        `competitor_time`, that of its next competitor."""
+        account = self._accounts.get(participant) or Account(participant)
+        ahead_ms = competitor_time - self._start_ms(account, weight)
+        return max(int(ahead_ms * weight / account.expected_ms), 0) + 1
+
+    def _start_ms(self, account: Account, weight: int) -> float:
+        lag_ms = min(account.refund_ms, REFUNDED_JOBS_MAX * account.expected_ms / weight)
+        return max(account.time_ms, self._virtual_now_ms - lag_ms)
 
     def charge(self, participant: str, job_ids: list[int], weight: int) -> None:
         """Charge a participant for the expected run time of jobs that start, until `ended`."""
-        charge = FairShareCharge(participant, self._expected_ms(participant), weight)
+        account = self._accounts.get(participant)
+        if account is None:
+            if len(self._accounts) >= self._prune_threshold:
+                self._prune_idle()
+            account = self._accounts[participant] = Account(participant)
+        charge = FairShareCharge(account, account.expected_ms, weight)
         self._charges.update(dict.fromkeys(job_ids, charge))
-        self.advance(participant, len(job_ids), weight)
-
-    def advance(self, participant: str, count: int, weight: int) -> None:
-        """Charge a participant for `count` jobs, without a later correction."""
-        expected_ms = self._expected_ms(participant)
-        virtual_ms = self._virtual_times_ms.get(participant, self._virtual_now_ms)
-        self._virtual_now_ms = max(self._virtual_now_ms, virtual_ms)
-        self._virtual_times_ms[participant] = virtual_ms + expected_ms * count / weight
-        if len(self._virtual_times_ms) > self._prune_threshold:
-            self._prune_idle()
+        cost_ms = account.expected_ms / weight
+        account.time_ms = self._start_ms(account, weight) + cost_ms * len(job_ids)
+        self._virtual_now_ms = max(self._virtual_now_ms, account.time_ms - cost_ms)
+        account.refund_ms = max(self._virtual_now_ms - account.time_ms, 0.0)
 
     @property
     def has_open_charges(self) -> bool:
@@ -75,31 +93,23 @@ class FairShares:
         for charge, run in groupby([charges.pop(job_id, None) for job_id in job_ids]):
             if charge is None:
                 continue
-            participant, count = charge.participant, len(list(run))
-            if participant in self._virtual_times_ms:
-                self._virtual_times_ms[participant] += (
-                    (ran_ms - charge.charged_ms) * count / charge.weight
-                )
+            account, count = charge.account, len(list(run))
+            refund_ms = (charge.charged_ms - ran_ms) * count / charge.weight
+            account.time_ms -= refund_ms
+            if refund_ms > 0:
+                account.refund_ms += refund_ms
+                self._refunded.append(account.participant)
+                self.refund_count += 1
             if ran_ms:
-                decayed_error_ms = (self._expected_ms(participant) - ran_ms) * (
-                    1 - EWMA_WEIGHT
-                ) ** count
-                self._mean_run_ms[participant] = ran_ms + decayed_error_ms
-
-    def _expected_ms(self, participant: str) -> float:
-        return max(self._mean_run_ms.get(participant, INITIAL_RUN_TIME_MS), 1.0)
+                error_ms = (account.expected_ms - ran_ms) * (1 - EWMA_WEIGHT) ** count
+                account.expected_ms = ran_ms + error_ms
 
     def _prune_idle(self) -> None:
-        """Drop the participants that lag behind the virtual time. They are idle, and rejoin as
+        """Drop the participants that lag behind the virtual time. They are idle, and return as
         new."""
-        self._virtual_times_ms = {
-            participant: due
-            for participant, due in self._virtual_times_ms.items()
-            if due >= self._virtual_now_ms
+        self._accounts = {
+            participant: account
+            for participant, account in self._accounts.items()
+            if account.time_ms >= self._virtual_now_ms
         }
-        self._mean_run_ms = {
-            participant: ms
-            for participant, ms in self._mean_run_ms.items()
-            if participant in self._virtual_times_ms
-        }
-        self._prune_threshold = max(2 * len(self._virtual_times_ms), PRUNE_THRESHOLD_MIN)
+        self._prune_threshold = max(2 * len(self._accounts), PRUNE_THRESHOLD_MIN)

@@ -11,11 +11,10 @@ from functools import partial
 
 import pytest
 from actor_rig import FakeSink, Rig, virtual
+from ready_rig import all_shares
 
-from cluster.actors.dispatch import available_worker_index as capacity_module
-from cluster.actors.dispatch import dispatcher
+from cluster.actors.dispatch import dispatcher, matching
 from cluster.actors.dispatch.available_worker_index import DispatchPools
-from cluster.actors.dispatch.divide_jobs_among_workers import divide_jobs
 from cluster.actors.workers.session import Session
 from cluster.machine.commands import DrainWorker, RemoveWorker
 from cluster.machine.limits.table import SetLimit
@@ -56,7 +55,7 @@ def calls(work: Callable[[], object]) -> int:
     return count
 
 
-def test_the_worker_with_most_credit_is_picked_and_ties_go_to_the_longest_waiting() -> None:
+def test_the_worker_with_most_credit_is_picked_and_equal_workers_take_turns() -> None:
     capacity = DispatchPools()
     first = able(capacity, 1, offer("work"), 2)
     second = able(capacity, 2, offer("work"), 2)
@@ -70,12 +69,8 @@ def test_the_worker_with_most_credit_is_picked_and_ties_go_to_the_longest_waitin
     assert pick(capacity, "default", "send") is third
 
 
-@pytest.mark.parametrize("many_pools", [32, 0])
-def test_equally_free_workers_take_turns_although_their_tasks_differ(
-    many_pools: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_equally_free_workers_take_turns_although_their_tasks_differ() -> None:
     """A canary often has one task more than the other workers."""
-    monkeypatch.setattr(capacity_module, "MANY_POOLS", many_pools)
     capacity, picked = DispatchPools(), []
     for worker_id, spec in enumerate([offer("work"), offer("work"), offer("work", "send")]):
         able(capacity, worker_id, spec, 4)
@@ -124,13 +119,8 @@ def test_no_worker_is_picked_without_a_matching_offer_and_credit() -> None:
 
 @pytest.mark.matrix(7)
 @pytest.mark.parametrize("seed", range(20))
-def test_the_worker_with_most_credit_is_found_after_random_changes(
-    seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Odd seeds use the lookup that is meant for clusters with many worker pools."""
+def test_the_worker_with_most_credit_is_found_after_random_changes(seed: int) -> None:
     rng = random.Random(seed)
-    if seed % 2:
-        monkeypatch.setattr(capacity_module, "MANY_POOLS", 0)
     offers = [offer("a"), offer("b"), offer("a", "b"), offer("a", queues=("*",))]
     capacity, specs = DispatchPools(), dict[Session, WorkerSpec]()
     sessions = [Session(n, FakeSink(), 0, 0) for n in range(12)]
@@ -155,7 +145,7 @@ def test_the_worker_with_most_credit_is_found_after_random_changes(
             ]
             picked = pick(capacity, queue, name)
             assert (picked.credit if picked is not None else 0) == max(free, default=0)
-        assert sum(pool.size for pool in capacity.pools()) == sum(each.credit > 0 for each in specs)
+        assert capacity.free.bit_count() == sum(each.credit > 0 for each in specs)
 
 
 @virtual
@@ -196,22 +186,23 @@ async def test_a_leader_that_resigned_has_nobody_to_give_jobs_to() -> None:
 
 @pytest.mark.slow
 @virtual
-async def test_a_round_costs_the_same_however_many_workers_are_idle() -> None:
+async def test_a_pass_costs_the_same_however_many_workers_are_idle() -> None:
     async def cost(idle: int) -> tuple[int, int]:
         rig = Rig()
         await rig.lead()
         for _ in range(idle):
             await rig.worker(4)
             await rig.worker(9, offer("else"))
+        all_shares(rig.dispatcher._matcher)
         await rig.submit(7)
         capacity = rig.registry.capacity
         shares = []
 
-        def one_round() -> None:
-            while found := divide_jobs(capacity, rig.ready, 1_000, 500):
+        def one_pass() -> None:
+            while found := all_shares(rig.dispatcher._matcher):
                 shares.extend(found)
 
-        found = calls(one_round)
+        found = calls(one_pass)
         assert [len(share.jobs) for share in shares] == [1] * 7
         return found, calls(lambda: pick(capacity, "default", "work"))
 
@@ -220,22 +211,22 @@ async def test_a_round_costs_the_same_however_many_workers_are_idle() -> None:
 
 
 @virtual
-async def test_a_round_costs_the_same_however_many_queues_wait() -> None:
+async def test_a_pass_costs_the_same_however_many_queues_wait() -> None:
     async def cost(queues: int) -> int:
         rig = Rig()
         await rig.lead()
         session_id, _ = await rig.worker(4, offer("work", queues=("*",)))
         for n in range(queues):
             await rig.submit(3, JobSpec("work", f"q{n}"))
-        capacity, found = rig.registry.capacity, []
+        found = []
 
-        def one_round() -> None:
-            while shares := divide_jobs(capacity, rig.ready, 1_000, 500):
+        def one_pass() -> None:
+            while shares := all_shares(rig.dispatcher._matcher):
                 found.extend(job.spec_row.spec.queue for share in shares for job in share.jobs)
 
-        one_round()
+        one_pass()
         rig.registry.grant(session_id, 1)
-        count = calls(one_round)
+        count = calls(one_pass)
         assert found == ["q0", "q0", "q0", "q1", "q1"]
         return count
 
@@ -256,17 +247,17 @@ async def test_a_job_costs_the_same_however_many_workers_have_a_queue_of_their_o
             await rig.submit(1, JobSpec("work", f"q{n}"))
         capacity, found = rig.registry.capacity, list[str]()
 
-        def one_round() -> None:
-            while shares := divide_jobs(capacity, rig.ready, 1_000, 500):
+        def one_pass() -> None:
+            while shares := all_shares(rig.dispatcher._matcher):
                 found.extend(job.spec_row.spec.queue for share in shares for job in share.jobs)
 
-        one_round()
+        one_pass()
         assert not found
         for queue in ("default", "q1"):
             found.clear()
             costs.append(calls(partial(pick, capacity, queue, "work")))
             await rig.submit(1, JobSpec("work", queue))
-            costs.append(calls(one_round))
+            costs.append(calls(one_pass))
             assert found == [queue]
         return costs
 
@@ -284,7 +275,7 @@ async def test_a_queue_at_its_limit_takes_no_share_of_another_ones() -> None:
     await rig.submit(3, JobSpec("work", "few"))
     await rig.submit(6, JobSpec("work", "many"))
     found: list[str] = []
-    while shares := divide_jobs(rig.registry.capacity, rig.ready, 2, 500):
+    while shares := all_shares(rig.dispatcher._matcher, 2):
         found += [job.spec_row.spec.queue for share in shares for job in share.jobs]
     assert sorted(found) == ["few", *["many"] * 6]
 
@@ -294,7 +285,7 @@ async def test_assignments_beyond_the_in_flight_limit_are_all_made_eventually(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(dispatcher, "ASSIGNING_MAX", 10)
-    monkeypatch.setattr(dispatcher, "SHARES_MAX", 4)
+    monkeypatch.setattr(matching, "PASS_BUDGET", 20)
     rig = Rig()
     await rig.lead([rig.dispatcher])
     sinks = [(await rig.worker(2))[1] for _ in range(50)]

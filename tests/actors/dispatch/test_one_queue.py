@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from ready_rig import Taker
+
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.machine.commands import Command, JobGroup, RaiseLevel, SubmitJobs
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
@@ -24,8 +26,10 @@ def test_a_query_or_pause_of_one_queue_touches_only_its_lanes() -> None:
         tell(SubmitJobs([JobGroup(spec, [b""])]))
     lines, oldest = ready.oldest_of(["q7", "nobody's"])
     assert (lines, oldest()) == (1, {"q7": 1_000})
-    said = (SetControl("queue", "q7", True), 1), (SetControl("task", "t1", True), 25)
-    for control, lanes in said:
-        ready.publish_changes()
-        tell(control)
-        assert len(ready._changed_lanes) == lanes
+    taker = Taker(ready, state)
+    for kind, name, lanes in (("queue", "q7", 1), ("task", "t1", 25)):
+        tell(SetControl(kind, name, True))
+        others = taker.take(50, tasks=("t0", "t1"))
+        tell(SetControl(kind, name, False))
+        assert len(ready.context.changed) == lanes == 50 - len(others)
+        ready.requeue(others)

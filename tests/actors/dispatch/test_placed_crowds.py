@@ -10,8 +10,8 @@ import pytest
 from actor_rig import SPEC, FakeSink, Rig, virtual
 from msgspec.structs import replace
 
-from cluster.actors.dispatch import available_worker_index as capacity
-from cluster.actors.dispatch import placement
+from cluster.actors.dispatch import matching
+from cluster.actors.dispatch.queues.lanes import Lane
 from cluster.machine.commands import CancelJobs, JobGroup, SubmitJobs
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import KeyJobs, KeySet
@@ -125,11 +125,8 @@ def test_no_job_waits_while_a_matching_worker_is_free(
 ) -> None:
     """Odd seeds also reduce how much one placement pass may examine."""
     rng = random.Random(seed)
-    if seed % 4 > 1:
-        monkeypatch.setattr(capacity, "MANY_POOLS", 0)
     if seed % 2:
-        monkeypatch.setattr(placement, "CHECKS_AT_ONCE", 7)
-        monkeypatch.setattr(placement, "LANES_AT_ONCE", 3)
+        monkeypatch.setattr(matching, "PASS_BUDGET", 7)
 
     @virtual
     async def run() -> None:
@@ -153,20 +150,22 @@ def test_no_job_waits_while_a_matching_worker_is_free(
 
 
 @virtual
-async def test_jobs_that_wait_for_absent_hosts_are_not_examined_again() -> None:
+async def test_jobs_that_wait_for_absent_hosts_are_not_examined_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     rig = Rig()
     await rig.lead([rig.dispatcher])
     await rig.worker(50, host(1))
     away = await submit(rig, [Wants(requires=(("host", f"away{n}"),)) for n in range(700)])
     await asyncio.sleep(0.1)
     looked = list[int]()
-    serve = rig.dispatcher._placement._serve
+    head = Lane.head
 
-    def counted(lane: placement.KeyedLane, *rest: object) -> object:
-        looked.append(1)
-        return serve(lane, *rest)  # type: ignore[arg-type]
+    def counted(lane: Lane) -> object:
+        looked.extend([1] * (lane.wants is not None))
+        return head(lane)
 
-    rig.dispatcher._placement._serve = counted  # type: ignore[method-assign, assignment]
+    monkeypatch.setattr(Lane, "head", counted)
     for _ in range(5):
         await rig.submit()
     await asyncio.sleep(0.1)

@@ -6,8 +6,8 @@ import random
 from typing import Any
 
 import pytest
+from ready_rig import Taker
 
-from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.machine import commands as c
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
@@ -24,7 +24,7 @@ MINUTE_MS = 60_000
 class Node:
     def __init__(self) -> None:
         self.state, self.ready, self.now_ms = State(), ReadyQueues(), MINUTE_MS
-        self.ready.watch(self.state, Headroom(lambda: self.state, lambda: self.now_ms))
+        self.taker = Taker(self.ready, self.state)
         self.tell(c.RaiseLevel(HIGHEST_LEVEL))
         self.tell(c.RegisterWorker(WorkerSpec("host", 4, ("*",), ("mail",))))
 
@@ -42,9 +42,8 @@ class Node:
         self.tell(c.SubmitJobs([group]), *[keyed] * (keyed is not None))  # type: ignore[list-item]
 
     def take(self, count: int = 1_000) -> list[int]:
-        self.ready.begin_round(self.now_ms)
-        lanes = self.ready.lanes_of(["*"], ["mail"])
-        return [job.id for job in self.ready.take(lanes, count)]
+        self.ready.begin_pass(self.now_ms)
+        return [job.id for job in self.taker.take(count)]
 
 
 @pytest.mark.parametrize("key", ["", "c1"])
@@ -153,18 +152,6 @@ def test_jobs_ahead_is_exact_in_a_long_queue(rules: dict[str, Any]) -> None:
             node.submit(6, priority, deadline_ms=90 * MINUTE_MS)
     last_of_5 = node.state.tables.jobs[4_800]
     assert node.ready.jobs_ahead(last_of_5) == 4_799
-
-
-def test_a_worker_drops_an_empty_lane_and_sees_it_again_when_it_refills() -> None:
-    """Otherwise every round would examine every queue that has ever existed."""
-    node = Node()
-    node.tell(SetLimit("queue", "default", aging_ms=5 * MINUTE_MS))
-    served = node.ready.serve(["*"], ["mail"])
-    for first in (1, 4):
-        node.submit(3)
-        assert served.begin_round()
-        assert [job.id for job in served.take(9)] == [first, first + 1, first + 2]
-        assert not served.begin_round() and not served._volatile
 
 
 @pytest.mark.parametrize("count", [3, 30], ids=["rows", "a block"])

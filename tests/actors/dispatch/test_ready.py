@@ -5,10 +5,9 @@ from __future__ import annotations
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from ready_rig import Taker
 
-from cluster.actors.dispatch.queues.lane_heaps import LaneHeaps
 from cluster.actors.dispatch.queues.lanes import STALE_ROWS_MIN
-from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.newly_ready_buffer import (
     MIXED_AT_ONCE,
     PLACED_AT_ONCE,
@@ -42,7 +41,7 @@ class Node:
 
     def __init__(self) -> None:
         self.state, self.ready, self.now_ms = State(), ReadyQueues(), 1_000
-        self.kept: dict[tuple[tuple[str, ...], ...], tuple[int, LaneHeaps]] = {}
+        self.taker = Taker(self.ready, self.state)
         self.tell(c.RegisterWorker(WorkerSpec("host", 4, QUEUES, NAMES)))
 
     def tell(self, *commands: c.Command, after_ms: int = 0) -> Effects:
@@ -60,17 +59,12 @@ class Node:
         self.tell(c.SubmitJobs([c.JobGroup(spec, [b""] * count, at_ms)]))
 
     def lanes(self) -> list[Lane]:
-        return self.ready.lanes_of(*EVERYTHING)
+        return [*self.ready.lanes()]
 
     def take(
         self, count: int = 1_000, queues: tuple[str, ...] = QUEUES, names: tuple[str, ...] = NAMES
     ) -> list[Job]:
-        """Takes jobs as a leader does, reusing its lanes until the queues' version changes."""
-        version, served = self.kept.get((queues, names), (-1, None))
-        if served is None or version != self.ready.version:
-            served = self.ready.serve(queues, names)
-            self.kept[queues, names] = self.ready.version, served
-        return served.take(count) if served.begin_round() else []
+        return self.taker.take(count, queues, names)
 
     def take_ids(self, count: int = 1_000) -> list[int]:
         return [job.id for job in self.take(count)]
@@ -131,7 +125,9 @@ def test_only_offered_lanes_are_served(node: Node) -> None:
     node.submit(1, "report", "slow")
 
     def served(queues: list[str], tasks: list[str]) -> list[tuple[str, str]]:
-        return [(lane.queue, lane.name) for lane in node.ready.lanes_of(queues, tasks)]
+        jobs = node.taker.take(9, queues, tasks)
+        node.ready.requeue(jobs)
+        return [job.spec_row.lane for job in jobs]
 
     assert served(["slow"], ["mail"]) == [("slow", "mail")]
     assert served(["*"], ["mail"]) == [("default", "mail"), ("slow", "mail")]
@@ -155,16 +151,13 @@ def test_paused_queues_and_tasks_are_not_served_until_resumed(node: Node) -> Non
     assert node.take_ids() == [5, 6]
 
 
-def test_served_lanes_include_new_lanes_until_the_version_changes(node: Node) -> None:
+def test_the_order_follows_new_lanes_and_a_rebuild(node: Node) -> None:
     node.submit(1, "mail")
     assert node.take_ids() == [1]
-    version = node.ready.version
     node.submit(5, "mail", priority=1)
     node.submit(1, "report", "slow", priority=1)
     assert node.take_ids() == [2, 3, 4, 5, 6, 7]
-    assert node.ready.version == version
     node.ready.rebuild(node.state)
-    assert node.ready.version > version  # lanes kept from before the rebuild are stale
     assert node.take_ids() == [2, 3, 4, 5, 6, 7, 1]
 
 
@@ -243,9 +236,9 @@ def test_empty_lanes_are_pruned_when_there_are_many(node: Node) -> None:
         node.submit(1, name=f"once-{number}")
         node.tell(c.CancelJobs(sorted(node.ready_ids())))
     names = [f"once-{number}" for number in range(1_500)]
-    assert len(node.ready.lanes_of(QUEUES, names)) < 1_000
+    assert len(node.lanes()) < 1_000
     node.submit(1, name="once-0")
-    assert [job.id for job in node.ready.take(node.ready.lanes_of(QUEUES, names), 10)] == [1_501]
+    assert [job.id for job in node.taker.take(10, QUEUES, names)] == [1_501]
 
 
 def test_a_job_that_becomes_ready_again_is_queued_only_once(node: Node) -> None:
@@ -314,7 +307,7 @@ def test_leader_and_follower_agree_with_the_state(
     rebuilt = ReadyQueues()
     rebuilt.rebuild(leader.state)
     for other in (follower, rebuilt):
-        found = other.take(other.lanes_of(*EVERYTHING), 1_000)
+        found = Taker(other, leader.state).take(1_000, *EVERYTHING)
         # Jobs of the same millisecond may be ordered by arrival or by id.
         assert [key(job) for job in found] == [key(job) for job in in_order]
         assert {job.id for job in found} == {job.id for job in in_order}
@@ -324,7 +317,7 @@ def taken_apart(ready: ReadyQueues) -> list[int]:
     """Ids of all entries that are not stale, without changing anything."""
     return sorted(
         job_id
-        for lane in ready.lanes_of(*EVERYTHING)
+        for lane in ready.lanes()
         for _, entries in lane.levels
         for entry in entries
         for job_id in ids_of(entry)
@@ -398,7 +391,7 @@ def test_moving_part_of_a_block_with_gaps_keeps_the_lane_count_right() -> None:
     part = lane.move_first(5, last)
     assert isinstance(part, BlockSpan) and part.head() == first
     assert lane.head() is not None and len(lane) == 1
-    assert [job.id for job in lane.take_any(9)] == [last]
+    assert [job.id for job in lane.take(5, None, 9)] == [last]
     assert len(lane) == 0
 
 
@@ -432,8 +425,8 @@ def test_thousands_of_jobs_of_different_queues_are_enqueued_over_several_rounds(
     node.tell(c.CancelJobs([count - 1]))
     rounds, taken = 0, list[int]()
     while rounds == 0 or ready.opens_ms:
-        ready.begin_round(node.now_ms)
-        taken += [job.id for job in ready.take(ready.lanes_of(["*"], ["mail"]), count + 1)]
+        ready.begin_pass(node.now_ms)
+        taken += [job.id for job in node.taker.take(count + 1)]
         rounds += 1
     assert taken == [*range(1, count - 1), count, count + 1]
     assert rounds > 1 and ready.room_for_new(JobSpec("mail", "new"))
@@ -447,7 +440,7 @@ def test_the_jobs_of_a_removed_worker_are_requeued_in_portions() -> None:
     node.tell(RemoveWorker(1))
     rounds = list[list[int]]()
     while not rounds or node.ready.opens_ms:
-        node.ready.begin_round(node.now_ms)
+        node.ready.begin_pass(node.now_ms)
         rounds.append(node.take_ids(count))
     assert [job_id for some in rounds for job_id in some] == [*range(1, count + 1)]
     assert len(rounds) > 1 and max(map(len, rounds)) <= 2 * PLAIN_AT_ONCE
@@ -455,20 +448,19 @@ def test_the_jobs_of_a_removed_worker_are_requeued_in_portions() -> None:
 
 def submit_placed(node: Node, zones: int) -> None:
     """One job for each zone, and all of them in one block."""
-    node.ready.watch(node.state, Headroom(lambda: node.state, lambda: node.now_ms))
     wants = [KeySet((), Wants(requires=(("zone", f"z{n}"),))) for n in range(zones)]
     keys = KeyJobs(wants, [*range(1, zones + 1)])
     jobs = c.SubmitJobs([c.JobGroup(JobSpec("mail"), [b""] * zones)])
     node.tell(c.RaiseLevel(HIGHEST_LEVEL))
     node.tell(jobs, keys)
     while node.ready.opens_ms:
-        node.ready.begin_round(node.now_ms)
+        node.ready.begin_pass(node.now_ms)
 
 
 def test_jobs_with_many_different_requirements_are_all_found() -> None:
     node, zones = Node(), 3 * PRUNE_THRESHOLD_MIN
     submit_placed(node, zones)
-    waiting = [lane.head() for lane in node.ready.all_placed()]
+    waiting = [lane.fifo.head() for lane in node.ready.all_placed()]
     assert [head[2] for head in waiting if head is not None] == [*range(1, zones + 1)]
 
 

@@ -6,8 +6,8 @@ from random import Random
 from typing import Any
 
 import pytest
+from ready_rig import Taker
 
-from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.machine import commands as c
 from cluster.machine import invariants
@@ -35,7 +35,7 @@ class Node:
 
     def __init__(self, *settings: c.Command, level: int = HIGHEST_LEVEL) -> None:
         self.state, self.ready, self.now_ms = State(), ReadyQueues(), 1_000
-        self.ready.watch(self.state, Headroom(lambda: self.state, lambda: self.now_ms))
+        self.taker = Taker(self.ready, self.state)
         self.tell(c.RaiseLevel(level))
         self.tell(c.RegisterWorker(WorkerSpec("host", 10_000, ("*",), ("mail",))), *settings)
 
@@ -64,8 +64,8 @@ class Node:
         return sorted(job.id for job in self.state.tables.jobs.values() if job.state == state)
 
     def start(self, count: int) -> list[int]:
-        self.ready.begin_round(self.now_ms)
-        ids = [job.id for job in self.ready.take(self.ready.lanes_of(("*",), ("mail",)), count)]
+        self.ready.begin_pass(self.now_ms)
+        ids = [job.id for job in self.taker.take(count)]
         self.tell(c.AssignJobs(1, ids))
         self.ready.clear_in_flight(ids)
         return ids

@@ -69,12 +69,11 @@ async def test_running_time_counts_and_weights_are_kept() -> None:
 
 def test_an_idle_key_saves_up_no_share() -> None:
     shares = FairShares()
-    shares.join("a")
     for job_id in range(100):
         shares.charge("a", [job_id], 1)
         shares.ended([job_id], 1_000)
-    shares.join("b")
-    assert shares.virtual_time("b") >= shares.virtual_time("a") - 1_000
+    shares.charge("b", [100], 1)
+    assert shares.virtual_time("b") >= shares.virtual_time("a")
     assert shares.burst_size("b", shares.virtual_time("a"), 1) <= 2
 
 
@@ -86,7 +85,6 @@ def test_jobs_that_end_together_are_charged_as_if_they_ended_one_by_one(seed: in
     for first in range(0, 2_000, 100):
         who, weight, ids = rng.choice("abc"), rng.randint(1, 4), [*range(first, first + 100)]
         for shares in (together, apart):
-            shares.join(who)
             shares.charge(who, ids, weight)
         running += ids
         rng.shuffle(running)

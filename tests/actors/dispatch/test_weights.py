@@ -45,5 +45,5 @@ async def test_a_queue_gets_running_time_in_proportion_to_its_weight(is_keyed: b
     assert ran_s["paid"] / ran_s["free"] == pytest.approx(3, rel=0.1)
     await rig.proposer.propose(SetLimit("queue", "paid", weight=0))
     await asyncio.sleep(0.1)
-    assert rig.ready.fair_share is None
+    assert not rig.ready.has_weights
     await rig.resign()

@@ -196,7 +196,7 @@ async def test_why_names_the_memory_if_a_new_job_is_held(api, node, window, caus
     ids, ready = [await api.submit() for _ in range(3)], node.services.ready
 
     async def held() -> dict[str, str]:
-        ready.begin_round(0)
+        ready.begin_pass(0)
         details = {}
         for job_id in ids:
             for obstacle in (await api.get(f"/v1/jobs/{job_id}/why"))["obstacles"]:

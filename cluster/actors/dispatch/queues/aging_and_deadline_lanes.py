@@ -6,28 +6,28 @@ from __future__ import annotations
 import itertools
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
+from collections.abc import Iterable, Iterator, Sequence
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from sortedcontainers import SortedList
 
-from cluster.actors.dispatch.queues.lanes import Lane
+from cluster.actors.dispatch.queues.lanes import Lane, due_key_of
 from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey, QueueEntry, to_queue_entry
 from cluster.machine.tables import Job, JobEntry
 
 if TYPE_CHECKING:
-    from cluster.actors.dispatch.queues.key_blocked_jobs import KeyBlockedJobs
+    from cluster.actors.dispatch.queues.lane_context import LaneContext
 
 DEADLINE_OFFSET_MS = 1 << 50  # Subtracted from deadlines, so that they sort before all due times.
+AGED_AT_ONCE = 500  # Entries that one call sorts again, because they have gained a level.
 
 
 class QueueOrdering(NamedTuple):
     """A queue's ordering options. A waiting job gains one priority level every `aging_ms` (0:
     never). With `by_deadline`, jobs with a deadline come first within a priority. With
-    `by_submission`, a delayed job goes before the jobs that were submitted after it, as Celery's
-    countdowns do."""
+    `by_submission`, a delayed job goes before the jobs that were submitted after it, whatever
+    their priority, as Celery's countdowns do."""
 
     aging_ms: int = 0
     by_deadline: bool = False
@@ -37,9 +37,23 @@ class QueueOrdering(NamedTuple):
         """Return the time that orders the entry in place of its due time, or 0 if none does."""
         if self.by_deadline and (job_deadline_ms := deadline_ms(entry)):
             return job_deadline_ms - DEADLINE_OFFSET_MS
-        if self.by_submission and not entry.attempt and entry.created_ms < entry.run_at_ms:
-            return entry.created_ms
-        return 0
+        return entry.created_ms if self._is_countdown(entry) else 0
+
+    def _is_countdown(self, entry: QueueEntry) -> bool:
+        return self.by_submission and not entry.attempt and entry.created_ms < entry.run_at_ms
+
+    def priority_at(self, entry: QueueEntry, now_ms: int) -> tuple[int, int]:
+        """Return the entry's current priority, and when it gains the next level (0: never)."""
+        priority = 1 if self._is_countdown(entry) else entry.spec_row.spec.priority
+        if not self.aging_ms:
+            return priority, 0
+        gained = max(now_ms - entry.run_at_ms, 0) // self.aging_ms
+        if priority - gained <= 1:
+            return min(priority, 1), 0
+        return priority - gained, entry.run_at_ms + (gained + 1) * self.aging_ms
+
+
+NO_ORDER = QueueOrdering()
 
 
 def deadline_ms(entry: QueueEntry) -> int:
@@ -51,58 +65,76 @@ def deadline_ms(entry: QueueEntry) -> int:
 
 
 class DeadlineQueue:
-    """Entries sorted by `sort_time_ms` and job id, with the methods of a deque that a lane uses.
+    """Entries sorted by current priority, `sort_time_ms` and job id, with the methods of a deque
+    that a lane uses.
 
     The id ranges of entries may overlap, for example after an undo. Invariant: an entry is sorted
     by an id that is at most that of its next job. `refresh_first` makes the first entry exact.
     """
 
-    def __init__(self, order: QueueOrdering) -> None:
+    def __init__(self, order: QueueOrdering, context: LaneContext) -> None:
         self._order = order
-        self._sorted: Any = SortedList()  # of (sort time, job id, sequence number, entry)
+        self._context = context
+        # An item is (priority, sort time, job id, sequence number, time of aging, entry).
+        self._sorted: Any = SortedList()
+        self._aging: Any = SortedList()  # of (time of aging, item)
         self._sequence = itertools.count()
 
     def append(self, entry: QueueEntry) -> None:
-        self._sorted.add(self._item(entry))
+        priority, ages_ms = self._order.priority_at(entry, self._context.now_ms)
+        sort_ms, job_id = self._order.sort_time_ms(entry), entry.head() or entry.id
+        item = priority, sort_ms, job_id, next(self._sequence), ages_ms, entry
+        self._sorted.add(item)
+        if ages_ms:
+            self._aging.add((ages_ms, item))
 
     def extend(self, entries: Iterable[QueueEntry]) -> None:
-        self._sorted.update(map(self._item, entries))
+        for entry in entries:
+            self.append(entry)
 
-    def _item(self, entry: QueueEntry) -> tuple[int, int, int, QueueEntry]:
-        return (
-            self._order.sort_time_ms(entry),
-            entry.head() or entry.id,
-            next(self._sequence),
-            entry,
-        )
+    def age(self) -> None:
+        """Sort again some of the entries that have gained a priority level."""
+        for _ in range(AGED_AT_ONCE):
+            if not 0 < self.ages_ms <= self._context.now_ms:
+                return
+            _, item = self._aging.pop(0)
+            self._sorted.remove(item)
+            self.append(item[-1])
+
+    @property
+    def ages_ms(self) -> int:
+        """When the next entry gains a priority level, or 0."""
+        return int(self._aging[0][0]) if self._aging else 0
 
     def refresh_first(self) -> None:
         """Reinsert the first entry while its sort key is out of date, until the first entry holds
         the job that is next by deadline, or is stale.
         """
-        while (first := self._sorted[0])[-1].head() > first[1]:
+        while (first := self._sorted[0])[-1].head() > first[2]:
             self.append(self.popleft())
 
     def end_of_first(self) -> int:
         """Return the job id at which to stop taking jobs from the first entry, because another
         entry is next or this one ends.
         """
-        (due_ms, _, _, entry), *second = self._sorted[:2]
-        end: int = second[0][1] if second and second[0][0] == due_ms else entry.end
+        first, *second = self._sorted[:2]
+        end: int = second[0][2] if second and second[0][:2] == first[:2] else first[-1].end
         return end
 
-    def bisect(self, key: HeadKey, rank: Callable[[QueueEntry, int], HeadKey]) -> int:
-        """Return the position of `key` by binary search. `rank` computes an entry's sort key from
-        the entry and the job id under which it is sorted.
-        """
-        return bisect_left(self._sorted, key, key=lambda item: rank(item[-1], item[1]))
+    def bisect(self, key: HeadKey) -> int:
+        """Return how many entries sort before `key`."""
+        return int(self._sorted.bisect_left(key))
 
     def popleft(self) -> QueueEntry:
-        first: QueueEntry = self._sorted.pop(0)[-1]
+        item = self._sorted.pop(0)
+        if ages_ms := item[-2]:
+            self._aging.remove((ages_ms, item))
+        first: QueueEntry = item[-1]
         return first
 
     def clear(self) -> None:
         self._sorted.clear()
+        self._aging.clear()
 
     def __getitem__(self, at: int) -> QueueEntry:
         entry: QueueEntry = self._sorted[at][-1]
@@ -118,14 +150,14 @@ class DeadlineQueue:
 class RankedLane(Lane):
     """A `Lane` whose sort keys reflect aging and deadlines."""
 
-    __slots__ = ("_blocked_jobs", "_head_level", "order")
+    __slots__ = ("_aged_ms", "_context", "_head_level", "ages_ms", "order")
 
-    def __init__(
-        self, queue: str, name: str, order: QueueOrdering, blocked_jobs: KeyBlockedJobs
-    ) -> None:
+    def __init__(self, queue: str, name: str, order: QueueOrdering, context: LaneContext) -> None:
         super().__init__(queue, name)
         self.order = order
-        self._blocked_jobs = blocked_jobs
+        self.ages_ms = 0  # When aging next changes the result of `head`, or 0.
+        self._aged_ms = 0  # When the entries with a deadline were last aged.
+        self._context = context
         self._head_level: deque[QueueEntry] = deque()  # The level of the job that `head` found.
 
     def level(self, priority: float) -> deque[QueueEntry]:
@@ -148,13 +180,15 @@ class RankedLane(Lane):
         for level_priority, entries in self.levels:
             if level_priority == priority and isinstance(entries, DeadlineQueue):
                 return entries
-        return self._new_level(priority, cast("deque[QueueEntry]", DeadlineQueue(self.order)))
+        by_deadline = DeadlineQueue(self.order, self._context)
+        return self._new_level(priority, cast("deque[QueueEntry]", by_deadline))
 
     def add(self, entry: JobEntry | QueueEntry) -> None:
         queue_entry = to_queue_entry(entry)
-        if self.news is not None and not self._job_count:
+        entries = self._level_for(queue_entry.spec_row.spec.priority, queue_entry)
+        if self.news is not None and (not entries or isinstance(entries, DeadlineQueue)):
             self.news.append(self)
-        self._level_for(queue_entry.spec_row.spec.priority, queue_entry).append(queue_entry)
+        entries.append(queue_entry)
         self._job_count += queue_entry.live
 
     def add_all(self, priority: float, entries: Sequence[JobEntry | QueueEntry]) -> None:
@@ -182,33 +216,43 @@ class RankedLane(Lane):
 
     # -- whose turn it is ------------------------------------------------------------------------
 
-    def _rank(self, priority: float, entry: QueueEntry, job_id: int) -> HeadKey:
-        due_ms = entry.run_at_ms
-        if self.order.aging_ms:
-            waited_ms = max(self._blocked_jobs.now_ms - due_ms, 0)
-            priority = max(priority - waited_ms // self.order.aging_ms, min(priority, 1))
-        return priority, self.order.sort_time_ms(entry) or due_ms, job_id
+    def _rank(self, entry: QueueEntry, job_id: int) -> HeadKey:
+        priority, _ = self.order.priority_at(entry, self._context.now_ms)
+        return priority, self.order.sort_time_ms(entry) or entry.run_at_ms, job_id
 
     def _ranks(self) -> list[tuple[HeadKey, deque[QueueEntry]]]:
         """Return the sort key of the first job of each level, with the entries of that level."""
         found = []
-        for priority, entries in self.levels:
+        for _, entries in self.levels:
+            if isinstance(entries, DeadlineQueue) and self._aged_ms != self._context.now_ms:
+                entries.age()
             while entries:
                 if isinstance(entries, DeadlineQueue):
                     entries.refresh_first()
                 entry = entries[0]
                 if first := entry.head():
-                    found.append((self._rank(priority, entry, first), entries))
+                    found.append((self._rank(entry, first), entries))
                     break
                 self._drop_first(entries)
+        self._aged_ms = self._context.now_ms
         return found
 
     def head(self) -> HeadKey | None:
-        best = min(self._ranks(), key=itemgetter(0), default=None)
-        if best is None:
+        ranks = self._ranks()
+        if not ranks:
             return None
-        self._head_level = best[1]
-        return best[0]
+        if self.order.aging_ms:
+            times_ms = [self._level_ages_ms(entries) for _, entries in ranks]
+            self.ages_ms = min(filter(None, times_ms), default=0)
+            if self.ages_ms and self.news is not None:
+                self._context.age_at(self, self.ages_ms)
+        head, self._head_level = min(ranks, key=itemgetter(0))
+        return head
+
+    def _level_ages_ms(self, entries: deque[QueueEntry]) -> int:
+        if isinstance(entries, DeadlineQueue):
+            return entries.ages_ms
+        return self.order.priority_at(entries[0], self._context.now_ms)[1]
 
     def take(self, priority: float, bound: HeadKey | None, count: int) -> Sequence[Job]:
         taken: list[Job] = []
@@ -239,40 +283,33 @@ class RankedLane(Lane):
                 self._drop_first(entries)
         return taken
 
-    def take_any(self, count: int) -> Sequence[Job]:
-        taken: list[Job] = []
-        while len(taken) < count and (head := self.head()) is not None:
-            taken += self.take(head[0], None, count - len(taken))
-        return taken
-
     def next_ids(self, head: HeadKey, bound: HeadKey | None, count: int) -> Sequence[int]:
         return (head[2],)  # The next job may be in another level.
 
     def first_level(self, priority: float) -> deque[QueueEntry]:
         return self._head_level
 
-    def position_of(self, priority: float, entries: deque[QueueEntry], job: Job) -> int:
+    def position_of(self, entries: deque[QueueEntry], job: Job) -> int:
         """Return how many entries of a priority level come before this job."""
-        job_rank = self._rank(job.spec_row.spec.priority, job, job.id)
+        job_rank = self._rank(job, job.id)
         if isinstance(entries, DeadlineQueue):
-            return entries.bisect(job_rank, partial(self._rank, priority))
-        return bisect_left(
-            entries, job_rank, key=lambda entry: self._rank(priority, entry, entry.id)
-        )
+            return entries.bisect(job_rank)
+        return bisect_left(entries, job_rank, key=lambda entry: self._rank(entry, entry.id))
 
 
-def reordered_lane(lane: Lane, order: QueueOrdering, blocked_jobs: KeyBlockedJobs) -> Lane:
-    """Return a new lane with the same jobs in the given order."""
-    new = new_lane(lane.queue, lane.name, order, blocked_jobs)
-    for _, entries in lane.levels:
-        for entry in entries:
-            new.add(entry)
+def reordered_lane(lane: Lane, order: QueueOrdering, context: LaneContext) -> Lane:
+    """Move the lane's jobs to a new lane with the given order, and return that."""
+    new = new_lane(lane.queue, lane.name, order, context)
+    entries = [entry for _, level in lane.levels for entry in level]
+    if any(isinstance(level, DeadlineQueue) for _, level in lane.levels):
+        entries.sort(key=due_key_of)
+    for entry in entries:
+        new.add(entry)
+    new.keyed = lane.keyed
+    new.news = lane.news
+    lane.clear()
     return new
 
 
-def new_lane(queue: str, name: str, order: QueueOrdering, blocked_jobs: KeyBlockedJobs) -> Lane:
-    return (
-        RankedLane(queue, name, order, blocked_jobs)
-        if order != QueueOrdering()
-        else Lane(queue, name)
-    )
+def new_lane(queue: str, name: str, order: QueueOrdering, context: LaneContext) -> Lane:
+    return Lane(queue, name) if order == NO_ORDER else RankedLane(queue, name, order, context)

@@ -11,13 +11,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from itertools import compress
 from operator import attrgetter, not_
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage.waiting_job_ranges import (
     HeadKey,
     QueueEntry,
-    concat_jobs,
     split_off,
     sub_span,
     take_front,
@@ -26,6 +25,11 @@ from cluster.machine.jobs.storage.waiting_job_ranges import (
     without_stale,
 )
 from cluster.machine.tables import Job, JobEntry
+from cluster.machine.workers.job_requirements import Wants
+
+if TYPE_CHECKING:
+    from cluster.actors.dispatch.queues.blocked_lines import Gate
+    from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
 
 READY = lifecycle.READY
 STALE_ROWS_MIN = 1_024  # below this a compaction is not worth it
@@ -42,20 +46,61 @@ def due_key_of(entry: QueueEntry) -> tuple[int, int]:
     return entry.run_at_ms, entry.id
 
 
-class Lane:
+class Ranked:
+    """An item of heaps. Only the heap entries with its current `stamp` are valid."""
+
+    __slots__ = ("stamp",)
+    stamp: int
+
+    def __lt__(self, other: object) -> bool:
+        return False  # Entries with equal ranks may be in any order.
+
+
+class Line(Ranked):
+    """Ready jobs that fit the same workers, and start one after the other."""
+
+    __slots__ = ("gate", "key", "keyed")
+
+    def __init__(self, key: tuple[str, str], keyed: KeyedLane | None) -> None:
+        self.stamp = 0
+        self.key = key
+        self.keyed = keyed  # The lane that this line is a part of.
+        self.gate: Gate | None = None  # What has blocked the line last.
+
+    @property
+    def queue(self) -> str:
+        return self.key[0]
+
+    @property
+    def name(self) -> str:
+        return self.key[1]
+
+    @property
+    def wants(self) -> Wants | None:
+        return self.keyed.wants if self.keyed is not None else None
+
+    def head(self) -> HeadKey | None:
+        raise NotImplementedError
+
+    def take(self, priority: float, bound: HeadKey | None, count: int) -> Sequence[Job]:
+        raise NotImplementedError
+
+    def __len__(self) -> int:
+        raise NotImplementedError
+
+
+class Lane(Line):
     """Ready jobs of one (queue, task name), a FIFO per priority; 1 is the most urgent."""
 
-    __slots__ = ("_job_count", "_requeued", "key", "levels", "name", "news", "queue", "stale")
+    __slots__ = ("_job_count", "_requeued", "levels", "news", "stale")
 
     def __init__(self, queue: str, name: str) -> None:
-        self.key = queue, name
-        self.queue = queue
-        self.name = name
+        super().__init__((queue, name), None)
         self.levels: list[tuple[float, deque[QueueEntry]]] = []
         self.stale = 0  # An upper bound of the stale entries.
         self._requeued: set[int] = set()  # The `id()` of each entry that was put back at the front.
         self._job_count = 0
-        self.news: list[Any] | None = None  # The lane adds itself here when its first job changes.
+        self.news: list[Line] | None = None  # See `LaneContext.changed`.
 
     def level(self, priority: float) -> deque[QueueEntry]:
         for level_priority, entries in self.levels:
@@ -77,12 +122,6 @@ class Lane:
         self._level_to_append(job.spec_row.spec.priority - RESUME_PRIORITY_BOOST).append(job)
         self._job_count += 1
         return True
-
-    @property
-    def is_head_resuming(self) -> bool:
-        """Whether the first job is a resuming durable function."""
-        head = self.head()
-        return head is not None and head[0] % 1 > 0
 
     def _level_to_append(self, priority: float) -> deque[QueueEntry]:
         """Return a level to append to, and report the lane as changed if the level is empty."""
@@ -214,23 +253,12 @@ class Lane:
         if self.news is not None:
             self.news.append(self)
 
-    def take_any(self, count: int) -> Sequence[Job]:
-        """Remove up to `count` jobs, most urgent first, then longest due."""
-        taken: list[Sequence[Job]] = []
-        for priority, entries in self.levels:
-            if entries and count > 0:
-                taken.append(self.take(priority, None, count))
-                count -= len(taken[-1])
-        return concat_jobs(*taken)
-
-    def trim(self, priority: int, removed_count: int) -> None:
-        """Record that `removed_count` jobs of one priority are no longer ready, and drop stale
-        entries at the head. Compact the lane when most of it is stale, so that an unserved lane
-        pins no memory."""
-        for level_priority, entries in self.levels:
-            if level_priority in (priority, priority - RESUME_PRIORITY_BOOST):
-                while entries and not entries[0].head():
-                    self._drop_first(entries)
+    def trim(self, removed_count: int) -> None:
+        """Record that `removed_count` jobs are no longer ready, and drop stale entries at the head.
+        Compact the lane when most of it is stale, so that an unserved lane pins no memory."""
+        for _, entries in self.levels:
+            while entries and not entries[0].head():
+                self._drop_first(entries)
         self.stale += removed_count
         if self.stale > STALE_ROWS_MIN and self.stale > len(self) // 2:
             self.compact()
@@ -250,16 +278,19 @@ class Lane:
         """Return how many jobs wait, stale ones included."""
         return self._job_count
 
+    def clear(self) -> None:
+        self.levels = []
+        self._job_count = 0
 
-def due_ms(lane: Lane) -> int | None:
-    """Return the approximate due time of the lane's oldest job. Safe to call from any thread."""
-    found: int | None = None
-    for _, entries in list(lane.levels):
-        with suppress(IndexError):  # The level is empty, or has just become empty.
-            job = entries[0]
-            if job.state == READY and (found is None or job.run_at_ms < found):
-                found = job.run_at_ms
-    return found
+    def due_ms(self) -> int | None:
+        """Return the approximate due time of the oldest job. Safe to call from any thread."""
+        found: int | None = None
+        for _, entries in list(self.levels):
+            with suppress(IndexError):  # The level is empty, or has just become empty.
+                job = entries[0]
+                if job.state == READY and (found is None or job.run_at_ms < found):
+                    found = job.run_at_ms
+        return found
 
 
 def _count_before(entries: deque[QueueEntry], entries_max: int, due_key: tuple[int, int]) -> int:

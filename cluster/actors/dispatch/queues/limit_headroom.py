@@ -22,16 +22,13 @@ from cluster.machine.state import State
 from cluster.machine.tables import Job
 
 LaneKey = tuple[str, str]
+# How many jobs can start. If none can, also the limit and when it reopens (0: when a job ends).
+Room = tuple[int, LimitSubject | None, int]
 NO_TENANT = "default"  # The name under which queues without a tenant are weighted.
 
 
 class Headroom:
-    """The leader's view of the free capacity under each limit.
-
-    Two fields describe the jobs that were blocked since the last `begin_round`. `opens_ms` is when
-    a rate limit next lets one start, or 0. `waits_for_job_end` means that one waits for a running
-    job to end.
-    """
+    """The leader's view of the free capacity under each limit."""
 
     def __init__(self, state: Callable[[], State], now_ms: Callable[[], int]) -> None:
         self._state = state
@@ -43,8 +40,6 @@ class Headroom:
         self._lane_usage: dict[
             LimitSubject, KeyUsage
         ] = {}  # In-flight counters for queue and task limits.
-        self.opens_ms = 0
-        self.waits_for_job_end = False
         self.tenants = frozenset[str]()
         self._keys_mark: object = None  # The version of the API keys that `tenants` was read from.
 
@@ -53,10 +48,6 @@ class Headroom:
         """Whether any limit or open circuit breaker exists. If not, callers skip all checks."""
         tables = self._state().tables
         return len(tables.limits) > 0 or len(tables.breakers.open) > 0
-
-    def begin_round(self) -> None:
-        """Reset `opens_ms` and `waits_for_job_end` for a new round."""
-        self.opens_ms, self.waits_for_job_end = 0, False
 
     def forget(self) -> None:
         """Drop all in-flight reservations."""
@@ -84,20 +75,40 @@ class Headroom:
             room = min(room, self._for_demand(demand)[0])
         return room
 
-    def for_lane(self, lane: LaneKey, *, is_entered: bool = False) -> int:
-        """Return how many jobs of this lane can start now. Pass `is_entered` for resuming durable
-        functions, which rate limits do not count."""
-        room = COUNT_MAX
-        for demand in limit_checks(self._state().tables, lane):
-            allowed, opens_ms = self._for_demand(
-                demand.without_rate_cost() if is_entered else demand
-            )
-            room = min(room, allowed)
-            if not allowed and opens_ms:
-                self.opens_ms = min(self.opens_ms or opens_ms, opens_ms)
-            elif not allowed:
-                self.waits_for_job_end = True
-        return room
+    def for_lane(self, lane: LaneKey, *, is_entered: bool = False) -> Room:
+        """Return the room under the limits of the lane's queue, task and tenant. Pass `is_entered`
+        for resuming durable functions, which rate limits do not count."""
+        return self._for_all(self._lane_demands(lane, is_entered))
+
+    def lane_reopens_ms(self, lane: LaneKey, subject: LimitSubject, is_entered: bool) -> int | None:
+        """Do what `reopens_ms` does, for one of the lane's limits."""
+        demands = [each for each in self._lane_demands(lane, is_entered) if each.subject == subject]
+        room, _, opens_ms = self._for_all(demands)
+        return None if room else opens_ms
+
+    def track_freed(self) -> None:
+        """Make the state record in which lanes attempts end, until `take_freed` is called."""
+        if self._state().tables.freed_lanes is None:
+            self._state().tables.freed_lanes = {}
+
+    def take_freed(self) -> list[LimitSubject]:
+        """Return the limits of the lanes in which attempts have ended since `track_freed`."""
+        tables = self._state().tables
+        lanes, tables.freed_lanes = tables.freed_lanes or (), None
+        return [demand.subject for lane in lanes for demand in limit_checks(tables, lane)]
+
+    def _lane_demands(self, lane: LaneKey, is_entered: bool) -> list[LimitCheck]:
+        demands = limit_checks(self._state().tables, lane)
+        return [demand.without_rate_cost() for demand in demands] if is_entered else demands
+
+    def _for_all(self, demands: list[LimitCheck]) -> Room:
+        room_min = COUNT_MAX
+        for demand in demands:
+            room, opens_ms = self._for_demand(demand)
+            if not room:
+                return 0, demand.subject, opens_ms
+            room_min = min(room_min, room)
+        return room_min, None, 0
 
     def _for_demand(self, demand: LimitCheck) -> tuple[int, int]:
         """Return how many jobs one limit allows and, if none, when it reopens (0: when a job
@@ -135,16 +146,9 @@ class Headroom:
             return self.for_keys(row.asks)[0] > 0
         return tables.limits.allows_one_more(row.places, count_uncommitted=True)
 
-    def for_keys(self, asks: SubjectCosts) -> tuple[int, LimitSubject | None, int]:
-        """Return how many jobs with these keys can start now. If none can, also return the blocking
-        limit and when it reopens (0: when a job ends)."""
-        room_min = COUNT_MAX
-        for demand in key_limit_checks(self._state().tables, asks):
-            room, opens_ms = self._for_demand(demand)
-            if not room:
-                return 0, demand.subject, opens_ms
-            room_min = min(room_min, room)
-        return room_min, None, 0
+    def for_keys(self, asks: SubjectCosts) -> Room:
+        """Return the room for jobs with these keys."""
+        return self._for_all(key_limit_checks(self._state().tables, asks))
 
     def reopens_ms(self, subject: LimitSubject) -> int | None:
         """Return when this key's limit reopens (0: when a job ends), or None if it is open."""
@@ -155,11 +159,6 @@ class Headroom:
         running = tables.job_keys.runs(subject)
         room, opens_ms = self._for_demand(LimitCheck(limit, subject, running))
         return None if room else opens_ms
-
-    def lowest_concurrency(self, asks: SubjectCosts) -> int:
-        """Return the lowest concurrency limit among these keys."""
-        job_demands = key_limit_checks(self._state().tables, asks)
-        return min([each.limit.concurrency or COUNT_MAX for each in job_demands], default=COUNT_MAX)
 
     def running_fraction(self, lane: LaneKey, row: KeyRow) -> float:
         """Return the fraction of the lane's running jobs that have these keys."""
@@ -236,9 +235,7 @@ class Headroom:
     ) -> None:
         """Reserve capacity for jobs that were taken and will be assigned."""
         tables = self._state().tables
-        job_demands = limit_checks(tables, lane)
-        if is_entered:
-            job_demands = [demand.without_rate_cost() for demand in job_demands]
+        job_demands = self._lane_demands(lane, is_entered)
         if asks:
             job_demands += key_limit_checks(tables, asks)
         if job_demands:

@@ -1,6 +1,6 @@
 """Buffers newly ready jobs and adds them to their lanes in batches.
 
-A lost worker can make 100,000 jobs ready at once. One batch per round keeps the event loop
+A lost worker can make 100,000 jobs ready at once. One batch per pass keeps the event loop
 responsive.
 """
 

@@ -57,7 +57,7 @@ def is_still_in_lane(lane: Lane, job: Job) -> bool:
 def _entries_before(lane: Lane, priority: float, entries: deque[QueueEntry], job: Job) -> int:
     """Count the entries of a level that sort before the job."""
     if isinstance(lane, RankedLane):
-        return lane.position_of(priority, entries, job)
+        return lane.position_of(entries, job)
     if priority != job.spec_row.spec.priority:
         return len(entries) if priority < job.spec_row.spec.priority else 0
     return bisect_left(entries, (job.run_at_ms, job.id), key=due_key_of)

@@ -1,4 +1,4 @@
-"""The ready queues, which order the jobs that can be assigned next.
+"""The ready queues, which hold the jobs that can be assigned next.
 
 Every node maintains this projection from effects, so that a new leader can dispatch at once. There
 is one lane per (queue, task), because a job goes only to a worker that offers both. Jobs with keys
@@ -13,25 +13,17 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Se
 from functools import partial
 from itertools import chain, groupby
 from operator import attrgetter
-from typing import TYPE_CHECKING, Protocol, TypeVar
-from weakref import ref
+from typing import TypeVar
 
 from cluster.actors.dispatch.queues.aging_and_deadline_lanes import (
-    QueueOrdering,
+    NO_ORDER,
     new_lane,
     reordered_lane,
 )
-from cluster.actors.dispatch.queues.fair_share import FairShare, correct_charges
-from cluster.actors.dispatch.queues.key_blocked_jobs import KeyBlockedJobs
-from cluster.actors.dispatch.queues.keyed_lane import KeyedLane, oldest_by_queue
-from cluster.actors.dispatch.queues.lane_heaps import (
-    AnyLane,
-    LaneHeaps,
-    OvertakeWindow,
-    headroom_of,
-    is_empty,
-)
-from cluster.actors.dispatch.queues.lanes import STALE_ROWS_MIN, Lane
+from cluster.actors.dispatch.queues.blocked_lines import BlockedLines
+from cluster.actors.dispatch.queues.keyed_lane import KeyedLane, KeyLine, oldest_by_queue
+from cluster.actors.dispatch.queues.lane_context import LaneContext
+from cluster.actors.dispatch.queues.lanes import STALE_ROWS_MIN, Lane, Line
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.newly_ready_buffer import (
     NewlyReadyBuffer,
@@ -39,28 +31,25 @@ from cluster.actors.dispatch.queues.newly_ready_buffer import (
     spec_row_of,
 )
 from cluster.actors.dispatch.queues.queue_position import StartRates, jobs_before
-from cluster.machine.access.tenant_task_names import TENANT_SEPARATOR
+from cluster.actors.dispatch.queues.share_accounts import ShareAccounts
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.durable.table import Functions
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import JobKey, JobKeys, KeyRow, subject_costs
 from cluster.machine.jobs.storage.waiting_job_ranges import (
+    HeadKey,
     QueueEntry,
     surely_none_in,
     to_queue_entry,
 )
 from cluster.machine.limits.table import Limit
-from cluster.machine.queue_and_task_controls import ALL_QUEUES, Control, Controls
+from cluster.machine.queue_and_task_controls import Controls
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job, JobEntry
 from cluster.machine.workers.job_requirements import Wants
 from cluster.policy.dispatch import GateInputs, may_start
-from cluster.policy.dispatch.fair_sharing import FairShares
-
-if TYPE_CHECKING:
-    from cluster.actors.dispatch.queues.lane_heaps import AnyLane
 
 LaneKind = tuple[bool, Wants | None]  # Whether a job has keys, and its worker requirements.
 Level = tuple[tuple[str, str], LaneKind, int]  # ((queue, task), the kind of lane, priority)
@@ -75,9 +64,7 @@ __all__ = ["Lane", "ReadyQueues"]
 
 READY = lifecycle.READY
 Names = Sequence[str]
-NO_ORDER = QueueOrdering()
 BULK_ADD_THRESHOLD = 100  # Larger batches are added by spec instead of one by one.
-CHANGED_LANES_MAX = 1_000
 SUBMISSION_ORDERS_MAX = 10_000  # Bounds a set of queues, whose names users choose.
 LANES_KEPT_MIN = 1_000  # Above this many lanes, the empty ones are dropped.
 
@@ -150,67 +137,26 @@ class RequirementLanes(dict[Wants, KeyedLane]):
 
 
 class LaneTable(dict[LaneKey, T]):
-    """A dictionary keyed by (queue, task) that can also be searched by either part alone. Deleting
-    is not supported: build a new table instead."""
+    """A dictionary keyed by (queue, task) that can also be searched by queue. Deleting is not
+    supported: build a new table instead."""
 
     def __init__(self, rows: Iterable[tuple[LaneKey, T]] = ()) -> None:
         super().__init__()
         self._queues: dict[str, list[LaneKey]] = {}
-        self._tasks: dict[str, list[LaneKey]] = {}
         for key, row in rows:
             self[key] = row
 
     def __setitem__(self, key: LaneKey, row: T) -> None:
         if key not in self:
             self._queues.setdefault(key[0], []).append(key)
-            self._tasks.setdefault(key[1], []).append(key)
         super().__setitem__(key, row)
 
     def of_queue(self, name: str) -> Iterator[T]:
         return map(self.__getitem__, self._queues.get(name, ()))
 
-    def offered(self, queues: Iterable[str], names: Container[str]) -> Iterator[T]:
-        for queue in dict.fromkeys(queues):
-            for key in self._queues.get(queue, ()):
-                if key[1] in names:
-                    yield self[key]
-
-    def of_control(self, control: Control) -> Iterator[T]:
-        """Yield the values for the queue or task that a control, such as a pause, applies to."""
-        if control.kind == "queue":
-            return self.of_queue(control.name)
-        return map(
-            self.__getitem__, self._tasks.get(control.name.rpartition(TENANT_SEPARATOR)[2], ())
-        )
-
-
-class LaneListener(Protocol):
-    """An object that is notified of lanes whose first job has changed. They are added to `news`."""
-
-    news: dict[AnyLane, None]
-
-
-class LaneListeners:
-    """Notifies listeners of the lanes whose first job has changed. Listeners are held weakly, so
-    unused ones disappear."""
-
-    def __init__(self) -> None:
-        self._listeners: list[ref[LaneListener]] = []
-
-    def keep(self, listener: LaneListener) -> None:
-        others = [other for other in self._listeners if other() not in (None, listener)]
-        self._listeners = [*others, ref(listener)]
-
-    def notify(self, changed_lanes: list[AnyLane]) -> None:
-        for listener_ref in self._listeners:
-            if (listener := listener_ref()) is not None:
-                listener.news.update(dict.fromkeys(changed_lanes))
-
 
 class ReadyQueues:
-    """Holds all jobs that are ready to be assigned, in lanes by queue and task. A result of `serve`
-    stays valid until `version` increases.
-    """
+    """Holds all jobs that are ready to be assigned, in lanes by queue and task."""
 
     feeds_on = (
         "jobs_ready", "jobs_assigned", "jobs_withdrawn", "controls_changed", "limits_changed",
@@ -228,73 +174,59 @@ class ReadyQueues:
         self._controls = Controls()
         self._keys = JobKeys()  # The state's own table.
         self._functions = Functions()  # The state's own table.
-        self._blocked_jobs = KeyBlockedJobs()
+        self.context = LaneContext()
+        self.blocked = BlockedLines(self)
+        self.accounts = ShareAccounts()
         self._start_rates = StartRates()
         # The free capacity under limits, or None if none apply.
         self.headroom: Headroom | None = None
-        self._fair_share_inputs: tuple[bool, frozenset[str]] | None = (
-            None  # The inputs of `fair_share`.
-        )
-        self.fair_share: FairShare | None = None  # Set while there are tenants or queue weights.
+        self.has_weights = False
         self.sticky: dict[str, str] = {}  # See `Headroom.sticky`.
         # In an overload, jobs with this priority number or a higher one wait.
         self.held_from_priority: int | None = None
-        self.version = 0
-        self._changed_lanes: list[AnyLane] = []  # Lanes whose first job may have changed.
-        self._listeners = LaneListeners()
+        # Whether an `OrderIndex` follows `context.changed`. False makes the index start over.
+        self.is_indexed = False
 
     def watch(self, state: State, headroom: Headroom) -> None:
         """Start enforcing limits. `state` is the state whose effects will be fed in."""
-        self._keys, self._blocked_jobs.headroom = state.tables.job_keys, headroom
-        self._functions = state.tables.functions
-        self._blocked_jobs.keys_by_job = self._keys.jobs
+        self._keys, self._functions = state.tables.job_keys, state.tables.functions
+        self.context.headroom = headroom
+        self.context.keys_by_job = self._keys.jobs
         self._refresh_limits()
 
     def _refresh_limits(self) -> None:
-        headroom = self._blocked_jobs.headroom
-        self.headroom = self._blocked_jobs.limits = (
-            headroom if headroom is not None and headroom.is_limited else None
-        )
-        self.sticky = self.headroom.sticky if self.headroom is not None else {}
-        groups = None if headroom is None else (headroom.has_weights, headroom.tenants)
-        if groups != self._fair_share_inputs:
-            self._fair_share_inputs = groups
-            self.version += 1
-        if headroom is None or not (headroom.has_weights or headroom.tenants):
-            self.fair_share = None
-        elif self.fair_share is None:
-            self.fair_share = FairShare(headroom)
-
-    def fair_share_for(self, *, takes_turns: bool) -> FairShare | None:
-        """Return what divides a pool's workers between groups of lanes, if it has groups."""
-        headroom = self._blocked_jobs.headroom
-        if self.fair_share is None and takes_turns and headroom is not None:
-            return FairShare(headroom)
-        return self.fair_share
+        headroom = self.context.headroom
+        if headroom is None:
+            return
+        self.headroom = headroom if headroom.is_limited else None
+        self.sticky = headroom.sticky
+        self.accounts.keep_only(headroom.tenants, headroom.fair_by)
+        if headroom.has_weights != self.has_weights:
+            self.has_weights = not self.has_weights
+            self.is_indexed = False
 
     def order_by_submission(self, queues: Names) -> None:
         """From now on, give the delayed jobs of these queues the place of their submission."""
-        known = self._blocked_jobs.in_submission_order
+        known = self.context.in_submission_order
         if len(known) > SUBMISSION_ORDERS_MAX:
             known.clear()
-            self.version += 1  # The pools that still exist name their queues again.
+            self.is_indexed = False  # The groups that still exist name their queues again.
         for queue in [each for each in queues if each not in known]:
             known.add(queue)
-            self._reorder_with_keys(queue)
+            self._reorder(queue)
 
-    def begin_round(self, now_ms: int) -> None:
-        """Start a dispatch round: add the next batch of new jobs, and unblock the jobs whose rate
-        limit has capacity again.
+    def begin_pass(self, now_ms: int) -> None:
+        """Start a dispatch pass: add the next batch of new jobs, and unblock the jobs whose limit
+        has capacity again.
         """
+        self.context.advance(now_ms)
         self._add_arrivals()
         if self._held:
             self.admit_held(self._window_of)
-        if (
-            self._blocked_jobs.headroom is not None
-            and self._blocked_jobs.headroom.refresh_tenants()
-        ):
+        if self.context.headroom is not None and self.context.headroom.refresh_tenants():
             self._refresh_limits()
-        self._blocked_jobs.begin_round(now_ms)
+            self.is_indexed = False
+        self.blocked.begin_pass(now_ms)
 
     def hold_new_jobs(self, window_of: Callable[[str], int]) -> None:
         """Let a job that has never started enter its lane only while that has fewer jobs than
@@ -303,8 +235,8 @@ class ReadyQueues:
         self._window_of = window_of
         for key, lane in self._lanes.items():
             if key not in self._held and len(lane) > window_of(lane.queue):
-                order = self._blocked_jobs.order(lane.queue)
-                self._held[key] = new_lane(*key, order, self._blocked_jobs)
+                order = self.context.order(lane.queue)
+                self._held[key] = new_lane(*key, order, self.context)
                 lane.move_new_jobs(self._held[key])
 
     def release_new_jobs(self) -> None:
@@ -349,11 +281,12 @@ class ReadyQueues:
     @property
     def opens_ms(self) -> int:
         """When the next rate limit reopens: 0 for never, or 1 if there is more work right now."""
-        return 1 if self._arrivals else self._blocked_jobs.opens_ms
+        return 1 if self._arrivals else self.blocked.opens_ms
 
     def clear_in_flight(self, job_ids: Sequence[int]) -> None:
         """Release the capacity reserved for these jobs, whose outcome the state now shows."""
-        self._blocked_jobs.clear_in_flight(job_ids)
+        if self.context.headroom is not None:
+            self.blocked.note_freed(self.context.headroom.clear_in_flight(job_ids))
 
     def prepare(self, state: State) -> Callable[[], None]:
         """Build new queues from a state that is not in use yet, such as a loaded snapshot. This may
@@ -364,22 +297,16 @@ class ReadyQueues:
         def adopt() -> None:
             self._lanes, self._lanes_max = new._lanes, new._lanes_max
             self._controls, self._keys, self._keyed = new._controls, new._keys, new._keyed
-            self._placed, self._changed_lanes, self._functions = (
-                new._placed,
-                new._changed_lanes,
-                new._functions,
-            )
+            self._placed, self._functions = new._placed, new._functions
             self._arrivals.clear()
             self._held.clear()
-            new._blocked_jobs.headroom, self._blocked_jobs = (
-                self._blocked_jobs.headroom,
-                new._blocked_jobs,
-            )
+            new.context.headroom = self.context.headroom
+            self.context = new.context
+            self.blocked = BlockedLines(self)
+            self.accounts = new.accounts
             self._refresh_limits()
-            for lane in self._all_keyed():
-                lane.reorder_shares()
             self._reorder()
-            self.version += 1
+            self.is_indexed = False
 
         return adopt
 
@@ -389,7 +316,7 @@ class ReadyQueues:
     def _fill(self, state: State) -> None:
         self._controls.load(state.tables.controls.rows())
         self._keys, self._functions = state.tables.job_keys, state.tables.functions
-        self._blocked_jobs.keys_by_job = self._keys.jobs
+        self.context.keys_by_job = self._keys.jobs
         for entries in all_by_due_time(state):
             self._add(entries)
 
@@ -399,7 +326,7 @@ class ReadyQueues:
                 ready = self._insert_restored(ready, effects.jobs_returning)
             self._add(self._arrivals.pass_on(ready, self._keys))
         else:
-            self._add_arrivals()  # Followers run no rounds, so continue here.
+            self._add_arrivals()  # Followers run no passes, so continue here.
         if effects.jobs_assigned:
             for jobs, times in effects.jobs_assigned.parts():
                 self._trim(jobs, times, jobs[0].started_ms)
@@ -407,46 +334,35 @@ class ReadyQueues:
             self._trim(effects.jobs_withdrawn)
         if effects.controls_changed:
             self._controls.load(effects.controls_changed)
-            for control in effects.controls_changed:
-                for table in (self._lanes, self._keyed):
-                    self._changed_lanes += (
-                        table.values() if control.name == ALL_QUEUES else table.of_control(control)
-                    )
-        self._blocked_jobs.unpark_freed(effects.places_freed)
+            self.blocked.check_pauses()
         if effects.limits_changed:
             self._refresh_limits()
             self._apply_limits(effects.limits_changed)
-        if effects.jobs_finished:
-            fair_accounts = self.fair_share.shares() if self.fair_share is not None else ()
-            correct_charges(
-                (*self._blocked_jobs.shares.values(), *fair_accounts), effects.jobs_finished
-            )
-        if len(self._changed_lanes) > CHANGED_LANES_MAX:
-            self.publish_changes()  # On a follower, nothing else would empty this list.
+        if self.blocked.gates:
+            self.blocked.note_freed(effects.places_freed)
+        if self.accounts.charged:
+            self.accounts.correct(effects.jobs_finished)
+        if not self.is_indexed and self.context.changed:
+            self.context.changed.clear()
 
     def _apply_limits(self, limits: Iterable[Limit]) -> None:
         """Apply changed limits to the lanes."""
         for limit in limits:
-            if limit.kind == "key":
-                self._blocked_jobs.unpark_all(limit.name)
+            self.blocked.note_limit(limit)
             if limit.kind == "queue":
-                self._reorder_with_keys(limit.name)
+                self._reorder(limit.name)
             elif limit.kind == "tenant":  # Deleting a tenant also deletes its queues' limits.
                 self._reorder()
 
-    def _reorder_with_keys(self, queue: str) -> None:
-        for lane in self._all_keyed(queue):
-            lane.reorder_shares()
-        self._reorder(queue)
-
     def _reorder(self, queue: str = "") -> None:
         """Reorder the lanes of one queue, or of all queues, whose ordering options have changed."""
+        for keyed in self._all_keyed(queue):
+            keyed.reorder()
         for lane in list(self._lanes.of_queue(queue) if queue else self._lanes.values()):
-            order, old = self._blocked_jobs.order(lane.queue), getattr(lane, "order", NO_ORDER)
-            if order != old:
-                new = self._lanes[lane.key] = reordered_lane(lane, order, self._blocked_jobs)
-                new.news = self._changed_lanes
-                self.version += 1
+            order = self.context.order(lane.queue)
+            if order != getattr(lane, "order", NO_ORDER):
+                self._lanes[lane.key] = reordered_lane(lane, order, self.context)
+            self.context.changed.append(self._lanes[lane.key])
 
     def _add_arrivals(self) -> None:
         if self._arrivals:
@@ -499,7 +415,7 @@ class ReadyQueues:
             self._lane_for(lane, needs).add(part)
         return True
 
-    def _lane_for(self, key: tuple[str, str], needs: LaneKind) -> AnyLane:
+    def _lane_for(self, key: tuple[str, str], needs: LaneKind) -> Lane | KeyedLane:
         """Return the lane for jobs with these keys and requirements, and create it if needed. Add a
         job at once: an empty lane may be dropped when the next lane is created.
         """
@@ -526,42 +442,26 @@ class ReadyQueues:
         """Whether any job has worker requirements, or recently had."""
         return bool(self._placed)
 
-    @property
-    def changed_placed_lanes(self) -> dict[KeyedLane, None] | None:
-        """The lanes of jobs with worker requirements that have received a job since `Placement`
-        last reset this to {}. None disables tracking.
-        """
-        return self._blocked_jobs.changed_placed_lanes
-
-    @changed_placed_lanes.setter
-    def changed_placed_lanes(self, lanes: dict[KeyedLane, None] | None) -> None:
-        self._blocked_jobs.changed_placed_lanes = lanes
-
     def all_placed(self) -> Iterator[KeyedLane]:
         """Yield all lanes with worker requirements, including empty ones."""
         return chain.from_iterable(lanes.values() for lanes in self._placed.values())
 
-    @property
-    def has_more_work(self) -> bool:
-        """Whether this dispatch round ran out of its budget for grouping jobs by key, so that the
-        next round may find more jobs that can start.
-        """
-        return self._blocked_jobs.scan_budget <= 0
-
     def _keyed_lane(self, key: tuple[str, str], wants: Wants | None) -> KeyedLane:
         if wants is not None:
-            lanes = self._placed.setdefault(key, RequirementLanes())
+            if key not in self._placed:
+                if len(self._placed) >= self._lanes_max:
+                    self._drop_empty_lanes()
+                self._placed[key] = RequirementLanes()
+            lanes = self._placed[key]
             placed = lanes.get(wants)
             if placed is None:
-                placed = lanes[wants] = KeyedLane(*key, self._blocked_jobs, wants)
+                placed = lanes[wants] = KeyedLane(*key, self.context, wants)
             return placed
         lane = self._keyed.get(key)
         if lane is None:
             if len(self._keyed) >= self._lanes_max:
                 self._drop_empty_lanes()
-            lane = self._keyed[key] = KeyedLane(*key, self._blocked_jobs)
-        if not self._changed_lanes or self._changed_lanes[-1] is not lane:
-            self._changed_lanes.append(lane)
+            lane = self._keyed[key] = KeyedLane(*key, self.context)
         return lane
 
     def _lane(self, key: tuple[str, str]) -> Lane:
@@ -569,11 +469,8 @@ class ReadyQueues:
         if lane is None:
             if len(self._lanes) >= self._lanes_max:
                 self._drop_empty_lanes()
-            lane = self._lanes[key] = new_lane(
-                *key, self._blocked_jobs.order(key[0]), self._blocked_jobs
-            )
-            lane.news = self._changed_lanes
-            self._changed_lanes.append(lane)
+            lane = self._lanes[key] = new_lane(*key, self.context.order(key[0]), self.context)
+            lane.news = self.context.changed
         return lane
 
     def _drop_empty_lanes(self) -> None:
@@ -582,7 +479,8 @@ class ReadyQueues:
         for lanes in self._placed.values():
             lanes.drop_empty()
         self._placed = LaneTable(lanes for lanes in self._placed.items() if lanes[1])
-        self._lanes_max = max(2 * len(self._lanes), 2 * len(self._keyed), LANES_KEPT_MIN)
+        largest = max(len(self._lanes), len(self._keyed), len(self._placed))
+        self._lanes_max = max(2 * largest, LANES_KEPT_MIN)
 
     def _trim(self, jobs: Iterable[Job], times: int = 1, started_ms: int = 0) -> None:
         """Account for jobs that are no longer ready. Each row stands for `times` similar jobs. If
@@ -591,11 +489,11 @@ class ReadyQueues:
             same_spec = list(run)
             lane, removed_count = self._lanes.get(spec_row.lane), len(same_spec) * times
             if lane is not None:
-                lane.trim(spec_row.spec.priority, removed_count)
+                lane.trim(removed_count)
             if self._held and (held := self._held.get(spec_row.lane)) is not None:
-                held.trim(spec_row.spec.priority, 0 if started_ms else removed_count)
+                held.trim(0 if started_ms else removed_count)
             if self._keyed and (keyed := self._keyed.get(spec_row.lane)) is not None:
-                keyed.trim(spec_row.spec.priority, removed_count)
+                keyed.trim(removed_count)
             if self._placed and spec_row.lane in self._placed:
                 self._placed[spec_row.lane].trim(removed_count)
             if started_ms:
@@ -621,7 +519,7 @@ class ReadyQueues:
         row, key, headroom = (
             self._keys.jobs.get(job.id),
             job.spec_row.lane,
-            self._blocked_jobs.headroom,
+            self.context.headroom,
         )
         is_in_key_line = row is not None and self._keyed_lane(key, row.wants).is_in_key_line(
             row, job
@@ -633,10 +531,14 @@ class ReadyQueues:
         )
         return start_rate.estimate_wait_ms(jobs_ahead, now_ms, job.run_at_ms, share)
 
-    def lanes(self) -> Iterable[Lane]:
-        """Return all lanes, including the line for each set of blocked keys."""
-        lines = [lane.lines() for lane in self._all_keyed()]
-        return chain(self._lanes.values(), self._held.values(), *lines)
+    def lanes(self) -> Iterable[Lane | KeyLine]:
+        """Return all lines, and the lanes of held jobs."""
+        return chain(self.lines(), self._held.values())
+
+    def lines(self, queue: str = "") -> Iterator[Lane | KeyLine]:
+        """Yield the lines of one queue, or of all queues."""
+        plain = self._lanes.of_queue(queue) if queue else self._lanes.values()
+        return chain(plain, *[lane.lines() for lane in self._all_keyed(queue)])
 
     def oldest(self) -> Callable[[], dict[str, int]]:
         """Return a function that finds the due time of each queue's oldest ready job. It is slow
@@ -654,73 +556,24 @@ class ReadyQueues:
         lines = len(lanes) + sum(lane.line_count for lane in keyed)
         return lines, partial(oldest_by_queue, lanes, keyed)
 
-    def lanes_of(self, queues: Names, tasks: Names) -> list[AnyLane]:
-        """Return the lanes that a worker with these offers can serve; `*` offers any queue."""
-        all_lanes = chain[AnyLane](self._lanes.values(), self._keyed.values())
-        return [*filter(self._offers(queues, tasks), all_lanes)]
-
-    def serve(
-        self,
-        queues: Names,
-        tasks: Names,
-        overtake_window_ms: OvertakeWindow | None = None,
-        turns: FairShares | None = None,
-    ) -> LaneHeaps:
-        """Return a priority queue of the lanes that a worker with these queues and tasks can serve.
-        It stays up to date until `version` changes.
-        """
-        all_lanes = chain[AnyLane](self._lanes.values(), self._keyed.values())
-        names, is_any = set(tasks), "*" in queues  # Inlined, because there may be 10,000 lanes.
-        lanes = [e for e in all_lanes if e.name in names and (is_any or e.queue in queues)]
-        lane_heaps = LaneHeaps(self, lanes, self._offers(queues, tasks), overtake_window_ms, turns)
-        self._listeners.keep(lane_heaps)
-        return lane_heaps
-
-    def subscribe(self, listener: LaneListener) -> None:
-        """Subscribe `listener` to lanes whose first job changes. At first, all lanes count as
-        changed."""
-        listener.news = dict.fromkeys([*self._lanes.values(), *self._keyed.values()])
-        self._listeners.keep(listener)
-
-    def lanes_with_jobs(self, queues: Names, names: Container[str]) -> list[AnyLane]:
-        """Return the non-empty, unpaused lanes of these queues and tasks, without scanning other
-        queues."""
-        all_lanes = chain[AnyLane](*(t.offered(queues, names) for t in (self._lanes, self._keyed)))
-        return [e for e in all_lanes if not is_empty(e) and self.may_start(*e.key)]
-
-    def _offers(self, queues: Names, tasks: Names) -> Callable[[AnyLane], bool]:
-        task_names, queue_names, any_queue = set(tasks), set(queues), "*" in queues
-
-        def offers(lane: AnyLane) -> bool:
-            is_offered = lane.name in task_names and (any_queue or lane.queue in queue_names)
-            return is_offered and self.may_start(lane.queue, lane.name)
-
-        return offers
-
-    def publish_changes(self) -> None:
-        """Pass the changed lanes to all listeners."""
-        if self._changed_lanes:
-            self._listeners.notify(self._changed_lanes)
-            self._changed_lanes.clear()
-
     def may_start(self, queue: str, name: str) -> bool:
         """Return whether jobs of this lane may be given to workers that offer it."""
+        if not self._controls.has_pauses:
+            return True
         return may_start(GateInputs(*self._controls.pauses(queue, name)))
 
-    def take(self, lanes: Iterable[AnyLane], count: int) -> Sequence[Job]:
-        """Remove up to `count` jobs from `lanes`, most urgent first, then longest due."""
-        lane_heaps = LaneHeaps(self, lanes)
-        return lane_heaps.take(count) if lane_heaps.begin_round() else ()
-
-    def take_keyed(self, key: tuple[str, str], count: int) -> Sequence[Job]:
-        """Remove up to `count` jobs from the keyed lane of this queue and task."""
-        return self.take([lane], count) if (lane := self._keyed.get(key)) is not None else ()
-
-    def startable_count(self, lane: AnyLane) -> int:
-        """Return how many jobs of the lane could be taken now, stale ones included."""
-        if self.headroom is None or not lane:
-            return len(lane)
-        return min(len(lane), headroom_of(self.headroom, lane))
+    def take(self, line: Line, head: HeadKey, bound: HeadKey | None, count: int) -> Sequence[Job]:
+        """Remove up to `count` jobs, from the line's first job `head` up to `bound`, and reserve
+        capacity under their limits. `BlockedLines.room` must have allowed that many."""
+        if line.keyed is not None:
+            jobs = line.keyed.take(line, head, bound, count, self.headroom)
+        else:
+            jobs = line.take(head[0], bound, count)
+            if self.headroom is not None:
+                self.headroom.reserve(line.key, jobs, is_entered=head[0] % 1 > 0)
+        if line.gate is not None and not line:
+            self.blocked.leave(line)
+        return jobs
 
     def room_for_new(self, spec: JobSpec) -> int:
         """Return how many new jobs would be first in their lane, with nothing blocking them. For a
@@ -730,7 +583,7 @@ class ReadyQueues:
         keyed = self._keyed.get(key) if self._keyed else None
         if lane is not None and lane.head():
             return 0
-        if keyed is not None and (keyed.head() or self.has_more_work):
+        if keyed is not None and keyed.fifo.head():
             return 0
         if (
             self._arrivals
@@ -750,13 +603,12 @@ class ReadyQueues:
         if not ahead and headroom.counts_only_running and not self._keys.is_in_use(keys):
             return True
         asks = subject_costs(keys)
-        return headroom.for_keys(asks)[0] > ahead and not self._blocked_jobs.waits_for(asks)
+        return headroom.for_keys(asks)[0] > ahead and not self.blocked.waits_for(asks)
 
     def requeue(self, jobs: Sequence[Job]) -> None:
         """Return taken but unassigned jobs to their old positions. The order of calls does not
         matter."""
-        for shares in self.fair_share.shares() if self.fair_share is not None else ():
-            shares.ended([job.id for job in jobs], 0)
+        self.accounts.refund(jobs)
         levels: dict[tuple[tuple[str, str], int], list[Job]] = {}
         for job in jobs:
             row = self._keys.jobs.get(job.id) if self._keys.jobs else None

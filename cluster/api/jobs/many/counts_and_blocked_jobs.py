@@ -105,7 +105,7 @@ async def held_jobs(call: ApiRequest[None, HeldQuery]) -> HeldAnswer:
     checkers: dict[tuple[str, str], RequirementChecker] = {}
     for placed in list(services.ready.all_placed()):
         await slicer.step()
-        if placed.wants is None or placed.head() is None or not principal.sees(placed.queue):
+        if placed.wants is None or not placed.has_jobs or not principal.sees(placed.queue):
             continue
         if not views.gate_facts(state, *placed.key).is_offered:
             continue  # already reported with the lanes above

@@ -274,7 +274,6 @@ def _requeue(
 def suspend_attempt(state: State, job: Job, run_at_ms: int, effects: Effects) -> None:
     """Suspend a durable function until `run_at_ms`, ending its attempt without a failure. An
     earlier deadline is handled by its own timer."""
-    state.tables.job_keys.freed.append(LimitSubject("queue", job.spec_row.spec.queue))
     if state.tables.workers.rates:
         charge_failed_attempt(state, job)
     _end_without_failure(state, job, run_at_ms, effects, latest_ms=state.now_ms)
@@ -432,6 +431,7 @@ def _end_without_failure(
 ) -> None:
     """End an attempt without a failure and requeue the job, unless it was asked to stop or is past
     its deadline. The deadline is compared with `latest_ms`, or else with `run_at_ms`."""
+    state.tables.job_keys.freed.append(LimitSubject("queue", job.spec_row.spec.queue))
     state.release_worker(job)
     if is_stopping(job):
         _cancel_stopping_job(state, job, "", "", effects)

@@ -1,0 +1,363 @@
+"""Pairs ready jobs with free workers.
+
+The order chooses a job, and the job chooses the best worker that it fits. If another job is next
+for that worker, that job chooses first. So every worker gets the first job that it fits.
+
+Invariant: if a free worker fits a job that may start, the worker is `newly_free`, the job's order
+is awake, or the `OrderIndex` is behind.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from heapq import heappop, heapreplace
+
+from cluster.actors.dispatch.available_worker_index import WorkerShare
+from cluster.actors.dispatch.job_runs import RunTaker, Turn
+from cluster.actors.dispatch.order_index import Order, OrderIndex, common_wants
+from cluster.actors.dispatch.queues.lanes import Line
+from cluster.actors.dispatch.queues.limit_headroom import Headroom
+from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
+from cluster.actors.dispatch.start_order import Found, Search, Viewpoint
+from cluster.actors.dispatch.sticky_routing import StickyRouter
+from cluster.actors.dispatch.worker_resources import WorkerResources
+from cluster.actors.workers.registry import WorkerRegistry
+from cluster.actors.workers.session import Session
+from cluster.machine.base.schedule_timing_types import COUNT_MAX
+from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey, concat_jobs, ids_of
+from cluster.machine.tables import Job
+from cluster.machine.workers.job_requirements import Wants
+from cluster.machine.workers.worker_sets import Workers
+from cluster.raft_state import RaftState
+
+# The work of one pass, in units of about 10 microseconds, such as ordering a line or taking a run.
+# Unlike a time limit, a count gives the same passes in every run of a simulation.
+PASS_BUDGET = 600
+CHOICE_COST = 3  # Of choosing a worker.
+KEYED_RUN_COST = 4
+STICKY_COST = 5  # Of looking for a worker's own job.
+KEYS_SAMPLED = 32
+JOBS_PER_UNIT = 4  # Of jobs that are taken or set aside.
+# If more lines have changed than this many passes can order, the ordered ones start meanwhile.
+CATCH_UP_PASSES_MAX = 50
+CHOICES_MAX = 32  # Of jobs that choose a worker, before one of them gets it.
+LOOKAHEAD_MAX = 32  # Lines of an order among which a job for backfilling is sought.
+STARVING_MAX = 4  # Lines of an order among which a starving job is sought.
+
+
+class Matcher:
+    def __init__(
+        self, raft: RaftState, registry: WorkerRegistry, ready: ReadyQueues, headroom: Headroom
+    ) -> None:
+        self._raft = raft
+        self._pools = registry.capacity
+        self._ready = ready
+        self._headroom = headroom
+        self._index = OrderIndex(ready, self._pools, headroom)
+        self._runs = RunTaker(ready, headroom)
+        self._sticky = StickyRouter(self._pools, ready)
+        self.resources = WorkerResources(raft, registry, ready)
+        self._passes_behind = 0
+        # The following describe the current pass.
+        self._budget = 0
+        self._jobs_max = 0
+        self._served: Workers = 0  # The workers that have had their even share.
+        self._runs_by_worker: dict[Session, list[Sequence[Job]]] = {}
+        self._job_counts: dict[Session, int] = {}
+
+    def stop(self) -> None:
+        """Stop following the lines and workers. The next pass starts from scratch."""
+        self._index.clear()
+        self.resources.stop()
+
+    @property
+    def has_more_work(self) -> bool:
+        """Whether another pass may find a job for a worker."""
+        return bool(self._index.awake or self._pools.newly_free or self._index.is_behind)
+
+    def run_pass(self, jobs_max: int) -> list[WorkerShare]:
+        """Take jobs for the free workers, for a few milliseconds. A worker gets at most `jobs_max`
+        jobs."""
+        index, newly_free = self._index, self._pools.newly_free
+        index.follow_groups()
+        self.resources.begin_pass()
+        self._budget = PASS_BUDGET
+        while newly_free and self._budget > 0:
+            self._notice(newly_free.popitem()[0])
+        if newly_free:
+            return []
+        self._budget = index.catch_up(PASS_BUDGET)
+        self._passes_behind = self._passes_behind + 1 if self._budget <= 0 else 0
+        waits_for_index = self._passes_behind <= CATCH_UP_PASSES_MAX
+        if not index.awake or (self._passes_behind and waits_for_index):
+            return []
+        self._budget = PASS_BUDGET
+        self._jobs_max = jobs_max
+        self._served = 0
+        while index.awake and self._budget > 0:
+            self._step()
+            if changed := len(self._ready.context.changed):
+                allowance = self._budget if waits_for_index else min(changed, self._budget)
+                self._budget -= allowance - index.catch_up(allowance)
+        runs, self._runs_by_worker = self._runs_by_worker, {}
+        self._job_counts.clear()
+        return [WorkerShare(session, concat_jobs(*jobs)) for session, jobs in runs.items()]
+
+    def _notice(self, session: Session) -> None:
+        """Wake the orders that a worker with new capacity may serve."""
+        self._budget -= 1
+        if session.pool is not None:
+            if session.pool.resources:
+                self.resources.refresh(session)
+            for order in self._index.orders_of(session.pool):
+                self._index.wake(order)
+
+    def _step(self) -> None:
+        """Serve the awake order with the most urgent job, or put it to sleep."""
+        awake = self._index.awake
+        rank, order = awake[0]
+        self._budget -= 1
+        workers = self._pools.fitting(order.wants, order.group.members)
+        is_open = order.gate is None or order.gate.is_open
+        found = (
+            self._first([order], order.group.viewpoint, workers) if workers and is_open else None
+        )
+        if found is None:
+            heappop(awake)
+            order.is_awake = False
+        elif len(awake) > 1 and found[0] > rank:
+            heapreplace(awake, (found[0], order))
+        elif self._room(found):
+            self._place(found, order)
+
+    def _room(self, found: Found) -> int:
+        blocked = self._ready.blocked
+        room = blocked.room(found[1], found[0])
+        if not room:
+            self._budget -= blocked.moved_jobs // JOBS_PER_UNIT
+            blocked.moved_jobs = 0
+        return room
+
+    # -- which job -------------------------------------------------------------------------------
+
+    def _first(self, orders: list[Order], viewpoint: Viewpoint, workers: Workers) -> Found | None:
+        """Return the first job of these orders that one of these workers fits."""
+        for order in orders:
+            if order.is_mixed or self.resources.reserved:
+                return self._search(orders, viewpoint, workers)
+        return self._index.first(orders, viewpoint)
+
+    def _search(self, orders: list[Order], viewpoint: Viewpoint, workers: Workers) -> Found | None:
+        """Do what `_first` does, where the workers may fit only some lines of an order."""
+        refused: list[Wants] = []
+
+        def fits(line: Line, head: HeadKey) -> Workers:
+            self._budget -= 1
+            refused.append(line.wants or Wants())
+            return self.resources.allowed(line, head, self._pools.fitting(line.wants, workers))
+
+        def search_of(order: Order) -> Search:
+            return Search(fits, COUNT_MAX if order.is_mixed else LOOKAHEAD_MAX)
+
+        found = self._index.first(orders, viewpoint, search_of)
+        if found is None and len(orders) == 1 and orders[0].is_mixed and refused:
+            orders[0].wants = common_wants(refused)  # This spares the next search.
+        return found
+
+    def _orders_for(self, session: Session) -> list[Order]:
+        assert session.pool is not None
+        orders, fitting = self._index.orders_of(session.pool), self._pools.fitting
+        self._budget -= len(orders) // JOBS_PER_UNIT
+        return [each for each in orders if each.wants is None or fitting(each.wants, session.bit)]
+
+    # -- which worker ----------------------------------------------------------------------------
+
+    def _best_workers(self, found: Found) -> Workers:
+        """Return the free workers that fit the job, and that it prefers most."""
+        head, line = found
+        pools, wants = self._pools, line.wants
+        workers = pools.fitting(wants, pools.serving(line.key))
+        if self.resources.reserved:
+            workers = self.resources.allowed(line, head, workers)
+        if not workers & (workers - 1):
+            return workers
+        if self._ready.sticky and (value := self._sticky.value_of(line, head[2])):
+            return pools.homes.choose(value, pools.preferred(workers, wants))
+        is_preemptible = None
+        if pools.is_mixed and (job := self._raft.state.tables.jobs.get(head[2])) is not None:
+            is_preemptible = pools.preemption_costs.prefer_waiting(job, wants)
+        return pools.preferred(workers, wants, is_preemptible)
+
+    def _choose_worker(self, line: Line, workers: Workers) -> tuple[Session, list[Order], Workers]:
+        """Return one of these workers, its orders, and the workers that are as good. Workers that
+        other waiting jobs require come last."""
+        pools, among = self._pools, self._turn_set(line)
+        while True:
+            self._budget -= CHOICE_COST
+            if not workers & ~self._served:
+                self._served ^= workers
+            session = pools.most_credit(workers & ~self._served, among)
+            orders = self._orders_for(session)
+            for order in orders if len(orders) > 1 and workers != session.bit else ():
+                if order.wants not in (None, line.wants) and order.root.first(
+                    order.group.viewpoint
+                ):
+                    needed = pools.preferred(pools.fitting(order.wants, workers), order.wants)
+                    workers = workers ^ needed or workers
+            if workers & session.bit:
+                return session, orders, workers
+
+    def _turn_set(self, line: Line) -> Workers:
+        """Return the workers that take turns for the line's jobs."""
+        pools, wants = self._pools, line.wants
+        workers = pools.serving(line.key)
+        return workers if wants is None else pools.preferred(pools.suitable(wants, workers), wants)
+
+    def _place(self, found: Found, order: Order) -> None:
+        """Start this job, or a job that comes before it on its worker."""
+        asked: set[Session] = set()
+        orders, viewpoint = [order], order.group.viewpoint
+        best = self._best_workers(found)
+        while True:
+            session, own_orders, workers = self._choose_worker(found[1], best)
+            assert session.pool is not None
+            own_viewpoint = self._index.viewpoint_of(session.pool)
+            own = self._first(own_orders, own_viewpoint, session.bit)
+            if own is None or own[1] is found[1]:
+                break
+            if not self._room(own):
+                return
+            own_best = self._best_workers(own)
+            if own_best == best and len(own_orders) == 1:
+                break  # That job would choose the same worker.
+            if session in asked and not own_best & session.bit:
+                own = None  # Each worker's next job prefers another worker, so they swap.
+                break
+            if session in asked or len(asked) >= CHOICES_MAX:
+                workers = own_best | session.bit
+                break
+            asked.add(session)
+            found, best = own, own_best
+            orders, viewpoint = own_orders, own_viewpoint
+        if own is None:
+            self._fill(session, found, orders, viewpoint, 1)
+        else:
+            share = self._even_share(session, own, workers)
+            self._fill(session, own, own_orders, own_viewpoint, share)
+
+    # -- how many jobs ---------------------------------------------------------------------------
+
+    def _even_share(self, session: Session, found: Found, workers: Workers) -> int:
+        """Return how many jobs the worker gets before the other `workers` get theirs."""
+        head, line = found
+        if workers == session.bit or session.credit == 1:
+            return session.credit
+        known, limits = min(len(line), self._room(found)), self._ready.headroom
+        row_of = self._ready.context.keys_by_job.get
+        if limits is not None and line.keyed is not None:
+            rows = {*filter(None, map(row_of, range(head[2], head[2] + min(known, KEYS_SAMPLED))))}
+            if len(rows) < KEYS_SAMPLED // 2:  # The limits of so few keys bound what can start.
+                known = min(known, sum([limits.for_keys(row.asks)[0] for row in rows]) or 1)
+        share = -(-known // (workers & ~self._served | session.bit).bit_count())
+        # How many jobs the other lines have is unknown, so shares grow while jobs remain.
+        return min(max(share, self._job_counts.get(session, 0) // 2), session.credit)
+
+    def _fill(
+        self, session: Session, found: Found, orders: list[Order], viewpoint: Viewpoint, share: int
+    ) -> None:
+        """Give the worker up to `share` jobs: this one, and the next ones that would choose the
+        same worker."""
+        first_line, wants = found[1], found[1].wants
+        if wants is not None and wants.resources and self._yields_to_large_job(session, viewpoint):
+            return
+        space = self._jobs_max - self._job_counts.get(session, 0)
+        left = share = min(share, space, self._similar_jobs(session, found))
+        if first_line.key[0] in self._ready.sticky:
+            self._budget -= STICKY_COST
+            found = self._sticky.overtaker(found, session, orders, viewpoint)
+        takes_turns = orders[0].group.takes_turns and not self._ready.has_weights
+        turn = Turn(self._index, self._headroom, orders, viewpoint, share) if takes_turns else None
+        while room := min(left, self._room(found)):
+            count = room if turn is None else turn.begin(found, room, is_limited=room < left)
+            jobs = self._runs.take(found, orders, viewpoint, count)
+            self._hand_over(session, found[1], jobs)
+            left -= len(jobs)
+            if turn is not None:
+                turn.count(len(jobs))
+            if not left or self._budget <= 0 or self._ready.context.changed:
+                break
+            following = self._first(orders, viewpoint, session.bit)
+            if following is None or not self._chooses_alike(session, first_line, following[1]):
+                break
+            found = following
+        if turn is not None:
+            turn.end()
+        session.credit -= share - left
+        self._job_counts[session] = self._jobs_max - space + share - left
+        self._served |= session.bit
+        self._pools.end_turn(session, self._turn_set(first_line))
+        if share - left == space:
+            self._budget = 0
+        self._drain_gates(orders, first_line)
+
+    def _similar_jobs(self, session: Session, found: Found) -> int:
+        """Return for how many jobs, from this one on, the choice of the worker holds."""
+        head, line = found
+        count, wants = COUNT_MAX, line.wants
+        if line.keyed is not None and line.key[0] in self._ready.sticky:
+            return 1
+        if wants is not None and wants.resources:
+            count = self.resources.jobs_that_fit(session, wants)
+        if self._pools.is_mixed and self._pools.serving(line.key) & self._pools.free != session.bit:
+            entry = self._raft.state.tables.jobs.find(head[2])
+            count = min(count, entry.end - head[2] if entry is not None else 1)
+        return count
+
+    def _chooses_alike(self, session: Session, line: Line, other: Line) -> bool:
+        """Return whether the jobs of `other` may follow those of `line` to their worker."""
+        pools = self._pools
+        if other.key[0] in self._ready.sticky:
+            return False
+        if other.keyed is not line.keyed and other.wants != line.wants:
+            return False
+        if not pools.is_mixed and pools.groups_serving(other.key) == pools.groups_serving(line.key):
+            return True
+        return pools.serving(other.key) & pools.free == session.bit
+
+    def _hand_over(self, session: Session, line: Line, jobs: Sequence[Job]) -> None:
+        assert jobs, "the line that is next gave no job"
+        self._budget -= 1 if line.keyed is None else KEYED_RUN_COST
+        self._budget -= len(jobs) // JOBS_PER_UNIT
+        self._runs_by_worker.setdefault(session, []).append(jobs)
+        if line.keyed is not None and (wants := line.wants) is not None and wants.resources:
+            self.resources.take(session, wants, ids_of(jobs))
+
+    def _drain_gates(self, orders: list[Order], served: Line) -> None:
+        """Move a line from each open gate that has lost to the ordinary orders. So the gates that
+        stay open disappear, and a worker has few orders to compare."""
+        for order in orders:
+            gate = order.gate
+            if gate is not None and gate is not served.gate and gate.is_open:
+                self._ready.context.changed.append(next(reversed(gate.lines)))
+
+    def _yields_to_large_job(self, session: Session, viewpoint: Viewpoint) -> bool:
+        """Reserve a worker for a job that starves because this worker's resources are in use.
+        Return whether there was such a job."""
+        pools = self._pools
+        if session in self.resources.reserved or session.pool is None:
+            return False
+
+        def is_starving(line: Line, head: HeadKey) -> bool:
+            is_old = self.resources.is_starving(line, head)
+            return is_old and bool(pools.suitable(line.wants, session.bit))
+
+        orders = [
+            order
+            for order in self._index.orders_of(session.pool)
+            if order.is_mixed or not pools.fitting(order.wants, session.bit)
+            if pools.suitable(order.wants, session.bit)
+        ]
+        found = self._index.first(orders, viewpoint, lambda _: Search(is_starving, STARVING_MAX))
+        if found is not None and self._room(found):
+            self.resources.reserve_for(found[1], session)
+        return found is not None

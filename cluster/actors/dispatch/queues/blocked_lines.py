@@ -1,0 +1,232 @@
+"""Sets aside the lines that a pause, an overload or a limit blocks, so that they cost nothing.
+
+A line is checked when its turn has come. A blocked line leaves the dispatcher's order, and waits at
+a `Gate`. When the gate opens, a few lines simply return. If the gate has many lines, they get
+orders of their own, which count only while the gate is open. So a limit that opens for one job at a
+time does not move all of its lines each time, and turns and shares still choose that job.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from heapq import heappop, heappush
+from typing import TYPE_CHECKING, Any
+
+from cluster.actors.dispatch.queues.keyed_lane import KeyLine
+from cluster.actors.dispatch.queues.lanes import Line
+from cluster.actors.dispatch.queues.limit_headroom import Headroom
+from cluster.machine.base.schedule_timing_types import COUNT_MAX
+from cluster.machine.jobs.keys.limit_key_table import KeyUsage, SubjectCosts
+from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey
+from cluster.machine.limits.table import Limit, LimitSubject
+
+if TYPE_CHECKING:
+    from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
+
+FEW_LINES = 4
+SWEEP_THRESHOLD_MIN = 1_000
+
+# The name of a gate is a `LimitSubject`, or one of the following.
+GateName = tuple[str, ...]
+OVERLOAD = ("overload",)
+PAUSE = "pause"  # Followed by the queue and the task.
+RESUMING = "resuming"  # Followed by a subject. Its rate does not count resuming functions.
+
+
+class Gate:
+    """A reason why lines wait. The `OrderIndex` keeps the `orders`, which lack the `unordered`
+    lines."""
+
+    __slots__ = ("is_open", "lines", "name", "opens_ms", "orders", "unordered")
+
+    def __init__(self, name: GateName) -> None:
+        self.name = name
+        self.is_open = False
+        self.opens_ms = 0  # The last time that was put into the heap of times.
+        self.lines: dict[Line, None] = {}
+        self.unordered: dict[Line, None] = {}
+        self.orders: dict[Any, Any] = {}
+
+
+class BlockedLines:
+    def __init__(self, ready: ReadyQueues) -> None:
+        self._ready = ready
+        self.gates: dict[GateName, Gate] = {}
+        self.opened: list[Gate] = []  # The `OrderIndex` empties this list.
+        self.moved_jobs = 0  # Counts the work of setting jobs aside.
+        # The closed gates of queues, tasks and tenants, with the arguments of `lane_reopens_ms`.
+        self._lane_limits: dict[GateName, tuple[tuple[str, str], LimitSubject, bool]] = {}
+        self._tracker: Headroom | None = None  # Set while the state records freed lanes.
+        self._to_check: dict[GateName, None] = {}
+        self._reopen_heap: list[tuple[int, GateName]] = []
+        self._sweep_threshold = SWEEP_THRESHOLD_MIN
+
+    def room(self, line: Line, head: HeadKey) -> int:
+        """Return how many jobs of the line may start now. If its first job, `head`, may not, set
+        that job or the whole line aside."""
+        ready, limits = self._ready, self._ready.headroom
+        if ready.held_from_priority and head[0] >= ready.held_from_priority:
+            return self._block(line, OVERLOAD)
+        if not ready.may_start(*line.key):
+            return self._block(line, (PAUSE, *line.key))
+        if limits is None:
+            return COUNT_MAX
+        is_entered = head[0] % 1 > 0
+        room, subject, opens_ms = limits.for_lane(line.key, is_entered=is_entered)
+        if subject is not None:
+            name = (RESUMING, *subject) if is_entered else subject
+            self._lane_limits[name] = line.key, subject, is_entered
+            limits.track_freed()
+            self._tracker = limits
+            return self._block(line, name, opens_ms)
+        if isinstance(line, KeyLine):
+            return min(room, self.room_for_keys(line))
+        moved = line.keyed.set_aside(limits) if line.keyed is not None else 0
+        self.moved_jobs += moved
+        return 0 if moved else room
+
+    def room_for_keys(self, line: KeyLine) -> int:
+        """Do what `room` does, but only for the limits of the line's keys."""
+        limits = self._ready.headroom
+        if limits is None or line.row is None:
+            return COUNT_MAX
+        room, subject, opens_ms = limits.for_keys(line.row.asks)
+        if subject is None:
+            return room
+        for usage in line.row.places:
+            usage.is_awaited = True
+        return self._block(line, subject, opens_ms)
+
+    def _block(self, line: Line, name: GateName, opens_ms: int = 0) -> int:
+        gate = self.gates.get(name)
+        if gate is None:
+            if len(self.gates) >= self._sweep_threshold:
+                self._sweep()
+            gate = self.gates[name] = Gate(name)
+        if line.gate is not gate:
+            self.leave(line)
+            line.gate = gate
+            line.stamp += 1
+            gate.lines[line] = gate.unordered[line] = None
+        gate.is_open = False
+        self._check_at(gate, opens_ms)
+        return 0
+
+    def _check_at(self, gate: Gate, opens_ms: int) -> None:
+        is_known = opens_ms == gate.opens_ms and opens_ms > self._ready.context.now_ms
+        if opens_ms and not is_known:
+            gate.opens_ms = opens_ms
+            heappush(self._reopen_heap, (opens_ms, gate.name))
+
+    def _sweep(self) -> None:
+        """Drop the gates whose jobs have all been cancelled."""
+        for gate in [each for each in self.gates.values() if not any(each.lines)]:
+            self._dissolve(gate)
+        self._sweep_threshold = 2 * len(self.gates) + SWEEP_THRESHOLD_MIN
+
+    def leave(self, line: Line) -> None:
+        """Detach the line from its gate, and invalidate its entries in the gate's orders."""
+        gate, line.gate = line.gate, None
+        if gate is None:
+            return
+        line.stamp += 1
+        gate.lines.pop(line, None)
+        gate.unordered.pop(line, None)
+        if not gate.lines and self.gates.get(gate.name) is gate:
+            del self.gates[gate.name]
+            self._lane_limits.pop(gate.name, None)
+            gate.is_open = False
+            gate.orders.clear()
+
+    def _dissolve(self, gate: Gate) -> None:
+        for line in list(gate.lines):
+            self.leave(line)
+            self._ready.context.changed.append(line)
+
+    def _open(self, gate: Gate) -> None:
+        self._lane_limits.pop(gate.name, None)
+        if len(gate.lines) <= FEW_LINES:
+            self._dissolve(gate)
+        elif not gate.is_open:
+            gate.is_open = True
+            self.opened.append(gate)
+
+    def waits_for(self, asks: SubjectCosts) -> bool:
+        """Return whether a line waits for the limit or the breaker of one of these keys."""
+        gates = self.gates
+        return bool(gates) and any(
+            subject in gates or subject._replace(kind="breaker") in gates for subject, _ in asks
+        )
+
+    @property
+    def waits_for_job_end(self) -> bool:
+        """Whether the end of any job may open a gate, although it frees no key."""
+        return bool(self._lane_limits)
+
+    @property
+    def has_changes(self) -> bool:
+        """Whether the next pass may open a gate."""
+        return bool(self._to_check)
+
+    @property
+    def opens_ms(self) -> int:
+        """When the next rate limit reopens, or 0."""
+        while self._reopen_heap and self._reopen_heap[0][1] not in self.gates:
+            heappop(self._reopen_heap)
+        return self._reopen_heap[0][0] if self._reopen_heap else 0
+
+    # -- what may open a gate --------------------------------------------------------------------
+
+    def check_pauses(self) -> None:
+        for gate in [each for name, each in self.gates.items() if name[0] == PAUSE]:
+            if self._ready.may_start(*gate.name[1:]):
+                self._open(gate)
+
+    def note_limit(self, limit: Limit) -> None:
+        """Note that a limit was set or removed."""
+        self._to_check.update(dict.fromkeys(self._lane_limits))
+        for name in self.gates if limit.kind in ("key", "tenant") else ():
+            if isinstance(name, LimitSubject) and (limit.kind == "tenant" or name[1] == limit.name):
+                self._to_check[name] = None
+
+    def note_freed(self, usages: Iterable[KeyUsage | LimitSubject]) -> None:
+        """Note that these limits may have capacity again."""
+        for usage in [each for each in usages if each.is_awaited] if self.gates else ():
+            subject = usage if isinstance(usage, LimitSubject) else usage.subject
+            if subject.kind != "key":
+                names = filter(self.gates.__contains__, (subject, (RESUMING, *subject)))
+                self._to_check.update(dict.fromkeys(names))
+            elif subject in self.gates:
+                self._to_check[subject] = None
+            elif isinstance(usage, KeyUsage):
+                usage.is_awaited = False
+
+    def begin_pass(self, now_ms: int) -> None:
+        """Open the gates that no longer block their lines."""
+        if self._tracker is not None:
+            self.note_freed(self._tracker.take_freed())
+            if self._lane_limits:
+                self._tracker.track_freed()
+            else:
+                self._tracker = None
+        if not self._ready.held_from_priority and OVERLOAD in self.gates:
+            self._open(self.gates[OVERLOAD])
+        while self._reopen_heap and self._reopen_heap[0][0] <= now_ms:
+            self._to_check[heappop(self._reopen_heap)[1]] = None
+        while self._to_check:
+            gate = self.gates.get(self._to_check.popitem()[0])
+            if gate is None or gate.is_open:
+                continue
+            opens_ms = self._reopens_ms(gate.name)
+            if opens_ms is None:
+                self._open(gate)
+            else:
+                self._check_at(gate, opens_ms)
+
+    def _reopens_ms(self, name: GateName) -> int | None:
+        limits = self._ready.headroom
+        if limits is not None and name in self._lane_limits:
+            return limits.lane_reopens_ms(*self._lane_limits[name])
+        if limits is not None and isinstance(name, LimitSubject):
+            return limits.reopens_ms(name)
+        return None

@@ -1,0 +1,315 @@
+"""Seeded histories that mix all options of the order. The reference judges each start."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import Counter
+
+import pytest
+from actor_rig import Rig
+from reference_dispatcher import Job, ReferenceDispatcher, Worker
+
+from cluster.actors.dispatch import matching, order_index, start_order
+from cluster.actors.dispatch.queues import blocked_lines, keyed_lane
+from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
+from cluster.machine.commands import CancelJobs, JobGroup, SetLimit, SubmitJobs
+from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
+from cluster.machine.jobs.storage.waiting_job_ranges import ids_of
+from cluster.machine.queue_and_task_controls import SetControl
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.workers.job_requirements import AMOUNT_SCALE, Wants
+from quorate.testing.simulation.virtual_time_loop import run_virtual
+from quorate.wire.frames import TURNS_LABEL
+from quorate.wire.parsing.app_release_label import RELEASE_LABEL
+
+STEPS = 120  # They take less than the minute after which a worker is reserved for a large job.
+TASKS = ("mail", "report", "train")
+TENANTS = ("red", "blue")
+CUSTOMERS = ("c1", "c2", "c3", "c4")
+LABELS = {"zone": ("eu", "us"), RELEASE_LABEL: ("v1", "v2")}
+QUEUE_OPTIONS = {
+    "weight": (0, 1, 3, 10),
+    "aging_ms": (0, 300, 1_000),
+    "by_deadline": (False, True, True),
+    "fair_by": ("", "customer", "customer"),
+    "sticky_by": ("", "customer"),
+    "concurrency": (0, 1, 3),
+}
+FEATURES = (*QUEUE_OPTIONS, "tenants", "paused", "requires", "avoids", "prefers", "gpus")
+# Small histories reach the code for large clusters with these values.
+SMALL_SIZES = (
+    (matching, "PASS_BUDGET", 9),
+    (order_index, "EXACT_ORDERS_MAX", 1),
+    (order_index, "SWEEP_THRESHOLD_MIN", 1),
+    (start_order, "SWEEP_THRESHOLD_MIN", 1),
+    (blocked_lines, "FEW_LINES", 0),
+    (blocked_lines, "SWEEP_THRESHOLD_MIN", 1),
+    (keyed_lane, "SHORT_LINE_MAX", 1),
+)
+
+
+def run_history(seed: int, *, has_fast_paths: bool) -> Counter[str]:
+    """Return how many starts each rule has allowed."""
+    rng = random.Random(seed)
+
+    async def run() -> Counter[str]:
+        return await History(rng, has_fast_paths).run()
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(matching, "CATCH_UP_PASSES_MAX", 10_000)
+        for size in SMALL_SIZES:
+            if rng.random() < 0.3:
+                patch.setattr(*size)
+        return run_virtual(run())
+
+
+class Referee(ReferenceDispatcher):
+    """Judges the starts, with the three exceptions that the manual makes to the order."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.verdicts = Counter[str]()
+        self.may_be_swapped = False
+        self.begin_step()
+
+    def begin_step(self) -> None:
+        self.granted = {worker: worker.credit for worker in self.workers}
+        self.turn = None, 0  # The worker and queue whose turn it is, and its remaining jobs.
+
+    def judge(self, job: Job, worker: Worker) -> None:
+        assert job in self.candidates(worker), f"{job} cannot start on {worker}"
+        assert worker in self.best_workers(job), f"{job} prefers another worker to {worker}"
+        owner, left = self.turn
+        if (
+            owner == (worker, job.queue) and left > 0
+        ):  # Jobs that start together need not alternate.
+            self.owed[worker.pool, job.tenant, self.priority(job)].pop(job.queue, None)
+        else:
+            left = self.granted[worker] // (1 + len(self.rival_queues(job, worker)))
+        self.turn = (worker, job.queue), left - 1
+        allowed = [*self.next_jobs(worker)]
+        if job in allowed:
+            verdict = "in order"
+        elif self._overtakes(job, allowed):
+            verdict = "sticky"
+        else:
+            elsewhere = [each for other in self.workers for each in self.next_jobs(other)]
+            assert job in elsewhere or self._overtakes(job, elsewhere), f"{job} before {allowed}"
+            assert any(self._goes_elsewhere(each, worker) for each in allowed), (job, allowed)
+            verdict = "swapped"
+        self.verdicts[verdict] += 1
+        self.may_be_swapped = any(
+            self._goes_elsewhere(each, worker) for each in allowed if each is not job
+        )
+
+    def start(self, job: Job, worker: Worker) -> None:
+        super().start(job, worker)
+        if self.may_be_swapped:  # Then the job has used a turn of the other worker.
+            del self.owed[worker.pool, job.tenant, self.priority(job)][job.queue]
+            for owed in self.owed.values():
+                for queues in owed.values():
+                    queues.discard(job.queue)
+
+    def _is_sticky(self, job: Job) -> bool:
+        return self.options["queue", job.queue]["sticky_by"] in job.keys
+
+    def _overtakes(self, job: Job, others: list[Job]) -> bool:
+        lanes = [(e.queue, e.task, self.priority(e)) for e in others if self._is_sticky(e)]
+        return self._is_sticky(job) and (job.queue, job.task, self.priority(job)) in lanes
+
+    def _goes_elsewhere(self, job: Job, worker: Worker) -> bool:
+        best = self.best_workers(job)
+        return worker not in best or (self._is_sticky(job) and len(best) > 1)
+
+    def charge(self, job: Job, worker: Worker, accounts) -> None:
+        """Competitors must pay. Without a rival, a charge is optional, and `accounts` decide."""
+        has_rival = any(each.tenant != job.tenant for each in self.candidates(worker))
+        if has_rival or job.id in accounts.tenants._charges:
+            self._charge("all", ("tenant", job.tenant), job)
+        has_rival = self.has_weights and self.rival_queues(job, worker)
+        if has_rival or job.id in accounts.of_queues(job.tenant)._charges:
+            self._charge(("tenant", job.tenant), ("queue", job.queue), job)
+        if key := self.options["queue", job.queue]["fair_by"]:
+            self._charge(("queue", job.queue), (key, job.keys.get(key, "")), job)
+
+    def _charge(self, shared, subject: tuple[str, str], job: Job) -> None:
+        self.used[shared].charge(subject[1], [job.id], self.options[subject]["weight"] or 1)
+
+
+class History:
+    """Each step tells the referee of a change, makes the change, and lets the leader settle."""
+
+    def __init__(self, rng: random.Random, has_fast_paths: bool) -> None:
+        self.rng = rng
+        self.features = [each for each in FEATURES if rng.random() < 0.55]
+        prefixes = ["", *[f"{each}." for each in TENANTS if "tenants" in self.features]]
+        self.queues = [rng.choice(prefixes) + f"q{n}" for n in range(rng.randint(1, 6))]
+        self.rig = rig = Rig(fast_paths=has_fast_paths)
+        self.referee = Referee()
+        self.jobs: dict[int, Job] = {}
+        self.workers: dict[int, Worker] = {}
+        self.sinks = {}
+        self.started: dict[int, list[int]] = {}
+        self.failures: list[AssertionError] = []
+        matcher = rig.dispatcher._matcher
+        hand_over = matcher._hand_over
+
+        def observed(session, line, jobs) -> None:
+            for job_id in ids_of(jobs):
+                self.on_start(job_id, session.worker_id)
+            hand_over(session, line, jobs)
+
+        matcher._hand_over = observed  # The log has the jobs by worker, and not in their order.
+        rig.raft.on_effects(self.on_effects)
+
+    def on_effects(self, effects, index: int) -> None:
+        for ended in effects.jobs_finished:
+            for shares in self.referee.used.values():
+                shares.ended([ended.job.id], ended.finished_ms - ended.job.started_ms)
+        rows = self.rig.raft.state.tables.workers.values()
+        for job_id, worker_id in sorted((each, row.id) for row in rows for each in row.running):
+            if job_id not in self.started[worker_id]:
+                self.referee.verdicts["at submission"] += 1
+                self.on_start(job_id, worker_id)
+
+    def on_start(self, job_id: int, worker_id: int) -> None:
+        referee, job, worker = self.referee, self.jobs[job_id], self.workers[worker_id]
+        referee.now_ms = self.rig.raft.now_ms
+        try:
+            referee.judge(job, worker)
+        except AssertionError as error:  # The dispatcher's supervisor would swallow it.
+            self.failures.append(error)
+        referee.charge(job, worker, self.rig.ready.accounts)
+        referee.start(job, worker)
+        self.started[worker_id].append(job_id)
+
+    async def run(self) -> Counter[str]:
+        rig, referee = self.rig, self.referee
+        await rig.lead([rig.dispatcher])
+        if "tenants" in self.features:
+            await rig.proposer.propose(OpenAccess(Key("first", b"1" * 32, "admin"), b"node"))
+            for name in TENANTS:
+                await rig.proposer.propose(AddKey(Key(name, b"2" * 32, "submitter", tenant=name)))
+        weights = {
+            self.submit: self.rng.choice((6, 20)), self.complete: 10, self.grant: 14,
+            self.configure: 4, self.join: 2, self.drain: 0.5, self.cancel: 1, self.restore: 0.3,
+        }  # fmt: skip
+        steps = self.rng.choices([*weights], [*weights.values()], k=STEPS)
+        for step in [*[self.configure] * 8, self.join, self.join, *steps]:
+            referee.begin_step()
+            await step()
+            await asyncio.sleep(self.rng.choice((0.03, 0.03, 0.4)))
+            if self.failures:
+                raise self.failures[0]
+            assert not rig.duties.restarts_total
+            for worker_id, worker in self.workers.items():
+                assert not referee.candidates(worker), f"a job waits although it fits {worker}"
+                assert sorted(self.sinks[worker_id].ids()) == sorted(self.started[worker_id])
+        await rig.resign()
+        return referee.verdicts
+
+    def some_labels(self, feature: str) -> frozenset:
+        names = [name for name in LABELS if feature in self.features and self.rng.random() < 0.2]
+        return frozenset((name, self.rng.choice(LABELS[name])) for name in names)
+
+    async def submit(self) -> None:
+        rng, raft = self.rng, self.rig.raft
+        spec = JobSpec(rng.choice(TASKS), rng.choice(self.queues), rng.choice((2, 5, 5, 5, 5, 8)))
+        deadline_ms = rng.choice((0, raft.now_ms + rng.randint(100, 110) * 60_000))
+        gpus = rng.choice((0, 0, 0, 0, 1, 2, 3)) if "gpus" in self.features else 0
+        labels = [self.some_labels(each) for each in ("requires", "avoids", "prefers")]
+        resources = (("gpu", gpus * AMOUNT_SCALE),) if gpus else ()
+        wants = Wants(resources, *[tuple(sorted(each)) for each in labels])
+        names = rng.choice(((), ("customer",), ("api", "customer")))
+        values = {"api": ["shared"], "customer": rng.sample(CUSTOMERS, rng.choice((1, 3)))}
+        count, sets = rng.choice((1, 1, 1, 2, 3, 10)), []
+        for job_id in range(raft.state.next_job_id, raft.state.next_job_id + count):
+            keys = {name: rng.choice(values[name]) for name in names}
+            job = self.jobs[job_id] = Job(
+                job_id, spec.queue.rpartition(".")[0], spec.queue, spec.name, spec.priority,
+                raft.now_ms, deadline_ms, keys, gpus, *labels,
+            )  # fmt: skip
+            self.referee.waiting.append(job)
+            job_keys = tuple(JobKey(*each) for each in keys.items())
+            sets.append(KeySet(job_keys, wants if wants != Wants() else None))
+        keyed = KeyJobs(sets, [*range(1, count + 1)]) if names or wants != Wants() else None
+        group = JobGroup(spec, [b"null"] * count, deadline_ms=deadline_ms)
+        await self.rig.submissions.submit_command(SubmitJobs([group]), keyed)
+
+    async def join(self) -> None:
+        rng = self.rng
+        queues = rng.sample(self.queues, rng.randint(1, len(self.queues)))
+        worker = Worker(
+            rng.choice((("*",), tuple(self.queues), tuple(queues))),
+            rng.choice((TASKS, TASKS, TASKS[:2], TASKS[1:])),
+            frozenset((name, rng.choice(values)) for name, values in LABELS.items()),
+            rng.choice((0, 2, 5)),
+            rng.random() < 0.7,
+        )
+        if self.workers and rng.random() < 0.3:
+            worker = Worker(*rng.choice(self.referee.workers).pool)
+        labels = {**dict(sorted(worker.labels)), "resource.gpu": str(worker.gpus)}
+        labels |= {TURNS_LABEL: "true"} if worker.takes_turns else {}
+        spec = WorkerSpec("w", 100, worker.queues, worker.tasks, labels)
+        worker_id, self.sinks[worker_id] = await self.rig.worker(0, spec)
+        self.workers[worker_id], self.started[worker_id] = worker, []
+        self.referee.workers.append(worker)
+
+    async def drain(self) -> None:
+        worker_id = self.rng.choice([*self.workers])
+        self.workers[worker_id].tasks = ()
+        self.referee.owed.clear()
+        await self.rig.registry.drain(worker_id)
+
+    async def grant(self) -> None:
+        for worker_id in self.rng.choices([*self.workers], k=self.rng.choice((1, 1, 4))):
+            credit = self.rng.choice((1, 1, 1, 1, 2, 3, 9))
+            self.workers[worker_id].credit += credit
+            self.rig.registry.grant(worker_id, credit)
+        self.referee.begin_step()
+
+    async def complete(self) -> None:
+        worker_id = self.rng.choice([*self.workers])
+        running = self.workers[worker_id].running
+        job_ids = [job.id for job in running if self.rng.random() < 0.7]
+        running[:] = [job for job in running if job.id not in job_ids]
+        if job_ids:
+            await self.rig.registry.complete(worker_id, job_ids, [1] * len(job_ids), None, None)
+
+    async def cancel(self) -> None:
+        waiting = self.referee.waiting
+        job_ids = [job.id for job in waiting if self.rng.random() < 0.2]
+        waiting[:] = [job for job in waiting if job.id not in job_ids]
+        await self.rig.proposer.propose(CancelJobs(job_ids))
+
+    async def restore(self) -> None:
+        """Rebuild the queues from the state, as a node does after loading a snapshot."""
+        self.referee.used.clear()
+        self.rig.ready.rebuild(self.rig.raft.state)
+        self.rig.dispatcher.wake()
+
+    async def configure(self) -> None:
+        rng, referee = self.rng, self.referee
+        options = [each for each in self.features if each in (*QUEUE_OPTIONS, "paused")]
+        option = rng.choice([*options, "weight"])
+        subjects = [("queue", rng.choice(self.queues))] * (option in self.features)
+        if option in ("paused", "concurrency"):
+            subjects.append(("task", rng.choice(TASKS)))
+        if option in ("weight", "concurrency"):
+            subjects += [("customer", rng.choice(CUSTOMERS)), ("api", "shared")]
+            subjects += [("tenant", rng.choice(TENANTS))] * ("tenants" in self.features)
+        kind, name = subject = rng.choice(subjects)
+        value = rng.choice(QUEUE_OPTIONS.get(option, (False, False, True)))
+        referee.options[subject][option] = value
+        if option == "weight":
+            referee.owed.clear()
+        if option == "fair_by" and not value:
+            referee.used.pop(subject, None)
+        if option == "paused":
+            command = SetControl(kind, name, value)
+        elif kind in ("customer", "api"):
+            command = SetLimit("key", kind, name, **{option: value})
+        else:
+            command = SetLimit(kind, name, **{option: value})
+        await self.rig.proposer.propose(command)

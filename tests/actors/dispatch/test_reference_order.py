@@ -1,0 +1,35 @@
+"""Compares the dispatcher with the reference, in histories that mix all options of the order."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+from dispatch_histories import run_history
+
+pytestmark = pytest.mark.parametrize("has_fast_paths", [True, False])
+
+
+def check(seeds: range, has_fast_paths: bool) -> None:
+    verdicts = Counter[str]()
+    for seed in seeds:
+        try:
+            verdicts += run_history(seed, has_fast_paths=has_fast_paths)
+        except AssertionError as error:
+            error.add_note(f"seed {seed}")
+            raise
+    assert verdicts["in order"] > 20 * len(seeds)
+    assert verdicts["in order"] > 20 * (verdicts["sticky"] + verdicts["swapped"])
+    assert bool(verdicts["at submission"]) == has_fast_paths
+
+
+@pytest.mark.matrix(1)
+@pytest.mark.parametrize("first", range(0, 50, 5))
+def test_jobs_start_in_an_order_that_the_reference_allows(first: int, has_fast_paths: bool) -> None:
+    check(range(first, first + 5), has_fast_paths)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("first", range(0, 2_000, 50))
+def test_two_thousand_histories_agree_with_the_reference(first: int, has_fast_paths: bool) -> None:
+    check(range(first, first + 50), has_fast_paths)
