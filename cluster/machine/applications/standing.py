@@ -1,0 +1,37 @@
+"""Says which work a worker's code may take, from what its application has recorded."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import Enum
+from typing import TYPE_CHECKING
+
+from cluster.machine.applications.tables import application_of
+from quorate.wire.applications import VERSION_LABEL
+
+if TYPE_CHECKING:
+    from cluster.machine.state import State
+
+
+class Standing(Enum):
+    CURRENT = "current"  # It gets work first.
+    CANARY = "canary"  # It gets work as the current release does.
+    EARLIER = "earlier"  # It takes what the current release does not fit, or has no free slot for.
+    RETIRED = "retired"  # It takes only what the current release does not fit, or what names it.
+    UNDEPLOYED = "undeployed"  # It takes only the jobs that name its release.
+
+
+def standing_of(state: State, labels: Mapping[str, str]) -> Standing:
+    """Return the standing of a worker. It depends only on the labels for version and release, and
+    changes only when `Applications.writes` does."""
+    version = labels.get(VERSION_LABEL, "")
+    row = state.tables.applications.find(application_of(version))
+    if row is None or row.current in ("", version):
+        return Standing.CURRENT
+    return Standing.CANARY if row.pinned else Standing.EARLIER
+
+
+def current_versions(state: State, application: str) -> tuple[str, ...]:
+    """Return the names of the current release's versions. Split pools have several."""
+    row = state.tables.applications.find(application)
+    return (row.current,) if row is not None and row.current else ()
