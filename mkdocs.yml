@@ -110,6 +110,7 @@ nav:
           - use/values.md
           - use/task-defaults.md
           - use/versions.md
+          - use/plan.md
           - use/locks.md
           - use/outbox.md
           - use/templates.md

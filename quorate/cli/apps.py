@@ -4,28 +4,24 @@ from __future__ import annotations
 
 import sys
 from argparse import Namespace
-from collections.abc import Iterator
 from contextlib import redirect_stdout
 from typing import TYPE_CHECKING
 
 from .command_helpers import Printer, add_client_command, table_printer, text_printer, to_dicts
 from .options import Subparsers, UsageError, add_subcommand, queue_names, seconds, with_client
 from .output import format_count, print_json, print_rows, wants_json
+from .plan_output import plan_fields, plan_lines, plan_summary
 from .progress import counting
 
 if TYPE_CHECKING:
     from ..clients.client import Client
-    from ..wire.applications import AffectedWorkView, AppView, DeployPlanView, PlannedChangeView
+    from ..wire.applications import AppView
 
 APP_COLUMNS = ("name", "current", "release", "pinned", "workers", "unfinished_jobs", "problems")
 VERSION_COLUMNS = (
     "id", "release", "state", "workers", "running_jobs", "bound_runs", "completed", "failed",
     "failure_rate", "first_seen_at",
 )  # fmt: skip
-SIGNS = {"add": "+", "restore": "+", "change": "~", "adopt": "=", "stop": "-", "remove": "-"}
-VERBS = {"restore": "resumes", "adopt": "is adopted with its history", "stop": "stops"}
-NOUNS = {"jobs": "job", "function": "sleeping function", "run": "run"}
-IDS_SHOWN_MAX = 5
 
 
 def add(verbs: Subparsers) -> None:
@@ -167,56 +163,8 @@ def run_plan(args: Namespace) -> int:
             ),
         )  # fmt: skip
     if wants_json(args):
-        fields = to_dicts(plan)
-        internal = "lanes", "following_job_ids", "moving_job_ids"
-        print_json({name: fields[name] for name in fields if name not in internal})
+        print_json(plan_fields(plan))
     else:
-        print("\n".join(_plan_lines(plan)))
+        print("\n".join(plan_lines(plan)))
+        print(f"\n{plan_summary(plan)} Nothing was changed.")
     return 1 if plan.affected else 0
-
-
-def _plan_lines(plan: DeployPlanView) -> Iterator[str]:
-    release = f" (release {plan.release})" if plan.release else ""
-    yield f"{plan.application}: {plan.current or 'no version'} -> {plan.version}{release}"
-    yield ""
-    for change in plan.changes:
-        yield from _change_lines(change)
-    if not plan.changes:
-        yield "  No declaration changes."
-    if plan.affected:
-        yield ""
-        yield "Stored work that would suffer:"
-        yield from (f"  ! {_affected_text(each)}" for each in plan.affected)
-    if plan.unchecked:
-        yield ""
-        yield "Functions that could not be replayed to their end, and may still stop:"
-        yield from (f"  ? {_affected_text(each)}" for each in plan.unchecked)
-    for note in plan.notes:
-        yield f"\nNote: {note}."
-    yield f"\n{format_count(len(plan.changes), 'change')}. {_verdict(plan)} Nothing was changed."
-
-
-def _verdict(plan: DeployPlanView) -> str:
-    if plan.affected:
-        return "Some stored work would suffer."
-    if count := sum(len(each.ids) for each in plan.unchecked):
-        jobs = format_count(count, "job")
-        return f"The outcome is unknown for {jobs}: keep an old worker during the rollout."
-    return "No stored work would suffer."
-
-
-def _change_lines(change: PlannedChangeView) -> Iterator[str]:
-    details = "; ".join(filter(None, (VERBS.get(change.action), change.detail)))
-    yield f"  {SIGNS.get(change.action, '~')} {change.kind} {change.name}" + f": {details}" * bool(
-        details
-    )
-    if change.next_runs:
-        times = ", ".join(each.strftime("%Y-%m-%d %H:%M:%S") for each in change.next_runs)
-        yield f"      next runs: {times} UTC"
-
-
-def _affected_text(work: AffectedWorkView) -> str:
-    if work.kind not in NOUNS:
-        return f"{work.kind} {work.name} would not work as before: {work.problem}"
-    ids = ", ".join(work.ids[:IDS_SHOWN_MAX]) + ", ..." * (len(work.ids) > IDS_SHOWN_MAX)
-    return f"{format_count(len(work.ids), NOUNS[work.kind])} of {work.name} ({ids}): {work.problem}"

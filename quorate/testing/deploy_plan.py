@@ -16,7 +16,13 @@ from ..application.attempts.exception_reports import exception_message
 from ..application.manifest import manifest_of
 from ..clients.durations import Duration
 from ..clients.response_types import read
-from ..wire.applications import AffectedWorkView, DeployPlanView, PlannedLaneView, VersionRequest
+from ..wire.applications import (
+    AffectedWorkView,
+    DeployPlanView,
+    FindingView,
+    PlannedLaneView,
+    VersionRequest,
+)
 from ..wire.base import Page
 from ..wire.jobs import JobView
 from ..wire.parsing.encoded_attributes import EXPLICIT_NULL, NO_PAYLOAD
@@ -33,6 +39,8 @@ PAGE_JOBS = 500
 PROBLEMS_PER_TASK_MAX = 5  # A message may quote a value, and then differs for each job.
 OTHER_ARGUMENTS = "their arguments do not fit, for other reasons"
 UNREADABLE = "the parameters have changed, and their arguments could not be read to check them"
+NOUNS = {"jobs": "job", "function": "sleeping function", "run": "run"}
+IDS_SHOWN_MAX = 5
 STORED_MARK = b'"$stored"'
 
 
@@ -89,14 +97,35 @@ async def plan_deploy(
             if replay.verdict != "resumes":
                 group = changing if replay.verdict == "changes" else found
                 group.setdefault(("function", replay.name, replay.detail), []).append(replay.job_id)
+    affected = [*map(_with_finding, [*_views_of(found), *plan.affected])]
+    unchecked = [*map(_with_finding, _views_of(changing))]
     return replace(
         plan,
-        affected=[*_views_of(found), *plan.affected],
-        unchecked=_views_of(changing),
+        affected=affected,
+        unchecked=unchecked,
+        findings=[
+            *(FindingView(each.finding, "error", _text(each)) for each in affected),
+            *plan.findings,
+            *(FindingView(each.finding, "unknown", _text(each)) for each in unchecked),
+        ],
         lanes=[],
         following_job_ids=[],
         moving_job_ids=[],
     )
+
+
+def _with_finding(work: AffectedWorkView) -> AffectedWorkView:
+    is_misfit = work.kind == "jobs" and "their arguments" in work.problem
+    return replace(work, finding=f"{'arguments' if is_misfit else work.kind}:{work.name}")
+
+
+def _text(work: AffectedWorkView) -> str:
+    if work.kind not in NOUNS:
+        return f"{work.kind} {work.name} would not work as before: {work.problem}"
+    count = len(work.ids)
+    ids = ", ".join(work.ids[:IDS_SHOWN_MAX]) + ", ..." * (count > IDS_SHOWN_MAX)
+    noun = NOUNS[work.kind] + "s" * (count != 1)
+    return f"{count:,} {noun} of {work.name} ({ids}): {work.problem}"
 
 
 def _views_of(found: dict[tuple[str, str, str], list[str]]) -> list[AffectedWorkView]:

@@ -168,12 +168,29 @@ class PlannedChangeView(Answer):
 
 
 class AffectedWorkView(Answer):
-    """Stored work that a deploy would stop or fail, and the reason."""
+    """Stored work that a deploy would stop or fail, the reason, and the id of that `finding`."""
 
     kind: Annotated[str, choice("jobs", "run", "function", "schedule", "rule", "hook")]
     name: str = ""
     problem: str = ""
     ids: list[str] = []
+    finding: str = ""
+
+
+class FindingView(Answer):
+    """An objection to a deploy. Its `id` is `kind:subject`, and is the same in every plan.
+
+    An `error` concerns stored work, and a `warning` does not. Both stop a deploy unless they are
+    accepted. If the severity is `unknown`, the plan could not check the work.
+    """
+
+    id: str
+    severity: Annotated[str, choice("error", "warning", "unknown")] = "error"
+    text: str = ""
+
+    @property
+    def stops_deploy(self) -> bool:
+        return self.severity != "unknown"
 
 
 class PlannedLaneView(Answer):
@@ -193,6 +210,7 @@ class DeployPlanView(Answer):
     scheduled jobs that need no check because they will follow their schedule. The jobs in
     `moving_job_ids` keep their arguments and saved steps, and move to their schedule's queue.
     `unchecked` has the durable functions whose replay could not be followed to its end.
+    A node's `findings` are its warnings. The SDK adds the findings of affected and unchecked work.
     """
 
     application: str
@@ -206,3 +224,4 @@ class DeployPlanView(Answer):
     lanes: list[PlannedLaneView] = []
     following_job_ids: list[str] = []
     moving_job_ids: list[str] = []
+    findings: list[FindingView] = []

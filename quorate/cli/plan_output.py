@@ -1,0 +1,69 @@
+"""Formats the plan of a deploy for the command line."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
+
+from .command_helpers import to_dicts
+from .output import format_count
+
+if TYPE_CHECKING:
+    from ..wire.applications import DeployPlanView, PlannedChangeView
+
+SIGNS = {"add": "+", "restore": "+", "change": "~", "adopt": "=", "stop": "-", "remove": "-"}
+VERBS = {"restore": "resumes", "adopt": "is adopted with its history", "stop": "stops"}
+SECTIONS = (
+    ("error", "!", "Stored work that would suffer:"),
+    ("warning", "*", "Warnings:"),
+    ("unknown", "?", "Functions that could not be replayed to their end, and may still stop:"),
+)
+INTERNAL_FIELDS = ("lanes", "following_job_ids", "moving_job_ids")
+
+
+def plan_fields(plan: DeployPlanView) -> dict[str, Any]:
+    """Returns what `--json` prints."""
+    return {name: value for name, value in to_dicts(plan).items() if name not in INTERNAL_FIELDS}
+
+
+def plan_lines(plan: DeployPlanView) -> Iterator[str]:
+    """Yields the changes, the findings with their ids, and the notes."""
+    release = f" (release {plan.release})" if plan.release else ""
+    yield f"{plan.application}: {plan.current or 'no version'} -> {plan.version}{release}"
+    yield ""
+    for change in plan.changes:
+        yield from _change_lines(change)
+    if not plan.changes:
+        yield "  No declaration changes."
+    for severity, sign, heading in SECTIONS:
+        if findings := [each for each in plan.findings if each.severity == severity]:
+            yield f"\n{heading}"
+            yield from (f"  {sign} {each.text} [{each.id}]" for each in findings)
+    for note in plan.notes:
+        yield f"\nNote: {note}."
+
+
+def plan_summary(plan: DeployPlanView) -> str:
+    counts = format_count(len(plan.changes), "change")
+    if warnings := sum(each.severity == "warning" for each in plan.findings):
+        counts += f", {format_count(warnings, 'warning')}"
+    return f"{counts}. {_verdict(plan)}"
+
+
+def _verdict(plan: DeployPlanView) -> str:
+    if plan.affected:
+        return "Some stored work would suffer."
+    if count := sum(len(each.ids) for each in plan.unchecked):
+        jobs = format_count(count, "job")
+        return f"The outcome is unknown for {jobs}: keep an old worker during the rollout."
+    return "No stored work would suffer."
+
+
+def _change_lines(change: PlannedChangeView) -> Iterator[str]:
+    details = "; ".join(filter(None, (VERBS.get(change.action), change.detail)))
+    yield f"  {SIGNS.get(change.action, '~')} {change.kind} {change.name}" + f": {details}" * bool(
+        details
+    )
+    if change.next_runs:
+        times = ", ".join(each.strftime("%Y-%m-%d %H:%M:%S") for each in change.next_runs)
+        yield f"      next runs: {times} UTC"
