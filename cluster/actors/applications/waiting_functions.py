@@ -1,63 +1,105 @@
-"""Replays the waiting durable functions of an application once after each deploy.
+"""Replays the waiting durable functions of an application on its current release.
 
-Only a replay shows whether the new code waits for other events or has another timeout.
+Only a replay shows whether the new code waits for other events or has another timeout. While
+workers of an earlier release remain, they may open further waits, so the search repeats.
 """
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterator
+from itertools import islice
 
+from cluster.actors.dispatch.available_worker_index import DispatchPools
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine.applications.reducers import workers_of
-from cluster.machine.applications.tables import Application, Version
+from cluster.machine.applications.standing import Standing, current_versions
+from cluster.machine.applications.tables import Application, Version, WorkerVersions
 from cluster.machine.durable.wakeups import may_replay_early
 from cluster.machine.jobs.commands import ChangeJob
 from cluster.machine.state import State
+from cluster.machine.tables import Job
+from cluster.machine.workers.capability_labels import VALUE, version_label
+from cluster.machine.workers.release_restrictions import Code
 
 REPLAYS_PER_ROUND = 50
+SEARCH_INTERVAL_MS = 30_000
 
 
 class WaitingFunctions:
     """The leader's list of replays. A new leader rebuilds it from the times of the deploys."""
 
-    def __init__(self) -> None:
-        self._deploys: dict[str, int] = {}  # by application: the time of the last handled deploy
-        self._rolling: set[str] = set()  # applications whose old workers have outlived the deploy
-        self._due: deque[tuple[int, int]] = deque()  # job ids, with their suspended attempts
+    def __init__(self, pools: DispatchPools) -> None:
+        self._pools = pools
+        # By application: the deploy and the live versions of the last search, and its time.
+        self._searches: dict[str, tuple[tuple[int, list[str]], int]] = {}
+        self._due: deque[int] = deque()
+        self._attempts: dict[int, int] = {}  # The suspended attempt of each job in `_due`.
 
     async def find(self, state: State, slicer: TimeSlicer) -> None:
-        """Add the functions of each application whose rollout has just ended."""
+        """Add the functions whose waits an earlier release has opened."""
         for row in [*state.tables.applications.rows()]:
-            if (version := self._rolled_out(state, row)) is None:
-                continue
-            deployed_ms = self._deploys[row.name] = row.deploys[-1].at_ms
-            since_ms = state.now_ms if row.name in self._rolling else deployed_ms
-            self._rolling.discard(row.name)
-            queues = {*version.outline.queues, *version.served}
-            for function in [*state.tables.functions.by_job.values()]:
+            versions = self._to_search(state, row)
+            offers = [(each, {*each.outline.queues, *each.served}) for each in versions]
+            for function in [*state.tables.functions.by_job.values()] if offers else ():
                 job = state.tables.jobs.get(function.job_id)
-                if job is not None and function.waits and function.left_ms <= since_ms:
-                    queue, task = job.spec_row.lane
-                    if task in version.outline.tasks and (queue in queues or "*" in queues):
-                        self._due.append((job.id, job.attempt))
+                if (
+                    job is not None
+                    and function.waits
+                    and any(_may_run(state, *offer, job) for offer in offers)
+                    and (function.left_ms <= row.deploys[-1].at_ms or _ran_on_old_code(state, job))
+                ):
+                    if job.id not in self._attempts:
+                        self._due.append(job.id)
+                    self._attempts[job.id] = job.attempt
                 await slicer.step()
 
-    def _rolled_out(self, state: State, row: Application) -> Version | None:
-        if not row.deploys or self._deploys.get(row.name) == row.deploys[-1].at_ms:
-            return None
-        versions = state.tables.versions.of(row.name)
-        live = [each for each in versions if workers_of(state, each.name)]
-        if [each.name for each in live] == [row.current]:
-            return live[0]
-        if live:
-            self._rolling.add(row.name)
-        return None
+    def _to_search(self, state: State, row: Application) -> list[Version]:
+        """Return the live versions of the current release, if a search is due."""
+        live = [each for each in state.tables.versions.of(row.name) if workers_of(state, each.name)]
+        current = [each for each in live if each.name in current_versions(state, row.name)]
+        if not row.deploys or not current:
+            return []
+        situation = row.deploys[-1].at_ms, [each.name for each in live]
+        searched, searched_ms = self._searches.get(row.name, (None, 0))
+        repeats = len(live) > len(current) and state.now_ms >= searched_ms + SEARCH_INTERVAL_MS
+        if situation == searched and not repeats:
+            return []
+        self._searches[row.name] = situation, state.now_ms
+        return current
 
     def commands(self, state: State) -> Iterator[ChangeJob]:
-        """Yield the commands for the next replays."""
+        """Yield the commands for the next replays. A replay that would overflow to an earlier
+        release waits for a later round."""
+        pools, started = self._pools, Counter[int]()
         for _ in range(min(len(self._due), REPLAYS_PER_ROUND)):
-            job_id, attempt = self._due.popleft()
-            job = state.tables.jobs.get(job_id)
-            if job is not None and job.attempt == attempt and may_replay_early(state, job):
-                yield ChangeJob(job_id, run_at_ms=0)
+            job_id = self._due.popleft()
+            job, attempt = state.tables.jobs.get(job_id), self._attempts.pop(job_id)
+            if job is None or job.attempt != attempt or not may_replay_early(state, job):
+                continue
+            wants = state.tables.job_keys.wants(job_id)
+            workers = pools.suitable(wants, pools.serving(job.spec_row.lane, wants))
+            free = islice(
+                pools.sessions(workers & pools.free & ~pools.superseded), REPLAYS_PER_ROUND
+            )
+            if workers & pools.superseded and sum(each.credit for each in free) <= started[workers]:
+                self._due.append(job_id)
+                self._attempts[job_id] = attempt
+                continue
+            started[workers] += 1
+            yield ChangeJob(job_id, run_at_ms=0)
+
+
+def _may_run(state: State, version: Version, queues: set[str], job: Job) -> bool:
+    queue, task = job.spec_row.lane
+    wants = state.tables.job_keys.wants(job.id)
+    is_avoided = wants is not None and (version_label(version.name), VALUE) in wants.avoids
+    return task in version.outline.tasks and (queue in queues or "*" in queues) and not is_avoided
+
+
+def _ran_on_old_code(state: State, job: Job) -> bool:
+    worker = state.tables[WorkerVersions].find(job.worker_id)
+    if worker is None:
+        return False
+    standing = Code(worker.version, worker.release).standing(state)
+    return standing in (Standing.EARLIER, Standing.RETIRED)

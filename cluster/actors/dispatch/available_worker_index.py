@@ -17,6 +17,7 @@ from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.tables import Job
 from cluster.machine.workers.capability_labels import CELERY_LABEL
 from cluster.machine.workers.job_requirements import Labels, Wants
+from cluster.machine.workers.release_restrictions import Code, code_of
 from cluster.machine.workers.worker_sets import Workers, WorkerSets, positions_of, resources_of
 from cluster.policy.dispatch.rendezvous_hashing import Rendezvous
 from quorate.wire.frames import TURNS_LABEL
@@ -56,15 +57,16 @@ class GroupKey(NamedTuple):
     takes_turns: bool
     runs_celery: bool
     is_preemptible: bool
+    code: Code | None
 
 
 class WorkerGroup:
-    """Workers that serve some queues with the same tasks, and so share the order of their jobs. A
+    """Workers that serve some queues with the same code, and so share the order of their jobs. A
     worker with shared queues and a private queue is a member of two groups."""
 
     def __init__(self, key: GroupKey) -> None:
         self.key = key
-        self.queues, self.tasks, self.takes_turns, self.runs_celery, _ = key
+        self.queues, self.tasks, self.takes_turns, self.runs_celery, _, self.code = key
         self.members: Workers = 0
         self.pool_count = 0
         self.viewpoint = Viewpoint()
@@ -92,9 +94,10 @@ class DispatchPool:
 
 
 class DispatchPools(WorkerSets):
-    """All eligible workers of this leader. `state` is used to find jobs that others depend on."""
+    """All eligible workers of this leader."""
 
     def __init__(self, state: Callable[[], State] | None = None) -> None:
+        self._state = state
         self.preemption_costs = PreemptionCosts(state)
         self._sessions: dict[int, Session] = {}  # By the position of their bits.
         self.clear()
@@ -116,10 +119,15 @@ class DispatchPools(WorkerSets):
         self.homes = Rendezvous()
         self.is_mixed = False  # Whether some workers are preemptible and others are not.
         # What the dispatcher has not seen yet.
+        self.has_new_restrictions = False
         self.new_groups: dict[WorkerGroup, None] = {}
         self.newly_free: dict[Session, None] = {}
 
     # -- changes ---------------------------------------------------------------------------------
+
+    def check_deploys(self) -> None:
+        if self._state is not None and self.follow_deploys(self._state()):
+            self.has_new_restrictions = True
 
     def admit(self, session: Session, spec: WorkerSpec) -> None:
         """Make the worker eligible for the queues and tasks in `spec`."""
@@ -127,7 +135,10 @@ class DispatchPools(WorkerSets):
         if session.pool is None or session.pool.key != key:
             pool = self._pools.get(key) or self._new_pool(key, spec)
             self.dismiss(session)
+            self.check_deploys()
             position = self._enter(pool.labels)
+            if self._state is not None:
+                self.follow_deploys(self._state())  # New code has new groups, which have no jobs.
             self._sessions[position] = session
             self.homes.put(position, session.worker_id)
             session.bit = 1 << position
@@ -179,7 +190,10 @@ class DispatchPools(WorkerSets):
             parts.setdefault(tuple(self._groups_by_queue.get(queue, ())), []).append(queue)
         takes_turns = TURNS_LABEL in spec.labels and (len(queues) > 1 or ANY_QUEUE in queues)
         traits = takes_turns, CELERY_LABEL in spec.labels, PREEMPTIBLE in spec.labels.items()
-        keys = [GroupKey(tuple(part), _as_set(spec.tasks), *traits) for part in parts.values()]
+        code = code_of(spec.labels)
+        keys = [
+            GroupKey(tuple(part), _as_set(spec.tasks), *traits, code) for part in parts.values()
+        ]
         groups = [self.groups.get(each) or self._new_group(each) for each in keys]
         pool = self._pools[key] = DispatchPool(self, key, spec, groups)
         for group in groups:
@@ -213,8 +227,9 @@ class DispatchPools(WorkerSets):
 
     # -- filters ---------------------------------------------------------------------------------
 
-    def groups_serving(self, lane: LaneKey) -> list[WorkerGroup]:
-        """Return the groups that offer this queue and task. No worker is in two of them."""
+    def groups_serving(self, lane: LaneKey, wants: Wants | None = None) -> list[WorkerGroup]:
+        """Return the groups that offer this queue and task, and whose release may take the job. No
+        worker is in two of them."""
         groups = self._serving.get(lane)
         if groups is None:
             if len(self._serving) >= CACHE_SIZE_MAX:
@@ -225,12 +240,20 @@ class DispatchPools(WorkerSets):
                 for group in self._groups_by_queue.get(queue, ())
                 if lane[1] in group.tasks
             ]
-        return groups
+        if not self.restrictions:
+            return groups
+        return [
+            group
+            for group in groups
+            if group.code is None
+            or group.code not in self.restrictions
+            or self.restrictions[group.code].allows(lane, wants)
+        ]
 
-    def serving(self, lane: LaneKey) -> Workers:
-        """Return the workers that offer this queue and task, busy or not."""
+    def serving(self, lane: LaneKey, wants: Wants | None = None) -> Workers:
+        """Return the members of `groups_serving`, busy or not."""
         workers = 0
-        for group in self._serving.get(lane) or self.groups_serving(lane):
+        for group in self.groups_serving(lane, wants):
             workers |= group.members
         return workers
 
@@ -248,22 +271,22 @@ class DispatchPools(WorkerSets):
     def sessions(self, workers: Workers) -> Iterator[Session]:
         return map(self._sessions.__getitem__, positions_of(workers))
 
-    def worker_counts(self, queue: str, name: str) -> tuple[int, int]:
-        """Return how many workers serve this queue and task, and how many of them have credit."""
-        workers = self.serving((queue, name))
+    def worker_counts(self, queue: str, name: str, wants: Wants | None = None) -> tuple[int, int]:
+        """Return how many workers suit such a job, and how many of them have credit."""
+        workers = self.suitable(wants, self.serving((queue, name), wants))
         return workers.bit_count(), (workers & self.free).bit_count()
 
-    def free_for(self, queue: str, name: str) -> Iterable[Session]:
+    def free_for(self, queue: str, name: str, wants: Wants | None) -> Iterable[Session]:
         """Return the workers with credit that serve this queue and task."""
-        return self.sessions(self.serving((queue, name)) & self.free)
+        return self.sessions(self.serving((queue, name), wants) & self.free)
 
     # -- ranks -----------------------------------------------------------------------------------
 
     def preferred(
         self, workers: Workers, wants: Wants | None = None, is_preemptible: bool | None = None
     ) -> Workers:
-        """Return the best of these workers: by the number of preferred labels, then by health, and
-        then by whether they are preemptible."""
+        """Return the best of these workers: by the number of preferred labels, then by health, then
+        by whether their code is current, and then by whether they are preemptible."""
         if wants is not None and wants.prefers:
             at_least = [workers]  # By a number of preferences, the workers that meet that many.
             for label in wants.prefers:
@@ -273,6 +296,8 @@ class DispatchPools(WorkerSets):
             workers = next(filter(None, reversed(at_least)), 0)
         if self._deprioritised:
             workers = workers & ~self._deprioritised or workers
+        if self.superseded:
+            workers = workers & ~self.superseded or workers
         if is_preemptible is not None:
             preemptible = workers & self.labelled(PREEMPTIBLE)
             workers = (preemptible if is_preemptible else workers ^ preemptible) or workers

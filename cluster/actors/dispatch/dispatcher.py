@@ -81,6 +81,7 @@ class Dispatcher(Actor):
             "limits_changed", "places_freed", "jobs_finished", "jobs_retrying",
             "workers_left", leader_only=True,
         )  # fmt: skip
+        raft.on_entry(self._on_entry)
         registry.on_capacity(self.wake)
 
     @property
@@ -104,6 +105,12 @@ class Dispatcher(Actor):
 
     def _wake_later(self) -> None:
         asyncio.get_running_loop().call_later(RETRY_S, self.wake)
+
+    def _on_entry(self, *_: object) -> None:
+        if self._active:
+            self._registry.capacity.check_deploys()
+            if self._registry.capacity.has_new_restrictions:
+                self.wake()
 
     def _on_effects(self, effects: Effects, index: int) -> None:
         have_jobs_ended = effects.jobs_finished or effects.jobs_retrying
@@ -139,6 +146,7 @@ class Dispatcher(Actor):
         return self._quarantine.quarantined_ids
 
     async def on_start(self) -> None:
+        self._registry.capacity.check_deploys()
         self._quarantine.forget()
         if self._needs_rebuild:
             self._ready.rebuild(self._raft.state)

@@ -208,6 +208,8 @@ class ImmediateDispatch:
         proposals: list[Proposal] = []
         if not (self.is_on and self._dispatcher.is_idle) or self._ready.headroom is not None:
             return proposals
+        if len(groups) > 1 and self._registry.capacity.superseded:
+            return proposals  # A worker could get the jobs of another group than its own.
         for session, share in (
             recipient for group in groups for recipient in self._choose_workers(group)
         ):
@@ -250,6 +252,8 @@ class ImmediateDispatch:
             session = self._registry.sessions.get(report.worker_id)
             if session is None or session.is_reserved or session.credit <= 0:
                 continue
+            if session.pool is None or session.bit & self._registry.capacity.superseded:
+                continue  # The successors may belong to another release.
             count = min(sum(1 for job_id in report.job_ids if watched.of(job_id)), session.credit)
             if count:
                 session.credit -= count

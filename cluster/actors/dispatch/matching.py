@@ -176,7 +176,7 @@ class Matcher:
         """Return the free workers that fit the job, and that it prefers most."""
         head, line = found
         pools, wants = self._pools, line.wants
-        workers = pools.fitting(wants, pools.serving(line.key))
+        workers = pools.fitting(wants, pools.serving(line.key, line.wants))
         if self.resources.reserved:
             workers = self.resources.allowed(line, head, workers)
         if not workers & (workers - 1):
@@ -210,7 +210,7 @@ class Matcher:
     def _turn_set(self, line: Line) -> Workers:
         """Return the workers that take turns for the line's jobs."""
         pools, wants = self._pools, line.wants
-        workers = pools.serving(line.key)
+        workers = pools.serving(line.key, line.wants)
         return workers if wants is None else pools.preferred(pools.suitable(wants, workers), wants)
 
     def _place(self, found: Found, order: Order) -> None:
@@ -308,7 +308,10 @@ class Matcher:
             return 1
         if wants is not None and wants.resources:
             count = self.resources.jobs_that_fit(session, wants)
-        if self._pools.is_mixed and self._pools.serving(line.key) & self._pools.free != session.bit:
+        if (
+            self._pools.is_mixed
+            and self._pools.serving(line.key, line.wants) & self._pools.free != session.bit
+        ):
             entry = self._raft.state.tables.jobs.find(head[2])
             count = min(count, entry.end - head[2] if entry is not None else 1)
         return count
@@ -320,9 +323,11 @@ class Matcher:
             return False
         if other.keyed is not line.keyed and other.wants != line.wants:
             return False
-        if not pools.is_mixed and pools.groups_serving(other.key) == pools.groups_serving(line.key):
+        if not pools.is_mixed and pools.groups_serving(
+            other.key, other.wants
+        ) == pools.groups_serving(line.key, line.wants):
             return True
-        return pools.serving(other.key) & pools.free == session.bit
+        return pools.serving(other.key, other.wants) & pools.free == session.bit
 
     def _hand_over(self, session: Session, line: Line, jobs: Sequence[Job]) -> None:
         assert jobs, "the line that is next gave no job"

@@ -91,6 +91,8 @@ class OrderIndex:
     def follow_groups(self) -> None:
         """Note the lines that new groups of workers serve."""
         ready, pools = self._ready, self._pools
+        if pools.has_new_restrictions:
+            pools.has_new_restrictions = ready.is_indexed = False
         is_restart = not ready.is_indexed or len(self._queue_numbers) > self._queue_numbers_max
         if not (is_restart or pools.new_groups):
             return
@@ -158,7 +160,7 @@ class OrderIndex:
         elif line.gate is not gate:
             return 1
         line.stamp += 1
-        groups = self._pools.groups_serving(line.key)
+        groups = self._pools.groups_serving(line.key, line.wants)
         head = line.head() if groups else None
         if head is None:
             return 1
@@ -174,7 +176,7 @@ class OrderIndex:
         return len(groups)
 
     def _add_for_new_group(self, group: WorkerGroup, line: Line) -> int:
-        groups = self._pools.groups_serving(line.key)
+        groups = self._pools.groups_serving(line.key, line.wants)
         if group not in groups:
             return 1
         is_unsorted = line.keyed is not None and line.keyed.fair_by and line is line.keyed.fifo

@@ -212,7 +212,8 @@ class Quarantine:
             reserved = reserved_by_job.get(job.id)
             if not self._may_start(job) or (reserved is None and not self._may_start_trial()):
                 continue
-            free = self._registry.capacity.free_for(*job.spec_row.lane)
+            wants = self._raft.state.tables.job_keys.wants(job.id)
+            free = self._registry.capacity.free_for(*job.spec_row.lane, wants)
             suitable = [session for session in free if self._suits(session, job)]
             best = min(suitable, key=lambda session: len(self._running_ids(session)), default=None)
             if best is None or (reserved is not None and self._running_ids(best)):

@@ -41,7 +41,9 @@ class StickyRouter:
         lane and priority if the worker is its home, and not the home of `found`."""
         head, line = found
         pools, now_ms = self._pools, self._ready.context.now_ms
-        homes = pools.preferred(pools.suitable(line.wants, pools.serving(line.key)), line.wants)
+        homes = pools.preferred(
+            pools.suitable(line.wants, pools.serving(line.key, line.wants)), line.wants
+        )
         overtaken: list[int] = []
 
         def is_own(job_id: int) -> bool:

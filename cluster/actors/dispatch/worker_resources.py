@@ -77,7 +77,7 @@ class WorkerResources:
         for session, (line, _) in list(self.reserved.items()) if self.reserved else ():
             head = line.head()
             is_suitable = self._pools.suitable(
-                line.wants, self._pools.serving(line.key) & session.bit
+                line.wants, self._pools.serving(line.key, line.wants) & session.bit
             )
             if head is None or not is_suitable or not self._ready.blocked.room(line, head):
                 self._release(session)
@@ -160,12 +160,12 @@ class WorkerResources:
             job is not None
             and job.run_at_ms + RESERVE_AFTER_MS <= self._raft.now_ms
             and all(each.line.wants != line.wants for each in self.reserved.values())
-            and not self._pools.fitting(line.wants, self._pools.serving(line.key))
+            and not self._pools.fitting(line.wants, self._pools.serving(line.key, line.wants))
         )
 
     def reserve_for(self, line: Line, session: Session) -> None:
         """Reserve this worker for the line, or another one that is free sooner."""
-        suitable = self._pools.suitable(line.wants, self._pools.serving(line.key))
+        suitable = self._pools.suitable(line.wants, self._pools.serving(line.key, line.wants))
         others = (each for each in self._pools.sessions(suitable) if each not in self.reserved)
         best = min([session, *islice(others, WORKERS_COMPARED_MAX)], key=self._free_ms)
         self.reserved[best] = Reservation(line, self._free_ms(best))

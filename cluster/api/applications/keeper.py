@@ -82,8 +82,9 @@ class ApplicationKeeper(Actor):
         from cluster.actors.applications.waiting_functions import WaitingFunctions
 
         self._cancel_timer()
-        waiting = self._waiting_functions = self._waiting_functions or WaitingFunctions()
         services = self._services()
+        waiting = self._waiting_functions or WaitingFunctions(services.registry.capacity)
+        self._waiting_functions = waiting
         is_slow_round = (now_ms := services.clock.monotonic_ms()) >= self._slow_round_ms
         with suppress(NotLeader, OutcomeUnknown, Overloaded):
             await _reconcile_all(services, retries=is_slow_round)

@@ -378,7 +378,7 @@ def _queueing_obstacles(services: Services, view: JobView, position: int) -> Ite
         text = "many workers are reconnecting, and get new jobs when most of them are back"
         yield Obstacle("workers_returning", text, "passes")
     worker_count, free_slots = services.registry.capacity.worker_counts(
-        view.spec.queue, view.spec.name
+        view.spec.queue, view.spec.name, view.wants
     )
     if worker_count and not free_slots:
         who = (

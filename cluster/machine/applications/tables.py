@@ -198,10 +198,12 @@ class Versions(NamedTable[Version]):
     def __init__(self) -> None:
         super().__init__()
         self.bytes = TenantUsage()
+        self.writes = 0  # A local counter, as in `Applications`.
 
     def put(self, row: Version) -> None:
         old = self.find(row.name)
         self.bytes.add(prefix_owner(row.name), row.size - (0 if old is None else old.size))
+        self.writes += 1
         super().put(row)
 
     def drop(self, name: str) -> None:

@@ -37,6 +37,12 @@ def gate_facts(state: State, queue: str, name: str) -> GateFacts:
     )  # fmt: skip
 
 
+def _has_restrictions(state: State) -> bool:
+    workers = state.tables.workers.active
+    workers.follow_deploys(state)
+    return bool(workers.restrictions)
+
+
 def _blocking_kinds(state: State, limit_demands: list[LimitCheck]) -> set[str]:
     """Return the kinds of the limits that allow no start now."""
     now_ns = state.now_ms * MS_NS
@@ -77,11 +83,12 @@ def add_gate_facts(state: State, views: list[JobView], *, also_waiting: bool = F
             )
             view.is_key_full = "key" in blocking
             view.is_broken = view.is_broken or "breaker" in blocking
-            if view.wants is not None and view.is_offered:
-                cache_key = (*lane, view.wants)
+            if view.is_offered and (view.wants is not None or _has_restrictions(state)):
+                wants = view.wants or Wants()
+                cache_key = (*lane, wants)
                 if cache_key not in requirement_results:
                     if lane not in checkers:
                         checkers[lane] = RequirementChecker(state, *lane)
-                    requirement_results[cache_key] = checkers[lane].find(view.wants)
+                    requirement_results[cache_key] = checkers[lane].find(wants)
                 view.unmet, view.is_room = requirement_results[cache_key]
                 view.is_offered = not view.unmet

@@ -162,6 +162,7 @@ class RequirementChecker:
         self._workers = state.tables.workers.active
         self._reservations = state.tables.job_keys.reservations
         self._lane = queue, name
+        self._workers.follow_deploys(state)
         self._label_samples: dict[str, str] = {}
 
     def find(self, wants: Wants) -> tuple[str, bool]:
@@ -171,6 +172,9 @@ class RequirementChecker:
         suitable = self._workers.suitable(wants, serving)
         if not suitable:
             return self._describe_unmet(wants, serving), False
+        suitable, reason = self._workers.admitted(self._lane, wants, suitable)
+        if not suitable:
+            return reason, False
         return "", bool(self._workers.with_room(wants, suitable, self._reservations))
 
     def _describe_unmet(self, wants: Wants, serving: int) -> str:

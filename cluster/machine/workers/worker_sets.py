@@ -9,8 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from heapq import heappop, heappush
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
+from cluster.machine.applications.standing import Standing
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.workers.job_requirements import (
     RESOURCE_PREFIX,
@@ -18,6 +19,10 @@ from cluster.machine.workers.job_requirements import (
     Wants,
     amount_of,
 )
+from cluster.machine.workers.release_restrictions import Code, Restriction, code_of, restriction_of
+
+if TYPE_CHECKING:
+    from cluster.machine.state import State
 
 Workers = int  # A set of workers.
 K = TypeVar("K")
@@ -94,7 +99,7 @@ class AmountIndex:
 
 
 class WorkerSets:
-    """Sets of workers by label and resource. The owner keeps `unused` up to date."""
+    """Sets of workers by label, resource and code. The owner keeps `unused` up to date."""
 
     def __init__(self) -> None:
         self._everybody: Workers = 0
@@ -102,6 +107,37 @@ class WorkerSets:
         self.by_label: dict[str, dict[str, Workers]] = {}
         self.offered = AmountIndex()
         self.unused = AmountIndex()
+        self._by_code: dict[Code, Workers] = {}
+        # `follow_deploys` derives these from the state.
+        self.restrictions: dict[Code, Restriction] = {}
+        self._superseded_codes: set[Code] = set()
+        self.superseded: Workers = 0  # Their code is neither current nor a canary.
+        self._deploys_seen: object = None
+
+    def follow_deploys(self, state: State) -> bool:
+        """Update the standing of the workers' code. Return whether a restriction has changed."""
+        applications = state.tables.applications
+        deploys = applications, applications.writes, state.tables.versions.writes
+        if deploys == self._deploys_seen:
+            return False
+        self._deploys_seen = deploys
+        first = Standing.CURRENT, Standing.CANARY
+        self._superseded_codes = {c for c in self._by_code if c.standing(state) not in first}
+        self.superseded = sum([self._by_code[code] for code in self._superseded_codes])
+        before = self.restrictions
+        found = {code: restriction_of(state, code) for code in sorted(self._superseded_codes)}
+        self.restrictions = {code: each for code, each in found.items() if each is not None}
+        return self.restrictions != before
+
+    def _toggle_code(self, position: int, code: Code) -> None:
+        if code not in self._by_code:
+            self._deploys_seen = None
+        if code in self._superseded_codes:
+            self.superseded ^= 1 << position
+        if workers := self._by_code.pop(code, 0) ^ (1 << position):
+            self._by_code[code] = workers
+        else:
+            self.restrictions.pop(code, None)
 
     def _enter(self, labels: Mapping[str, str]) -> int:
         """Add a worker, and return its position."""
@@ -123,6 +159,8 @@ class WorkerSets:
         self._everybody ^= 1 << position
         for name, value in labels.items():
             _toggle(self.by_label, name, value, position)
+        if (code := code_of(labels)) is not None:
+            self._toggle_code(position, code)
 
     def labelled(self, label: tuple[str, str]) -> Workers:
         by_value = self.by_label.get(label[0])
@@ -182,6 +220,17 @@ class ActiveWorkers(WorkerSets):
     def offers(self, queue: str, name: str) -> bool:
         """Return whether any worker offers this queue and task."""
         return any(name in tasks for each in (queue, "*") for tasks in self._by_queue.get(each, ()))
+
+    def admitted(
+        self, lane: tuple[str, str], wants: Wants, workers: Workers
+    ) -> tuple[Workers, str]:
+        """Return those of the workers whose release may take the job, and why another may not."""
+        reason = ""
+        for code, restriction in self.restrictions.items():
+            if workers & self._by_code[code] and not restriction.allows(lane, wants):
+                workers &= ~self._by_code[code]
+                reason = restriction.reason
+        return workers, reason
 
     def with_room(self, wants: Wants, workers: Workers, running: ResourceReservations) -> Workers:
         """Return those of the workers whose running jobs leave the wanted resources."""

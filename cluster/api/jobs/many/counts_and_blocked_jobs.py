@@ -22,7 +22,7 @@ from cluster.api.jobs.description_and_metadata import build_notes_search
 from cluster.api.jobs.lookup_and_listing import live_ids, matching_specs
 from cluster.machine import views
 from cluster.machine.views import JobFilter
-from cluster.machine.workers.job_requirements import RequirementChecker
+from cluster.machine.workers.job_requirements import RequirementChecker, Wants
 from cluster.policy.dispatch import GateInputs, blocking_gates
 from quorate.wire.bulk_operations import CountAnswer, HeldAnswer, HeldJobs
 
@@ -98,7 +98,10 @@ async def held_jobs(call: ApiRequest[None, HeldQuery]) -> HeldAnswer:
         if lane.head() is None or not principal.sees(lane.queue):
             continue
         facts = views.gate_facts(state, lane.queue, lane.name)
-        lane_facts = GateInputs(facts.is_queue_paused, facts.is_name_paused, facts.is_offered)
+        is_offered = facts.is_offered
+        if is_offered and lane.wants is None:  # Its workers may be retired.
+            is_offered = not RequirementChecker(state, *lane.key).find(Wants())[0]
+        lane_facts = GateInputs(facts.is_queue_paused, facts.is_name_paused, is_offered)
         reason = next(blocking_gates(lane_facts), None)
         if reason is not None:
             blocked.append(HeldJobs(without_tenant(lane.queue), lane.name, reason, len(lane)))
