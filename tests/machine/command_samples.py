@@ -477,6 +477,11 @@ SAMPLES: list[Command] = [
         (applications.ReadRow("rule", "r", 3),),
         (DeleteRule("r"),),
     ),
+    applications.DeployRelease(
+        applications.SwitchVersion("shop", 1, "shop@1", pools=("shop@2",)), ("arguments:ship",)
+    ),
+    applications.AdmitCanary("shop", "r"),
+    applications.RetireReleases("shop", ("r",)),
     applications.PinVersion("shop", "shop@1"),
     applications.DeleteApplication("shop", 1),
     applications.CountAttempts("shop@1", 1, 2),

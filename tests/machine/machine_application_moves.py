@@ -23,7 +23,7 @@ def application(state: State, m: Move) -> c.Command | None:
     if state.tables.outdated_runs and m.c % 2:
         return UpdateRuns(tuple(state.tables.outdated_runs.by_id))
     if state.tables.versions.find(version) is None or m.c == 0:
-        row = Version(version, "r", b"{}", Outline(("default",)), (f"q{m.d % 2}",), ())
+        row = Version(version, f"r{m.b % 2}", b"{}", Outline(("default",)), (f"q{m.d % 2}",), ())
         return commands.StoreVersion(row, row.served if state.level >= LEVEL_15 else ())
     flow_id = pick([*state.tables.workflows.by_id], m.d)
     others = {
@@ -33,10 +33,15 @@ def application(state: State, m: Move) -> c.Command | None:
         4: commands.ChooseGraphs((flow_id,), bool(m.d % 2)),
         5: commands.DeleteApplication(name),
     }
+    if state.level >= LEVEL_15 and m.a % 2:
+        others[1] = commands.AdmitCanary(name, f"r{m.d % 3}")
+        others[3] = commands.RetireReleases(name, (f"r{m.d % 3}",))
+        deploy = commands.DeployRelease(_switch(state, name, version, m), ("arguments:a",))
+        return others.get(m.c, deploy)
     return others.get(m.c) or _switch(state, name, version, m)
 
 
-def _switch(state: State, name: str, version: str, m: Move) -> c.Command:
+def _switch(state: State, name: str, version: str, m: Move) -> commands.SwitchVersion:
     """Takes over a schedule that other moves use too, and changes or stops it."""
     schedule_id = ("nightly", "s1", "s2")[m.d % 3]
     owned, old = (

@@ -8,13 +8,17 @@ from typing import Any
 from msgspec.structs import replace
 
 from cluster.machine import templates as template_limits
+from cluster.machine.applications import releases
 from cluster.machine.applications.resource_type import (
+    AdmitCanary,
     Change,
     ChooseGraphs,
     CountAttempts,
     DeleteApplication,
+    DeployRelease,
     PinVersion,
     ReadKind,
+    RetireReleases,
     StoreVersion,
     SwitchVersion,
     forget_application,
@@ -24,12 +28,14 @@ from cluster.machine.applications.tables import (
     BYTES_SHARE,
     DEPLOYS_MAX,
     IDLE_VERSIONS_MAX,
+    RANKS_REMEMBERED,
     Application,
     ChosenGraph,
     ChosenGraphs,
     Deploy,
     Version,
 )
+from cluster.machine.base.feature_levels import LEVEL_15
 from cluster.machine.base.named_resources import NamedTable
 from cluster.machine.base.reducer_registry import REDUCERS, reduces
 from cluster.machine.base.tenant_row_quotas import prefix_owner
@@ -85,9 +91,15 @@ def store_version(state: State, command: StoreVersion, effects: Effects) -> Resu
     ):
         return Rejected.FULL
     row = applications.find(new.application) or Application(new.application)
-    _drop_idle_versions(state, row)
-    versions.put(replace(new, rank=row.last_rank + 1, created_ms=state.now_ms))
-    applications.put(replace(row, last_rank=row.last_rank + 1, version=row.version + 1))
+    ranks = dict(row.dropped_ranks)
+    rank = ranks.pop(new.id, row.last_rank + 1)
+    for dropped in _versions_to_drop(state, row):
+        versions.drop(dropped.name)
+        if state.level >= LEVEL_15:
+            ranks[dropped.id] = dropped.rank
+    versions.put(replace(new, rank=rank, created_ms=state.now_ms))
+    row = replace(row, dropped_ranks=tuple(ranks.items())[-RANKS_REMEMBERED:])
+    applications.put(replace(row, last_rank=max(rank, row.last_rank), version=row.version + 1))
     return DONE
 
 
@@ -109,14 +121,19 @@ def _add_private_queues(
     state.tables.applications.put(row)
 
 
-def _drop_idle_versions(state: State, row: Application) -> None:
+def _versions_to_drop(state: State, row: Application) -> list[Version]:
+    """Return the oldest idle versions, except the last that knows an unfinished job's task."""
+    versions = state.tables.versions.of(row.name)
+    in_use = {row.current, row.pinned, *row.pools, *(each.kept_for for each in row.owned)}
     idle = [
-        each.name
-        for each in state.tables.versions.of(row.name)
-        if each.name not in (row.current, row.pinned) and not workers_of(state, each.name)
+        each for each in versions if each.name not in in_use and not workers_of(state, each.name)
     ]
-    for name in idle[IDLE_VERSIONS_MAX:]:
-        state.tables.versions.drop(name)
+    oldest = idle[IDLE_VERSIONS_MAX:]
+    if not oldest or state.level < LEVEL_15:
+        return oldest
+    lanes = {each.lane for each in state.tables.specs.values() if each.jobs}
+    needed = {next((each.name for each in versions if each.has_lane(*lane)), "") for lane in lanes}
+    return [each for each in oldest if each.name not in needed]
 
 
 @reduces(PinVersion)
@@ -124,6 +141,8 @@ def pin_version(state: State, command: PinVersion, effects: Effects) -> Result:
     row = state.tables.applications.find(command.name)
     if row is None or (command.to and _version_of(state, row, command.to) is None):
         return Rejected.UNKNOWN
+    if row.releases and command.to:
+        return Rejected.CONFLICT
     state.tables.applications.put(replace(row, pinned=command.to, version=row.version + 1))
     return DONE
 
@@ -163,6 +182,57 @@ def choose_graphs(state: State, command: ChooseGraphs, effects: Effects) -> Resu
     return DONE
 
 
+# -- releases --------------------------------------------------------------------------------------
+
+
+@reduces(DeployRelease)
+def deploy_release(state: State, command: DeployRelease, effects: Effects) -> Yielding[Result]:
+    applications = state.tables.applications
+    row = applications.find(command.name)
+    version = state.tables.versions.find(command.switch.to)
+    if row is None or version is None:
+        return Rejected.UNKNOWN
+    states = releases.after_deploy(_release_states(state, row), version.release_name)
+    result = yield from switch_version(state, command.switch, effects)
+    if isinstance(result, Rejected):
+        return result
+    row = replace(applications.by_name[row.name], accepted=command.accepted)
+    return _record_releases(state, row, states)
+
+
+@reduces(AdmitCanary)
+def admit_canary(state: State, command: AdmitCanary, effects: Effects) -> Result:
+    if (row := state.tables.applications.find(command.name)) is None:
+        return Rejected.UNKNOWN
+    states = _release_states(state, row)
+    if not states or states.get(command.release) == "current":
+        return Rejected.CONFLICT
+    return _record_releases(state, row, releases.after_canary(states, command.release))
+
+
+@reduces(RetireReleases)
+def retire_releases(state: State, command: RetireReleases, effects: Effects) -> Result:
+    row = state.tables.applications.find(command.name)
+    if row is None or not row.releases:
+        return Rejected.UNKNOWN
+    states = _release_states(state, row)
+    for release in command.releases:
+        if states.get(release) in (None, "current"):
+            return Rejected.CONFLICT
+        states[release] = "retired"
+    return _record_releases(state, row, states)
+
+
+def _release_states(state: State, row: Application) -> releases.States:
+    return releases.recorded_states(row, state.tables.versions.of(row.name))
+
+
+def _record_releases(state: State, row: Application, states: releases.States) -> Result:
+    listed = releases.as_releases(states, state.tables.versions.of(row.name))
+    state.tables.applications.put(replace(row, releases=listed, pinned="", version=row.version + 1))
+    return DONE
+
+
 # -- switching -------------------------------------------------------------------------------------
 
 
@@ -195,7 +265,7 @@ def switch_version(state: State, command: SwitchVersion, effects: Effects) -> Yi
     state.tables.applications.put(
         replace(
             row, current=version.name, served=command.served, owned=command.owned, deploys=deploys,
-            version=row.version + 1, private=command.private,
+            version=row.version + 1, private=command.private, pools=command.pools,
         )
     )  # fmt: skip
     for count, change in enumerate(changes, 1):

@@ -78,6 +78,33 @@ class SwitchVersion(Struct, array_like=True, frozen=True, gc=False, tag=351):
     read: tuple[ReadRow, ...] = ()
     changes: tuple[Change, ...] = ()
     private: tuple[str, ...] = ()
+    pools: tuple[str, ...] = ()
+
+
+class DeployRelease(Struct, array_like=True, frozen=True, gc=False, tag=357):
+    """Apply a switch, and record that its version's release is current. `accepted` has the ids of
+    the plan's findings that the operator has accepted."""
+
+    switch: SwitchVersion
+    accepted: tuple[str, ...] = ()
+
+    @property
+    def name(self) -> str:
+        return self.switch.name
+
+
+class AdmitCanary(Struct, array_like=True, frozen=True, gc=False, tag=358):
+    """Let a release share the work of the current one, without changing a definition."""
+
+    name: ResourceName
+    release: str
+
+
+class RetireReleases(Struct, array_like=True, frozen=True, gc=False, tag=359):
+    """Limit releases to the work that does not fit the current one."""
+
+    name: ResourceName
+    releases: tuple[str, ...]
 
 
 class PinVersion(Struct, array_like=True, frozen=True, gc=False, tag=352):
@@ -122,17 +149,44 @@ def _forget_tenant(state: State, tenant: str, effects: Effects) -> Iterator[None
 
 
 def _audit_fields(row: Any) -> dict[str, str]:
-    return {name: getattr(row, name).rpartition("@")[2] for name in ("current", "pinned")}
+    fields = {name: getattr(row, name).rpartition("@")[2] for name in ("current", "pinned")}
+    fields.update({f"release {each.name}": each.state for each in row.releases})
+    if row.accepted:
+        fields["accepted"] = ", ".join(row.accepted)
+    return fields
 
 
 RESOURCE_TYPE = ResourceType(
     name="application",
     level=LEVEL_14,
-    later={LEVEL_15: ("Application.private", "StoreVersion.private", "SwitchVersion.private")},
+    later={
+        LEVEL_15: (
+            "Application.private",
+            "StoreVersion.private",
+            "SwitchVersion.private",
+            DeployRelease,
+            AdmitCanary,
+            RetireReleases,
+            "Application.releases",
+            "Application.accepted",
+            "Application.pools",
+            "Application.dropped_ranks",
+            "SwitchVersion.pools",
+            "Owned.kept_for",
+            "Version.crashes",
+        )
+    },
     counts_as="definitions",
     tables=(Applications, Versions, WorkerVersions, ChosenGraphs),
     commands=(StoreVersion, CountAttempts, ChooseGraphs),
-    audited={SwitchVersion: "deploy", PinVersion: "pin", DeleteApplication: "delete"},
+    audited={
+        SwitchVersion: "deploy",
+        DeployRelease: "deploy",
+        AdmitCanary: "canary",
+        RetireReleases: "retire",
+        PinVersion: "pin",
+        DeleteApplication: "delete",
+    },
     reducers=("applications.reducers",),
     shown=_audit_fields,
     of_tenants=("application",),

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from enum import Enum
 from typing import TYPE_CHECKING
 
-from cluster.machine.applications.tables import application_of
+from cluster.machine.applications.tables import OwnedKind, Version, application_of
 from quorate.wire.applications import VERSION_LABEL
 
 if TYPE_CHECKING:
@@ -22,16 +22,52 @@ class Standing(Enum):
 
 
 def standing_of(state: State, labels: Mapping[str, str]) -> Standing:
-    """Return the standing of a worker. It depends only on the labels for version and release, and
+    """Return the standing of a worker. It depends only on the label for its version, and
     changes only when `Applications.writes` does."""
     version = labels.get(VERSION_LABEL, "")
     row = state.tables.applications.find(application_of(version))
     if row is None or row.current in ("", version):
         return Standing.CURRENT
+    stored = state.tables.versions.find(version)
+    if row.releases:
+        recorded = None if stored is None else row.state_of(stored.release_name)
+        return Standing(recorded or "undeployed")
+    if stored is not None and stored.release and version in row.pools:
+        return Standing.CURRENT
     return Standing.CANARY if row.pinned else Standing.EARLIER
 
 
 def current_versions(state: State, application: str) -> tuple[str, ...]:
-    """Return the names of the current release's versions. Split pools have several."""
+    """Return the names of the current release's versions, beginning with the current version. Split
+    pools have several, and the version that was deployed for them may never have a worker."""
     row = state.tables.applications.find(application)
-    return (row.current,) if row is not None and row.current else ()
+    if row is None or not row.current:
+        return ()
+    others = (
+        each.name
+        for each in state.tables.versions.of(application)
+        if each.name != row.current
+        if standing_of(state, {VERSION_LABEL: each.name}) is Standing.CURRENT
+    )
+    return (row.current, *others)
+
+
+def is_deployed(state: State, application: str) -> bool:
+    """Return whether `apps deploy` chooses the current release, and not the live workers."""
+    row = state.tables.applications.find(application)
+    return row is not None and bool(row.releases)
+
+
+def has_accepted(state: State, application: str, finding_id: str) -> bool:
+    """Return whether the deploy of the current release has accepted a finding of its plan."""
+    row = state.tables.applications.find(application)
+    return row is not None and finding_id in row.accepted
+
+
+def declaring_version(state: State, kind: OwnedKind, stored_as: str) -> Version | None:
+    """Return the version from which a stored definition comes, if an application owns it."""
+    applications = state.tables.applications
+    if (found := applications.owners.get((kind, stored_as))) is None:
+        return None
+    owner, owned = found
+    return state.tables.versions.find(owned.kept_for or applications.by_name[owner].current)

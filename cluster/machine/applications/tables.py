@@ -21,12 +21,14 @@ if TYPE_CHECKING:
 
 IDLE_VERSIONS_MAX = 10  # per application, not counting current, pinned and live versions
 DEPLOYS_MAX = 50
+RANKS_REMEMBERED = 1_000  # per application, of the versions that were dropped
 WORKERS_REMEMBERED = 10_000  # per application
 BYTES_MAX = 256 << 20  # for all manifests, which every node keeps in memory
 BYTES_SHARE = 16 << 20  # guaranteed to each tenant beyond that limit
 ITEM_BYTES = 300  # of a task or step in an outline
 
 OwnedKind = Literal["schedule", "rule", "template"]
+ReleaseState = Literal["current", "canary", "earlier", "retired"]
 
 
 class Parameter(Struct, array_like=True, frozen=True, gc=False):
@@ -67,7 +69,7 @@ class Outline(Struct, array_like=True, frozen=True, gc=False):
 class Version(Struct, array_like=True, frozen=True, gc=False):
     """A version, named `application@id`. A version that was first announced later has a higher
     `rank`. `served` has the queues of its workers, and `allowed` those of their API keys, or
-    nothing if a key covers all queues."""
+    nothing if a key covers all queues. `crashes` counts its workers that were lost."""
 
     name: ResourceName
     release: str
@@ -80,6 +82,18 @@ class Version(Struct, array_like=True, frozen=True, gc=False):
     created_ms: Ms = 0
     completed: int = 0
     failed: int = 0
+    crashes: int = 0
+
+    @property
+    def release_name(self) -> str:
+        """A version without a release is a release of its own."""
+        return self.release or self.id
+
+    def has_lane(self, queue: str, task: str) -> bool:
+        """Return whether the code has this task, and names or serves this queue."""
+        if task not in self.outline.tasks:
+            return False
+        return queue in self.outline.queues or queue in self.served or "*" in self.served
 
     @property
     def application(self) -> str:
@@ -103,13 +117,20 @@ class Owned(Struct, array_like=True, frozen=True, gc=False):
     """A definition of an application. The code calls it `name`, and its row is `stored_as`.
 
     `stopped_ms` is when it left the code, or 0. `was_running` says that a schedule was paused for
-    that reason alone, so it resumes when it returns."""
+    that reason alone, so it resumes when it returns. If the definition applies although the current
+    version lacks it, `kept_for` names the version that declares it."""
 
     kind: OwnedKind
     name: str
     stored_as: str
     stopped_ms: Ms = 0
     was_running: bool = False
+    kept_for: str = ""
+
+
+class Release(Struct, array_like=True, frozen=True, gc=False):
+    name: str
+    state: ReleaseState
 
 
 class Deploy(Struct, array_like=True, frozen=True, gc=False):
@@ -123,7 +144,11 @@ class Application(Struct, array_like=True, frozen=True, gc=False):
     which the current version's task defaults are stored. `version` counts the row's changes.
 
     `private` has those of the served queues that the code does not name, without their tenant.
-    There may be one for each machine, so the defaults of each task do not repeat them."""
+    There may be one for each machine, so the defaults of each task do not repeat them.
+
+    `releases` is empty until the first `apps deploy`, and `accepted` has the findings that the
+    current release's deploy has accepted. `pools` names the versions whose definitions apply beside
+    the current version's. `dropped_ranks` has the id and rank of versions that were dropped."""
 
     name: ResourceName
     current: str = ""
@@ -134,6 +159,13 @@ class Application(Struct, array_like=True, frozen=True, gc=False):
     last_rank: Count = 0
     version: Count = 0
     private: tuple[str, ...] = ()
+    releases: tuple[Release, ...] = ()
+    accepted: tuple[str, ...] = ()
+    pools: tuple[str, ...] = ()
+    dropped_ranks: tuple[tuple[str, int], ...] = ()
+
+    def state_of(self, release: str) -> ReleaseState | None:
+        return next((each.state for each in reversed(self.releases) if each.name == release), None)
 
 
 class Applications(NamedTable[Application]):

@@ -13,6 +13,7 @@ from msgspec import Struct
 from msgspec.structs import astuple
 
 from cluster.machine.applications.resource_type import StoreVersion, SwitchVersion
+from cluster.machine.applications.tables import Owned, Version
 from cluster.machine.base.cold_values import encode_with_values
 from cluster.machine.durable import step_journal
 from cluster.machine.durable.child_call_table import Called
@@ -66,6 +67,9 @@ ALWAYS_ENCODED: dict[type[Struct], str] = {
     DeadColumns: "specs jobs finished_ms error_types error_messages logs",
     Event: "name payload sent_ms expires_ms",
     PublishEvent: "name payload ttl_ms request_key fingerprint request_ttl_ms job_ids",
+    Owned: "kind name stored_as stopped_ms was_running",
+    Version: "name release manifest outline served allowed created_by rank created_ms completed "
+    "failed",
     StoreVersion: "row",
     SwitchVersion: "name expected_version to served owned read changes",
 }
