@@ -1,17 +1,15 @@
-"""`quorate apps`: shows named applications and their versions, and previews a deploy."""
+"""`quorate apps`: shows named applications and their versions, and retires releases."""
 
 from __future__ import annotations
 
-import sys
 from argparse import Namespace
-from contextlib import redirect_stdout
+from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from . import apps_deploy
 from .command_helpers import Printer, add_client_command, table_printer, text_printer, to_dicts
-from .options import Subparsers, UsageError, add_subcommand, queue_names, seconds, with_client
+from .options import Subparsers, seconds
 from .output import format_count, print_json, print_rows, wants_json
-from .plan_output import plan_fields, plan_lines, plan_summary
-from .progress import counting
 
 if TYPE_CHECKING:
     from ..clients.client import Client
@@ -20,28 +18,17 @@ if TYPE_CHECKING:
 APP_COLUMNS = ("name", "current", "release", "pinned", "workers", "unfinished_jobs", "problems")
 VERSION_COLUMNS = (
     "id", "release", "state", "workers", "running_jobs", "bound_runs", "completed", "failed",
-    "failure_rate", "first_seen_at",
+    "failure_rate", "crashes", "first_seen_at",
 )  # fmt: skip
 
 
 def add(verbs: Subparsers) -> None:
     """Adds the subcommands to the parser."""
-    summary = "show what deploying this code would change, and which stored work would suffer"
-    plan = add_subcommand(verbs, "plan", run_plan, summary)
-    plan.add_argument("app", help="the application with the new code, as module:name")
-    plan.add_argument("--release", help="the release of the code (default: QUORATE_RELEASE)")
-    plan.add_argument(
-        "--queues", help="the queues that the new workers serve beside those that the code names"
-    )
-    plan.add_argument(
-        "--timeout",
-        type=seconds,
-        default=30.0,
-        help="the time limit for each replay (default: 30s)",
-    )
+    apps_deploy.add(verbs)
+    _add_retire(verbs)
     add_client_command(verbs, "list", _list, "list the applications and their current versions")
     for name, work, text in (
-        ("show", _show, "show an application's versions, with their workers and failure rates"),
+        ("show", _show, "show an application's releases, their failure rates, and what needs them"),
         ("pin", _pin, "keep one version current, whichever workers come and go"),
         ("unpin", _unpin, "let the current version follow the live workers again"),
         ("delete", _delete, "forget an application; its schedules stay, without an owner"),
@@ -55,6 +42,44 @@ def add(verbs: Subparsers) -> None:
                 metavar="version",
                 help="an id or a release (default: the current version)",
             )
+
+
+def _add_retire(verbs: Subparsers) -> None:
+    summary = "limit a release to the work that the current release cannot run"
+    parser = add_client_command(verbs, "retire", _retire, summary)
+    parser.add_argument("name", help="the application's name")
+    parser.add_argument(
+        "retired",
+        nargs="?",
+        metavar="release",
+        help="a release or a version's id (default: all earlier releases)",
+    )
+    parser.add_argument(
+        "--wait",
+        type=seconds,
+        metavar="DURATION",
+        help="wait until the retired workers can stop, and exit 1 after this time, e.g. 10m",
+    )
+
+
+async def _retire(client: Client, args: Namespace) -> Printer:
+    app = await client.apps.retire(args.name, args.retired)
+    if args.wait is not None:
+        app = await client.apps.wait_drained(args.name, args.retired, timeout=args.wait)
+    return text_printer("\n".join(_release_lines(app)), app)
+
+
+def _release_lines(app: AppView) -> Iterator[str]:
+    """Describes the current release, and the others that have workers or work."""
+    for each in app.releases:
+        heading = f"Release {each.name} ({each.state}, {format_count(each.workers, 'worker')})"
+        if each.state == "current":
+            yield f"{heading} gets work first."
+        elif each.needed_by:
+            yield f"{heading} is still needed by:"
+            yield from (f"  {need}" for need in each.needed_by)
+        elif each.workers:
+            yield f"{heading} is not needed. Its workers can stop."
 
 
 async def _list(client: Client, args: Namespace) -> Printer:
@@ -91,10 +116,16 @@ async def _show(client: Client, args: Namespace) -> Printer:
             for each, rate in zip(app.versions, rates, strict=True)
         ]
         print_rows(args, rows, VERSION_COLUMNS)
+        if app.releases:
+            print("", *_release_lines(app), sep="\n")
+        if app.accepted:
+            print(f"Accepted findings: {', '.join(app.accepted)}")
         if app.declarations:
             print()
             print_rows(
-                args, to_dicts(app.declarations), ("kind", "name", "stored_as", "stopped_at")
+                args,
+                to_dicts(app.declarations),
+                ("kind", "name", "stored_as", "stopped_at", "kept_for"),
             )
         for problem in filter(None, (app.problem, *app.stranded)):
             print(f"\nProblem: {problem}.")
@@ -130,41 +161,3 @@ async def _delete(client: Client, args: Namespace) -> Printer:
     await client.apps.delete(args.name)
     text = f"deleted {args.name}; its schedules, rules and templates remain, without an owner"
     return text_printer(text, {"deleted": args.name})
-
-
-# -- plan ------------------------------------------------------------------------------------------
-
-
-def run_plan(args: Namespace) -> int:
-    """Runs `quorate apps plan`. It exits with 1 if stored work would suffer."""
-    from ..testing.deploy_plan import plan_deploy
-    from ..wire.compatibility import VERSIONED_CODE
-    from ..wire.parsing.app_release_label import RELEASE_LABEL
-    from ..worker.worker_labels import release_labels
-    from .processes.worker import load_app
-
-    try:
-        release = release_labels(args.release).get(RELEASE_LABEL)
-    except ValueError as error:
-        raise UsageError(str(error)) from error
-    queues = queue_names(args.queues) or ()
-    with (
-        redirect_stdout(sys.stderr),
-        counting("jobs checked") as on_progress,
-    ):  # The code may print.
-        app = load_app(args.app)
-        if not VERSIONED_CODE.applies_to(app._mode):
-            raise UsageError(f'{args.app} has no name: create it with Scheduler(name="...")')
-        plan = with_client(
-            args,
-            lambda client: plan_deploy(
-                app, client, release=release, queues=queues, timeout=args.timeout,
-                on_progress=on_progress,
-            ),
-        )  # fmt: skip
-    if wants_json(args):
-        print_json(plan_fields(plan))
-    else:
-        print("\n".join(plan_lines(plan)))
-        print(f"\n{plan_summary(plan)} Nothing was changed.")
-    return 1 if plan.affected else 0

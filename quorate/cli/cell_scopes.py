@@ -32,6 +32,7 @@ class Scope(Enum):
     SHARED = auto()  # It concerns the directory, which all cells share.
     NAMED = auto()  # A name or an id in its arguments leads to the only cell that it concerns.
     ALL = auto()  # It runs in every cell at once. It must use `add_client_command`.
+    STAGED = auto()  # It covers every cell by itself, with `covered_cells` and `run_in_cells`.
     EACH = auto()  # It covers one cell. `--cell all` repeats it in every cell.
     ONE = auto()  # It covers one cell, and its files or node addresses cannot serve a second.
 
@@ -58,7 +59,6 @@ _DECLARED = {
         why .
         access quotas encrypt delete
         alerts acknowledge
-        apps plan show pin unpin delete
         checkins show set command delete
         dlq show
         events send on off
@@ -71,7 +71,11 @@ _DECLARED = {
         schedules backfill rerun backfills stop-backfill dates import skip
         workflows show cancel retry pause resume rerun mark
     """,
+    Scope.STAGED: """
+        apps plan deploy
+    """,
     Scope.ALL: """
+        apps list show retire pin unpin delete
         queues pause resume
         tasks pause resume
     """,
@@ -85,7 +89,6 @@ _DECLARED = {
         undo .
         access close tenants
         alerts list incidents set delete
-        apps list
         audit list deleted verify
         calendars list show create add remove import delete
         channels list set test delete
@@ -148,10 +151,16 @@ def run_in_scope(command: Run, args: Namespace) -> int:
     """Runs a command in the cells that it covers, and returns its exit code."""
     name, cell = command_name(args), use_cell(args)
     scope = SCOPES.get(name, Scope.EACH)  # Other packages can add commands.
+    if scope is Scope.STAGED:
+        return command(args) or 0
     if cell == "all":
         return _run_with_all(command, args, scope)
-    has_key = os.environ.get("QUORATE_KEY") or os.environ.get("QUORATE_KEY_FILE")  # Cells need one.
-    if cell or not has_key or scope in (Scope.OWN, Scope.SHARED, Scope.NAMED) or _is_narrowed(args):
+    if (
+        cell
+        or not _has_key()
+        or scope in (Scope.OWN, Scope.SHARED, Scope.NAMED)
+        or _is_narrowed(args)
+    ):
         return command(args) or 0
     if scope is Scope.ALL:
         names = with_client(args, _look_up).names
@@ -164,9 +173,31 @@ def run_in_scope(command: Run, args: Namespace) -> int:
     return code
 
 
+def _has_key() -> bool:
+    """Cells need an API key."""
+    return bool(os.environ.get("QUORATE_KEY") or os.environ.get("QUORATE_KEY_FILE"))
+
+
+def covered_cells(args: Namespace) -> Sequence[str]:
+    """Returns all cells, or nothing if there is only one, or `--cell` or the key chooses one."""
+    if (cell := use_cell(args)) == "all":
+        with in_cell(""):
+            return with_client(args, _all_names)
+    names = with_client(args, _look_up).names if _has_key() and not cell else ()
+    return names if len(names) > 1 else ()
+
+
+def run_in_cells(cells: Sequence[str], command: Run, args: Namespace) -> int:
+    """Runs a command in each of the `covered_cells`, or once if there are none."""
+    return _run_in(cells, command, args) if cells else command(args) or 0
+
+
 def _is_narrowed(args: Namespace) -> bool:
     """Returns whether ids or a queue confine the command to the cell that holds them."""
     group, values = _group(args), vars(args)
+    if group in ("apps", "queues") and SCOPES.get(command_name(args)) is Scope.ALL:
+        name = values.get("name") or ""  # Without a tenant's prefix, every cell can have it.
+        return "." in name and "*" not in name
     if group not in ("jobs", "dlq", "queues", "undo", "workers"):
         return command_name(args) == "audit verify" and bool(args.file)
     queue = values.get("name" if group == "queues" else "queue")
@@ -236,24 +267,43 @@ def _run_at_once(cells: Sequence[str], args: Namespace) -> int:
     """Like `_run_in`, but a cell that is down does not delay the requests to the others."""
     import asyncio
 
+    from ..errors import NotFound
+
+    unconcerned = set[str]()
+
     async def send(cell: str) -> Printer:
         with in_cell(cell):
             client = client_from(args)
         async with client:
-            show: Printer = await args.client_handler(client, args)
+            try:
+                show: Printer = await args.client_handler(client, args)
+            except NotFound:
+                if await _lacks_application(client, args):
+                    unconcerned.add(cell)
+                raise
             return show
 
     async def send_all() -> list[Printer | BaseException]:
         return await asyncio.gather(*map(send, cells), return_exceptions=True)
 
-    outcomes = iter(asyncio.run(send_all()))
+    by_cell = dict(zip(cells, asyncio.run(send_all()), strict=True))
+    found = {cell: each for cell, each in by_cell.items() if cell not in unconcerned}
+    by_cell = found or by_cell
+    outcomes = iter(by_cell.values())
 
     def report(args: Namespace) -> None:
         if isinstance(outcome := next(outcomes), BaseException):
             raise outcome
         outcome(args)
 
-    return _run_in(cells, report, args)
+    return _run_in([*by_cell], report, args)
+
+
+async def _lacks_application(client: Client, args: Namespace) -> bool:
+    """Returns whether the command concerns an application that does not run in this cell."""
+    if _group(args) != "apps" or "name" not in args:
+        return False
+    return all(app.name != args.name for app in await client.apps.list())
 
 
 def _run_in(cells: Sequence[str], command: Run, args: Namespace) -> int:

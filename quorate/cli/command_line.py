@@ -99,7 +99,7 @@ COMMANDS: dict[str, Command | CommandGroup | Simple | ExtensionCommand] = {
     "questions": CommandGroup(
         "list and answer the questions that durable functions ask people", "questions"
     ),
-    "apps": CommandGroup("preview a deploy, and inspect the versions of applications", "apps"),
+    "apps": CommandGroup("deploy applications, and inspect their releases", "apps"),
     "schedules": CommandGroup("manage recurring jobs", "schedules.commands"),
     "calendars": CommandGroup(
         "manage calendars of holidays and other dates for schedules", "calendars"

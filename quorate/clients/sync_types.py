@@ -651,7 +651,7 @@ class SyncOverload:
         ...
 
 class SyncApps:
-    """Inspects named applications, and pins their versions. `delete` forgets an application that has no workers, and leaves its schedules, rules and templates without an owner."""
+    """Inspects named applications, and retires or pins their releases. `delete` forgets an application that has no workers, and leaves its definitions without an owner."""
     def delete(self, name: str) -> None:
         """Deletes the item with this name."""
         ...
@@ -660,6 +660,12 @@ class SyncApps:
         ...
     def list(self, *, consistency: Consistency | None=None) -> Sequence[AppView]:
         """Returns all items, ordered by name."""
+        ...
+    def retire(self, name: str, release: str | None=None) -> AppView:
+        """Limits a release to the work that does not fit the current one. The default is all earlier releases. Raises Conflict for the current release, and before the first deploy."""
+        ...
+    def wait_drained(self, name: str, release: str | None=None, *, timeout: Duration=600) -> AppView:
+        """Waits until no work needs a release, so that its workers can stop. The default is all retired releases. Raises ResultTimeout, which names the remaining work."""
         ...
     def pin(self, name: str, version: str | None=None) -> AppView:
         """Keeps a version current, whichever workers come and go. `version` is its id or its release, and defaults to the current version."""

@@ -82,6 +82,27 @@ class AnnounceRequest(VersionRequest):
     ] = False
 
 
+class DeployRequest(VersionRequest):
+    """A version whose release becomes current, or a canary."""
+
+    canary: Annotated[
+        bool, Meta(description="Give the release's workers jobs, and change no definition.")
+    ] = False
+    accept: Annotated[
+        list[Annotated[str, Meta(min_length=1, max_length=300)]],
+        Meta(max_length=1_000, description="The ids of the plan's findings that you accept."),
+    ] = []
+
+
+class RetireRequest(Request):
+    """Limits a release to the work that does not fit the current one."""
+
+    release: Annotated[
+        Label | None,
+        Meta(description="A release or a version's id. Default: all earlier releases."),
+    ] = None
+
+
 class PinRequest(Request):
     """Keeps one version current, whichever workers come and go."""
 
@@ -107,7 +128,7 @@ class AppVersionView(Answer):
     """A version of an application. It is `live` if it has workers without being current.
 
     `bound_runs` counts the workflow runs in progress that this version can continue and the
-    current one cannot. `completed` and `failed` count attempts.
+    current one cannot. `completed` and `failed` count attempts, and `crashes` counts lost workers.
     """
 
     id: str
@@ -120,6 +141,23 @@ class AppVersionView(Answer):
     failed: int = 0
     failure_rate: float | None = None
     first_seen_at: Time | None = None
+    crashes: int = 0
+
+
+class AppReleaseView(Answer):
+    """A release of an application. A version without a release is listed under its id.
+
+    `needed_by` describes the work that still needs this release instead of the current one.
+    `can_stop` is true if there is no such work, so that you can stop the release's workers.
+    """
+
+    name: str
+    state: Annotated[str, choice("current", "canary", "earlier", "retired", "undeployed")] = (
+        "undeployed"
+    )
+    workers: int = 0
+    needed_by: list[str] = []
+    can_stop: bool = False
 
 
 class DeployView(Answer):
@@ -132,18 +170,21 @@ class DeployView(Answer):
 
 class OwnedView(Answer):
     """A schedule, rule or template of an application. `stored_as` differs from `name` if that name
-    was taken. `stopped_at` is set if the current version no longer declares it."""
+    was taken. `stopped_at` is set if the current version no longer declares it. `kept_for` is
+    the id of another version, if the definition applies only because that version declares it."""
 
     kind: Kind
     name: str = ""
     stored_as: str = ""
     stopped_at: Time | None = None
+    kept_for: str | None = None
 
 
 class AppView(Answer):
     """A named application. `versions` and `deploys` are newest first. `problem` says why the
     version that should be current is not, and `stranded` describes work that no live version can
-    run."""
+    run. `deployed` is true from the first `apps deploy` on, and `accepted` has the findings that
+    the last deploy has accepted. A list of applications leaves `releases` empty."""
 
     name: str
     current: str | None = None
@@ -155,6 +196,9 @@ class AppView(Answer):
     versions: list[AppVersionView] = []
     deploys: list[DeployView] = []
     declarations: list[OwnedView] = []
+    deployed: bool = False
+    accepted: list[str] = []
+    releases: list[AppReleaseView] = []
 
 
 class PlannedChangeView(Answer):

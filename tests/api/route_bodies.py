@@ -46,6 +46,8 @@ BODIES: dict[str, Any] = {
     },
     "POST /v1/apps/{name}/versions": {"manifest": {}},
     "POST /v1/apps/{name}/plan": {"manifest": {}},
+    "POST /v1/apps/{name}/deploy": {"manifest": {}},
+    "POST /v1/apps/{name}/retire": {},
     "PUT /v1/apps/{name}/pin": {},
     "POST /v1/calendars": {"name": "c", **DAYS},
     "POST /v1/calendars/import": {"name": "c", "country": "DE", "years": [2027]},

@@ -239,6 +239,15 @@ async def pinned_application(caller: Caller) -> Names:
     return pinned.names
 
 
+async def deployed_application(caller: Caller) -> Names:
+    """An application with a current and an earlier release."""
+    deployed = await prepared("POST /v1/apps/{name}/deploy", caller)
+    for release in ("1", "2"):
+        manifest = deployed.body["manifest"] | {"release": release}
+        await caller.must(deployed.method, deployed.path, {"manifest": manifest})
+    return deployed.names
+
+
 def stored(path: str) -> Subject:
     """Returns a subject that creates its resource with a PUT to `path`."""
 
@@ -325,6 +334,8 @@ ANNOUNCE = "POST /v1/apps/{name}/versions"
 EXAMPLES: dict[str, Example] = {
     ANNOUNCE: Example(new_application, VERSION, OTHER_VERSIONS),
     "POST /v1/apps/{name}/plan": Example(application, OTHER_VERSIONS[0]),
+    "POST /v1/apps/{name}/deploy": Example(new_application, VERSION, OTHER_VERSIONS),
+    "POST /v1/apps/{name}/retire": Example(deployed_application, {"release": "1"}),
     "PUT /v1/apps/{name}/pin": Example(application, {"version": "{version}"}),
     "DELETE /v1/apps/{name}/pin": Example(pinned_application),
     "DELETE /v1/apps/{name}": Example(application),

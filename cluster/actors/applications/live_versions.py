@@ -57,6 +57,8 @@ class Deployments:
         if row.pinned:
             return versions.find(row.pinned)
         current = versions.find(row.current)
+        if row.releases:
+            return current
         for version in versions.of(row.name):
             if self._starting_until_ms.get(version.name, 0) > now_ms:
                 return version

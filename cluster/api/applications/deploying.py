@@ -20,11 +20,12 @@ from cluster.api.applications.manifest import (
 )
 from cluster.api.applications.switch import Switch
 from cluster.api.applications.task_defaults import queues_to_record
+from cluster.api.applications.worker_warnings import standing_warnings
 from cluster.api.errors import ProblemError, problem_from_rejection
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.schedules.create_and_update import CONCURRENT_CHANGE_REJECTIONS
 from cluster.machine.applications.reducers import is_switched_to, widened
-from cluster.machine.applications.resource_type import StoreVersion, SwitchVersion
+from cluster.machine.applications.resource_type import DeployRelease, StoreVersion, SwitchVersion
 from cluster.machine.applications.tables import Application, Outline, Version
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.command_results import Rejected, Result
@@ -39,14 +40,10 @@ TRIES_MAX = 8
 async def announce(services: Services, name: str, request: wire.AnnounceRequest) -> wire.Announced:
     """Stores a version, and makes it current if it should be. Raises ProblemError if a new version
     could not be deployed, and then stores nothing."""
-    version, warnings = version_without_outline(name, request), list[str]()
-    tables, deployments = services.raft.state.tables, services.registry.deployments
-    known = tables.versions.find(version.name)
-    if known is None:
-        version, warnings = await _validated(services, version, request.manifest)
-        await propose(services, StoreVersion(version))
-    else:
-        await _add_queues(services, version)
+    version, deployments = version_without_outline(name, request), services.registry.deployments
+    known = services.raft.state.tables.versions.find(version.name)
+    warnings = await store(services, version, request.manifest)
+    await _share_queues(services, version)
     state = services.raft.state
     if request.starts_worker or (known is None and not has_workers(state, version.application)):
         deployments.note_starting(version.name, services.clock.monotonic_ms())
@@ -56,9 +53,28 @@ async def announce(services: Services, name: str, request: wire.AnnounceRequest)
     is_current = row.current == version.name
     if not is_current and (problem := deployments.problems.get(row.name)):
         warnings.append(problem)
+    warnings += standing_warnings(services, row, version, request.manifest)
     declared = (each for each in row.owned if each.kind == "schedule" and not each.stopped_ms)
     schedules = [without_tenant(each.stored_as) for each in declared] if is_current else []
     return wire.Announced(version.id, without_tenant(version.name), is_current, schedules, warnings)
+
+
+async def store(services: Services, version: Version, manifest: wire.ManifestRequest) -> list[str]:
+    """Stores a new version or the queues of a known one. Returns warnings about a new version."""
+    if services.raft.state.tables.versions.find(version.name) is not None:
+        await _add_queues(services, version)
+        return []
+    version, warnings = await _validated(services, version, manifest)
+    await propose(services, StoreVersion(version))
+    return warnings
+
+
+async def _share_queues(services: Services, announced: Version) -> None:
+    """Lets the deployed version's task defaults apply in the queues of all pools of its release."""
+    tables = services.raft.state.tables
+    row = tables.applications.find(announced.application)
+    if row is not None and row.state_of(announced.release_name) == "current":
+        await _add_queues(services, replace(announced, name=row.current))
 
 
 async def _add_queues(services: Services, announced: Version) -> None:
@@ -130,7 +146,7 @@ async def reconcile(services: Services, name: str) -> None:
         problems.pop(name, None)
         return
     try:
-        await _switch(services, version)
+        await switch_to(services, version, None)
     except (ProblemError, DataKeyMissing, TenantsMixed) as error:
         detail = error.detail if isinstance(error, ProblemError) else str(error)
         problem = f"version {version.id} cannot become current, and nothing was changed: {detail}"
@@ -139,29 +155,48 @@ async def reconcile(services: Services, name: str) -> None:
         problems[name] = problem
         return
     problems.pop(name, None)
-    if version.name != row.current:
-        log.info("version %s of application %s is now current", version.id, name)
 
 
-async def _switch(services: Services, version: Version) -> None:
-    manifest = stored_manifest(services, version)
+async def switch_to(services: Services, version: Version, accepted: tuple[str, ...] | None) -> None:
+    """Makes a version current. With the `accepted` findings of a deploy, it also records that
+    deploy. Raises ProblemError."""
     for _ in range(TRIES_MAX):
         if (row := services.raft.state.tables.applications.find(version.application)) is None:
             return
-        switch = Switch(services, row, version)
-        await switch.build(await read_declared(services, manifest))
-        result = await _propose_with_claims(services, command := switch.command)
+        switch = await _built(services, row, version, is_deploy=accepted is not None)
+        result = await _propose_with_claims(services, command := switch.command, accepted)
         if not isinstance(result, Rejected):
+            _log_switch(row, version, switch)
             return
         if result not in CONCURRENT_CHANGE_REJECTIONS:
             raise problem_from_rejection(result, about=command)
     raise ProblemError("conflict", "other requests keep changing the application's definitions")
 
 
-async def _propose_with_claims(services: Services, command: SwitchVersion) -> Result:
+async def _built(
+    services: Services, row: Application, version: Version, *, is_deploy: bool
+) -> Switch:
+    switch = Switch(services, row, version)
+    declared = await read_declared(services, stored_manifest(services, version))
+    if row.releases and not is_deploy:
+        await switch.build_for_new_queues(declared)
+    else:
+        await switch.build(declared)
+    return switch
+
+
+def _log_switch(row: Application, version: Version, switch: Switch) -> None:
+    if version.name != row.current:
+        log.info("version %s of application %s is now current", version.id, row.name)
+
+
+async def _propose_with_claims(
+    services: Services, switch: SwitchVersion, accepted: tuple[str, ...] | None
+) -> Result:
     """An earlier request makes the switch fail, and a later one sees the claims."""
-    command, claims = await _sealed(services, command), services.registry.deployments.claims
-    claims.update({(each.kind, each.stored_as): command.name for each in command.owned})
+    switch, claims = await _sealed(services, switch), services.registry.deployments.claims
+    claims.update({(each.kind, each.stored_as): switch.name for each in switch.owned})
+    command = switch if accepted is None else DeployRelease(switch, accepted)
     try:
         return await services.proposer.propose_all((command,), is_sealed=True)
     finally:

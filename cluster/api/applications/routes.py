@@ -6,14 +6,17 @@ import re
 from collections import Counter
 from typing import Any
 
+from msgspec.structs import replace
+
 from cluster.actors.applications.live_versions import active_workers
 from cluster.actors.applications.stranded_work import Footprint, jobs_by_lane, stranded_jobs
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import OPERATE_TENANT, READ_TENANT, WORK
 from cluster.api.access.tenant_name_prefixes import without_tenant
-from cluster.api.applications import deploying
+from cluster.api.applications import deploying, releasing
 from cluster.api.applications.plan import plan_deploy
+from cluster.api.applications.release_views import bound_runs, release_views
 from cluster.api.applications.task_defaults import list_private_queues
 from cluster.api.endpoint_framework import ApiRequest, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError, require_level
@@ -24,7 +27,7 @@ from cluster.api.pagination import NamesQuery, page_of_rows, row_named_in_url
 from cluster.machine.applications.reducers import workers_of
 from cluster.machine.applications.resource_type import DeleteApplication, PinVersion
 from cluster.machine.applications.tables import Application, Version, WorkerVersions
-from cluster.machine.base.feature_levels import LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_14, LEVEL_15
 from quorate.wire import applications as wire
 from quorate.wire.base import Page
 from quorate.wire.parsing.job_fields import Label
@@ -33,7 +36,6 @@ routes = Routes("apps", {"name": Label})
 APP_PATH = "/v1/apps/{name}"
 OWN_NAME = {"name": wire.ApplicationName}
 REFUSALS = ("feature_level", "conflict", "payload_too_large", "quota_exceeded")
-RUNS_COMPARED_MAX = 2_000
 
 
 @routes.add("GET", "/v1/apps", "List the named applications", need=READ_TENANT)
@@ -49,7 +51,7 @@ async def list_apps(call: ApiRequest[None, NamesQuery]) -> Page[wire.AppView]:
 
 @routes.add("GET", APP_PATH, "Show an application with its versions", need=READ_TENANT)
 async def get_app(call: ApiRequest[None, ReadQuery]) -> wire.AppView:
-    return _view_in_url(call)
+    return await _view_in_url(call)
 
 
 @routes.add(
@@ -58,7 +60,8 @@ async def get_app(call: ApiRequest[None, ReadQuery]) -> wire.AppView:
 )  # fmt: skip
 async def announce_version(call: ApiRequest[wire.AnnounceRequest, Query]) -> wire.Announced:
     """A worker sends this before it registers, and then registers with the label `quorate.version`.
-    The newest version with a worker is current. Repeating the request changes nothing."""
+    Until the first deploy, the newest version with a worker is current.
+    Repeating the request changes nothing."""
     name = _own_name(call)
     async with call.services.registry.deployments.lock:
         return await deploying.announce(call.services, name, call.body)
@@ -74,7 +77,40 @@ async def plan_version(call: ApiRequest[wire.VersionRequest, Query]) -> wire.Dep
     return await plan_deploy(call.services, _own_name(call), call.body)
 
 
-@routes.add("PUT", f"{APP_PATH}/pin", "Keep one version current", need=OPERATE_TENANT)
+@routes.add(
+    "POST", f"{APP_PATH}/deploy", "Make a release current, or admit it as a canary",
+    need=OPERATE_TENANT, path_parameters=OWN_NAME, problems=REFUSALS,
+)  # fmt: skip
+async def deploy_release(call: ApiRequest[wire.DeployRequest, Query]) -> wire.AppView:
+    """From the first deploy on, workers no longer change the application's definitions. Deploying
+    an earlier release retires the later ones. This request does not check stored work:
+    `quorate apps deploy` runs the plan first. Repeating the request changes nothing."""
+    name = _own_name(call)
+    require_level(call.services.raft.feature_level, LEVEL_15, "recorded deploys need")
+    async with call.services.registry.deployments.lock:
+        await releasing.deploy(call.services, name, call.body)
+    return await _view_in_url(call)
+
+
+@routes.add(
+    "POST", f"{APP_PATH}/retire", "Limit a release to the work that the current one cannot run",
+    need=OPERATE_TENANT, problems=("conflict",),
+)  # fmt: skip
+async def retire_release(call: ApiRequest[wire.RetireRequest, Query]) -> wire.AppView:
+    """`releases` in the response says when the release's workers can stop. Repeating the request
+    changes nothing."""
+    async with call.services.registry.deployments.lock:
+        await releasing.retire(call.services, _row(call), call.body.release)
+    return await _view_in_url(call)
+
+
+@routes.add(
+    "PUT",
+    f"{APP_PATH}/pin",
+    "Keep one version current",
+    need=OPERATE_TENANT,
+    problems=("conflict",),
+)
 async def pin_version(call: ApiRequest[wire.PinRequest, Query]) -> wire.AppView:
     """Workers of other versions still run the submitted jobs that they can."""
     services, row = call.services, _row(call)
@@ -93,7 +129,7 @@ async def pin_version(call: ApiRequest[wire.PinRequest, Query]) -> wire.AppView:
 
 @routes.add(
     "DELETE", f"{APP_PATH}/pin", "Let the current version follow the workers again",
-    need=OPERATE_TENANT, answer=wire.AppView, status=200,
+    need=OPERATE_TENANT, problems=("conflict",), answer=wire.AppView, status=200,
 )  # fmt: skip
 async def unpin_version(call: ApiRequest[None, Query]) -> wire.AppView:
     return await _pin(call, PinVersion(_row(call).name))
@@ -114,9 +150,15 @@ async def delete_app(call: ApiRequest[None, Query]) -> None:
 
 async def _pin(call: ApiRequest[Any, Query], command: PinVersion) -> wire.AppView:
     async with call.services.registry.deployments.lock:
+        if _row(call).releases:
+            raise ProblemError(
+                "conflict",
+                "This application's current release is chosen by `quorate apps deploy`, so it has "
+                "no pin. Nothing was changed. To roll back, deploy the earlier release.",
+            )
         await propose(call.services, command)
         await deploying.reconcile(call.services, command.name)
-    return _view_in_url(call)
+    return await _view_in_url(call)
 
 
 def _own_name(call: ApiRequest[Any, Query]) -> str:
@@ -132,8 +174,11 @@ def _row(call: ApiRequest[Any, Any]) -> Application:
     return row_named_in_url(call, call.services.raft.state.tables.applications)
 
 
-def _view_in_url(call: ApiRequest[Any, Any]) -> wire.AppView:
-    return _view(call.services, _row(call), jobs_by_lane(call.services.raft.state))
+async def _view_in_url(call: ApiRequest[Any, Any]) -> wire.AppView:
+    services, row = call.services, _row(call)
+    lanes = jobs_by_lane(services.raft.state)
+    view = _view(services, row, lanes)
+    return replace(view, releases=await release_views(services, row, lanes))
 
 
 def _view(services: Services, row: Application, lanes: Counter[tuple[str, str]]) -> wire.AppView:
@@ -151,13 +196,19 @@ def _view(services: Services, row: Application, lanes: Counter[tuple[str, str]])
         problem=services.registry.deployments.problems.get(row.name),
         stranded=[each.text for each in stranded],
         versions=versions,
+        deployed=bool(row.releases),
+        accepted=[*row.accepted],
         deploys=[
             wire.DeployView(each.version_id, each.release or None, time_field(each.at_ms))
             for each in reversed(row.deploys)
         ],
         declarations=[
             wire.OwnedView(
-                each.kind, each.name, without_tenant(each.stored_as), time_field(each.stopped_ms)
+                each.kind,
+                each.name,
+                without_tenant(each.stored_as),
+                time_field(each.stopped_ms),
+                each.kept_for.rpartition("@")[2] or None,
             )
             for each in row.owned
         ],
@@ -178,25 +229,10 @@ def _version_view(services: Services, row: Application, version: Version) -> wir
         state="current" if version.name == row.current else "live" if is_live else "inactive",
         workers=len(worker_ids),
         running_jobs=sum(len(workers[each].running) for each in worker_ids),
-        bound_runs=_bound_runs(services, row, version),
+        bound_runs=bound_runs(services, row, version),
+        crashes=version.crashes,
         completed=completed,
         failed=failed,
         failure_rate=failed / (completed + failed) if completed + failed else None,
         first_seen_at=time_field(version.created_ms),
-    )
-
-
-def _bound_runs(services: Services, row: Application, version: Version) -> int:
-    """Counts the runs in progress that this version can continue, and the current one cannot."""
-    fit, workflows = services.registry.code_fit, services.raft.state.tables.workflows
-    current, graphs = fit.current_version(row.name), version.outline.graphs
-    if current is None or current is version or not workflows.usage.total:
-        return 0
-    changed = {name for name, graph in graphs.items() if current.outline.graphs.get(name) != graph}
-    runs = [each for each in workflows.by_id.values() if not each.ended_ms and each.name in changed]
-    return sum(
-        row.name in fit.owners_of(run)
-        and bool(fit.run_problem(current, run))
-        and not fit.run_problem(version, run)
-        for run in runs[:RUNS_COMPARED_MAX]
     )

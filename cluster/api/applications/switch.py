@@ -96,7 +96,7 @@ class Switch:
 
     async def build(self, declared: Declared) -> None:
         """Compares every declaration. Raises ProblemError, which names the declaration."""
-        services, slicer = self._services, TimeSlicer(self._services.clock)
+        slicer = TimeSlicer(self._services.clock)
         kinds: tuple[tuple[OwnedKind, dict[str, Any], Callable[[str, Any], Any]], ...] = (
             ("schedule", declared.schedules, self._schedule),
             ("rule", declared.rules, self._rule),
@@ -112,13 +112,22 @@ class Switch:
                 if (owned.kind, owned.stored_as) not in self._owned:
                     with problems_of(owned.kind, owned.name):
                         self._stop(owned)
-            self._private = private_queues(services, self._version, self._version.served)
-            for read, change in await default_changes(
-                services, self._row, self._version, declared.tasks, set(self._private)
-            ):
-                self._read.append(read)
-                self._changes.append(change)
+            await self._task_defaults(declared)
             self._require_quotas()
+
+    async def build_for_new_queues(self, declared: Declared) -> None:
+        """Extends the current version's task defaults to its workers' queues, and no more."""
+        self._owned = {(each.kind, each.stored_as): each for each in self._row.owned}
+        with acting_for(self._version), stating(WAITS_IN_TENANT):
+            await self._task_defaults(declared)
+
+    async def _task_defaults(self, declared: Declared) -> None:
+        self._private = private_queues(self._services, self._version, self._version.served)
+        for read, change in await default_changes(
+            self._services, self._row, self._version, declared.tasks, set(self._private)
+        ):
+            self._read.append(read)
+            self._changes.append(change)
 
     # -- names -----------------------------------------------------------------------------------
 

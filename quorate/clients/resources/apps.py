@@ -2,22 +2,51 @@
 
 from __future__ import annotations
 
+import asyncio
+
+from ...errors import NotFound, ResultTimeout
 from ...wire.applications import (
     Announced,
     AnnounceRequest,
     AppView,
     DeployPlanView,
+    DeployRequest,
     PinRequest,
+    RetireRequest,
     VersionRequest,
 )
+from ..durations import Duration, to_seconds
 from .base import MANY_SECONDS, Deletable, Listable, Readable
+
+DRAIN_POLL_SECONDS = 2.0
 
 
 class Apps(Listable[AppView], Readable[AppView], Deletable[AppView]):
-    """Inspects named applications, and pins their versions. `delete` forgets an application that
-    has no workers, and leaves its schedules, rules and templates without an owner."""
+    """Inspects named applications, and retires or pins their releases. `delete` forgets an
+    application that has no workers, and leaves its definitions without an owner."""
 
     path, view = "apps", AppView
+
+    async def retire(self, name: str, release: str | None = None) -> AppView:
+        """Limits a release to the work that does not fit the current one. The default is all
+        earlier releases. Raises Conflict for the current release, and before the first deploy."""
+        path, body = self._item_path(name, "retire"), RetireRequest(release)
+        return await self._request(AppView, "POST", path, body, answer_seconds=MANY_SECONDS)
+
+    async def wait_drained(
+        self, name: str, release: str | None = None, *, timeout: Duration = 600
+    ) -> AppView:
+        """Waits until no work needs a release, so that its workers can stop. The default is all
+        retired releases. Raises ResultTimeout, which names the remaining work."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + to_seconds(timeout)
+        while True:
+            app = await self.get(name)
+            if not (remaining := _remaining_work(app, release)):
+                return app
+            if loop.time() >= deadline:
+                raise ResultTimeout(remaining)
+            await asyncio.sleep(min(DRAIN_POLL_SECONDS, deadline - loop.time()))
 
     async def pin(self, name: str, version: str | None = None) -> AppView:
         """Keeps a version current, whichever workers come and go. `version` is its id or its
@@ -34,8 +63,26 @@ class Apps(Listable[AppView], Readable[AppView], Deletable[AppView]):
         path = self._item_path(name, "versions")
         return await self._request(Announced, "POST", path, request, answer_seconds=MANY_SECONDS)
 
+    async def _deploy(self, name: str, request: DeployRequest) -> AppView:
+        path = self._item_path(name, "deploy")
+        return await self._request(AppView, "POST", path, request, answer_seconds=MANY_SECONDS)
+
     async def _plan(self, name: str, request: VersionRequest) -> DeployPlanView:
         path = self._item_path(name, "plan")
         return await self._request(
             DeployPlanView, "POST", path, request, answer_seconds=MANY_SECONDS
         )
+
+
+def _remaining_work(app: AppView, release: str | None) -> str:
+    if release is None:
+        awaited = [each for each in app.releases if each.state == "retired"]
+    else:
+        names = {release, *(each.release for each in app.versions if each.id == release)}
+        if not (awaited := [each for each in app.releases if each.name in names]):
+            raise NotFound(f"the application {app.name} has no release {release!r}")
+    return "; ".join(
+        f"release {each.name} is still needed by {', '.join(each.needed_by) or 'new jobs'}"
+        for each in awaited
+        if not each.can_stop
+    )

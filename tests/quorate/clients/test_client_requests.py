@@ -652,6 +652,8 @@ DEFINITIONS = [
         {"queues": ["q"], "release": "4f2c", "replace": False},
     ),
     Case("apps.pin", ("a",), "PUT apps/a/pin", {"version": "v"}),
+    Case("apps.retire", ("a",), "POST apps/a/retire", {"release": "v"}),
+    Case("apps.wait_drained", ("a",), "GET apps/a"),
     Case("apps.unpin", ("a",), "DELETE apps/a/pin"),
     Case("secrets.set", ("s",), "PUT secrets/s", {"value": "v", "tasks": []}),
     Case("secrets.bind", ("s", "task"), "PUT secrets/s", fields={"tasks": ["task"]}),

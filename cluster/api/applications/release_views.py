@@ -1,0 +1,152 @@
+"""Finds the work that still needs each release of an application."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+
+from cluster.actors.applications.live_versions import active_workers
+from cluster.actors.applications.stranded_work import ANY_QUEUE, Lane
+from cluster.actors.services_for_api import Services
+from cluster.actors.time_slicing import TimeSlicer
+from cluster.machine.applications.reducers import workers_of
+from cluster.machine.applications.standing import current_versions, standing_of
+from cluster.machine.applications.tables import Application, Version
+from cluster.machine.base.yielding_generators import Yielding
+from cluster.machine.workers.capability_labels import VALUE, version_label
+from cluster.machine.workers.job_requirements import Wants, release_of
+from quorate.wire.applications import VERSION_LABEL, AppReleaseView
+
+RUNS_COMPARED_MAX = 2_000
+NEEDS_SHOWN_MAX = 20  # per release
+
+Need = tuple[str, str]  # a noun to count, and the words that follow it
+
+
+async def release_views(
+    services: Services, row: Application, lanes: Counter[Lane]
+) -> list[AppReleaseView]:
+    """Returns the releases, newest first. `lanes` counts the unfinished jobs."""
+    survey = _Survey(services, row)
+    await TimeSlicer(services.clock).run(survey.run(lanes))
+    return survey.views()
+
+
+def bound_runs(services: Services, row: Application, version: Version) -> int:
+    """Counts the runs in progress that this version can continue, and the current one cannot."""
+    fit, workflows = services.registry.code_fit, services.raft.state.tables.workflows
+    current, graphs = fit.current_version(row.name), version.outline.graphs
+    if current is None or current is version or not workflows.usage.total:
+        return 0
+    changed = {name for name, graph in graphs.items() if current.outline.graphs.get(name) != graph}
+    runs = [each for each in workflows.by_id.values() if not each.ended_ms and each.name in changed]
+    return sum(
+        row.name in fit.owners_of(run)
+        and bool(fit.run_problem(current, run))
+        and not fit.run_problem(version, run)
+        for run in runs[:RUNS_COMPARED_MAX]
+    )
+
+
+class _Survey:
+    """Counts work by the releases that can run it, if the current release cannot."""
+
+    def __init__(self, services: Services, row: Application) -> None:
+        self._services, self._row = services, row
+        self._state = services.raft.state
+        self._versions = self._state.tables.versions.of(row.name)
+        current = current_versions(self._state, row.name)
+        self._current = [each for each in self._versions if each.name in current]
+        self._others = [each for each in self._versions if each.name not in current]
+        self._needs = defaultdict[str, Counter[Need]](Counter)  # by release
+
+    def run(self, lanes: Counter[Lane]) -> Yielding[None]:
+        for version in self._others:
+            self._count_work_in_progress(version)
+            yield
+        for lane, jobs in lanes.items():
+            if jobs and self._others:
+                self._count_lane(lane, jobs)
+                yield
+        if self._others:
+            yield from self._count_jobs_with_requirements()
+
+    def _count_work_in_progress(self, version: Version) -> None:
+        workers, needs = self._state.tables.workers, self._needs[version.release_name]
+        for worker_id in workers_of(self._state, version.name):
+            needs["running job", ""] += len(workers[worker_id].running)
+        if self._state_of(version) != "undeployed":
+            need = "workflow run", "that the current release cannot continue"
+            needs[need] = max(needs[need], bound_runs(self._services, self._row, version))
+
+    def _count_lane(self, lane: Lane, jobs: int) -> None:
+        able = [each for each in self._others if each.has_lane(*lane)]
+        if not any(each.has_lane(*lane) for each in self._current):
+            self._add(able, jobs, f"of {lane[1]}, whose task or queue the current release lacks")
+        elif not any(self._is_serving(each, lane) for each in self._current):
+            serving = [
+                each
+                for each in able
+                if self._state_of(each) != "retired" and self._is_serving(each, lane)
+            ]
+            self._add(serving, jobs, f"of {lane[1]}, for which the current release has no worker")
+
+    def _count_jobs_with_requirements(self) -> Yielding[None]:
+        tables = self._state.tables
+        groups = Counter[tuple[Lane, Wants]]()
+        for job_id in [*tables.job_keys.jobs] if tables.job_keys.sets_with_requirements else ():
+            wants = tables.job_keys.wants(job_id)
+            if wants is not None and (job := tables.jobs.get(job_id)) is not None:
+                groups[job.spec_row.lane, wants] += 1
+            yield
+        for (lane, wants), jobs in groups.items():
+            able = [each for each in self._others if each.has_lane(*lane)]
+            if release := release_of(wants):
+                if any(each.release == release for each in able):
+                    self._needs[release]["job", f"of {lane[1]} submitted for this release"] += jobs
+            elif any(_avoids(wants, each) for each in self._current):
+                able = [each for each in able if not _avoids(wants, each)]
+                self._add(able, jobs, f"of {lane[1]} that the current release cannot run")
+            yield
+
+    def _add(self, versions: list[Version], jobs: int, text: str) -> None:
+        admitted = {each.release_name for each in versions if self._state_of(each) != "undeployed"}
+        for release in admitted:
+            self._needs[release]["job", text] += jobs
+
+    def _is_serving(self, version: Version, lane: Lane) -> bool:
+        queue, task = lane
+        specs = (self._state.tables.workers[i].spec for i in active_workers(self._state, version))
+        return any(
+            task in spec.tasks and (queue in spec.queues or ANY_QUEUE in spec.queues)
+            for spec in specs
+        )
+
+    def _state_of(self, version: Version) -> str:
+        return standing_of(self._state, {VERSION_LABEL: version.name}).value
+
+    def views(self) -> list[AppReleaseView]:
+        states = {each.release_name: self._state_of(each) for each in self._versions}
+        states.update({each.release_name: "current" for each in self._current})
+        for release in reversed(self._row.releases):  # The order of deploys overrides the ranks.
+            states.pop(release.name, None)
+            states[release.name] = release.state
+        workers = Counter[str]()
+        for version in self._versions:
+            workers[version.release_name] += len(workers_of(self._state, version.name))
+        views = []
+        for name, state in states.items():
+            needs = (+self._needs[name]).most_common(NEEDS_SHOWN_MAX)
+            texts = [_need_text(need, count) for need, count in needs]
+            can_stop = state != "current" and not needs
+            views.append(AppReleaseView(name, state, workers[name], texts, can_stop))
+        return views
+
+
+def _avoids(wants: Wants, version: Version) -> bool:
+    return (version_label(version.name), VALUE) in wants.avoids
+
+
+def _need_text(need: Need, count: int) -> str:
+    noun, rest = need
+    plural = "" if count == 1 else "s"
+    return f"{count:,} {noun}{plural} {rest}".rstrip()

@@ -1,0 +1,97 @@
+"""Records an operator's decisions about releases. Callers hold `Deployments.lock`."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from cluster.actors.applications.live_versions import active_workers
+from cluster.actors.services_for_api import Services
+from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
+from cluster.api.applications import deploying
+from cluster.api.applications.manifest import version_without_outline
+from cluster.api.errors import ProblemError
+from cluster.api.jobs.write_route_helpers import propose
+from cluster.machine.applications.resource_type import AdmitCanary, RetireReleases
+from cluster.machine.applications.tables import Application, Version
+from cluster.machine.state import State
+from quorate.wire import applications as wire
+
+
+async def deploy(services: Services, name: str, request: wire.DeployRequest) -> None:
+    """Makes a version and its release current, or admits a canary. Raises ProblemError."""
+    state, version = services.raft.state, version_without_outline(name, request)
+    row = state.tables.applications.find(version.application)
+    current = None if row is None else state.tables.versions.find(row.current)
+    if request.canary:
+        _require_other_release(current, version)
+    if current is not None and not request.queues:
+        version = replace(version, served=_inherited_queues(state, current, request.manifest))
+    await deploying.store(services, version, request.manifest)
+    if request.canary:
+        await propose(services, AdmitCanary(version.application, version.release_name))
+    elif (stored := services.raft.state.tables.versions.find(version.name)) is not None:
+        await deploying.switch_to(services, stored, tuple(sorted({*request.accept})))
+    services.registry.deployments.problems.pop(version.application, None)
+
+
+def _require_other_release(current: Version | None, canary: Version) -> None:
+    if current is None:
+        raise ProblemError(
+            "conflict",
+            "A canary runs beside the current release, and this application has none. Nothing was "
+            "changed. Deploy without --canary first.",
+        )
+    if current.release_name == canary.release_name:
+        raise ProblemError(
+            "conflict",
+            f"Release {canary.release_name} is current, so it cannot be a canary. Nothing was "
+            "changed. Give the new code a release of its own with --release.",
+        )
+
+
+def _inherited_queues(
+    state: State, current: Version, manifest: wire.ManifestRequest
+) -> tuple[str, ...]:
+    """Returns the queues of today's workers, except those that have left the code. Task defaults
+    must go on applying in these queues until the new workers announce their own."""
+    workers = state.tables.workers
+    served = {
+        queue for each in active_workers(state, current) for queue in workers[each].spec.queues
+    }
+    removed = set(current.outline.queues).difference(map(with_tenant, manifest.queues))
+    return tuple(queue for queue in current.served if queue in served and queue not in removed)
+
+
+async def retire(services: Services, row: Application, wanted: str | None) -> None:
+    """Retires one release, or all earlier ones. Raises ProblemError."""
+    if not row.releases:
+        raise ProblemError(
+            "conflict",
+            "This application's current version still follows its workers. Nothing was changed. "
+            "Run `quorate apps deploy` with the current code first.",
+        )
+    if wanted is None:
+        names = [each.name for each in row.releases if each.state == "earlier"]
+    else:
+        names = [_release_to_retire(services.raft.state, row, wanted)]
+    if changing := tuple(name for name in names if row.state_of(name) != "retired"):
+        await propose(services, RetireReleases(row.name, changing))
+
+
+def _release_to_retire(state: State, row: Application, wanted: str) -> str:
+    version = state.tables.versions.find(f"{row.name}@{wanted}")
+    release = wanted if version is None else version.release_name
+    if row.state_of(release) is None:
+        raise ProblemError(
+            "unknown_application",
+            f"the application has no deployed release {wanted!r}: `quorate apps show "
+            f"{without_tenant(row.name)}` lists its releases",
+            pointer="/release",
+        )
+    if row.state_of(release) == "current":
+        raise ProblemError(
+            "conflict",
+            f"Release {release} is current. Nothing was changed. To roll back, deploy the earlier "
+            "release, which retires this one.",
+        )
+    return release

@@ -1,0 +1,46 @@
+"""Tells a starting worker where the cluster does not follow the worker's code."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from cluster.actors.services_for_api import Services
+from cluster.machine.applications.tables import Application, Version
+from cluster.machine.cells import HOME, own_cell
+from quorate.wire.applications import ManifestRequest
+
+
+def standing_warnings(
+    services: Services, row: Application, version: Version, manifest: ManifestRequest
+) -> Iterator[str]:
+    release = version.release_name
+    state = row.state_of(release)
+    if row.releases and state is None:
+        yield (
+            f"release {release} has not been deployed, so its definitions do not apply, and its "
+            "workers get only the jobs that name it: run `quorate apps deploy`"
+        )
+    if state == "retired":
+        yield (
+            f"release {release} is retired, so its workers get only the jobs that the current "
+            "release cannot run"
+        )
+    is_other_pool = state == "current" and version.name != row.current
+    if is_other_pool and (missing := _not_in_force(services, row, manifest)):
+        yield (
+            f"the deploy of release {release} did not include {missing:.300}: deploy a module "
+            "that declares the definitions of all pools"
+        )
+
+
+def _not_in_force(services: Services, row: Application, manifest: ManifestRequest) -> str:
+    in_force = {(each.kind, each.name) for each in row.owned if not each.stopped_ms}
+    declared = {"rule": manifest.rules, "template": manifest.templates}
+    if own_cell(services.raft.state) == HOME or "." in row.name:
+        declared["schedule"] = manifest.schedules
+    return ", ".join(
+        f"the {kind} {name}"
+        for kind, names in declared.items()
+        for name in names
+        if (kind, name) not in in_force
+    )

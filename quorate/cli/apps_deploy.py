@@ -1,0 +1,155 @@
+"""`quorate apps plan` and `quorate apps deploy`, the commands that import the new code."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from argparse import ArgumentParser, Namespace
+from contextlib import redirect_stdout
+from typing import TYPE_CHECKING, NamedTuple
+
+from .cell_scopes import covered_cells, run_in_cells
+from .command_helpers import to_dicts
+from .options import Subparsers, UsageError, add_subcommand, queue_names, seconds, with_client
+from .output import complain, print_json, wants_json
+from .plan_output import plan_fields, plan_lines, plan_summary
+from .progress import counting
+
+if TYPE_CHECKING:
+    from ..application.app import Scheduler
+    from ..wire.applications import AppView, DeployPlanView
+
+
+class _Code(NamedTuple):
+    app: Scheduler
+    release: str | None
+    queues: list[str]
+
+
+def add(verbs: Subparsers) -> None:
+    """Adds the two subcommands to the parser."""
+    summary = "show what deploying this code would change, and which stored work would suffer"
+    _add_code_arguments(add_subcommand(verbs, "plan", run_plan, summary))
+    summary = "run the plan, and make this code's release current; also rolls back"
+    deploy = add_subcommand(verbs, "deploy", run_deploy, summary)
+    _add_code_arguments(deploy)
+    deploy.add_argument(
+        "--canary",
+        action="store_true",
+        help="give this release's workers jobs, and keep the current release and its definitions",
+    )
+    deploy.add_argument(
+        "--accept",
+        action="append",
+        default=[],
+        metavar="ID",
+        help="deploy despite this finding of the plan, such as arguments:ship; can be repeated",
+    )
+
+
+def _add_code_arguments(parser: ArgumentParser) -> None:
+    parser.add_argument("app", help="the application with the new code, as module:name")
+    parser.add_argument("--release", help="the release of the code (default: QUORATE_RELEASE)")
+    parser.add_argument(
+        "--queues", help="the queues that the new workers serve beside those that the code names"
+    )
+    parser.add_argument(
+        "--timeout",
+        type=seconds,
+        default=30.0,
+        help="the time limit for each replay (default: 30s)",
+    )
+
+
+def _load(args: Namespace) -> _Code:
+    from ..wire.compatibility import VERSIONED_CODE
+    from ..wire.parsing.app_release_label import RELEASE_LABEL
+    from ..worker.worker_labels import release_labels
+    from .processes.worker import load_app
+
+    try:
+        release = release_labels(args.release).get(RELEASE_LABEL)
+    except ValueError as error:
+        raise UsageError(str(error)) from error
+    queues = queue_names(args.queues) or []
+    with redirect_stdout(sys.stderr):  # The code may print.
+        app = load_app(args.app)
+    if not VERSIONED_CODE.applies_to(app._mode):
+        raise UsageError(f'{args.app} has no name: create it with Scheduler(name="...")')
+    return _Code(app, release, queues)
+
+
+def _plan(args: Namespace, code: _Code) -> DeployPlanView:
+    from ..testing.deploy_plan import plan_deploy
+
+    with redirect_stdout(sys.stderr), counting("jobs checked") as on_progress:
+        return with_client(
+            args,
+            lambda client: plan_deploy(
+                code.app, client, release=code.release, queues=code.queues, timeout=args.timeout,
+                on_progress=on_progress,
+            ),
+        )  # fmt: skip
+
+
+def _print_plan(args: Namespace, plan: DeployPlanView, ending: str = "") -> None:
+    if wants_json(args):
+        print_json(plan_fields(plan))
+    else:
+        print("\n".join(plan_lines(plan)))
+        print(f"\n{plan_summary(plan)}{ending}")
+
+
+def run_plan(args: Namespace) -> int:
+    """Runs `quorate apps plan`. It exits with 1 if stored work would suffer."""
+    code = _load(args)
+
+    def check(args: Namespace) -> int:
+        plan = _plan(args, code)
+        _print_plan(args, plan, " Nothing was changed.")
+        return 1 if plan.affected else 0
+
+    return run_in_cells(covered_cells(args), check, args)
+
+
+def run_deploy(args: Namespace) -> int:
+    """Runs `quorate apps deploy`. It changes no cell until the plan has passed in all cells."""
+    from ..application.manifest import manifest_of
+    from ..testing.deploying import stopping_findings
+    from ..wire.applications import DeployRequest
+
+    code = _load(args)
+    manifest = manifest_of(code.app, code.release)
+    request = DeployRequest(manifest, code.queues, args.canary, args.accept)
+    stopping = set[str]()
+
+    def check(args: Namespace) -> None:
+        plan = _plan(args, code)
+        _print_plan(args, plan)
+        ids = with_client(args, lambda client: stopping_findings(client, plan, args.accept))
+        stopping.update(ids)
+
+    def record(args: Namespace) -> None:
+        app = with_client(args, lambda client: client.apps._deploy(code.app.name, request))
+        _print_outcome(args, app)
+
+    cells = covered_cells(args)
+    if run_in_cells(cells, check, args):
+        complain("Nothing was deployed, because the plan did not run in every cell.")
+        return 1
+    if stopping:
+        flags = " ".join(f"--accept {shlex.quote(each)}" for each in sorted(stopping))
+        complain(f"Nothing was deployed. Fix the findings, or repeat the command with {flags}")
+        return 1
+    return run_in_cells(cells, record, args)
+
+
+def _print_outcome(args: Namespace, app: AppView) -> None:
+    if wants_json(args):
+        print_json(to_dicts(app))
+        return
+    for release in app.releases:
+        if release.state == "canary":
+            print(f"Release {release.name} of {app.name} is a canary.")
+        elif release.state == "current" or (release.state == "retired" and release.workers):
+            print(f"Release {release.name} of {app.name} is {release.state}.")

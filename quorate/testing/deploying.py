@@ -1,0 +1,54 @@
+"""Deploys the local code in one cell: runs the plan, and records the decision if it passes."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import TYPE_CHECKING
+
+from ..application.manifest import manifest_of
+from ..errors import Conflict
+from ..wire.applications import AppView, DeployPlanView, DeployRequest
+from .deploy_plan import plan_deploy
+
+if TYPE_CHECKING:
+    from ..application.app import Scheduler
+    from ..clients.client import Client
+
+
+async def deploy(
+    app: Scheduler,
+    client: Client,
+    *,
+    release: str | None = None,
+    queues: Sequence[str] = (),
+    canary: bool = False,
+    accept: Collection[str] = (),
+) -> AppView:
+    """Does what `quorate apps deploy` does. Raises Conflict if a finding stops the deploy."""
+    request = DeployRequest(manifest_of(app, release), [*queues], canary, [*accept])
+    plan = await plan_deploy(app, client, release=release, queues=queues)
+    if ids := await stopping_findings(client, plan, accept):
+        raise Conflict(f"the plan has findings that were not accepted: {', '.join(ids)}")
+    return await client.apps._deploy(app.name, request)
+
+
+async def stopping_findings(
+    client: Client, plan: DeployPlanView, accepted: Collection[str]
+) -> list[str]:
+    """Returns the ids of the findings that stop a deploy.
+
+    None stops a rollback. The work that does not fit stays with the retired release, or waits.
+    Accepting the findings would give up that protection, in the middle of an incident."""
+    ids = {each.id for each in plan.findings if each.stops_deploy}.difference(accepted)
+    if ids and plan.current and _is_rollback(await client.apps.get(plan.application), plan):
+        return []
+    return sorted(ids)
+
+
+def _is_rollback(app: AppView, plan: DeployPlanView) -> bool:
+    """A repeated deploy counts too, so that it can complete a rollback that has missed a cell."""
+    if all(each.version != plan.version for each in app.deploys):
+        return False
+    states = [each.state for each in app.releases]
+    not_newer = app.releases[states.index("current") :] if "current" in states else []
+    return any(each.name == (plan.release or plan.version) for each in not_newer)
