@@ -145,6 +145,7 @@ from cluster.machine.workflows.commands import (
     StepPlan,
     SubmitDatedWorkflow,
     SubmitWorkflow,
+    TakeCurrentGraph,
 )
 from cluster.machine.workflows.output_conditions import Condition
 from quorate.wire.schedule_logical_time import LogicalTime
@@ -302,6 +303,7 @@ SAMPLES: list[Command] = [
     ),
     CancelWorkflow(1, "why"),
     EvictWorkflows((1, 2)),
+    TakeCurrentGraph(1, (ONE_STEP,)),
     LimitFanOuts(500, is_full=True),
     NameAwaitedEvent(1, 2, "in:{{ quorate.run_date }}", "in:2026-03-01"),
     RerunWithGraph((1,), ("a",), plans=(ONE_STEP, StepPlan("b", SPEC, (b"1",), teardown_of=(0,)))),

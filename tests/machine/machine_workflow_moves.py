@@ -7,7 +7,7 @@ from typing import Any
 from machine_values import Move, pick, spec_of
 
 from cluster.machine import commands as c
-from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13, LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13, LEVEL_14, LEVEL_15
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
 from cluster.machine.jobs.links.commands import Callback, Needs
 from cluster.machine.published_event_table import MakeRoomForEvent, PublishEvent, SendEvent
@@ -27,6 +27,7 @@ from cluster.machine.workflows.commands import (
     RetryWorkflow,
     StepPlan,
     SubmitWorkflow,
+    TakeCurrentGraph,
     Wait,
     input_ref,
     outcome_ref,
@@ -74,6 +75,8 @@ def workflow(state: State, m: Move) -> c.Command:
         steps = _with_fan_in(steps, m)
     if state.level >= LEVEL_14 and m.a == 6 and m.d % 2:
         return LimitFanOuts((None, 0, 3)[m.c % 3], is_full=m.c % 3 == 1)
+    if state.level >= LEVEL_15 and m.a == 5 and m.d % 2:
+        return TakeCurrentGraph(pick(known, m.b), steps)
     if state.level >= LEVEL_13 and m.a in (5, 6):
         ids = (pick(known, m.b), pick(known, m.c))
         if m.c % 3 == 1:

@@ -65,6 +65,7 @@ from cluster.machine.workflows.commands import (
     StepPlan,
     SubmitDatedWorkflow,
     SubmitWorkflow,
+    TakeCurrentGraph,
 )
 from cluster.machine.workflows.output_conditions import Condition
 from cluster.machine.workflows.views import is_mapped_over
@@ -323,7 +324,9 @@ class PayloadSealer:
     def _workflow(self, command: SubmitWorkflow) -> SubmitWorkflow:
         return replace(command, steps=tuple(map(self._step, command.steps)))
 
-    def _new_graph(self, command: RerunWithGraph) -> RerunWithGraph:
+    def _new_graph(
+        self, command: RerunWithGraph | TakeCurrentGraph
+    ) -> RerunWithGraph | TakeCurrentGraph:
         return replace(command, plans=tuple(map(self._step, command.plans)))
 
     def _mark_step(self, command: MarkStep) -> MarkStep:
@@ -549,6 +552,7 @@ _SEAL_METHODS: dict[type, Callable[[PayloadSealer, Any], Any]] = {
     SubmitWorkflow: PayloadSealer._workflow,
     SubmitDatedWorkflow: PayloadSealer._workflow,
     RerunWithGraph: PayloadSealer._new_graph,
+    TakeCurrentGraph: PayloadSealer._new_graph,
     MarkStep: PayloadSealer._mark_step,
     DeployRelease: PayloadSealer._deploy,
     SwitchVersion: PayloadSealer._switch,

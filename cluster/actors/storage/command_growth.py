@@ -118,6 +118,7 @@ GROWTH: dict[str, Growth | str] = {
     "KeyColumns": ATTACHMENT,
     "KeyJobs": ATTACHMENT,
     "LimitFanOuts": PROGRESS,
+    "TakeCurrentGraph": PROGRESS,
     "MakeRoomForEvent": Growth("events"),
     "MarkStep": PROGRESS,
     "MeasureJobs": PROGRESS,

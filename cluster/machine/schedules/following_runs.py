@@ -6,6 +6,8 @@ once: a run may be on a worker that hands it back later. So the leader watches t
 
 The runs of a named application always follow. Other runs keep their definition for as long as a
 worker can run them.
+
+A submitted run has no schedule. For such a run, the leader proposes `TakeCurrentGraph`.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ from cluster.machine.schedules.overlap import cancel_run
 from cluster.machine.schedules.side_tables import OutdatedRun
 from cluster.machine.state import State
 from cluster.machine.tables import Job, ScheduleRow
-from cluster.machine.workflows.commands import RerunWithGraph
+from cluster.machine.workflows.commands import RerunWithGraph, TakeCurrentGraph
 from cluster.machine.workflows.rerun_and_mark_steps import job_ids_of, rerun_steps
 from cluster.machine.workflows.table import RUNNING, Workflow
 
@@ -168,3 +170,21 @@ def _redefine_job(state: State, run: OutdatedRun, effects: Effects) -> Yielding[
         tables.callbacks.put(replace(callbacks, left=0))
     if links.on_success or links.on_failure:
         tables.callbacks.put(Callbacks(job.id, 1, 1, links.on_success, links.on_failure))
+
+
+def may_take_graph(state: State, flow: Workflow) -> bool:
+    """Return whether a submitted run would lose nothing by starting again with another graph. A
+    wait that has begun would lose its time."""
+    if flow.schedule_id or any(plan.wait is not None and not plan.after for plan in flow.plans):
+        return False
+    return has_no_results(state, flow.id) and not flow.is_late(state.now_ms)
+
+
+@reduces(TakeCurrentGraph)
+def take_current_graph(
+    state: State, command: TakeCurrentGraph, effects: Effects
+) -> Yielding[Result]:
+    flow = state.tables.workflows.by_id.get(command.workflow_id)
+    if flow is None or not may_take_graph(state, flow) or not is_unstarted(state, flow.id):
+        return DONE
+    return (yield from rerun_steps(state, RerunWithGraph((flow.id,), plans=command.plans), effects))

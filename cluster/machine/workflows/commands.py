@@ -216,6 +216,17 @@ class RerunWithGraph(RerunSteps, array_like=True, frozen=True, gc=False, tag=272
         SubmitWorkflow("", self.plans)  # checks the order of the steps
 
 
+class TakeCurrentGraph(Struct, array_like=True, frozen=True, gc=False, tag=275):
+    """Give a submitted run the graph of its application's current version, unless the run has
+    started by now."""
+
+    workflow_id: int
+    plans: Annotated[tuple[StepPlan, ...], Meta(min_length=1, max_length=STEPS_MAX)]
+
+    def __post_init__(self) -> None:
+        SubmitWorkflow("", self.plans)  # checks the order of the steps
+
+
 class EvictWorkflows(Struct, array_like=True, frozen=True, gc=False, tag=273):
     """Forget those of these workflows that have finished and have no dead letter."""
 

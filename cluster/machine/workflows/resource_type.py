@@ -6,7 +6,14 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_7, LEVEL_12, LEVEL_13, LEVEL_14
+from cluster.machine.base.feature_levels import (
+    LEVEL_6,
+    LEVEL_7,
+    LEVEL_12,
+    LEVEL_13,
+    LEVEL_14,
+    LEVEL_15,
+)
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.tenant_row_quotas import table_full_message
 from cluster.machine.command_results import Rejected
@@ -23,6 +30,7 @@ from cluster.machine.workflows.commands import (
     RetryWorkflow,
     SubmitDatedWorkflow,
     SubmitWorkflow,
+    TakeCurrentGraph,
 )
 from cluster.machine.workflows.item_results import ItemResults
 from cluster.machine.workflows.table import WAITING, WORKFLOWS_MAX, WORKFLOWS_SHARE, WorkflowTable
@@ -84,10 +92,18 @@ RESOURCE_TYPE = ResourceType(
             *("Workflow.continued_step", "Step.done_pages"),
             *("Step.completed_undos", "Step.purged_undos"),
         ),
+        LEVEL_15: (TakeCurrentGraph,),
     },
     counts_as="workflows",
     tables=(WorkflowTable, ItemResults),
-    commands=(SubmitWorkflow, SubmitDatedWorkflow, EvictWorkflows, NameAwaitedEvent, LimitFanOuts),
+    commands=(
+        SubmitWorkflow,
+        SubmitDatedWorkflow,
+        EvictWorkflows,
+        NameAwaitedEvent,
+        LimitFanOuts,
+        TakeCurrentGraph,
+    ),
     audited={
         CancelWorkflow: "cancel",
         RetryWorkflow: "retry",
