@@ -7,6 +7,8 @@ import asyncio
 import io
 import json
 import sqlite3
+import sys
+import types
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import closing
 from pathlib import Path
@@ -336,3 +338,47 @@ async def test_an_unconfirmed_cell_cannot_be_searched_for_stranded_jobs(
     await cells.restore("home", backup)
     code, _, complaint = await quorate("cells stranded")
     assert code == 1 and "home is unconfirmed" in complaint
+
+
+@pytest.mark.slow
+async def test_a_shared_application_is_deployed_in_all_cells_and_scheduled_in_one(
+    cells: Cells, quorate: Quorate, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await cells.tenant("red", "c2")
+    code = types.ModuleType("releases")
+    code.one, code.two = Scheduler(name="shop"), Scheduler(name="shop")
+    monkeypatch.setitem(sys.modules, "releases", code)
+
+    @code.one.cron("0 3 * * *", id="nightly")
+    @code.one.task()
+    async def ship() -> None: ...
+
+    assert (await quorate("apps deploy releases:one --release 1"))[0] == 0
+    tables = [cells.nodes[name].raft.state.tables for name in ("home", "c2")]
+    assert [[*each.schedules] for each in tables] == [["nightly"], []]
+    await cells.must("c2", "POST", "/v1/jobs", {"name": "ship"}, key=f"{ADMIN}@c2")
+    assert (await quorate("apps plan releases:two"))[0] == 1
+    deploy = "apps deploy releases:two --release 2 --accept callers:ship"
+    assert (await quorate(deploy))[0] == 1
+    assert [len(each.versions) for each in tables] == [1, 1]
+    assert (await quorate(f"{deploy} --accept jobs:ship"))[0] == 0
+    _, apps, _ = await quorate("apps retire shop 1")
+    assert [app["releases"][1]["can_stop"] for app in apps] == [True, False]
+    assert len((await quorate("queues pause default"))[1]) == 2
+
+
+@pytest.mark.slow
+async def test_a_pin_covers_the_cells_that_have_the_application(
+    cells: Cells, quorate: Quorate
+) -> None:
+    async def announce(cell: str, release: str) -> None:
+        body = {"manifest": {"release": release}}
+        await cells.must(cell, "POST", "/v1/apps/shop/versions", body, key=f"{ADMIN}@{cell}")
+
+    assert (await quorate("apps pin shop"))[0] == 1
+    await announce("c2", "1")
+    assert (await quorate("apps pin shop 1"))[0] == 0
+    await announce("home", "2")
+    code, _, errors = await quorate("apps pin shop 1")
+    assert code == 1 and "home: " in errors
+    assert [bool(app["pinned"]) for app in (await quorate("apps pin shop"))[1]] == [True, True]

@@ -2,6 +2,10 @@
 
 It is the newest version that has a worker, unless an operator has pinned one. So an old worker that
 restarts during a rollout changes nothing, and a withdrawn version gives way to the one before it.
+After an application's first `apps deploy`, its workers decide nothing.
+
+Workers cannot tell a rollback from a restart, or a deploy from a second pool. So the definitions of
+a release's other pools stay, and so do the rules of a version that may only be restarting.
 """
 
 from __future__ import annotations
@@ -9,13 +13,22 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from itertools import pairwise
 
 from cluster.machine.applications.reducers import workers_of
 from cluster.machine.applications.tables import Application, Version
+from cluster.machine.base.feature_levels import LEVEL_15
 from cluster.machine.state import State
 
 STARTING_MS = 10_000  # how long an announced worker counts as live before it registers
 RETURN_MS = 1_000  # When all workers stop at once, the last to leave must not decide.
+POOL_RESTART_MS = 60_000  # how long a pool's definitions outlast its last worker
+POOLS_MAX = 32
+RULES_KEPT_MS = 3_600_000  # how long a version's rules outlast the return to an older version
+BRIEF_MS = 300_000  # A version that is current for less time may be in a crash loop.
+BRIEF_TERMS_MAX = 4
+BRIEF_TERMS_WITH_CRASHES_MAX = 2
+PROBATION_MIN_MS = 30_000
 
 
 def active_workers(state: State, version: Version) -> Iterator[int]:
@@ -25,6 +38,43 @@ def active_workers(state: State, version: Version) -> Iterator[int]:
 
 def has_workers(state: State, application: str) -> bool:
     return any(any(active_workers(state, each)) for each in state.tables.versions.of(application))
+
+
+def keeps_newer_rules(state: State, row: Application, version: Version, now_ms: int) -> bool:
+    """Return whether the rules that only newer versions declare stay while `version` is current."""
+    if row.pinned or row.releases or state.level < LEVEL_15:
+        return False
+    return version.name != row.current or now_ms < row.deploys[-1].at_ms + RULES_KEPT_MS
+
+
+def _probation_ms(row: Application, version: Version) -> int:
+    """Return how long a version must keep a worker before it becomes current again. Each switch
+    restarts the intervals of changed schedules, so a crash loop would keep them from running."""
+    brief = list[int]()
+    for began, ended in pairwise(row.deploys):
+        if began.version_id == version.id:
+            term_ms = ended.at_ms - began.at_ms
+            brief = [*brief, term_ms] if term_ms < BRIEF_MS else []
+    allowed = BRIEF_TERMS_WITH_CRASHES_MAX if version.crashes else BRIEF_TERMS_MAX
+    return max(PROBATION_MIN_MS, 2 * max(brief)) if len(brief) >= allowed else 0
+
+
+def _is_on_probation(state: State, row: Application, version: Version, wall_ms: int) -> bool:
+    current = state.tables.versions.find(row.current)
+    if current is None or version.rank <= current.rank or not any(active_workers(state, current)):
+        return False
+    starts = (state.tables.workers[each].registered_ms for each in active_workers(state, version))
+    uptime_ms = max(0, wall_ms - min(starts, default=wall_ms))
+    return uptime_ms < _probation_ms(row, version)
+
+
+def _may_be_pool(version: Version, other: Version, releases_in_force: set[str]) -> bool:
+    """Return whether `other` runs beside `version`, instead of being replaced by it."""
+    if version.release:
+        return other.release == version.release
+    if other.release:  # Code without a release, as on a laptop, does not replace a release.
+        return other.release in releases_in_force
+    return not other.outline.tasks.keys() <= version.outline.tasks.keys()
 
 
 @dataclass
@@ -38,6 +88,7 @@ class Deployments:
     problems: dict[str, str] = field(default_factory=dict)
     _starting_until_ms: dict[str, int] = field(default_factory=dict)  # by version
     _returning_since_ms: dict[str, int] = field(default_factory=dict)  # by application
+    _pools_left_ms: dict[str, dict[str, int]] = field(default_factory=dict)  # likewise, by version
 
     def note_starting(self, version_name: str, now_ms: int) -> None:
         starting = self._starting_until_ms.items()
@@ -47,11 +98,42 @@ class Deployments:
     def note_registered(self, version_name: str) -> None:
         self._starting_until_ms.pop(version_name, None)
 
+    def wanted_pools(
+        self, state: State, row: Application, version: Version, now_ms: int
+    ) -> list[Version]:
+        """Return the versions whose definitions should apply beside those of `version`."""
+        left_ms = self._pools_left_ms.pop(row.name, {})
+        versions = state.tables.versions.of(row.name)
+        if row.releases or row.pinned == row.current != "" or state.level < LEVEL_15:
+            return [each for each in versions if each.name in row.pools]
+        in_force = {row.current, *row.pools}
+        releases = {each.release for each in versions if each.name in in_force and not row.pinned}
+        pools = []
+        for other in versions:
+            if other.name == version.name or not _may_be_pool(version, other, releases):
+                continue
+            if self._is_starting(other, now_ms) or any(active_workers(state, other)):
+                pools.append(other)
+            elif {other.name, version.name} <= in_force:
+                since_ms = left_ms.get(other.name, now_ms)
+                self._pools_left_ms.setdefault(row.name, {})[other.name] = since_ms
+                if now_ms < since_ms + POOL_RESTART_MS:
+                    pools.append(other)
+        return pools[:POOLS_MAX]
+
+    def _is_starting(self, version: Version, now_ms: int) -> bool:
+        return self._starting_until_ms.get(version.name, 0) > now_ms
+
     def wanted_version(
-        self, state: State, row: Application, now_ms: int, is_connected: Callable[[int], bool]
+        self,
+        state: State,
+        row: Application,
+        now_ms: int,
+        wall_ms: int,
+        is_connected: Callable[[int], bool],
     ) -> Version | None:
         """Return the version that should be current now, or None if there is no reason to
-        change."""
+        change. `wall_ms` is the time of day."""
         versions = state.tables.versions
         returning_since_ms = self._returning_since_ms.pop(row.name, now_ms)
         if row.pinned:
@@ -60,7 +142,9 @@ class Deployments:
         if row.releases:
             return current
         for version in versions.of(row.name):
-            if self._starting_until_ms.get(version.name, 0) > now_ms:
+            if _is_on_probation(state, row, version, wall_ms):
+                continue
+            if self._is_starting(version, now_ms):
                 return version
             if not any(active_workers(state, version)):
                 continue

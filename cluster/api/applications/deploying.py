@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from cluster.actors.applications.live_versions import has_workers
+from cluster.actors.applications.live_versions import has_workers, keeps_newer_rules
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, TenantsMixed
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
@@ -18,7 +18,8 @@ from cluster.api.applications.manifest import (
     stored_manifest,
     version_without_outline,
 )
-from cluster.api.applications.switch import Switch
+from cluster.api.applications.other_pools import Pool, read_pools
+from cluster.api.applications.switch import Switch, runs_in_this_cell
 from cluster.api.applications.task_defaults import queues_to_record
 from cluster.api.applications.worker_warnings import standing_warnings
 from cluster.api.errors import ProblemError, problem_from_rejection
@@ -28,6 +29,7 @@ from cluster.machine.applications.reducers import is_switched_to, widened
 from cluster.machine.applications.resource_type import DeployRelease, StoreVersion, SwitchVersion
 from cluster.machine.applications.tables import Application, Outline, Version
 from cluster.machine.base.tenant_row_quotas import prefix_owner
+from cluster.machine.cells import HOME, own_cell
 from cluster.machine.command_results import Rejected, Result
 from cluster.machine.state import State
 from quorate.wire import applications as wire
@@ -127,14 +129,41 @@ def shared_task_warnings(state: State, application: str, outline: Outline) -> li
 
 
 def version_to_switch_to(services: Services, row: Application) -> Version | None:
-    """Returns the version that should be current and is not, or whose workers serve new queues."""
+    """Returns the version that should be current and is not, or whose definitions are outdated."""
     state, registry = services.raft.state, services.registry
     wanted = registry.deployments.wanted_version(
-        state, row, services.clock.monotonic_ms(), registry.is_connected
+        state, row, services.clock.monotonic_ms(), services.clock.now_ms(), registry.is_connected
     )
-    if wanted is None or is_switched_to(row, wanted):
-        return None
-    return wanted
+    return None if wanted is None or _is_settled(services, row, wanted) else wanted
+
+
+def _is_settled(services: Services, row: Application, version: Version) -> bool:
+    state = services.raft.state
+    if not is_switched_to(row, version):
+        return False
+    if row.releases:
+        return True
+    if {each.name for each in _pools(services, row, version)} != {*row.pools}:
+        return False
+    if _has_misplaced_schedule(state, row):
+        return False
+    if keeps_newer_rules(state, row, version, services.clock.now_ms()):
+        return True
+    return all(each.kept_for in row.pools for each in row.owned if each.kept_for)
+
+
+def _has_misplaced_schedule(state: State, row: Application) -> bool:
+    """Nodes of earlier releases have stored a shared application's schedules in every cell."""
+    if own_cell(state) == HOME or prefix_owner(row.name):
+        return False
+    names = (o.stored_as for o in row.owned if o.kind == "schedule" and not o.stopped_ms)
+    schedules = filter(None, map(state.tables.schedules.get, names))
+    return not all(runs_in_this_cell(state, each.spec.queue) for each in schedules)
+
+
+def _pools(services: Services, row: Application, version: Version) -> list[Version]:
+    now_ms = services.clock.monotonic_ms()
+    return services.registry.deployments.wanted_pools(services.raft.state, row, version, now_ms)
 
 
 async def reconcile(services: Services, name: str) -> None:
@@ -178,16 +207,32 @@ async def _built(
 ) -> Switch:
     switch = Switch(services, row, version)
     declared = await read_declared(services, stored_manifest(services, version))
-    if row.releases and not is_deploy:
-        await switch.build_for_new_queues(declared)
-    else:
+    if is_deploy:
         await switch.build(declared)
+        return switch
+    pools = await read_pools(services, Pool(version, declared), _pools(services, row, version))
+    if row.releases:
+        await switch.build_for_new_queues(declared, pools)
+    else:
+        keeps_rules = keeps_newer_rules(services.raft.state, row, version, services.clock.now_ms())
+        await switch.build(declared, pools, keeps_newer_rules=keeps_rules)
     return switch
 
 
 def _log_switch(row: Application, version: Version, switch: Switch) -> None:
     if version.name != row.current:
         log.info("version %s of application %s is now current", version.id, row.name)
+    subject = f"version {version.id} of application {row.name}"
+    for change in switch.described:
+        if change.action == "stop":
+            log.warning("%s has stopped the %s %s", subject, change.kind, change.name)
+    before = {*row.owned}
+    for owned in switch.command.owned:
+        if owned.kept_for and owned not in before:
+            text = "%s lacks the %s %s, which stays because %s declares it"
+            log.warning(text, subject, owned.kind, owned.name, owned.kept_for)
+    for problem in switch.pool_problems:
+        log.error("application %s: %s", row.name, problem)
 
 
 async def _propose_with_claims(

@@ -56,7 +56,7 @@ async def get_app(call: ApiRequest[None, ReadQuery]) -> wire.AppView:
 
 @routes.add(
     "POST", f"{APP_PATH}/versions", "Announce a version of an application", need=WORK,
-    path_parameters=OWN_NAME, problems=REFUSALS,
+    path_parameters=OWN_NAME, problems=REFUSALS, large=True,
 )  # fmt: skip
 async def announce_version(call: ApiRequest[wire.AnnounceRequest, Query]) -> wire.Announced:
     """A worker sends this before it registers, and then registers with the label `quorate.version`.
@@ -69,7 +69,7 @@ async def announce_version(call: ApiRequest[wire.AnnounceRequest, Query]) -> wir
 
 @routes.add(
     "POST", f"{APP_PATH}/plan", "Show what deploying a version would do", need=READ_TENANT,
-    path_parameters=OWN_NAME, problems=REFUSALS,
+    path_parameters=OWN_NAME, problems=REFUSALS, large=True,
 )  # fmt: skip
 async def plan_version(call: ApiRequest[wire.VersionRequest, Query]) -> wire.DeployPlanView:
     """Nothing is changed. `quorate apps plan` also checks the arguments of the jobs in `lanes`, and
@@ -79,7 +79,7 @@ async def plan_version(call: ApiRequest[wire.VersionRequest, Query]) -> wire.Dep
 
 @routes.add(
     "POST", f"{APP_PATH}/deploy", "Make a release current, or admit it as a canary",
-    need=OPERATE_TENANT, path_parameters=OWN_NAME, problems=REFUSALS,
+    need=OPERATE_TENANT, path_parameters=OWN_NAME, problems=REFUSALS, large=True,
 )  # fmt: skip
 async def deploy_release(call: ApiRequest[wire.DeployRequest, Query]) -> wire.AppView:
     """From the first deploy on, workers no longer change the application's definitions. Deploying

@@ -8,7 +8,7 @@ starts one of the application's tasks or workflows in the queue that the declara
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 from msgspec import json
@@ -28,6 +28,7 @@ from cluster.api.access.role_permissions import DEFINE_TENANT
 from cluster.api.access.sending_job import stating
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.applications.manifest import Declared, acting_for, problems_of
+from cluster.api.applications.other_pools import Pool
 from cluster.api.applications.task_defaults import default_changes, private_queues
 from cluster.api.errors import ProblemError, problem_from_rejection
 from cluster.api.hooks.event_rules import changed_rule, require_own_rule
@@ -39,13 +40,16 @@ from cluster.api.schedules.render import field_changes, schedule_definition
 from cluster.api.templates import validation_and_filling as template_content
 from cluster.api.templates.lookup import require_name_not_shared
 from cluster.api.templates.template_routes import require_tenant_quota
+from cluster.machine import cells
 from cluster.machine.applications.reducers import has_room_for, stamp_of
 from cluster.machine.applications.resource_type import Change, ReadRow, SwitchVersion
 from cluster.machine.applications.tables import Application, Owned, OwnedKind, Version
 from cluster.machine.base.schedule_timing_types import TimingPlan
+from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.command_results import Rejected
 from cluster.machine.event_rules import DeleteRule, PutRule, event_rule_table
 from cluster.machine.schedules.commands import PauseSchedule, PutSchedule, ResumeSchedule
+from cluster.machine.state import State
 from cluster.machine.templates import StoreTemplate, templates
 from cluster.machine.views import ScheduleView
 from quorate.wire.applications import AffectedWorkView, PlannedChangeView
@@ -70,6 +74,11 @@ SHOWN_FIELDS = frozenset({
 WorkOf = Callable[[str], Iterable[tuple[str, str]]]
 
 
+def runs_in_this_cell(state: State, queue: str) -> bool:
+    """A shared application has workers in every cell, and each schedule must run in only one."""
+    return (cells.owner_of(state, queue) or cells.HOME) == cells.own_cell(state)
+
+
 class Switch:
     """The comparison of one version with what is stored. `described` has the changes for people,
     and `timings` the stored id and the timing of each changed schedule."""
@@ -81,6 +90,9 @@ class Switch:
         self._read: list[ReadRow] = []
         self._changes: list[Change] = []
         self._private: tuple[str, ...] = ()
+        self._pools: Sequence[Pool] = ()
+        self._source = version  # whose declarations are being compared
+        self.pool_problems: list[str] = []
         self.described: list[PlannedChangeView] = []
         self.timings: dict[str, tuple[str, TimingPlan]] = {}
         self.warnings: list[str] = []
@@ -92,42 +104,103 @@ class Switch:
         return SwitchVersion(
             row.name, row.version, version.name, version.served, tuple(self._owned.values()),
             tuple(self._read), tuple(self._changes), self._private,
+            tuple(pool.version.name for pool in self._pools),
         )  # fmt: skip
 
-    async def build(self, declared: Declared) -> None:
+    async def build(
+        self, declared: Declared, pools: Sequence[Pool] = (), *, keeps_newer_rules: bool = False
+    ) -> None:
         """Compares every declaration. Raises ProblemError, which names the declaration."""
+        self._pools = pools
+        with acting_for(self._version), stating(WAITS_IN_TENANT):
+            await self._definitions(declared)
+            for pool in pools:
+                await self._add_pool(pool)
+            if keeps_newer_rules:
+                self._keep_newer_rules()
+            for owned in self._row.owned:
+                if (owned.kind, owned.stored_as) not in self._owned:
+                    with problems_of(owned.kind, owned.name):
+                        self._stop(replace(owned, kept_for=""))
+            await self._own_defaults(declared)
+            self._require_quotas()
+
+    async def build_for_new_queues(self, declared: Declared, pools: Sequence[Pool]) -> None:
+        """Extends the current version's task defaults to its workers' queues, and no more."""
+        self._pools = pools
+        self._owned = {(each.kind, each.stored_as): each for each in self._row.owned}
+        with acting_for(self._version), stating(WAITS_IN_TENANT):
+            await self._own_defaults(declared)
+
+    async def _definitions(self, declared: Declared) -> None:
         slicer = TimeSlicer(self._services.clock)
         kinds: tuple[tuple[OwnedKind, dict[str, Any], Callable[[str, Any], Any]], ...] = (
             ("schedule", declared.schedules, self._schedule),
             ("rule", declared.rules, self._rule),
             ("template", declared.templates, self._template),
         )
-        with acting_for(self._version), stating(WAITS_IN_TENANT):
-            for kind, requests, compare in kinds:
-                for name, request in requests.items():
-                    with problems_of(kind, name):
-                        await compare(name, request)
-                    await slicer.step()
-            for owned in self._row.owned:
-                if (owned.kind, owned.stored_as) not in self._owned:
-                    with problems_of(owned.kind, owned.name):
-                        self._stop(owned)
-            await self._task_defaults(declared)
-            self._require_quotas()
+        for kind, requests, compare in kinds:
+            for name, request in requests.items():
+                with problems_of(kind, name):
+                    await compare(name, request)
+                await slicer.step()
 
-    async def build_for_new_queues(self, declared: Declared) -> None:
-        """Extends the current version's task defaults to its workers' queues, and no more."""
-        self._owned = {(each.kind, each.stored_as): each for each in self._row.owned}
-        with acting_for(self._version), stating(WAITS_IN_TENANT):
-            await self._task_defaults(declared)
-
-    async def _task_defaults(self, declared: Declared) -> None:
+    async def _own_defaults(self, declared: Declared) -> None:
         self._private = private_queues(self._services, self._version, self._version.served)
+        kept = {task for pool in self._pools for task in pool.declared.tasks}
+        await self._defaults(declared, set(self._private), kept)
+
+    async def _defaults(self, declared: Declared, private: set[str], kept: set[str] | None) -> None:
         for read, change in await default_changes(
-            self._services, self._row, self._version, declared.tasks, set(self._private)
+            self._services, self._row, self._source, declared.tasks, private, kept
         ):
             self._read.append(read)
             self._changes.append(change)
+
+    # -- what other versions declare -------------------------------------------------------------
+
+    async def _add_pool(self, pool: Pool) -> None:
+        """Adds a pool's declarations, with the rights of its own keys. If one is refused, the
+        switch goes on, and what the pool has stored before stays as it is."""
+        before = {**self._owned}, [*self._read], [*self._changes]
+        self._source = pool.version
+        try:
+            with acting_for(pool.version):
+                await self._definitions(pool.declared)
+                await self._defaults(pool.declared, set(), None)
+        except ProblemError as problem:
+            self._owned, self._read, self._changes = before
+            self.pool_problems.append(f"version {pool.version.id} was refused: {problem.detail}")
+            for owned, source in self._leaving():
+                if source.name == pool.version.name:
+                    self._keep(owned, source)
+        finally:
+            self._source = self._version
+
+    def _keep_newer_rules(self) -> None:
+        """An event that meets no rule is lost, so the rules of a version that may be restarting
+        stay. A rule is not kept if this switch brings back another one for the same event."""
+        rules = event_rule_table(self._services.raft.state)
+        handled = {each.row.event for each in self._changes if isinstance(each, PutRule)}
+        for owned, source in self._leaving():
+            rule = rules.find(owned.stored_as) if owned.kind == "rule" else None
+            if rule is None or rule.event in handled:
+                continue
+            is_stray = self._version.release and not source.release
+            if source.rank > self._version.rank and not is_stray:
+                self._keep(owned, source)
+
+    def _leaving(self) -> Iterator[tuple[Owned, Version]]:
+        """Yields the definitions that would stop, with the versions that have declared them."""
+        versions = self._services.raft.state.tables.versions
+        for owned in self._row.owned:
+            if owned.stopped_ms or (owned.kind, owned.stored_as) in self._owned:
+                continue
+            if (source := versions.find(owned.kept_for or self._row.current)) is not None:
+                yield owned, source
+
+    def _keep(self, owned: Owned, source: Version) -> None:
+        self._owned[owned.kind, owned.stored_as] = replace(owned, kept_for=source.name)
 
     # -- names -----------------------------------------------------------------------------------
 
@@ -142,11 +215,12 @@ class Switch:
             action = "adopt"
         stamp = stamp_of(state, kind, stored_as)
         self._read.append(ReadRow(kind, stored_as, stamp))
-        self._owned[kind, stored_as] = Owned(kind, name, stored_as)
+        kept_for = "" if self._source is self._version else self._source.name
+        self._owned[kind, stored_as] = Owned(kind, name, stored_as, kept_for=kept_for)
         return stored_as, action if stamp else "add"
 
     def _free_name(self, kind: OwnedKind, name: str, queue: str, work_of: WorkOf) -> str:
-        state, outline = self._services.raft.state, self._version.outline
+        state, outline = self._services.raft.state, self._source.outline
         qualified = f"{without_tenant(self._row.name)}:{name}"
         for candidate in (name, qualified):
             key = kind, with_tenant(candidate)
@@ -174,7 +248,7 @@ class Switch:
     def _require_not_served(self, kind: OwnedKind, queue: str) -> None:
         """Workers that serve the queue of another service's definition would run its jobs."""
         if {queue, ANY, with_tenant(ANY)}.isdisjoint(
-            self._version.served or self._version.outline.queues
+            self._source.served or self._source.outline.queues
         ):
             return
         raise ProblemError(
@@ -205,6 +279,11 @@ class Switch:
         services, rows = self._services, self._services.raft.state.tables.schedules
         if not re.match(SCHEDULE_ID, name):
             raise ProblemError("validation", f"its id is not valid: write {SCHEDULE_ID_RULE}")
+        if await self._is_for_another_cell(request):
+            self.warnings.append(
+                f"the schedule {name} does not run in this cell, but in its queue's cell"
+            )
+            return
         queue = ""
         if ("schedule", name) not in self._earlier:  # Only a new declaration needs a name.
             spec, _, _ = await schedules.work_of(services, request, None)
@@ -231,6 +310,13 @@ class Switch:
         self._describe(
             "schedule", name, action, "" if before is None else _changed_fields(before, put)
         )
+
+    async def _is_for_another_cell(self, request: ScheduleRequest) -> bool:
+        state = self._services.raft.state
+        if cells.identity(state) is None or prefix_owner(self._row.name):
+            return False
+        spec, _, _ = await schedules.work_of(self._services, request, None)
+        return not runs_in_this_cell(state, spec.queue)
 
     async def _resumption(self, before: ScheduleView, put: PutSchedule) -> ResumeSchedule:
         if before.plan == put.plan:
@@ -275,7 +361,7 @@ class Switch:
             await template_content.validate_template(
                 services, template_content.read_content(content)
             )
-            author = self._version.created_by
+            author = self._source.created_by
             self._changes.append(StoreTemplate(stored_as, digest, content, author, source=source))
         if is_changed or action != "change":
             self._describe("template", name, action)

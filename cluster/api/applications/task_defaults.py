@@ -50,15 +50,20 @@ async def default_changes(
     version: Version,
     tasks: Mapping[str, TaskOptions],
     private: Set[str],
+    kept: Set[str] | None,
 ) -> list[tuple[ReadRow, Change]]:
-    """Returns the changes from the current version's defaults to this one's. Call it inside
+    """Returns the changes from the current version's defaults to this one's. The defaults of other
+    tasks are deleted, unless they are in `kept`, or `kept` is None. Call it inside
     `acting_for`. Raises ProblemError."""
     state, principal, slicer = services.raft.state, PRINCIPAL.get(), TimeSlicer(services.clock)
     stored_names = dict.fromkeys(filter(principal.sees, (*version.served, *version.outline.queues)))
     queues = [name.removeprefix(principal.prefix) for name in stored_names] or [DEFAULT_QUEUE]
     request = DeclareRequest({**tasks}, queues, version.release or None)
     by_tenant = unnamed.queues_by_tenant(services, queues) if stored_names else {}
-    new = dict[tuple[str, str], DeclaredVariant | None].fromkeys(_declared_now(services, row))
+    obsolete = (
+        [] if kept is None else [key for key in _declared_now(services, row) if key[1] not in kept]
+    )
+    new = dict[tuple[str, str], DeclaredVariant | None].fromkeys(obsolete)
     for task, given in tasks.items() if by_tenant else ():
         with problems_of("task", task):
             refused = list[NotDeclared]()

@@ -25,6 +25,12 @@ def standing_warnings(
             f"release {release} is retired, so its workers get only the jobs that the current "
             "release cannot run"
         )
+    kept = ", ".join(f"the {each.kind} {each.name}" for each in row.owned if each.kept_for)
+    if kept and version.name == row.current:
+        yield (
+            f"this code does not declare {kept:.300}. These definitions stay, because other "
+            "workers declare them. To choose the definitions yourself, run `quorate apps deploy`"
+        )
     is_other_pool = state == "current" and version.name != row.current
     if is_other_pool and (missing := _not_in_force(services, row, manifest)):
         yield (

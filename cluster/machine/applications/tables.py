@@ -242,6 +242,10 @@ class Versions(NamedTable[Version]):
         self.bytes.add(prefix_owner(name), -self._rows[name].size)
         super().drop(name)
 
+    def count_crash(self, name: str, lost_attempts: int) -> None:
+        if (row := self.find(name)) is not None:
+            self.put(replace(row, crashes=row.crashes + 1, failed=row.failed + lost_attempts))
+
     def of(self, application: str) -> list[Version]:
         """Return the versions of an application, newest first."""
         rows = self.page(f"{application}@", "", len(self))

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 
-from cluster.machine.base.feature_levels import LEVEL_13
+from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_15
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import DONE, Rejected, Result
@@ -32,6 +32,7 @@ from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workers import remembered_pools
 from cluster.machine.workers.table import RemoveWorker
+from quorate.wire.applications import VERSION_LABEL
 
 INTERRUPTED = "interrupted"  # the error type of a lost attempt that had saved a step
 LOSSES_AFTER_WAKING_MAX = 2
@@ -43,6 +44,9 @@ def remove_worker(state: State, command: RemoveWorker, effects: Effects) -> Yiel
     if worker is None:
         return Rejected.UNKNOWN_WORKER
     state.tables.workers.drop(worker)
+    if command.lost and state.level >= LEVEL_15:
+        version = worker.spec.labels.get(VERSION_LABEL, "")
+        state.tables.versions.count_crash(version, len(worker.running))
     remembered_pools.remember_pool(state, worker.spec)
     departed = effects.workers_departed = effects.workers_departed or []
     departed.append(WorkerDeparture(worker.spec, worker.registered_ms, command.lost))
