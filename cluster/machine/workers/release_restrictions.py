@@ -23,8 +23,7 @@ class Code(NamedTuple):
     release: str
 
     def standing(self, state: State) -> Standing:
-        release = {RELEASE_LABEL: self.release} if self.release else {}
-        return standing_of(state, {VERSION_LABEL: self.version, **release})
+        return standing_of(state, {VERSION_LABEL: self.version})
 
 
 def code_of(labels: Mapping[str, str]) -> Code | None:
@@ -58,7 +57,9 @@ class Restriction(NamedTuple):
         able = [each for each in self.successors if task in each.tasks or task not in self.tasks]
         serving = [each for each in able if not each.served_queues.isdisjoint((queue, "*"))]
         serving = serving or [each for each in able if queue in each.named_queues]
-        return all(wants is not None and each.label in wants.avoids for each in serving)
+        # One refusal stands for the release, because some of its versions may have no worker.
+        avoids = wants.avoids if wants is not None else ()
+        return not serving or any(each.label in avoids for each in serving)
 
     @property
     def reason(self) -> str:
