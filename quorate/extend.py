@@ -43,6 +43,7 @@ __all__ = [  # noqa: RUF022 (grouped by purpose)
     # Run the tasks of another framework or engine.
     "FrameworkScheduler", "WorkerDefaults", "WorkerFlags", "Hooks", "add_worker_options",
     "run_worker", "ThreadCall", "short_traceback", "StepRecords", "JobFeed", "BlockingRunner",
+    "FrameworkCall",
     # Use threads, processes, files and Django.
     "ThreadPool", "run_in_thread", "ChildProcess", "stop_children", "stop_processes",
     "on_stop_signal", "SourceWatcher", "sync_folder", "signature_of", "must_be_awaited",
@@ -54,6 +55,7 @@ HELPERS = {
     "quorate.application.attempts.exception_reports": "short_traceback",
     "quorate.application.attempts.log_and_print_capture": "log_event",
     "quorate.application.computed_limit_keys": "compute_keys",
+    "quorate.application.contracts": "FrameworkCall",
     "quorate.application.durable.interruptible_thread_call": "ThreadCall",
     "quorate.application.durable.step_store_interface": "StepRecords",
     "quorate.application.find_scheduler_in_app": "FrameworkScheduler mode_of",
@@ -89,6 +91,7 @@ if TYPE_CHECKING:
     from .application.attempts.exception_reports import short_traceback
     from .application.attempts.log_and_print_capture import log_event
     from .application.computed_limit_keys import compute_keys
+    from .application.contracts import FrameworkCall
     from .application.durable.interruptible_thread_call import ThreadCall
     from .application.durable.step_store_interface import StepRecords
     from .application.find_scheduler_in_app import FrameworkScheduler, mode_of

@@ -137,7 +137,9 @@ def render_job(
 
 @lru_cache(maxsize=1024)
 def _view_of_spec(spec: JobSpec, prefix: str) -> wire.JobView:
-    return wire.JobView("", created_by=spec.created_by, **spec_fields(spec, prefix))
+    return wire.JobView(
+        "", created_by=spec.created_by, contract=spec.contract or None, **spec_fields(spec, prefix)
+    )
 
 
 def _cost(view: JobView) -> Any:

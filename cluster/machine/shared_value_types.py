@@ -42,6 +42,7 @@ class JobSpec(Struct, array_like=True, frozen=True, gc=False, cache_hash=True):
     retry: RetrySpec = RetrySpec()
     timeout_ms: Ms = 3_600_000
     tags: tuple[str, ...] = ()
+    contract: str = ""  # with which the jobs were submitted: see `quorate.wire.contracts`
 
     @property
     def visible_tags(self) -> tuple[str, ...]:

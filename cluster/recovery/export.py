@@ -60,6 +60,7 @@ def job_request(
     is_delayed = not job.attempt and now_ms < due_ms < lifecycle.BLOCKED_DUE_MS
     optional = {
         "payload": payload != NO_PAYLOAD and Raw(payload),
+        "contract": job.spec_row.spec.contract,
         "traceparent": traceparent,
         "run_at": is_delayed and time_text(due_ms),
         "expires_at": not job.attempt and time_text(extra.expires_at_ms),

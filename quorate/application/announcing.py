@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import logging
+from functools import partial
 from typing import TYPE_CHECKING
 
+from ..clients.manifests_for_older_nodes import has_contracts, send_version
 from ..clients.strict_mode import warn_once
 from ..errors import QuorateError
 from ..wire.applications import Announced, AnnounceRequest
@@ -16,13 +18,15 @@ logger = logging.getLogger("quorate")
 
 # With these codes, a request must wait until the nodes and their feature level are upgraded.
 NOT_UPGRADED = frozenset({"feature_level", "method_not_allowed"})
+WITH_CONTRACTS: set[str] = set()  # The applications whose cluster has accepted their contracts.
 
 
 async def announce(client: Client, name: str, request: AnnounceRequest) -> Announced | None:
     """Sends a version, and logs the cluster's warnings about it. Returns None if the cluster is too
     old for named applications. Raises QuorateError."""
+    WITH_CONTRACTS.discard(name)
     try:
-        answer = await client.apps._announce(name, request)
+        answer = await send_version(partial(client.apps._announce, name), request)
     except QuorateError as error:
         if error.code not in NOT_UPGRADED and error.status != 404:
             raise
@@ -33,6 +37,8 @@ async def announce(client: Client, name: str, request: AnnounceRequest) -> Annou
             once_per=("no named applications", name),
         )
         return None
+    if has_contracts(request):
+        WITH_CONTRACTS.add(name)
     for warning in answer.warnings:
         logger.warning("application %s: %s", name, warning)
     return answer

@@ -14,15 +14,17 @@ from msgspec.structs import replace
 
 from ..clients import payloads
 from ..clients.failure_rule import with_rule
+from ..clients.manifests_for_older_nodes import without_schemas
 from ..wire import applications as wire
-from .parameter_fields import declared_parameters
+from .contracts import short_digest
 from .task_defaults import declarable_options
-from .type_digests import describe_type
 from .workflow_functions import ANY_INPUT, BuiltInStep, Flow, SubWorkflowStep, TaskStep
 
 if TYPE_CHECKING:
     from .app import Scheduler
     from .tasks import Task
+
+SCHEMA_BYTES_MAX = wire.MANIFEST_BYTES_MAX // 4
 
 
 def manifest_of(app: Scheduler, release: str | None) -> wire.ManifestRequest:
@@ -30,7 +32,7 @@ def manifest_of(app: Scheduler, release: str | None) -> wire.ManifestRequest:
     return wire.ManifestRequest(
         release or None,
         app._named_queues(),
-        {name: _task(task) for name, task in app.tasks.items()},
+        _tasks(app),
         {
             spec.id: _raw(replace(spec, options=_sorted(spec.options)).body())
             for spec in app.schedules
@@ -57,17 +59,32 @@ def _sorted(value: Any) -> Any:
 # -- tasks -----------------------------------------------------------------------------------------
 
 
+def _tasks(app: Scheduler) -> dict[str, wire.DeclaredTaskRequest]:
+    """If the schemas would crowd the manifest, the largest ones keep only their digests."""
+    tasks = {name: _task(task) for name, task in app.tasks.items()}
+    total_bytes = 0
+    for size, name in sorted((_schema_bytes(task), name) for name, task in tasks.items()):
+        total_bytes += size
+        if total_bytes > SCHEMA_BYTES_MAX:
+            tasks[name] = without_schemas(tasks[name])
+    return tasks
+
+
+def _schema_bytes(task: wire.DeclaredTaskRequest) -> int:
+    schemas = (task.result, *(each.schema for each in task.parameters))
+    return sum(len(each) for each in schemas if each is not UNSET)
+
+
 def _task(task: Task[Any]) -> wire.DeclaredTaskRequest:
-    names = task.signature().names
-    declared = declared_parameters(task.function, task.app._mode).values()
+    contract = task._contract
     parameters = [
-        wire.ParameterRequest(
-            each.name, describe_type(each.annotation), each.default is not each.empty
-        )
-        for each in declared
-        if each.name in names
+        wire.ParameterRequest(name, short_digest(schema), is_optional, Raw(schema))
+        for name, schema, is_optional in contract.parameters
     ]
-    return wire.DeclaredTaskRequest(parameters, _raw(declarable_options(task)))
+    options = _raw(declarable_options(task))
+    return wire.DeclaredTaskRequest(
+        parameters, options, Raw(contract.result), contract.declared.text
+    )
 
 
 # -- workflows -------------------------------------------------------------------------------------

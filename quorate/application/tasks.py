@@ -41,6 +41,7 @@ from ..wire.parsing.encoded_attributes import NO_PAYLOAD, mark_explicit_null
 from ..wire.parsing.fast_byte_search import any_contains
 from .compensation import Undoable
 from .computed_limit_keys import COMPUTED, compute_keys, is_computed
+from .contracts import FrameworkCall, TaskContract, contract_of
 from .durable.calls_from_sync_functions import called_directly
 from .durable.sync_context import SyncContext
 from .function_signatures import Signature, read_batch_signature, read_signature
@@ -158,6 +159,8 @@ class Task(Undoable, Generic[R]):
         self.clean_up = True  # A durable function is resumed for a cancellation or deadline.
         self.repeats: Collection[str] = INTERRUPTIONS
         self.fallback_timeout = 0.0  # In seconds, for jobs that have NO_TIMEOUT_SECONDS.
+        self.framework_call: FrameworkCall | None = None
+        self._original = self  # Copies with other options share its contract.
         self._flow: object = None  # the workflow that declared this task
         self._signature: Signature | None = None
         self._converter: Callable[[Any], R] | None = None
@@ -192,6 +195,15 @@ class Task(Undoable, Generic[R]):
                 signature = msgspec.structs.replace(signature, bind=bind)
             self._signature = signature
         return self._signature
+
+    @cached_property
+    def _contract(self) -> TaskContract:
+        return contract_of(self) if self._original is self else self._original._contract
+
+    @cached_property
+    def _job_contract(self) -> str | None:
+        """The contract that jobs record. Only a named application has versions to choose from."""
+        return self._contract.text if self.app._is_named and self.framework_call is None else None
 
     def with_options(self, **options: Unpack[SubmitOptions]) -> Self:
         """Returns a copy of the task with other job options: `f.with_options(delay=60).submit(a,
@@ -273,6 +285,7 @@ class Task(Undoable, Generic[R]):
             raw, lost = signature.arguments.preserve(payload, raw, self.app._mode)
             if type(payload) not in SCALARS:
                 request = job_request(self.name, msgspec.Raw(raw), fixed_options)
+        request.contract = self._job_contract
         try:
             arguments = check(raw)
         except PayloadInvalid as error:
@@ -454,7 +467,9 @@ class Task(Undoable, Generic[R]):
             texts = [codec.checked(item, text, what, self.app._mode) for item, text in pairs]
         if any_contains(texts, b"{"):
             texts = [signature.marked(text) for text in texts]
-        return HomogeneousBatch(job_request(self.name, UNSET, self.options), texts)
+        common = job_request(self.name, UNSET, self.options)
+        common.contract = self._job_contract
+        return HomogeneousBatch(common, texts)
 
     async def _submit_requests(
         self, client: Client, requests: Sequence[JobRequest]

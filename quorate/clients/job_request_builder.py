@@ -138,6 +138,7 @@ class JobRequest(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     on_success: Any = None
     on_failure: Any = None
     logical_time: dict[str, str] | None = None
+    contract: str | None = None
     traceparent: str | None = None
 
     def _is_for(self, parameter: str) -> None:
@@ -152,6 +153,13 @@ class JobRequest(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         vars(uncached).update(vars(self))
         return uncached
 
+    def _without_contract(self) -> JobRequest:
+        if self.contract is None:
+            return self
+        request = replace(self, contract=None)
+        vars(request).update(vars(self))
+        return request
+
     def to_json(self) -> bytes:
         """Returns the JSON text of this request."""
         return _encoder.encode(self)
@@ -159,7 +167,7 @@ class JobRequest(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     def to_step(self) -> dict[str, Any]:
         """Returns the request's fields as a dict, for use as a workflow step."""
         fields: dict[str, Any] = msgspec.to_builtins(
-            self._uncached(), builtin_types=(msgspec.Raw,), enc_hook=to_plain
+            self._uncached()._without_contract(), builtin_types=(msgspec.Raw,), enc_hook=to_plain
         )
         return fields
 
@@ -224,6 +232,9 @@ class EncodedBatch(Sequence[bytes]):
         """The total size in bytes of the jobs when each is encoded separately."""
         overhead_bytes = len(self._prefix) + len(self._suffix)
         return sum(map(len, self._payload_texts)) + overhead_bytes * len(self)
+
+    def without_contract(self) -> EncodedBatch:
+        return EncodedBatch(self._common._without_contract(), self._payload_texts)
 
     def together(self) -> bytes | None:
         """Returns the compact body for the whole batch, or None if it exceeds the nodes' limits."""
@@ -365,7 +376,7 @@ def _follow_up_request(name: str, value: Any) -> JobRequest:
         ) from None
     if not isinstance(request, JobRequest):
         raise TypeError(f"the option {name} takes a task, task.job(payload) or the name of a task")
-    return _with_object_payload(name, request._uncached())
+    return _with_object_payload(name, request._uncached()._without_contract())
 
 
 def _with_object_payload(name: str, request: JobRequest) -> JobRequest:

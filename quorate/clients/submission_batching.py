@@ -10,6 +10,7 @@ import asyncio
 import logging
 import math
 import re
+import time
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -36,6 +37,7 @@ from .transport import Transport
 
 COALESCE_JOBS_MAX = 1_000
 BATCH_JOBS_MAX = 5_000  # for one explicit submit_many request
+UPGRADE_SECONDS = 60.0  # How long jobs are sent without contracts after a refusal.
 WARNINGS_MAX = 1_000
 RETRY_TOLERANCE = 0.1  # Calls that began within this fraction of the retry time may fail together.
 
@@ -57,6 +59,7 @@ def is_new(job_id: str) -> bool:
 
 _NO_ID_OR_ERROR = "the node's response to a submission has neither an id nor an error for this job"
 _TRACE = re.compile(rb',"traceparent":"[0-9a-f-]*"}\Z')  # the last field of a request
+_CONTRACT = re.compile(rb',"contract":"[^"]*"(?=(?:,"traceparent":"[0-9a-f-]*")?}\Z)')
 # A JSON pointer: the job's index in a batch, then a field.
 _BATCH_POINTER = re.compile(r"/([0-9]{1,6})(/.*)?", re.DOTALL)
 _check_json_syntax = msgspec.json.Decoder(msgspec.Raw).decode
@@ -71,12 +74,19 @@ async def post_batch(
 ) -> IdsAndErrors:
     """Sends encoded jobs. Returns the ids (None for a refused job) and the errors by index. An
     invalid job does not make the other jobs fail."""
+    if transport._omits_contracts_until and time.monotonic() < transport._omits_contracts_until:
+        jobs = _without_contracts(jobs)
     try:
         ids, errors = await _post(transport, jobs, waited_seconds)
         if not errors:
             return ids, errors
-        return await _repost_without_trace(transport, jobs, (ids, errors), waited_seconds)
-    except ValidationError as error:
+        return await _repost_for_older_node(transport, jobs, (ids, errors), waited_seconds)
+    except QuorateError as error:
+        if error.code == "feature_level" and any(map(_CONTRACT.search, jobs)):
+            transport._omits_contracts_until = time.monotonic() + UPGRADE_SECONDS
+            return await post_batch(transport, jobs, waited_seconds)
+        if not isinstance(error, ValidationError):
+            raise
         refusal = error
     return await _repost_valid_jobs(transport, jobs, refusal, waited_seconds)
 
@@ -139,15 +149,28 @@ def is_traceparent_error(error: QuorateError) -> bool:
     return (getattr(error, "pointer", None) or "").endswith("/traceparent")
 
 
-async def _repost_without_trace(
+def _without_contracts(jobs: Sequence[bytes]) -> Sequence[bytes]:
+    if isinstance(jobs, EncodedBatch):
+        return jobs.without_contract()
+    return [_CONTRACT.sub(b"", job) for job in jobs]
+
+
+async def _repost_for_older_node(
     transport: Transport, jobs: Sequence[bytes], posted: IdsAndErrors, waited_seconds: float
 ) -> IdsAndErrors:
-    """Sends the jobs whose `traceparent` an older node has rejected again, without that field."""
+    """Sends the jobs whose `contract` or `traceparent` an older node has rejected again, without
+    that field."""
     ids, errors = posted
-    indexes = [index for index, error in errors.items() if is_traceparent_error(error)]
-    if indexes:
-        untraced = [_TRACE.sub(b"}", jobs[index]) for index in indexes]
-        new_ids, new_errors = await _post(transport, untraced, waited_seconds)
+    for pointer, field, rest in (("/contract", _CONTRACT, b""), ("/traceparent", _TRACE, b"}")):
+        pointers = {index: getattr(error, "pointer", None) or "" for index, error in errors.items()}
+        indexes = sorted(index for index in errors if pointers[index].endswith(pointer))
+        if not indexes:
+            continue
+        if field is _CONTRACT:
+            transport._omits_contracts_until = time.monotonic() + UPGRADE_SECONDS
+        jobs = [field.sub(rest, job) for job in jobs]
+        refused = [jobs[index] for index in indexes]
+        new_ids, new_errors = await _post(transport, refused, waited_seconds)
         for n, index in enumerate(indexes):
             ids[index] = new_ids[n]
             del errors[index]

@@ -152,6 +152,7 @@ class Transport:
     _mode = UNCHANGED  # A `Scheduler` sets the mode of its transport.
     _key_meanings = ""  # If set, it replaces the meanings of unique keys that the mode gives.
     _detour: spreading.Detour | None = None
+    _omits_contracts_until = 0.0  # It is set after a cluster has refused the contract of a job.
 
     def __init__(
         self,

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Annotated, ClassVar
 
-from msgspec import Meta, Raw, field
+from msgspec import UNSET, Meta, Raw, UnsetType, field
 
 from .base import Answer, Request, Time, choice
+from .contracts import ContractText
 from .parsing.job_fields import Label
 
 APPLICATION_NAME = r"^[A-Za-z0-9][A-Za-z0-9_-]{0,39}$(?!\n)"
@@ -29,19 +30,23 @@ _EACH_KIND = Meta(max_length=DECLARATIONS_MAX)
 
 
 class ParameterRequest(Request):
-    """A parameter of a task. `type` is a set of words, separated by spaces. A type counts as
-    accepting the values of another if it has all of that type's words."""
+    """A parameter of a task. `schema` is its JSON Schema, and `type` changes whenever that schema
+    does. Earlier releases send only `type`, as a set of words that grows as the type widens."""
 
     name: Label
     type: Annotated[str, Meta(max_length=3_000)] = ""
     optional: bool = False
+    schema: Raw | UnsetType = UNSET
 
 
 class DeclaredTaskRequest(Request):
-    """A task's parameters, and its default options as in `POST /v1/tasks`."""
+    """A task's parameters, and its default options as in `POST /v1/tasks`. `result` is the JSON
+    Schema of its result. A `contract` says that its workers check whether arguments fit."""
 
     parameters: Annotated[list[ParameterRequest], Meta(max_length=200)] = []
     options: Raw = field(default_factory=lambda: Raw(b"{}"))
+    result: Raw | UnsetType = UNSET
+    contract: ContractText = ""
 
 
 class DeclaredWorkflowRequest(Request):

@@ -7,6 +7,7 @@ from typing import Annotated, Any, ClassVar, Literal, get_args
 from msgspec import UNSET, Meta, UnsetType, field
 
 from .base import Answer, JsonValue, ReadAsDict, Request, Time, as_dict, choice
+from .contracts import ContractText
 from .cross_field_rules import FieldRule, FieldRules, RuleViolation, no_schema, not_both, only_with
 from .parsing.job_fields import (
     KEY_CHARACTERS_MAX,
@@ -118,6 +119,7 @@ class JobRequest(LaterRequest, omit_defaults=True, kw_only=True):
                 "release",
                 "traceparent",
                 "logical_time",
+                "contract",
             )
         ),
     )
@@ -164,6 +166,7 @@ class JobRequest(LaterRequest, omit_defaults=True, kw_only=True):
     release: Release | None = None
     traceparent: Traceparent | None = None
     logical_time: LogicalTimeRequest | None = None
+    contract: ContractText | None = None
 
 
 class JobChangesRequest(Request):
@@ -346,6 +349,7 @@ class JobView(Answer):
     description: str | None = None
     metadata: dict[str, str] | None = None
     cost: Annotated[dict[str, Any], as_dict(CostAnswer)] | None = None
+    contract: str | None = None
 
     @property
     def finished(self) -> bool:

@@ -7,6 +7,7 @@ from typing import Annotated, ClassVar, Literal
 from msgspec import UNSET, Meta, Raw, UnsetType, field
 
 from .base import Answer, Page, Request, Time, choice
+from .contracts import FitCheck
 from .jobs import AttemptNumber, JobId
 from .parsing.job_fields import LABEL_CHARACTERS_MAX, Costs, Label
 
@@ -196,6 +197,7 @@ class AssignmentAnswer(Answer):
     public_id: Annotated[
         str | UnsetType, Meta(description="The job's public id, from feature level 14 on.")
     ] = UNSET
+    fit: FitCheck | UnsetType = UNSET
 
 
 class PollAnswer(Answer):

@@ -26,7 +26,9 @@ from ..application.durable.unawaited_calls import cause_of
 from ..application.telemetry_observers import WATCHERS, Outcome, notify_ended, notify_failed
 from ..errors import BeginAgain, NonRetryable
 from ..executors.base import NeverStarted, ProcessCrashed
+from ..wire.contracts import ARGUMENTS_DO_NOT_FIT
 from ..wire.durable import REPLAY_DIVERGED
+from .argument_checks import refusal_of
 from .frame_decoding import AttemptKey
 from .report_queue import ReportQueue
 from .running_attempt import CANCELLED, RELEASED, STALE, STOPPED, SUSPENDED, TIMEOUT, RunningAttempt
@@ -76,8 +78,30 @@ class OutcomeReporter:
             self._reports.add_failure(run.key, "cancelled", message, False, run.log_text())
         elif reason == RELEASED and isinstance(error, asyncio.CancelledError):
             self.hand_back(run, error)
+        elif problem := refusal_of(run, error):
+            self._refuse(run, problem)
         else:
             self._fail(run, error)
+
+    def _refuse(self, run: RunningAttempt, problem: str) -> None:
+        message = f"its arguments do not fit this version: {problem}"[:MESSAGE_CHARS_MAX]
+        logger.info(
+            "job %d (%s) is handed back to the cluster without using a retry: %s",
+            run.key[0],
+            run.definition.name,
+            self._reports.mask(message),
+        )
+        self._reports.add_failure(
+            run.key, ARGUMENTS_DO_NOT_FIT, message, True, None, 0, postpones=True
+        )
+
+    def warn_of_misfit(self, run: RunningAttempt, problem: str) -> None:
+        logger.warning(
+            "job %d (%s) fits no live version, so this worker tries it anyway: %s",
+            run.key[0],
+            run.definition.name,
+            self._reports.mask(problem),
+        )
 
     def hand_back(self, run: RunningAttempt, error: BaseException | None = None) -> None:
         """Returns the job to its queue, or fails it if it may have begun and must not run twice."""
@@ -195,7 +219,7 @@ class OutcomeReporter:
             )
             is_last_attempt = is_final or not run.context().has_next_attempt
             outcome = "failed" if is_last_attempt else "retried"
-            if error is not None and is_retry_later(error):
+            if error is not None and (is_retry_later(error) or refusal_of(run, error)):
                 outcome = "postponed"
             elif isinstance(error, BeginAgain):
                 outcome = "completed"

@@ -25,6 +25,7 @@ from ..clients import payloads
 from ..executors.async_function import AsyncFunction
 from ..executors.base import NeverStarted
 from ..wire.parsing.encoded_attributes import split_traceparent
+from .argument_checks import fitted_payload
 from .attempt_result_reporting import OutcomeReporter
 from .frame_decoding import AttemptKey
 from .job_context_backend import JobPort
@@ -160,7 +161,7 @@ class AttemptTasks(JobPort):
             if run.stop_reason is not None or not self.accepting:  # saves other jobs the call
                 self.admit(run.key)
             # This calls the user's function. For an `async def`, see `AsyncFunction.start`.
-            if definition.has_references or run.has_steps:
+            if definition.needs_preparation or run.has_steps:
                 value = await self._start_prepared(run, await self._prepare(run))
             else:
                 value = await definition.executor.start(run.payload, get_context)
@@ -248,6 +249,9 @@ class AttemptTasks(JobPort):
             self.admit(run.key)
             raise
         self.admit(run.key)
+        payload, problem = fitted_payload(run, payload)
+        if problem:
+            self._outcomes.warn_of_misfit(run, problem)
         return payload
 
 

@@ -95,6 +95,7 @@ def _assignment(job: AssignmentAnswer) -> Assignment:
         max_retries=job.max_retries,
         checkpoint=b"" if job.checkpoint in (UNSET, NOTHING) else bytes(job.checkpoint),
         logical=None if job.logical_time is UNSET else LogicalTime.read(job.logical_time),
+        fit=None if job.fit is UNSET else job.fit,
     )
 
 

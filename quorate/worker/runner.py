@@ -189,6 +189,8 @@ class Runner(AttemptTasks):
             has_references,
             logical,
             self.public_ids,
+            options.fit,
+            has_references or (options.fit is not None and options.fit.is_changed),
         )
         running, unacknowledged = self._running, self._reports.held
         launch = self._run_in_own_task if executor.waits else self._queue.append

@@ -13,6 +13,7 @@ import msgspec
 from ..application.attempts.log_and_print_capture import flush_partial_line
 from ..application.context import Context, Port, PublicIds, StopReason
 from ..executors import Executor
+from ..wire.contracts import FitCheck
 from ..wire.schedule_logical_time import LogicalTime
 from .frame_decoding import AttemptKey
 
@@ -45,6 +46,8 @@ class JobDefinition(msgspec.Struct):
     has_references: bool = False  # payloads may refer to secrets, large outputs or a trace
     logical: LogicalTime | None = None
     public_ids: PublicIds | None = None
+    fit: FitCheck | None = None
+    needs_preparation: bool = False  # Payloads have references, or may have another contract.
 
 
 class RunningAttempt(msgspec.Struct, eq=False):
@@ -69,6 +72,7 @@ class RunningAttempt(msgspec.Struct, eq=False):
     created_context: Context | None = None  # None until the job first uses its `Context`.
     origin: str = ""  # the trace in which the job was submitted
     may_finish: bool = False  # It was asked to stop, but only its timeout interrupts it.
+    resolved_payload: bytes | None = None  # kept if the job may still be refused
 
     def context(self) -> Context:
         """Returns the attempt's Context, creating it on first use. It is thread-safe."""

@@ -4,6 +4,7 @@
 * A workflow's step goes to a version in which the rest of the run's graph is unchanged.
 * The job of a schedule, rule or workflow stays with its application, even if another one has a task
   of the same name in the same queue.
+* A job stays away from a version that has refused its arguments: see `unfit_arguments`.
 
 The dispatcher does not know these rules. The sender takes an assignment back if it breaks one, and
 the job then avoids that version. So other jobs cost nothing. `why`, the monitor of stuck steps and
@@ -22,12 +23,14 @@ from cluster.actors.applications.graph_differences import (
     compare,
     expects_other_inputs,
 )
+from cluster.actors.applications.unfit_arguments import UNFIT, ArgumentChecks
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, DataKeys
 from cluster.machine.applications.tables import ChosenGraphs, Version
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.schedules.following_runs import has_progress
 from cluster.machine.state import State
 from cluster.machine.tables import Job
+from cluster.machine.workers.capability_labels import VALUE, version_label
 from cluster.machine.workflows.commands import StepPlan
 from cluster.machine.workflows.table import WORKFLOWS, Workflow
 from quorate.wire.applications import VERSION_LABEL
@@ -53,6 +56,7 @@ class CodeFit:
         self._state, self._data_keys = state, data_keys
         self._comparisons: dict[tuple[int, str], tuple[tuple[StepPlan, ...], Differences]] = {}
         self._cached_index = _Index(None, {}, False, {})
+        self.arguments = ArgumentChecks(state)
 
     def _index(self) -> _Index:
         tables = self._state().tables
@@ -86,12 +90,18 @@ class CodeFit:
     # -- any job ---------------------------------------------------------------------------------
 
     def job_problem(self, version: Version, job: Job) -> str:
+        if job.attempt and self._avoids(version, job) and self.arguments.keeps_away(version, job):
+            return UNFIT
         if job.extra is not None and job.extra.schedule_id:
             return self._scheduled_job_problem(version, job, job.extra.schedule_id)
         for flow, index in self.steps_of(job.id):
             return self.step_problem(version, flow, index)
         owner = self._rule_owner(prefix_owner(version.name), job.spec_row.spec.tags)
         return owner and self._foreign_problem(version, owner, *job.spec_row.lane)
+
+    def _avoids(self, version: Version, job: Job) -> bool:
+        wants = self._state().tables.job_keys.wants(job.id)
+        return wants is not None and (version_label(version.name), VALUE) in wants.avoids
 
     def is_bound_to(self, application: str, job: Job) -> bool:
         """Return whether a job belongs to a schedule, workflow or rule of the application."""

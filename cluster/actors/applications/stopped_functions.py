@@ -19,6 +19,7 @@ from cluster.machine.tables import Job
 from cluster.machine.workers.capability_labels import VALUE, VERSION_PREFIX, version_label
 from cluster.machine.workers.job_requirements import Wants
 from quorate.wire.applications import VERSION_LABEL
+from quorate.wire.contracts import ARGUMENTS_DO_NOT_FIT
 from quorate.wire.durable import REPLAY_DIVERGED
 from quorate.wire.parsing.size_limits import WANTS_MAX
 
@@ -50,8 +51,10 @@ def avoiding_its_version(state: State, job: Job) -> ChangeJob | None:
     worker = state.tables.workers.get(job.worker_id)
     if worker is None or not (version := worker.spec.labels.get(VERSION_LABEL)):
         return None
-    for last in stopped_attempts(job)[:1]:
-        if last.worker_id == worker.id and state.now_ms < last.ended_ms + REPEAT_MS:
+    if job.extra is not None and job.extra.attempts:
+        last = job.extra.attempts[-1]
+        is_repeated = last.worker_id == worker.id and state.now_ms < last.ended_ms + REPEAT_MS
+        if is_repeated and last.error_type in (REPLAY_DIVERGED, ARGUMENTS_DO_NOT_FIT):
             return None  # The last such command was refused, so the job needs a delay.
     avoids = {*(state.tables.job_keys.wants(job.id) or Wants()).avoids}
     avoids.add((version_label(version), VALUE))

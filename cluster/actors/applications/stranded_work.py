@@ -8,12 +8,14 @@ from typing import NamedTuple
 
 from cluster.actors.applications.code_fit import CodeFit
 from cluster.actors.applications.live_versions import has_workers
+from cluster.actors.applications.unfit_arguments import refusing_versions
 from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.machine.applications.tables import Outline, application_of
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
+from cluster.machine.tables import Job
 from cluster.machine.workers.capability_labels import VERSION_PREFIX
 from cluster.machine.workers.job_requirements import RequirementChecker, Wants
 from quorate.wire.applications import VERSION_LABEL
@@ -22,6 +24,7 @@ from quorate.wire.workers import BUILT_IN_TASKS
 ANY_QUEUE = "*"
 DIFFERS = "their schedule or workflow differs from the code of the live workers"
 STOPPED = "their saved steps do not match the code of the live workers"
+UNFIT = "their arguments do not fit the code of the live workers"
 
 Lane = tuple[str, str]  # a queue and a task
 
@@ -129,7 +132,14 @@ def stranded_jobs(
         if stopped := len(tables.functions.declarations.diverged.intersection(ids)):
             yield Stranded(*withheld.key, stopped, STOPPED)
         others = (each for each in ids if each not in tables.functions.declarations.diverged)
-        waiting = filter(None, map(tables.jobs.get, others))
+        waiting, unfit = list[Job](), 0
+        for job in filter(None, map(tables.jobs.get, others)):
+            if application in map(application_of, refusing_versions(state, job)):
+                unfit += 1
+            else:
+                waiting.append(job)
+        if unfit:
+            yield Stranded(*withheld.key, unfit, UNFIT)
         if not (jobs := sum(fit.is_bound_to(application, job) for job in waiting)):
             continue
         problem = footprint.problem(outline, current.served, *withheld.key, is_bound=True)

@@ -14,6 +14,7 @@ from cluster.actors.dispatch.assignment_wire_format import (
     PART_BYTES_MAX,
     AssignedColumns,
     AssignedJobs,
+    FitChecks,
     in_parts,
 )
 from cluster.actors.dispatch.deployed_graphs import mismatched_jobs
@@ -104,7 +105,12 @@ class AssignmentSender:
         data_keys = self._proposer.sealer.data_keys
         tables, decryptor = self._raft.state.tables, data_keys if data_keys.is_on else None
         assigned = AssignedJobs(
-            sendable, tables.checkpoints, decryptor, tables.functions, have_extras=have_extras
+            sendable,
+            tables.checkpoints,
+            decryptor,
+            tables.functions,
+            have_extras=have_extras,
+            checks=self._checks(session),
         )
         session.sink.send_jobs(assigned)  # The sink is usually a `WorkerConnection`.
 
@@ -125,8 +131,13 @@ class AssignmentSender:
         if session.version and self._may_not_fit(session, ranges):
             return False
         self.sent_total += count
-        session.sink.send_jobs(AssignedColumns(started))
+        session.sink.send_jobs(AssignedColumns(started, self._checks(session)))
         return True
+
+    def _checks(self, session: Session) -> FitChecks | None:
+        if not session.version:
+            return None
+        return partial(self._registry.code_fit.arguments.check_for, session.version)
 
     def _sendable_jobs(self, session: Session, jobs: Sequence[Job]) -> tuple[Sequence[Job], bool]:
         """Release the jobs that have changed, must stop or cannot be decrypted. Return the others,

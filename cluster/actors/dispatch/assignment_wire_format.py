@@ -8,14 +8,16 @@ in parts.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster.machine.shared_value_types import JobSpec
 from cluster.utils.scratch_files import read_all
+from quorate.wire.contracts import FitCheck
 from quorate.wire.frames.from_node import Assignment, HomogeneousJobs
 
 if TYPE_CHECKING:
@@ -30,6 +32,9 @@ HOMOGENEOUS_MIN = 4  # Smaller groups are not worth a header.
 PART_BYTES_MAX = 256 << 10  # The payloads that are read at a time for one worker.
 # Smaller payloads are read together, because columns are faster. An assignment has at most 1,000.
 LARGE_PAYLOAD_BYTES = 4_000
+
+# Returns how the worker checks a job's arguments. The job may be None for a first attempt.
+FitChecks = Callable[[JobSpec, "Job | None"], FitCheck | None]
 
 _payload_of = attrgetter("payload")
 
@@ -81,10 +86,12 @@ class AssignedJobs:
         functions: Functions | None = None,
         *,
         have_extras: bool = True,
+        checks: FitChecks | None = None,
     ) -> None:
         """Pass `data_keys` to decrypt payloads for the worker. `have_extras=False` promises that no
         job has a `JobTiming`."""
         self._jobs = jobs
+        self._checks = checks
         self._functions = functions or None  # None if the table is empty, as it usually is.
         self._have_extras = have_extras
         self._data_keys = data_keys
@@ -117,8 +124,8 @@ class AssignedJobs:
             special = [job for job in jobs if self._needs_own_row(job)]
             jobs = [job for job in jobs if not self._needs_own_row(job)]
         homogeneous, ungrouped = _by_spec(jobs)
-        rows = [_row(job, bytes(job.payload)) for job in ungrouped]
-        columns = [_columns(spec_row, jobs) for spec_row, jobs in homogeneous]
+        rows = [_row(job, self._checks, bytes(job.payload)) for job in ungrouped]
+        columns = [_columns(spec_row, jobs, self._checks) for spec_row, jobs in homogeneous]
         if self._data_keys is not None:
             rows = [replace(row, payload=self._decrypt(row.payload, row.queue)) for row in rows]
             columns = [
@@ -133,6 +140,8 @@ class AssignedJobs:
         """
         if self._have_extras:
             return True
+        if self._checks is not None and max([job.attempt for job in self._jobs]) > 1:
+            return True
         saved: list[Mapping[int, object]] = []
         if self._checkpoints is not None:
             saved.append(self._checkpoints.states)
@@ -142,6 +151,8 @@ class AssignedJobs:
         return any(not each.keys().isdisjoint(ids) for each in saved)
 
     def _needs_own_row(self, job: Job) -> bool:
+        if self._checks is not None and job.attempt > job.failures + 1:
+            return True  # A version may have refused its arguments.
         return _has_own_times(job) or bool(self._checkpoint(job)) or self._has_steps(job)
 
     def _has_steps(self, job: Job) -> bool:
@@ -152,13 +163,15 @@ class AssignedJobs:
 
     def _row(self, job: Job) -> Assignment:
         checkpoint = b"" if self._checkpoints is None else bytes(self._checkpoint(job))
-        row = _row(job, bytes(job.payload), checkpoint, has_steps=self._has_steps(job))
+        row = _row(
+            job, self._checks, bytes(job.payload), checkpoint, has_steps=self._has_steps(job)
+        )
         if self._data_keys is None and row.logical is None:
             return row
         return _as_sent(row, self._data_keys)
 
     def _unread(self, job: Job) -> UnreadAssignment:
-        row = _row(job, b"", has_steps=self._has_steps(job))
+        row = _row(job, self._checks, b"", has_steps=self._has_steps(job))
         checkpoint = self._checkpoint(job)
         return UnreadAssignment(job.id, job.attempt, row, job.payload, checkpoint, self._data_keys)
 
@@ -170,19 +183,22 @@ class AssignedJobs:
 class AssignedColumns(AssignedJobs):
     """Converts newly assigned jobs that are already stored as columns, and avoids building rows."""
 
-    def __init__(self, started: StartedJobs) -> None:
-        super().__init__([])
+    def __init__(self, started: StartedJobs, checks: FitChecks | None = None) -> None:
+        super().__init__([], checks=checks)
         self._started = started
         self.payload_bytes = started.payload_bytes()
 
     def _count(self) -> int:
         return self._started.count()
 
+    def _as_rows(self, jobs: Sequence[Job]) -> AssignedJobs:
+        return AssignedJobs(jobs, have_extras=False, checks=self._checks)
+
     def unread(self) -> list[UnreadAssignment]:
-        return AssignedJobs(self._started.rows(), have_extras=False).unread()
+        return self._as_rows(self._started.rows()).unread()
 
     def rows(self) -> list[Assignment]:
-        return AssignedJobs(self._started.rows(), have_extras=False).rows()
+        return self._as_rows(self._started.rows()).rows()
 
     def columns(self) -> tuple[list[HomogeneousJobs], list[Assignment]]:
         groups, ungrouped = self._started.columns(HOMOGENEOUS_MIN)
@@ -190,8 +206,9 @@ class AssignedColumns(AssignedJobs):
         for spec_row, ids, attempts, payloads in groups:
             spec = spec_row.spec
             header = spec.name, spec.queue, spec.timeout_ms, spec.max_retries
-            homogeneous.append(HomogeneousJobs(*header, ids, attempts, payloads))
-        return homogeneous, AssignedJobs(ungrouped, have_extras=False).rows() if ungrouped else []
+            fit = None if self._checks is None else self._checks(spec, None)
+            homogeneous.append(HomogeneousJobs(*header, ids, attempts, payloads, fit=fit))
+        return homogeneous, self._as_rows(ungrouped).rows() if ungrouped else []
 
 
 def _by_spec(jobs: Sequence[Job]) -> tuple[list[tuple[SpecRow, list[Job]]], Sequence[Job]]:
@@ -216,7 +233,7 @@ def _has_own_times(job: Job) -> bool:
     return extra is not None and (extra.deadline_ms != 0 or extra.logical is not None)
 
 
-def _columns(spec_row: SpecRow, jobs: Sequence[Job]) -> HomogeneousJobs:
+def _columns(spec_row: SpecRow, jobs: Sequence[Job], checks: FitChecks | None) -> HomogeneousJobs:
     spec, failures = spec_row.spec, [job.failures for job in jobs]
     return HomogeneousJobs(
         spec.name,
@@ -227,6 +244,7 @@ def _columns(spec_row: SpecRow, jobs: Sequence[Job]) -> HomogeneousJobs:
         [job.attempt for job in jobs],
         read_all([job.payload for job in jobs]),
         failures if any(failures) else None,
+        None if checks is None else checks(spec, None),
     )
 
 
@@ -243,7 +261,12 @@ def _as_sent(row: Assignment, data_keys: DataKeys | None) -> Assignment:
 
 
 def _row(
-    job: Job, payload: bytes, checkpoint: bytes = b"", *, has_steps: bool = False
+    job: Job,
+    checks: FitChecks | None,
+    payload: bytes,
+    checkpoint: bytes = b"",
+    *,
+    has_steps: bool = False,
 ) -> Assignment:
     """Build one job's assignment. The timeout is capped at the time left until the job's deadline,
     so that the worker needs no wall clock."""
@@ -266,4 +289,5 @@ def _row(
         checkpoint,
         has_steps,
         logical,
+        None if checks is None else checks(spec, job),
     )

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.machine import views
-from cluster.machine.base.feature_levels import LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_14, LEVEL_15
 from cluster.machine.commands import (
     Command,
     FailByOutage,
@@ -37,6 +37,7 @@ from cluster.machine.workers.capability_labels import CELERY_LABEL
 from cluster.policy.outage_error_detection import is_outage_error
 from cluster.policy.retry_backoff import retry_delay_ms
 from cluster.raft_state import RaftState
+from quorate.wire.contracts import ARGUMENTS_DO_NOT_FIT
 from quorate.wire.durable import REPLAY_DIVERGED
 from quorate.wire.frames import AWAITED_LABEL
 
@@ -87,6 +88,15 @@ class FailurePolicy:
                     moves.append(move)
                     after_ms = 0  # Another version may try at once.
                 failures.append(self._failure(replace(error, retry_after_ms=after_ms), now_ms))
+            elif error.postpones and (job := self._refused_job(error)):
+                from cluster.actors.applications import stopped_functions
+
+                run_at_ms = now_ms + stopped_functions.DELAY_MIN_MS
+                if move := stopped_functions.avoiding_its_version(self._raft.state, job):
+                    moves.append(move)
+                    run_at_ms = now_ms
+                failure = self._failure(error, now_ms)
+                failures.append(replace(failure, retry_at_ms=run_at_ms, outcome="postponed"))
             elif error.postpones and may_postpone and not self._is_excused_timeout(error):
                 postponements.append(_postponement(error, now_ms))
             elif has_breakers and error.retryable and is_outage_error(error.error_type):
@@ -174,6 +184,13 @@ class FailurePolicy:
         is_declared = tables.functions.declarations.is_declared(error.job_id, error.attempt)
         is_stopped = error.error_type == REPLAY_DIVERGED and is_declared
         return tables.jobs.get(error.job_id) if is_stopped else None
+
+    def _refused_job(self, error: AttemptError) -> Job | None:
+        """Return the job whose arguments a worker has refused, or None for any other report."""
+        if error.error_type != ARGUMENTS_DO_NOT_FIT or self._raft.feature_level < LEVEL_15:
+            return None
+        job = self._raft.state.tables.jobs.get(error.job_id)
+        return job if job is not None and job.attempt == error.attempt else None
 
     def _is_excused_timeout(self, error: AttemptError) -> bool:
         """A durable function that has made progress and has no retry left reports its timeout as a

@@ -145,6 +145,8 @@ def _releases(services: Services) -> Iterator[Command]:
                 if version is None or not (is_stopped or fit.job_problem(version, job))
             }
             if stale:
+                stale -= fit.arguments.lasting_labels(job)
+            if stale:
                 wants = replace(
                     avoiding, avoids=tuple(p for p in avoiding.avoids if p[0] not in stale)
                 )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from hashlib import blake2b
 from typing import NamedTuple, TypeVar
 
@@ -12,6 +12,7 @@ from msgspec import UNSET, Raw
 
 from cluster.actors.applications.graph_differences import digest_of, step_code
 from cluster.actors.payloads.encryption_envelopes import escape_plaintext
+from cluster.actors.payloads.tenant_key_cache import DataKeyMissing
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL, prefix_for_tenant
@@ -24,6 +25,7 @@ from cluster.api.jobs.name_validation import check_label
 from cluster.api.schedules.inherited_task_options import acting_as_author
 from cluster.api.workflows.validate_and_plan_steps import build_step_plans
 from cluster.machine.applications.tables import Outline, Parameter, StepCode, TaskCode, Version
+from cluster.machine.base.feature_levels import LEVEL_15
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.schedules.commands import Omissions
 from cluster.machine.workflows.commands import StepPlan
@@ -38,6 +40,7 @@ from quorate.wire.workflows import WorkflowRequest
 T = TypeVar("T")
 
 ID_BYTES = 6
+NOT_OBJECTS = ("string", "integer", "number", "boolean", "array", "null")
 
 _encode = msgspec.json.Encoder(order="deterministic").encode
 _OPTIONS = BodyDecoder(TaskOptions, False)
@@ -138,15 +141,19 @@ async def outline_of(
     services: Services, version: Version, manifest: wire.ManifestRequest, declared: Declared
 ) -> tuple[Outline, list[str]]:
     """Returns a manifest's outline, and warnings about the workflows that it leaves out."""
+    if services.raft.feature_level < LEVEL_15 and any(map(_has_contract, manifest.tasks.values())):
+        detail = f"the contracts of tasks need feature level {LEVEL_15}"
+        raise ProblemError("feature_level", detail, pointer="/manifest/tasks")
     tasks = {
         name: TaskCode(
             with_tenant(declared.tasks[name].queue or DEFAULT_QUEUE),
             tuple(Parameter(each.name, each.type, each.optional) for each in task.parameters),
             digest_of(task.options),
+            task.contract,
         )
         for name, task in manifest.tasks.items()
     }
-    schedules = {name: _call_digest(each, tasks) for name, each in declared.schedules.items()}
+    schedules = await _call_digests(services, version, manifest)
     graphs, warnings = dict[str, dict[str, StepCode]](), list[str]()
     for name, workflow in manifest.workflows.items():
         try:
@@ -163,12 +170,59 @@ async def outline_of(
     return Outline(tuple(map(with_tenant, manifest.queues)), tasks, schedules, graphs), warnings
 
 
-def _call_digest(request: ScheduleRequest, tasks: Mapping[str, TaskCode]) -> str:
-    """Returns a digest of how a schedule calls its task, or "" if it starts a workflow."""
-    if request.name is UNSET or request.name not in tasks:
+def _has_contract(task: wire.DeclaredTaskRequest) -> bool:
+    schemas = (task.result, *(each.schema for each in task.parameters))
+    return bool(task.contract) or any(each is not UNSET for each in schemas)
+
+
+async def _call_digests(
+    services: Services, version: Version, manifest: wire.ManifestRequest
+) -> dict[str, str]:
+    """Returns the digest of each schedule's call. An unchanged call keeps the digest that the
+    current version has stored, because earlier releases computed digests differently."""
+    current = services.registry.code_fit.current_version(version.application)
+    before = wire.ManifestRequest()
+    if current is not None and manifest.schedules:
+        with suppress(ProblemError, DataKeyMissing):
+            before = stored_manifest(services, current)
+    digests, slicer = dict[str, str](), TimeSlicer(services.clock)
+    for name in manifest.schedules:
+        digests[name] = _call_digest(manifest, name)
+        if current and name in before.schedules and _call_digest(before, name) == digests[name]:
+            digests[name] = current.outline.schedules[name]
+        await slicer.step()
+    return digests
+
+
+def _call_digest(manifest: wire.ManifestRequest, schedule: str) -> str:
+    """Returns a digest of how a schedule calls its task, or "" if it starts a workflow. `5` and
+    `{"days": 5}` are the same call if the first parameter is `days` and takes no object."""
+    request = _SCHEDULE.decode(bytes(manifest.schedules[schedule]), None)
+    if request.name is UNSET or request.name not in manifest.tasks:
         return ""
-    payload = None if request.payload is UNSET else request.payload
-    return digest_of((request.name, payload, tasks[request.name].parameters))
+    if request.payload is UNSET:
+        return digest_of((request.name, {}))
+    parameters = manifest.tasks[request.name].parameters
+    if not parameters or bytes(request.payload).startswith(b"{"):
+        return digest_of((request.name, request.payload))
+    if _may_take_object(parameters[0]):
+        return digest_of((request.name, parameters[0].name, request.payload))
+    return digest_of((request.name, {parameters[0].name: request.payload}))
+
+
+class _SchemaType(msgspec.Struct, rename="camel"):
+    type: str = ""
+    any_of: list[_SchemaType] = []
+
+
+def _may_take_object(parameter: wire.ParameterRequest) -> bool:
+    if parameter.schema is UNSET:
+        return True
+    try:
+        schema = decoders.decode(parameter.schema, type=_SchemaType)
+    except msgspec.ValidationError:
+        return True
+    return any(each.type not in NOT_OBJECTS for each in schema.any_of or [schema])
 
 
 async def plans_of(

@@ -104,8 +104,9 @@ def spec_of(request: LaterRequest, settings: Settings) -> JobSpec:
     """Returns the `JobSpec` that jobs with these options share. Options that a caller repeats are
     validated once. Raises ProblemError."""
     principal = PRINCIPAL.get()
+    contract = getattr(request, "contract", None) or ""  # Only a submitted job has one.
     return _validated_spec(
-        (request.name, request.command is not None, *(request.tags or ())),
+        (request.name, request.command is not None, contract, *(request.tags or ())),
         _spec_values(request),
         settings.job_timeout_seconds,
         principal.prefix,
@@ -117,7 +118,7 @@ def spec_of(request: LaterRequest, settings: Settings) -> JobSpec:
 def _validated_spec(
     labels: tuple[Any, ...], values: tuple[Any, ...], timeout_s: float, prefix: str, creator: str
 ) -> JobSpec:
-    name, is_command, *tags = labels
+    name, is_command, contract, *tags = labels
     if name is not UNSET:
         check_label(name, "/name")
     attributes: dict[str, Any] = {"queue": f"{prefix}default", "timeout_ms": to_ms(timeout_s)}
@@ -132,7 +133,7 @@ def _validated_spec(
             f"{TAGS_MAX} tags are allowed, and with `command` the name counts as one of them",
         )
     task = "command" if is_command else name
-    return JobSpec(task, tags=(*tags, *creator_tags(creator)), **attributes)
+    return JobSpec(task, tags=(*tags, *creator_tags(creator)), contract=contract, **attributes)
 
 
 def job_changes_of(request: Struct, payload: bytes | None) -> JobChanges:

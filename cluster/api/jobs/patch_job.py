@@ -30,6 +30,7 @@ from cluster.machine.jobs.commands import ChangeJob
 from cluster.machine.jobs.description_and_metadata import decode_notes
 from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.views import JobView
+from cluster.machine.workers.capability_labels import VERSION_PREFIX
 from cluster.machine.workers.job_requirements import Wants, release_of, with_release
 from quorate.wire import jobs as wire
 from quorate.wire.jobs import JobPatchRequest, JobRequest
@@ -72,6 +73,10 @@ def _changes_needs(patch: JobPatchRequest) -> bool:
     return patch.keys is not UNSET or any(part is not None for part in parts)
 
 
+def _avoids_versions(job: JobView) -> bool:
+    return any(label.startswith(VERSION_PREFIX) for label, _ in (job.wants or Wants()).avoids)
+
+
 def _patched_key_set(patch: JobPatchRequest, old: JobView) -> KeySet | None:
     """Merges the patch into the job's keys and worker requirements. Fields that the patch omits
     keep their values. Raises ProblemError."""
@@ -87,6 +92,9 @@ def _patched_key_set(patch: JobPatchRequest, old: JobView) -> KeySet | None:
     unchanged_fields = [name for name in REQUIREMENT_FIELDS if getattr(patch, name) is None]
     if old.wants is not None and unchanged_fields:
         wants = replace(wants, **{name: getattr(old.wants, name) for name in unchanged_fields})
+    if patch.payload is not UNSET:  # A version that has refused the old payload may take this one.
+        avoids = tuple(each for each in wants.avoids if not each[0].startswith(VERSION_PREFIX))
+        wants = replace(wants, avoids=avoids)
     release = release_of(old.wants) if patch.release is None else requested_release(patch)
     if release != release_of(wants):
         wants = with_release(wants, release) or Wants()
@@ -127,7 +135,7 @@ async def change_job(call: ApiRequest[JobPatchRequest, Query]) -> web.Response:
     jobs_by_queue = {changes.queue: 1} if changes.queue and changes.queue != old.spec.queue else {}
     admit(services, jobs_by_queue)
     times = JobRequest(delay_seconds=patch.delay_seconds, run_at=patch.run_at)
-    changes_needs = _changes_needs(patch)
+    changes_needs = _changes_needs(patch) or (patch.payload is not UNSET and _avoids_versions(old))
     keys = _patched_key_set(patch, old) if changes_needs else None
     notes = _patched_notes(patch, old)
     if notes is not None:

@@ -184,7 +184,7 @@ def truncate_log(text: str | None) -> str | None:
     return text if text is None or len(text) <= LOG_CHARACTERS_MAX else text[-LOG_CHARACTERS_MAX:]
 
 
-def encode_trimmed(frame: Registered | Drain) -> bytes:
+def encode_trimmed(frame: Registered | Drain | HomogeneousJobs) -> bytes:
     """Encodes a frame without its last field if that is empty. The field was added in a later
     release, and a third-party worker might take its presence as meaningful."""
     *fields, last = (frame.__struct_config__.tag, *astuple(frame))
@@ -192,14 +192,16 @@ def encode_trimmed(frame: Registered | Drain) -> bytes:
 
 
 def encode_jobs(rows: list[Assignment]) -> bytes:
-    """Encodes a `jobs` frame. The last three fields are omitted where unused."""
+    """Encodes a `jobs` frame. The last four fields are omitted where unused."""
     return encode(("jobs", [_without_trailing_defaults(row) for row in rows]))
 
 
 def _without_trailing_defaults(row: Assignment) -> Assignment | tuple[Any, ...]:
-    if row.logical is not None:
+    if row.fit is not None:
         return row
-    return astuple(row)[: -1 if row.has_steps else -2 if row.checkpoint else -3]
+    if row.logical is not None:
+        return astuple(row)[:-1]
+    return astuple(row)[: -2 if row.has_steps else -3 if row.checkpoint else -4]
 
 
 def deferral_frame(rows: list[Assignment], worker_id: int, after_ms: int) -> Failed:

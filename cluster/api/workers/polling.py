@@ -123,6 +123,7 @@ def assignment_answer(job: Assignment, public_id: str | None) -> AssignmentAnswe
         traceparent or UNSET,
         _logical_time_of(job),
         public_id or UNSET,
+        job.fit or UNSET,
     )
 
 

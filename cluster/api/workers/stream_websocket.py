@@ -174,7 +174,7 @@ class WorkerConnection:
         if self._needs_public_ids:
             self._send_public_ids(groups, rows)
         for group in groups:
-            self._send_queue.put(encode(group))
+            self._send_queue.put(frame_codec.encode_trimmed(group))
         if rows:
             self._send_queue.put(frame_codec.encode_jobs(rows))
 

@@ -161,6 +161,7 @@ RESOURCE_TYPE = ResourceType(
     level=LEVEL_14,
     later={
         LEVEL_15: (
+            "TaskCode.contract",
             "Application.private",
             "StoreVersion.private",
             "SwitchVersion.private",

@@ -43,6 +43,7 @@ class TaskCode(Struct, array_like=True, frozen=True, gc=False):
     queue: str
     parameters: tuple[Parameter, ...]
     options: str
+    contract: str = ""
 
 
 class StepCode(Struct, array_like=True, frozen=True, gc=False):

@@ -16,6 +16,7 @@ from cluster.machine.base.feature_levels import (
     LEVEL_12,
     LEVEL_13,
     LEVEL_14,
+    LEVEL_15,
 )
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
@@ -123,6 +124,7 @@ RESOURCE_TYPE = ResourceType(
         LEVEL_12: (SubmitDated, RetryFunctions, AssignSubmitted),
         LEVEL_13: (CancelWithoutCleanUp, SubmitEach),
         LEVEL_14: ("RetryFunctions.new_keys", "DeadColumns.checkpoints"),
+        LEVEL_15: ("JobSpec.contract",),
     },
     counts_as="jobs",
     counted_apart={DeadLetters: "dead_letters", Relays: "keys"},

@@ -109,6 +109,11 @@ async def _encode_call(prepared: PreparedCall) -> Raw:
     request = prepared.request
     if prepared.task is not None:
         (request,) = await prepared.task.app.client._large_payloads.offload([request])
+        if request.contract is not None:
+            from ..announcing import WITH_CONTRACTS
+
+            if prepared.task.app.name not in WITH_CONTRACTS:  # A refusal would fail the call.
+                request = request._without_contract()
     text = b'{"job":%b' % encode_requests([request])[0]
     if prepared.undo is not None:
         text += b',"undo":%b' % prepared.undo.to_json()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 from ...errors import NotFound, ResultTimeout
 from ...wire.applications import (
@@ -16,6 +17,7 @@ from ...wire.applications import (
     VersionRequest,
 )
 from ..durations import Duration, to_seconds
+from ..manifests_for_older_nodes import send_version
 from .base import MANY_SECONDS, Deletable, Listable, Readable
 
 DRAIN_POLL_SECONDS = 2.0
@@ -69,9 +71,8 @@ class Apps(Listable[AppView], Readable[AppView], Deletable[AppView]):
 
     async def _plan(self, name: str, request: VersionRequest) -> DeployPlanView:
         path = self._item_path(name, "plan")
-        return await self._request(
-            DeployPlanView, "POST", path, request, answer_seconds=MANY_SECONDS
-        )
+        send = partial(self._request, DeployPlanView, "POST", path, answer_seconds=MANY_SECONDS)
+        return await send_version(send, request)
 
 
 def _remaining_work(app: AppView, release: str | None) -> str:

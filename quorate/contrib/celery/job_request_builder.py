@@ -15,6 +15,7 @@ from .canvas_to_steps import stored_links
 from .request import ON_FAILURE, PROTOCOL, Message
 from .routes import priority_of, queue_name, route_of
 from .serialization import encode
+from .task_contracts import framework_call
 from .utils import uuid
 
 if TYPE_CHECKING:
@@ -70,7 +71,10 @@ def request_of(
         message.nonce = ids.nonce(sig.task, options.get("key"))
     else:
         options["tags"] = [*options.get("tags", ()), ids.task_tag(message.id)]
-    return job_of(str(sig.task), message, options, tenant_prefix)
+    request = job_of(str(sig.task), message, options, tenant_prefix)
+    if (task := app.tasks.get(request.name)) is not None:
+        request.contract = framework_call(task).contract_for(sig.args, sig.kwargs)
+    return request
 
 
 def job_of(name: str, message: Message, options: dict[str, Any], tenant_prefix: str) -> JobRequest:

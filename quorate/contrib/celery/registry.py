@@ -219,15 +219,20 @@ def with_models(function: Callable[..., Any], options: Mapping[str, Any]) -> Cal
         bound = signature.bind(*args, **kwargs)
         hints = typing.get_type_hints(function)
         for name, value in bound.arguments.items():
-            hint = hints.get(name)
-            is_union = typing.get_origin(hint) in (typing.Union, UnionType)
-            model = next(filter(_is_model, typing.get_args(hint) if is_union else [hint]), None)
+            model = model_in(hints.get(name))
             if model is not None and value is not None and not isinstance(value, model):
                 bound.arguments[name] = model.model_validate(value, **validate_options)
         result = function(*bound.args, **bound.kwargs)
         return result.model_dump(**dump_options) if _is_model(type(result)) else result
 
+    vars(call)["pydantic_options"] = validate_options
     return call
+
+
+def model_in(hint: Any) -> Any:
+    """Returns the pydantic model in a parameter's annotation, or None."""
+    is_union = typing.get_origin(hint) in (typing.Union, UnionType)
+    return next(filter(_is_model, typing.get_args(hint) if is_union else [hint]), None)
 
 
 def _is_model(annotation: Any) -> bool:

@@ -22,6 +22,7 @@ from .job_request_builder import LOSSES_MAX, NO_LIMIT_SECONDS
 from .request import Message
 from .routes import priority_of, queue_name, route_of
 from .startup_warnings import warn_of_other_applications
+from .task_contracts import framework_call
 from .worker_signals import Lifecycle, concurrency_of, run_django_checks
 
 if TYPE_CHECKING:
@@ -124,6 +125,7 @@ def _register_task(scheduler: Scheduler, task: Task, module: str) -> None:
         max_retries=LOSSES_MAX if is_acked_late else 0,
         non_retryable=BaseException,  # Only `self.retry` causes a retry.
     )(run)
+    native_task.framework_call = framework_call(task)
     native_task.repeats = (
         {"shutdown", *(["crash"] if task.survives_crashes else [])} if is_acked_late else set()
     )

@@ -15,6 +15,7 @@ from django.db import connections
 from django.utils import timezone
 from msgspec import Struct
 
+from ...clients.job_request_builder import job_request
 from ...clients.response_types import JobView
 from ...errors import NotFound, QuorateError, Unavailable
 from ...extend import compute_keys, signature_of
@@ -40,7 +41,15 @@ from .django_tasks_imports import (
 from .job_to_task_result import result, result_of
 from .options import FOR_WORKERS, options_of, read_options
 from .shared_client import scheduler_for
-from .task_payloads_and_discovery import Call, as_called, find_task, job_priority, name_in, new_id
+from .task_payloads_and_discovery import (
+    Call,
+    as_called,
+    find_task,
+    framework_call,
+    job_priority,
+    name_in,
+    new_id,
+)
 
 JOB_ID_DIGITS_MAX = 18
 
@@ -108,9 +117,15 @@ class TaskBackend(BaseTaskBackend):
             options |= {"key": call.id, "key_ttl": self.settings.result_ttl}
         if self.settings.outbox is not None:
             options["outbox"] = self.settings.outbox
-        handle = self.scheduler.submit_sync(task.module_path, call, **options)
+            job_id = self.scheduler.submit_sync(task.module_path, call, **options).id
+        else:
+            request = job_request(task.module_path, call, options)
+            declared = framework_call(task.func, task.takes_context)
+            request.contract = declared.contract_for(call.args, call.kwargs)
+            client, thread = self.scheduler.sync_parts()
+            job_id = thread.call(client.submit_request(request)).id
         if call.id is None:
-            object.__setattr__(task_result, "id", handle.id)
+            object.__setattr__(task_result, "id", job_id)
         signal("task_enqueued").send(type(self), task_result=task_result)
 
     def _options(self, task: Any, call: Call) -> Mapping[str, Any]:

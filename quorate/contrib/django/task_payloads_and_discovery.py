@@ -7,7 +7,7 @@ import logging
 import re
 import sys
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from datetime import datetime
 from functools import cache, lru_cache
@@ -20,6 +20,7 @@ from django.apps import apps
 from django.utils.module_loading import autodiscover_modules
 from msgspec import Struct
 
+from ...extend import FrameworkCall
 from .django_tasks_imports import InvalidTask, Task
 
 HASH_DIGITS = 8
@@ -47,6 +48,11 @@ class Call(Struct, omit_defaults=True, kw_only=True):
     run_after: datetime | None = None
     backend: str = "default"
     id: str | None = None
+
+
+@lru_cache(maxsize=10_000)
+def framework_call(function: Callable[..., Any], takes_context: bool) -> FrameworkCall:
+    return FrameworkCall(function, skipped=int(takes_context))
 
 
 def job_priority(priority: int) -> int:

@@ -24,7 +24,7 @@ from .backend import TaskBackend
 from .django_tasks_imports import task_backends
 from .options import BACKEND_VARIABLE, FOR_WORKERS, options_of
 from .task_execution import function_for
-from .task_payloads_and_discovery import tasks
+from .task_payloads_and_discovery import framework_call, tasks
 
 
 class _Hooks(Hooks):
@@ -136,6 +136,7 @@ class Project(FrameworkScheduler):
         declared = options.get("non_retryable", ())
         non_retryable = (declared,) if isinstance(declared, type) else tuple(declared)
         self.task(name, queue=task.queue_name, **options)(function_for(task, non_retryable))
+        self.tasks[name].framework_call = framework_call(task.func, task.takes_context)
 
     def use_nodes(self, nodes: str | Sequence[str]) -> None:
         """Points all members at these nodes, so that jobs submit to the cluster that runs them."""

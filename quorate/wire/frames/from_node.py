@@ -6,6 +6,7 @@ from typing import get_args
 
 from msgspec import Struct
 
+from ..contracts import FitCheck
 from ..schedule_logical_time import LogicalTime
 from . import Attempt
 
@@ -14,7 +15,7 @@ class Assignment(Struct, array_like=True, frozen=True, gc=False):
     """One attempt to run. `timeout_ms` (0 for none) runs on the worker's clock and ends no later
     than the job's `deadline_ms` (epoch ms). `checkpoint` comes from an earlier attempt. `has_steps`
     is true if the durable function has saved steps or waits. `logical` is set for the jobs of a
-    scheduled run."""
+    scheduled run. `fit` is only sent to a worker whose manifest has a contract for the task."""
 
     job_id: int
     attempt: int
@@ -28,6 +29,7 @@ class Assignment(Struct, array_like=True, frozen=True, gc=False):
     checkpoint: bytes = b""
     has_steps: bool = False
     logical: LogicalTime | None = None
+    fit: FitCheck | None = None
 
 
 class Registered(Struct, array_like=True, tag="registered"):
@@ -56,6 +58,7 @@ class HomogeneousJobs(Struct, array_like=True, tag="like", frozen=True, gc=False
     attempts: list[int]
     payloads: list[bytes]
     failures: list[int] | None = None
+    fit: FitCheck | None = None
 
 
 class PublicIds(Struct, array_like=True, tag="public_ids", gc=False):

@@ -9,7 +9,7 @@ from itertools import takewhile
 
 import msgspec
 
-from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14, LEVEL_15
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import NONE_REFUSED, Result, Settled
@@ -29,6 +29,7 @@ from cluster.machine.shared_value_types import Attempt, text_length
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.time.replicated_timers import EXPIRE
+from quorate.wire.contracts import ARGUMENTS_DO_NOT_FIT
 from quorate.wire.durable import REPLAY_DIVERGED
 
 ATTEMPTS_KEPT_MAX = 50
@@ -109,6 +110,10 @@ def fail_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) 
     )
     if is_excused:
         _end_without_failure(state, job, state.now_ms, effects, keeps_place=True)
+        return
+    is_refusal = failure.outcome == "postponed" and failure.error_type == ARGUMENTS_DO_NOT_FIT
+    if is_refusal and state.level >= LEVEL_15:
+        _end_without_failure(state, job, max(failure.retry_at_ms, state.now_ms), effects)
         return
     declarations = state.tables.functions.declarations
     if (

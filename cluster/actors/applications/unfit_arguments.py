@@ -1,0 +1,145 @@
+"""Decides what happens to a job whose arguments do not fit a version.
+
+Only the code can tell whether arguments fit. A worker refuses such a job before its function
+starts, and the job then avoids that version, as a stopped function does. When no other live version
+is left, the job of a deployed application waits. Any other job goes to a worker that may not refuse
+it, where it runs with a warning or fails.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from cluster.actors.applications.live_versions import active_workers
+from cluster.machine.applications.standing import (
+    Standing,
+    current_versions,
+    has_accepted,
+    is_deployed,
+    standing_of,
+)
+from cluster.machine.applications.tables import Version, WorkerVersions
+from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.state import State
+from cluster.machine.tables import Job
+from cluster.machine.workers.capability_labels import version_label
+from cluster.machine.workers.job_requirements import Wants, meets_requirements, release_of
+from quorate.wire.applications import VERSION_LABEL
+from quorate.wire.contracts import ARGUMENTS_DO_NOT_FIT, Contract, FitCheck
+
+CHECKS_CACHED = 4_096
+# The reason is not repeated here, because it may quote the payload.
+UNFIT = "its arguments do not fit the code, as the job's timeline explains"
+
+
+def refusing_versions(state: State, job: Job) -> set[str]:
+    """Return the names of the versions that have refused a job's arguments."""
+    if job.extra is None or not job.extra.attempts:
+        return set()
+    refusals = (each for each in job.extra.attempts if each.error_type == ARGUMENTS_DO_NOT_FIT)
+    workers = (state.tables[WorkerVersions].find(each.worker_id) for each in refusals)
+    return {worker.version for worker in workers if worker is not None}
+
+
+class _TaskFacts(NamedTuple):
+    """What the stored versions say about the jobs with one task and contract on one version."""
+
+    refusing: FitCheck | None = None
+    last_resort: FitCheck | None = None
+    must_wait: bool = False
+    others: tuple[Version, ...] = ()  # the other versions that have the task
+
+
+class ArgumentChecks:
+    """Tells the workers of a version how to check the arguments of their jobs."""
+
+    def __init__(self, state: Callable[[], State]) -> None:
+        self._state = state
+        self._basis: object = None
+        self._facts: dict[tuple[str, str, str], _TaskFacts] = {}
+
+    def check_for(self, version_name: str, spec: JobSpec, job: Job | None) -> FitCheck | None:
+        """Return the check for an assignment. `job` may be None for a first attempt."""
+        state = self._state()
+        facts = self._facts_of(state, version_name, spec)
+        if facts.must_wait or (facts.others and any(_candidates(state, facts, spec, job))):
+            return facts.refusing
+        return facts.last_resort
+
+    def keeps_away(self, version: Version, job: Job) -> bool:
+        """Return whether a job must go on avoiding a version because of its arguments."""
+        if version.name not in refusing_versions(self._state(), job):
+            return False
+        check = self.check_for(version.name, job.spec_row.spec, job)
+        return check is not None and check.may_refuse
+
+    def lasting_labels(self, job: Job) -> set[str]:
+        """Return the labels that a job avoids even while no worker has them. A retired release gets
+        the job only while it avoids the current one."""
+        state = self._state()
+        versions = filter(None, map(state.tables.versions.find, refusing_versions(state, job)))
+        return {
+            version_label(each.name)
+            for each in versions
+            if each.name in current_versions(state, each.application) and self.keeps_away(each, job)
+        }
+
+    def _facts_of(self, state: State, version_name: str, spec: JobSpec) -> _TaskFacts:
+        applications = state.tables.applications
+        basis = applications, applications.writes, state.tables.versions.writes
+        if basis != self._basis or len(self._facts) >= CHECKS_CACHED:
+            self._basis = basis
+            self._facts.clear()
+        key = version_name, spec.name, spec.contract
+        if (facts := self._facts.get(key)) is None:
+            facts = self._facts[key] = _derive_facts(state, version_name, spec)
+        return facts
+
+
+def _derive_facts(state: State, version_name: str, spec: JobSpec) -> _TaskFacts:
+    version = state.tables.versions.find(version_name)
+    code = None if version is None else version.outline.tasks.get(spec.name)
+    if version is None or code is None or not code.contract:
+        return _TaskFacts()
+    application = version.application
+    others = tuple(
+        each
+        for each in state.tables.versions.of(application)
+        if each is not version and spec.name in each.outline.tasks
+    )
+    if spec.contract:
+        is_changed = Contract.parse(spec.contract).digest != Contract.parse(code.contract).digest
+    else:
+        is_changed = any(each.outline.tasks[spec.name].contract != code.contract for each in others)
+    # If nobody has validated a payload and the task has not changed, the payload is simply invalid.
+    must_wait = (
+        (is_changed or bool(spec.contract))
+        and is_deployed(state, application)
+        and not has_accepted(state, application, f"arguments:{spec.name}")
+    )
+    if not is_changed:
+        return _TaskFacts(FitCheck(may_refuse=True), None, must_wait, others)
+    refusing = FitCheck(may_refuse=True, is_changed=True, contract=spec.contract)
+    return _TaskFacts(refusing, replace(refusing, may_refuse=False), must_wait, others)
+
+
+def _candidates(state: State, facts: _TaskFacts, spec: JobSpec, job: Job | None) -> Iterator[int]:
+    """Yield the workers of other versions that may still try the job."""
+    live = state.tables.workers.labels.values(VERSION_LABEL)
+    versions = [each for each in facts.others if each.name in live]
+    if not versions:
+        return
+    refusing = set() if job is None else refusing_versions(state, job)
+    wants = (None if job is None else state.tables.job_keys.wants(job.id)) or Wants()
+    for version in versions:
+        for worker_id in () if version.name in refusing else active_workers(state, version):
+            worker = state.tables.workers[worker_id].spec
+            if spec.queue not in worker.queues and "*" not in worker.queues:
+                continue
+            if spec.name not in worker.tasks or not meets_requirements(worker.labels, wants):
+                continue
+            if release_of(wants) or standing_of(state, worker.labels) is not Standing.UNDEPLOYED:
+                yield worker_id

@@ -1,0 +1,189 @@
+"""Decides whether a job's arguments fit a task's code. Workers and the plan both ask here.
+
+The job's contract gives each argument its name. Code does not fit if it would refuse one of the
+values, drop one, or pass one to a parameter of another name.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from msgspec import Raw, json
+
+from ..clients.payloads import PayloadWithSecrets
+from ..clients.values.markers import split_array, split_object
+from ..errors import PayloadInvalid, RetryLater
+from ..wire.contracts import Contract
+from ..wire.parsing.encoded_attributes import (
+    ARGUMENT_MARKS,
+    NAMED_ARGUMENTS,
+    NO_PAYLOAD,
+    SINGLE_ARGUMENT,
+    split_traceparent,
+    with_argument_mark,
+)
+from .attempts.exception_reports import exception_message
+from .contracts import FrameworkCall
+from .dropped_fields import dropped_fields
+
+if TYPE_CHECKING:
+    from .function_signatures import Signature
+    from .tasks import Task
+
+
+class Fit(NamedTuple):
+    """The payload in the form that the code reads correctly, and why it does not fit, or ""."""
+
+    payload: bytes
+    problem: str = ""
+
+
+def argument_problem(task: Task[Any], payload: bytes, contract: str, current: str = "") -> str:
+    """Returns why a stored job does not fit the task, or "". A job without a contract must also
+    bind as it does under `current`, the contract of the current version."""
+    payload = split_traceparent(payload)[0]
+    fit = fit_of(task, payload, contract)
+    if fit.problem or contract or not current:
+        return fit.problem
+    return _rebinding_problem(task, payload, Contract.parse(current))
+
+
+def fit_of(task: Task[Any], payload: bytes, contract_text: str) -> Fit:
+    contract = Contract.parse(contract_text)
+    bound = payload
+    try:
+        if task.framework_call is None:
+            bound = _with_name(task, payload, contract)
+            dropped = _dropped_by_function(task, bound, contract)
+        elif any(map(task.framework_call._adds_arguments, task.signature().bind(payload).values())):
+            dropped = []
+        else:
+            bound, dropped = _bind_call(task.framework_call, payload, contract)
+        problem = f"the code would drop the field `{dropped[0]}`" if dropped else ""
+    except Exception as error:  # A user's validator may raise anything.
+        cause = error.__cause__ if isinstance(error, RetryLater) else None
+        problem = exception_message(cause or error) or type(error).__name__
+    if isinstance(payload, PayloadWithSecrets):
+        bound = PayloadWithSecrets(bound, payload.stored, payload.by_name)
+    return Fit(bound, problem)
+
+
+# -- native tasks ----------------------------------------------------------------------------------
+
+
+def _is_one_argument(payload: bytes) -> bool:
+    if payload in (b"", NO_PAYLOAD):
+        return False
+    return payload[:1] != b"{" or payload.startswith(SINGLE_ARGUMENT)
+
+
+def _with_name(task: Task[Any], payload: bytes, contract: Contract) -> bytes:
+    """Names a lone argument, unless the function reads it correctly as it is."""
+    if len(contract.names) != 1 or not _is_one_argument(payload) or task.batch is not None:
+        return payload
+    (name,) = contract.names
+    signature = task.signature()
+    if name not in signature.names:
+        raise PayloadInvalid(f"the function has no parameter `{name}`")
+    if name == signature.names[0] and {*signature.needed} <= {name}:
+        return payload
+    return with_argument_mark(json.encode({name: Raw(payload)}), NAMED_ARGUMENTS)
+
+
+def _dropped_by_function(task: Task[Any], payload: bytes, contract: Contract) -> list[str]:
+    signature = task.signature()
+    arguments = signature.bind(payload)
+    if contract.digest == task._contract.declared.digest or not arguments:
+        return []
+    if payload.startswith(NAMED_ARGUMENTS):
+        sent = json.decode(payload)
+    elif payload.startswith(SINGLE_ARGUMENT) or (contract.digest and _is_one_argument(payload)):
+        sent = {signature.names[0]: json.decode(payload)}
+    else:  # Other senders, such as webhooks, often have more fields than the task wants.
+        return []
+    return [
+        path
+        for name, value in arguments.items()
+        for path in dropped_fields(sent.get(name), value, contract, name)
+    ]
+
+
+# -- tasks of other frameworks ---------------------------------------------------------------------
+
+
+def _bind_call(call: FrameworkCall, payload: bytes, contract: Contract) -> tuple[bytes, list[str]]:
+    """Returns the payload for this function, and the fields that the function would drop."""
+    fields = {} if payload[:1] != b"{" else split_object(payload)
+    if call._is_decorated and not contract.digest:
+        return payload, []
+    args = split_array(fields.get("args", b"[]"))
+    kwargs = split_object(fields.get("kwargs", b"{}"))
+    kept = _unmoved_arguments(call, contract, len(args))
+    if kept < len(args):
+        if len(args) > len(contract.names):
+            raise PayloadInvalid("the parameters before `*args` have changed")
+        kwargs = dict(zip(contract.names[kept:], args[kept:], strict=False)) | kwargs
+        args = args[:kept]
+        text = json.encode({**fields, "args": args, "kwargs": kwargs})
+        payload = with_argument_mark(text, SINGLE_ARGUMENT)
+    arguments = call._signature.bind(*args, **kwargs).arguments
+    dropped: list[str] = []
+    for name, raw in arguments.items():
+        if call._convert is not None and isinstance(raw, Raw):
+            value = call._convert(call._signature.parameters[name].annotation, json.decode(raw))
+            dropped += dropped_fields(json.decode(raw), value, contract, name)
+    return payload, [] if contract.digest == call._contract.declared.digest else dropped
+
+
+def _unmoved_arguments(call: FrameworkCall, contract: Contract, count: int) -> int:
+    """Returns how many of the positional arguments can stay in their positions. A function with
+    only `*args`, such as a decorator's wrapper, says nothing about names."""
+    names = call._contract.declared.names
+    kinds = (each.kind is each.VAR_POSITIONAL for each in call._signature.parameters.values())
+    if not contract.names or (not names and any(kinds)):
+        return count
+    for position in range(count):
+        if names[position : position + 1] != contract.names[position : position + 1]:
+            return position
+    return count
+
+
+# -- jobs without a contract -----------------------------------------------------------------------
+
+
+def _rebinding_problem(task: Task[Any], payload: bytes, current: Contract) -> str:
+    if current.digest == task._contract.declared.digest or task.batch is not None:
+        return ""
+    signature = task.signature()
+    if task.framework_call is not None:
+        fit = fit_of(task, payload, current.text)
+        is_same = fit.payload == payload
+        return fit.problem or ("" if is_same else "its positional arguments would change places")
+    if _is_one_argument(payload):
+        is_same = current.names in ((), signature.names[:1])
+    elif payload[:1] != b"{" or payload.startswith(ARGUMENT_MARKS) or not signature.names:
+        is_same = True
+    else:
+        is_same = _reads_object_alike(signature, payload, current)
+    return "" if is_same else "the payload would be bound to other parameters than it is now"
+
+
+def _reads_object_alike(signature: Signature, payload: bytes, current: Contract) -> bool:
+    """An unmarked object is either one argument or several, depending on the function."""
+    marked = with_argument_mark(payload, NAMED_ARGUMENTS)
+    readings = [marked]
+    if current.names:
+        whole = json.encode({current.names[0]: Raw(payload)})
+        readings = [with_argument_mark(whole, NAMED_ARGUMENTS)]
+        if split_object(payload).keys() <= {current.names[0], "job"}:
+            readings.append(marked)
+    for reading in readings:
+        try:
+            expected = signature.bind(reading)
+        except PayloadInvalid:
+            continue
+        actual = signature.bind(payload)
+        # A default such as the current time makes any two decodings differ.
+        is_repeatable = expected == signature.bind(reading)
+        return expected == actual if is_repeatable else expected.keys() == actual.keys()
+    return False

@@ -1,0 +1,207 @@
+"""Derives the contract of a task: the JSON Schemas of its parameters and of its result."""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import typing
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import cached_property
+from hashlib import blake2b
+from inspect import Parameter
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from ..clients.custom_codecs import is_pydantic_model
+from ..clients.payloads import encode_payload
+from ..clients.values import type_structure as types
+from ..errors import PayloadInvalid
+from ..utils.lazy_annotations import header_of
+from ..wire.contracts import CONTRACT_CHARACTERS_MAX, Contract
+from .json_schemas import schema_of
+from .parameter_fields import declared_parameters
+
+if TYPE_CHECKING:
+    from .tasks import Task
+
+DEFAULTS_MAX = 40  # A further field counts as set, whatever its value.
+POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+STARS = {Parameter.VAR_POSITIONAL: "*", Parameter.VAR_KEYWORD: "**"}
+EMPTY_FACTORIES = (list, dict, set, frozenset, tuple)
+
+_encode = msgspec.json.Encoder(order="sorted", enc_hook=str).encode
+
+
+class DeclaredParameter(typing.NamedTuple):
+    name: str
+    schema: bytes
+    is_optional: bool
+
+
+class TaskContract:
+    """The contract of one task. `text` is the form that its jobs record."""
+
+    def __init__(self, parameters: Sequence[Parameter], returns: Any, names: Iterable[str]) -> None:
+        self._returns = returns
+        self.parameters = [*map(_declared, parameters)]
+        names = tuple(names)
+        digest = short_digest(_encode((self.parameters, names)))
+        self.declared = Contract(digest, names)
+        defaults = _default_digests(each.annotation for each in parameters)
+        self.text = Contract(digest, names, defaults).text
+        if len(self.text) > CONTRACT_CHARACTERS_MAX:
+            self.declared = Contract(digest)
+            self.text = digest
+
+    @property
+    def result(self) -> bytes:
+        return _encode(schema_of(self._returns))
+
+
+def _declared(parameter: Parameter) -> DeclaredParameter:
+    stars = STARS.get(parameter.kind, "")
+    is_optional = bool(stars) or parameter.default is not parameter.empty
+    schema = _encode(schema_of(parameter.annotation))
+    return DeclaredParameter(stars + parameter.name, schema, is_optional)
+
+
+def short_digest(text: bytes, size: int = 6) -> str:
+    return blake2b(text, digest_size=size).hexdigest()
+
+
+def contract_of(task: Task[Any]) -> TaskContract:
+    if task.framework_call is not None:
+        return task.framework_call._contract
+    signature = task.signature()
+    declared = declared_parameters(task.function, task.app._mode)
+    parameters = [declared[name] for name in signature.names]
+    if task.batch is not None:  # A job holds one item of the list.
+        item = types.item_type(types.members_of(parameters[0].annotation)[0], 0)
+        parameters = [parameters[0].replace(annotation=item)]
+    return TaskContract(
+        parameters, signature.returns, () if signature.is_named else signature.names
+    )
+
+
+class FrameworkCall:
+    """The real function of another framework's task, whose payload has `args` and `kwargs`.
+
+    Assign it to `framework_call` of the task that wraps the function. Deploys then check the
+    function's parameters instead of the wrapper's.
+
+    Args:
+        function: The function that gets the arguments.
+        skipped: How many leading parameters the framework fills in itself.
+        adds_arguments: Says whether the framework adds arguments to those of this decoded payload.
+        convert: If the framework converts arguments, it takes an annotation and a JSON value, and
+            returns the argument or raises an exception.
+    """
+
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        *,
+        skipped: int = 0,
+        adds_arguments: Callable[[Any], bool] = lambda payload: False,
+        convert: Callable[[Any, Any], Any] | None = None,
+    ) -> None:
+        self._function = function
+        self._skipped = skipped
+        self._adds_arguments = adds_arguments
+        self._convert = convert
+        # A decorator may supply arguments, so a valid call need not match the signature.
+        self._is_decorated = hasattr(function, "__wrapped__")
+
+    def contract_for(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
+        """Returns the `contract` of the `JobRequest` for this call."""
+        if self._is_decorated:
+            try:
+                self._signature.bind(*args, **kwargs)
+            except TypeError:
+                return None
+        return self._contract.text
+
+    @cached_property
+    def _signature(self) -> inspect.Signature:
+        try:
+            header = header_of(self._function)
+        except (TypeError, ValueError):  # Some built-in functions have no signature.
+            header = header_of(lambda *args, **kwargs: None)
+        parameters = [
+            each.replace(annotation=self._resolved(each.annotation))
+            for position, each in enumerate(header.parameters.values())
+            if position >= self._skipped or each.kind not in POSITIONAL
+        ]
+        returns = self._resolved(header.return_annotation)
+        return header.replace(parameters=parameters, return_annotation=returns)
+
+    def _resolved(self, annotation: Any) -> Any:
+        """Frameworks do not evaluate annotations, so an annotation may be any expression."""
+        if annotation is not Parameter.empty:
+            with suppress(Exception):
+                holder = SimpleNamespace(__annotations__={"value": annotation})
+                names = getattr(inspect.unwrap(self._function), "__globals__", {})
+                return typing.get_type_hints(holder, names, include_extras=True)["value"]
+        return Any
+
+    @cached_property
+    def _contract(self) -> TaskContract:
+        parameters = [*self._signature.parameters.values()]
+        names = [each.name for each in parameters if each.kind in POSITIONAL]
+        return TaskContract(parameters, self._signature.return_annotation, names)
+
+
+# -- defaults of fields ----------------------------------------------------------------------------
+# A payload has every field of a dataclass. Code without one of these fields loses nothing if the
+# field has the caller's default, so a job records the digests of those defaults.
+
+
+def field_digest(key: str, value: Any) -> str:
+    """Returns the digest of a field with this parsed JSON value."""
+    return short_digest(_encode((key, value)), 3)
+
+
+def _default_digests(kinds: Iterable[Any]) -> tuple[str, ...]:
+    by_key: dict[str, set[str]] = {}
+    for record in _records_in(kinds):
+        defaults = dict(_defaults_of(types.origin_of(record)))
+        for field in types.fields_of(record).values():
+            digest = ""
+            with suppress(KeyError, PayloadInvalid):
+                value = msgspec.json.decode(encode_payload(defaults[field.name]))
+                digest = field_digest(field.key, value)
+            by_key.setdefault(field.key, set()).add(digest)
+    agreed = [min(digests) for digests in by_key.values() if len(digests) == 1]
+    return tuple(filter(None, agreed))[-DEFAULTS_MAX:]  # New fields tend to come last.
+
+
+def _records_in(kinds: Iterable[Any]) -> list[Any]:
+    seen: list[Any] = []
+    pending = [*kinds]
+    while pending:
+        for member in types.members_of(pending.pop()):
+            if member not in seen:
+                seen.append(member)
+                pending += types.parts_of(member)
+    return [*filter(types.is_record, seen)]
+
+
+def _defaults_of(record: Any) -> Iterator[tuple[str, Any]]:
+    """Yields the defaults by field name. The sentinel of a required field cannot be encoded."""
+    if is_pydantic_model(record):
+        fields = record.model_fields
+    elif dataclasses.is_dataclass(record):
+        fields = {field.name: field for field in dataclasses.fields(record)}
+    elif issubclass(record, msgspec.Struct):
+        fields = {field.name: field for field in msgspec.structs.fields(record)}
+    else:
+        parameters = header_of(record).parameters
+        fields = {
+            name: each for name, each in parameters.items() if repr(each.default) != "NOTHING"
+        }
+    for name, field in fields.items():
+        factory: Any = getattr(field, "default_factory", None)
+        yield name, factory() if factory in EMPTY_FACTORIES else field.default

@@ -1,0 +1,80 @@
+"""Finds the fields of a payload that are missing from the value that was decoded from it."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any
+
+from ..clients.custom_codecs import is_pydantic_model
+from ..clients.response_types import EndedJob
+from ..clients.values import markers
+from ..clients.values import type_structure as types
+from ..wire.contracts import Contract
+from .contracts import field_digest
+
+
+def dropped_fields(sent: Any, received: Any, contract: Contract, path: str) -> Iterator[str]:
+    """Yields the paths of the fields that the caller has set in `sent`, which is parsed JSON."""
+    if not isinstance(sent, dict | list) or isinstance(received, EndedJob):
+        return
+    if types.is_root_model(type(received)):
+        received = received.root
+    if isinstance(sent, list):
+        yield from _in_array(sent, received, contract, path)
+        return
+    kept = _fields_by_key(sent, received)
+    for key, value in sent.items():
+        if key in kept:
+            yield from dropped_fields(value, kept[key], contract, f"{path}.{key}")
+        elif _is_set(sent, key, contract):
+            yield f"{path}.{key}"
+
+
+def _in_array(sent: list[Any], received: Any, contract: Contract, path: str) -> Iterator[str]:
+    if types.is_record(type(received)):  # a Struct with `array_like`
+        tag = [None] if _tag_field(received) else []
+        received = tag + [getattr(received, name) for name in types.fields_of(received.__class__)]
+        if len(sent) > len(received):
+            yield f"{path}[{len(received)}]"
+    if not isinstance(received, Collection) or len(received) != len(sent):
+        return
+    if isinstance(received, set | frozenset) and len({*map(type, received)}) > 1:
+        return  # The items cannot be paired.
+    for item, value in zip(sent, received, strict=True):
+        yield from dropped_fields(item, value, contract, f"{path}[]")
+
+
+def _tag_field(record: Any) -> str | None:
+    return getattr(getattr(record, "__struct_config__", None), "tag_field", None)
+
+
+def _fields_by_key(sent: dict[str, Any], received: Any) -> Mapping[str, Any]:
+    """Returns the parts of a decoded object by their keys in JSON."""
+    kind: Any = type(received)
+    if isinstance(received, Mapping):
+        has_converted_keys = len(received) == len(sent) and received.keys() != sent.keys()
+        return dict(zip(sent, received.values(), strict=True)) if has_converted_keys else received
+    if not types.is_record(kind):
+        return dict.fromkeys(sent)
+    kept = {each.key: getattr(received, each.name, None) for each in types.fields_of(kind).values()}
+    if tag_field := _tag_field(received):
+        kept[tag_field] = None
+    for name, field in getattr(kind, "__pydantic_fields__", {}).items():
+        kept |= dict.fromkeys((name, *_aliases(field)), getattr(received, name, None))
+    if is_pydantic_model(kind):
+        kept |= dict.fromkeys((*kind.model_computed_fields, *(received.model_extra or ())))
+    return kept
+
+
+def _aliases(field: Any) -> Iterator[str]:
+    for alias in getattr(field.validation_alias, "choices", [field.validation_alias]):
+        if alias is not None:
+            yield alias if isinstance(alias, str) else alias.path[0]
+
+
+def _is_set(sent: dict[str, Any], key: str, contract: Contract) -> bool:
+    if key in (markers.TYPE, markers.UNSET_FIELDS) or key in sent.get(markers.UNSET_FIELDS, ()):
+        return False
+    if not contract.digest:  # The caller's defaults are unknown.
+        return sent[key] is not None
+    return field_digest(key, sent[key]) not in contract.defaults

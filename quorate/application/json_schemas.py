@@ -1,0 +1,118 @@
+"""Generates the JSON Schema of an annotation with msgspec and pydantic.
+
+Equal code must give equal schemas in every process. So a schema has no defaults, which may come
+from a clock or the environment, no names of modules, and nothing in the order of a set.
+"""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from ..clients.custom_codecs import has_pydantic_model
+from ..clients.values import type_structure as types
+from ..clients.values.markers import has_pydantic_rules, needs_pydantic
+
+Schema = dict[str, Any]
+
+DEFINITIONS = "#/$defs/"
+ONE_SCHEMA = ("items", "additionalProperties", "propertyNames", "not")
+UNIONS = ("anyOf", "oneOf")
+SCHEMA_LISTS = (*UNIONS, "allOf", "prefixItems")
+SCHEMAS_BY_NAME = ("properties", "patternProperties")
+SETS = ("enum", "required")
+CONSTRAINTS = (
+    *("type", "const", "format", "pattern", "contentEncoding", "uniqueItems", "multipleOf"),
+    *("minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum", "minLength", "maxLength"),
+    *("minItems", "maxItems", "minProperties", "maxProperties"),
+)
+
+
+def schema_of(kind: Any) -> Schema:
+    """Returns a self-contained schema. A type that neither library describes allows any value."""
+    normaliser = _Normaliser()
+    with warnings.catch_warnings(action="ignore"):  # They concern defaults, which are left out.
+        schema: Schema = normaliser.normalise(_generate(kind, ()), {})
+    return schema | {"$defs": normaliser.definitions} if normaliser.definitions else schema
+
+
+def _generate(kind: Any, enclosing: tuple[Any, ...]) -> Schema:
+    if kind in enclosing:
+        return {}
+    with suppress(Exception):  # Both libraries call hooks of the user's types.
+        if has_pydantic_model(kind) or has_pydantic_rules(kind) or needs_pydantic(kind):
+            return _pydantic_schema(kind)
+    with suppress(Exception):
+        return msgspec.json.schema(kind, schema_hook=_custom_schema)
+    return _from_parts(kind, (*enclosing, kind))
+
+
+def _pydantic_schema(kind: Any) -> Schema:
+    """Models travel by the names of their fields, so the schema has no aliases."""
+    return dict(sys.modules["pydantic"].TypeAdapter(kind).json_schema(by_alias=False))
+
+
+def _custom_schema(kind: type) -> Schema:
+    if hasattr(kind, "__get_pydantic_core_schema__"):
+        return _pydantic_schema(kind)
+    return {"format": kind.__name__}
+
+
+def _from_parts(kind: Any, enclosing: tuple[Any, ...]) -> Schema:
+    """Describes a type that needs markers, such as a union of dataclasses."""
+    members = types.members_of(kind)
+    if members != (kind,):
+        return {"anyOf": [_generate(member, enclosing) for member in members]}
+    if types.is_record(kind) or types.is_typed_dict(kind):
+        fields = types.fields_of(kind).values()
+        properties = {field.key: _generate(field.kind, enclosing) for field in fields}
+        return {"type": "object", "properties": properties}
+    parts = [_generate(part, enclosing) for part in types.parts_of(kind)]
+    if not parts:
+        return {}
+    if types.is_mapping(kind):
+        return {"type": "object", "additionalProperties": parts[-1]}
+    return {"type": "array", "items": {"anyOf": parts}}
+
+
+class _Normaliser:
+    """Keeps the keywords that restrict values, and numbers the definitions in the order of use."""
+
+    def __init__(self) -> None:
+        self.definitions: dict[str, Schema] = {}
+        self._names: dict[int, str] = {}  # by the identity of the original definition
+
+    def normalise(self, schema: Any, scope: dict[str, Schema]) -> Any:
+        if not isinstance(schema, dict):
+            return schema
+        scope = scope | schema.get("$defs", {})
+        result: Schema = {}
+        for keyword, value in sorted(schema.items()):
+            if keyword == "$ref":
+                result[keyword] = self._reference(value, scope)
+            elif keyword in ONE_SCHEMA:
+                result[keyword] = self.normalise(value, scope)
+            elif keyword in SCHEMA_LISTS:
+                # The cache of `typing` returns a union in the order in which it was first written.
+                members = sorted(value, key=repr) if keyword in UNIONS else value
+                result[keyword] = [self.normalise(each, scope) for each in members]
+            elif keyword in SCHEMAS_BY_NAME:
+                result[keyword] = {key: self.normalise(value[key], scope) for key in sorted(value)}
+            elif keyword in SETS and isinstance(value, list):
+                result[keyword] = sorted(value, key=repr)
+            elif keyword in CONSTRAINTS:
+                result[keyword] = value
+        return result
+
+    def _reference(self, reference: str, scope: dict[str, Schema]) -> str:
+        target = scope.get(reference.removeprefix(DEFINITIONS))
+        if target is None:
+            return reference
+        if id(target) not in self._names:
+            name = self._names[id(target)] = str(len(self._names))
+            self.definitions[name] = self.normalise(target, scope)
+        return DEFINITIONS + self._names[id(target)]

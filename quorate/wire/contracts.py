@@ -1,0 +1,57 @@
+"""The short form of a task's contract, which a job records and a worker compares with its own.
+
+The manifest has the JSON Schemas. A job carries all that is needed to read its arguments, because
+the cluster may never have seen its caller's version, or may have forgotten it.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, NamedTuple
+
+from msgspec import Meta, Struct
+
+# The error type of an attempt that a worker has refused before the function started.
+ARGUMENTS_DO_NOT_FIT = "ArgumentsDoNotFit"
+CONTRACT_CHARACTERS_MAX = 1_000
+
+ContractText = Annotated[
+    str,
+    Meta(
+        max_length=CONTRACT_CHARACTERS_MAX,
+        pattern=r"^[^\x00-\x1f]*$(?!\n)",
+        description="Identifies the parameters of a task. The Python SDK sets it.",
+    ),
+]
+
+
+class Contract(NamedTuple):
+    """A contract, which is written as `digest;names;defaults`.
+
+    Attributes:
+        digest: The digest of the parameters and their schemas.
+        names: The names of the arguments that the payload holds without a name.
+        defaults: A digest for each field of a model that has a default, with that default.
+    """
+
+    digest: str = ""
+    names: tuple[str, ...] = ()
+    defaults: tuple[str, ...] = ()
+
+    @classmethod
+    def parse(cls, text: str) -> Contract:
+        digest, names, defaults, *_ = f"{text};;".split(";")
+        return cls(digest, tuple(names.split()), tuple(defaults.split()))
+
+    @property
+    def text(self) -> str:
+        return f"{self.digest};{' '.join(self.names)};{' '.join(self.defaults)}".rstrip(";")
+
+
+class FitCheck(Struct, frozen=True, omit_defaults=True, gc=False):
+    """Tells a worker how to check a job's arguments. With `is_changed`, the job may have been
+    written for other parameters, and `contract` is the job's own, if it has one. With `may_refuse`,
+    the worker refuses a job that does not fit. Otherwise no other worker will run the job."""
+
+    may_refuse: bool = False
+    is_changed: bool = False
+    contract: str = ""

@@ -1,0 +1,286 @@
+"""A job runs with the arguments that its caller has passed, or goes to code that fits them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import asdict, field, make_dataclass
+from functools import wraps
+from typing import Annotated, Any, Literal
+
+import msgspec
+import pytest
+from pydantic import AfterValidator, Field, create_model
+
+from quorate import Context, JobFailed, Scheduler, Task, Worker
+from quorate.application.argument_fit import argument_problem
+from quorate.application.manifest import manifest_of
+from quorate.testing import local_node
+from quorate.wire.applications import DeployRequest
+from tests.quorate.application.application_site import Site, site
+
+__all__ = ["site"]  # a fixture
+
+
+def taking(kind: Any) -> Callable[..., Any]:
+    def work(value: Any) -> Any:
+        return asdict(value) if hasattr(value, "__dataclass_fields__") else value
+
+    work.__annotations__["value"] = kind
+    return work
+
+
+def by_days(days: int = 30) -> Any:
+    return {"days": days}
+
+
+def by_batch(batch: int = 500, days: int = 30) -> Any:
+    return {"batch": batch, "days": days}
+
+
+def by_user(user_id: int) -> Any:
+    return {"user_id": user_id}
+
+
+def by_order(order_id: int) -> Any:
+    return {"order_id": order_id}
+
+
+def with_carrier(order_id: int, carrier: str) -> Any:
+    return carrier
+
+
+def one_of(*allowed: str) -> Any:
+    def check(value: str) -> str:
+        if value not in allowed:
+            raise ValueError("unknown currency")
+        return value
+
+    return Annotated[str, AfterValidator(check)]
+
+
+Refund = make_dataclass("Refund", [("order", int)])
+PartialRefund = make_dataclass("Refund", [("order", int), ("cents", int, field(default=0))])
+
+# The caller's function, code that does not fit, an argument, and the result of a direct call.
+MISFITS = {
+    "renamed": (by_user, by_order, 5, {"user_id": 5}),
+    "required": (by_order, with_carrier, 5, {"order_id": 5}),
+    "enum": (taking(Literal["a", "b"]), taking(Literal["a"]), "b", "b"),
+    "validator": (taking(one_of("EUR", "JPY")), taking(one_of("EUR")), "JPY", "JPY"),
+    "field": (taking(PartialRefund), taking(Refund), PartialRefund(1, 5), {"order": 1, "cents": 5}),
+}
+
+
+def declare(app: Scheduler, function: Callable[..., Any], **options: Any) -> Task[Any]:
+    @wraps(function)
+    async def work(*args: Any, **kwargs: Any) -> Any:
+        return function(*args, **kwargs)
+
+    task: Task[Any] = app.task("work", max_retries=0, **options)(work)
+    return task
+
+
+def offline(function: Callable[..., Any]) -> Task[Any]:
+    return declare(Scheduler("http://127.0.0.1:1", name="shop"), function)
+
+
+async def deploy(task: Task[Any], release: str, *accept: str) -> None:
+    request = DeployRequest(manifest_of(task.app, release), accept=[*accept])
+    await task.app.client.apps._deploy("shop", request)
+
+
+# -- what fits -------------------------------------------------------------------------------------
+
+
+def problem_of(old: Any, new: Any, value: Any) -> str:
+    request = offline(taking(old)).job(value)
+    return argument_problem(offline(taking(new)), bytes(request.payload), request.contract)
+
+
+def model(name: str, fields: list[Any]) -> Any:
+    return create_model(name, **{each[0]: (*each[1:], ...)[:2] for each in fields})
+
+
+@pytest.mark.parametrize("make", [make_dataclass, msgspec.defstruct, model])
+@pytest.mark.parametrize("default", [None, 0, 7])
+@pytest.mark.parametrize(
+    "wrap",
+    [
+        lambda kind, value: (kind, value),
+        lambda kind, value: (list[kind], [value]),
+        lambda kind, value: (dict[int, kind | None], {1: value}),
+    ],
+)
+def test_only_a_field_that_the_caller_has_set_is_missed(make: Any, default: Any, wrap: Any) -> None:
+    wide = make("Refund", [("order", int), ("cents", int | None, default)])
+    narrow, _ = wrap(make("Refund", [("order", int)]), None)
+    kind, value = wrap(wide, wide(order=1))
+    assert not problem_of(kind, narrow, value)
+    for cents in {None, 0, 500} - {default}:
+        kind, value = wrap(wide, wide(order=1, cents=cents))
+        assert "cents`" in problem_of(kind, narrow, value)
+
+
+def test_a_field_that_is_read_under_an_alias_is_not_dropped() -> None:
+    old = create_model("Refund", cents=(int, 0))
+    new = create_model("Refund", amount=(int, Field(0, validation_alias="cents")))
+    assert not problem_of(old, new, old(cents=5))
+
+
+def test_a_job_without_a_contract_must_bind_as_it_does_now() -> None:
+    def report(filters: dict[str, int] | None = None) -> None: ...
+    def limited(filters: dict[str, int] | None = None, limit: int = 10) -> None: ...
+
+    for old, new, payload, differs in [
+        (report, limited, b'{"limit":500}', True),
+        (report, limited, b'{"year":2020}', False),
+        (limited, report, b'{"limit":500}', True),
+        (by_days, by_batch, b"365", True),
+        (by_days, by_batch, b'{"days":365}', False),
+        (by_days, by_batch, b"null", False),
+    ]:
+        current = offline(old)._contract.text
+        assert bool(argument_problem(offline(new), payload, "", current)) == differs, payload
+
+
+# -- where a job goes ------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("protocol", ["stream", "poll"])
+async def test_an_argument_keeps_its_name(site: Site, protocol: str) -> None:
+    old = declare(site.app(), by_days)
+    jobs = [await old.submit(days=365), *await old.submit_many([365] * 40)]
+    await site.start(declare(site.app(), by_batch).app, protocol=protocol)
+    for job in jobs:
+        assert await job.result(10) == by_batch(days=365)
+
+
+async def test_a_debounced_job_takes_the_contract_of_its_last_payload(site: Site) -> None:
+    old, new = declare(site.app(), by_user), declare(site.app(), by_order)
+    await deploy(new, "v2")
+    await old.submit(1, key="a", on_conflict="after")
+    job = await new.submit(2, key="a", on_conflict="after")
+    await site.start(new.app, release="v2")
+    assert await job.result(10) == by_order(2)
+
+
+async def test_the_call_of_a_durable_function_has_a_contract(site: Site) -> None:
+    old = declare(site.app(), by_days, queue="purges")
+
+    @old.app.task()
+    async def parent(ctx: Context) -> Any:
+        return await ctx.call("purge", old, 365)
+
+    await site.start(old.app, queues=["default"])
+    await site.start(declare(site.app(), by_batch, queue="purges").app, queues=["purges"])
+    assert await (await parent.submit()).result(10) == by_batch(days=365)
+
+
+@pytest.mark.parametrize("protocol", ["stream", "poll"])
+@pytest.mark.parametrize("case", MISFITS)
+async def test_a_job_goes_to_the_version_that_fits(site: Site, case: str, protocol: str) -> None:
+    fitting, other, value, expected = MISFITS[case]
+    task = declare(site.app(), fitting)
+    await site.start(task.app, release="v1")
+    await site.start(declare(site.app(), other).app, release="v2", protocol=protocol)
+    for job in [await task.submit(value), *await task.submit_many([value] * 20)]:
+        assert await job.result(10) == expected
+        assert (await job.job()).failures == 0
+
+
+async def test_a_job_from_http_goes_to_the_version_that_fits_or_fails(site: Site) -> None:
+    for function in MISFITS["enum"][:2]:
+        await site.start(declare(site.app(), function).app)
+    assert await (await site.client.submit("work", "b")).result(10) == "b"
+    with pytest.raises(JobFailed, match="Invalid enum value"):
+        await (await site.client.submit("work", "c")).result(10)
+
+
+@pytest.mark.parametrize("case", MISFITS)
+async def test_after_a_rollback_a_job_waits_for_code_that_fits(site: Site, case: str) -> None:
+    fitting, other, value, expected = MISFITS[case]
+    old, new = declare(site.app(), other), declare(site.app(), fitting)
+    for task, release in ((old, "v1"), (new, "v2"), (old, "v1")):
+        await deploy(task, release)
+    worker = await site.start(old.app, release="v1")
+    job = await new.submit(value)
+    await asyncio.sleep(12)
+    view = await job.job()
+    assert (view.status, view.attempt, view.failures) == ("pending", 1, 0)
+    assert "arguments do not fit" in str(await job.why())
+    (stranded,) = (await site.client.apps.get("shop")).stranded
+    assert "arguments do not fit" in stranded
+    assert await site.client.alerts.get("stranded-work")
+    await site.stop(worker)
+    await asyncio.sleep(2)
+    await site.start(new.app, release="v2")
+    assert await job.result(10) == expected
+
+
+async def test_a_waiting_job_runs_after_a_new_payload_or_an_acceptance(site: Site) -> None:
+    new = declare(site.app(), by_order)
+    await deploy(new, "v2")
+    await site.start(new.app, release="v2")
+    changed, accepted = await declare(site.app(), by_user).submit_many([1, 2])
+    await asyncio.sleep(2)
+    await site.client.jobs.change(changed.id, payload={"order_id": 9})
+    assert await changed.result(10) == by_order(9)
+    assert await accepted.status() == "pending"
+    await deploy(new, "v2", "arguments:work")
+    assert await accepted.result(10) == by_order(2)
+
+
+async def test_an_invalid_payload_for_an_unchanged_task_fails(site: Site) -> None:
+    task = declare(site.app(), by_order)
+    await deploy(task, "v1")
+    await site.start(task.app, release="v1")
+    with pytest.raises(JobFailed):
+        await (await site.client.submit("work", "five")).result(10)
+
+
+@pytest.mark.parametrize(("case", "result"), [("renamed", by_order(5)), ("field", {"order": 1})])
+async def test_without_a_deploy_a_job_that_fits_nowhere_runs_with_a_warning(
+    site: Site, case: str, result: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    fitting, other, value, _ = MISFITS[case]
+    for release in ("v2", "v3"):
+        await site.start(declare(site.app(), other).app, release=release)
+    for job in await declare(site.app(), fitting).submit_many([value] * 20):
+        assert await job.result(10) == result
+    assert "fits no live version" in caplog.text
+
+
+async def test_jobs_that_only_undeployed_code_offers_are_stranded(site: Site) -> None:
+    task = declare(site.app(), by_order)
+    await deploy(task, "v1")
+    await site.start(task.app, release="laptop")
+    await task.submit(1)
+    (stranded,) = (await site.client.apps.get("shop")).stranded
+    assert "never deployed" in stranded
+
+
+@pytest.mark.parametrize(
+    ("before", "after"), [({}, {}), ({"payload": 7}, {"payload": {"days": 7}})]
+)
+async def test_an_old_pool_runs_a_schedule_whose_call_is_unchanged(
+    site: Site, before: dict[str, Any], after: dict[str, Any]
+) -> None:
+    for function, options, queue in ((by_days, before, "purges"), (by_batch, after, "default")):
+        task = declare(site.app(), function, queue="purges")
+        task.app.every("2s", **options)(task)
+        await site.start(task.app, queues=[queue], release=function.__name__)
+    await asyncio.sleep(7)
+    assert len((await site.client.jobs.list(status="completed")).items) >= 3
+
+
+async def test_a_cluster_at_level_14_gets_no_contracts() -> None:
+    async with local_node(feature_level_max=14) as url:
+        for count in (1, 20):
+            async with Scheduler(url, name="shop") as app:
+                task = declare(app, by_days)
+                async with Worker(app):
+                    for job in await task.submit_many([7] * count):
+                        assert await job.result(10) == by_days(7)
+                        assert (await job.job()).contract is None
+                    assert (await app.client.apps.get("shop")).workers == 1
