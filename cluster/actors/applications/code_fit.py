@@ -25,7 +25,8 @@ from cluster.actors.applications.graph_differences import (
 )
 from cluster.actors.applications.unfit_arguments import UNFIT, ArgumentChecks
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, DataKeys
-from cluster.machine.applications.tables import ChosenGraphs, Version
+from cluster.machine.applications.standing import declaring_version
+from cluster.machine.applications.tables import ChosenGraphs, Owned, Version
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.schedules.following_runs import has_progress
 from cluster.machine.state import State
@@ -45,7 +46,7 @@ class _Index(NamedTuple):
 
     basis: object
     declarers: dict[tuple[str, str], list[str]]  # applications by tenant and workflow
-    has_shared_tasks: bool
+    checks_every_job: bool
     run_owners: dict[int, list[str]]  # of the submitted runs that several applications declare
 
 
@@ -68,13 +69,17 @@ class CodeFit:
                 for name in dict.fromkeys(name for each in outlines for name in each.graphs):
                     declarers.setdefault((prefix_owner(row.name), name), []).append(row.name)
                 homes.update({(prefix_owner(row.name), t) for each in outlines for t in each.tasks})
-            self._cached_index = _Index(basis, declarers, max(homes.values(), default=0) > 1, {})
+            owned = (each for _, each in tables.applications.owners.values())
+            has_kept_rule = any(each.kind == "rule" and each.kept_for for each in owned)
+            has_shared_task = max(homes.values(), default=0) > 1
+            self._cached_index = _Index(basis, declarers, has_kept_rule or has_shared_task, {})
         return self._cached_index
 
     @property
-    def has_shared_tasks(self) -> bool:
-        """Whether two applications of one tenant have a task of the same name."""
-        return len(self._state().tables.applications.by_name) > 1 and self._index().has_shared_tasks
+    def checks_every_job(self) -> bool:
+        """Whether the job of a rule could reach the wrong code: two applications of one tenant have
+        a task of the same name, or a current version lacks a rule that still applies."""
+        return self._index().checks_every_job
 
     def version_of_worker(self, worker_id: int) -> Version | None:
         tables = self._state().tables
@@ -96,7 +101,9 @@ class CodeFit:
             return self._scheduled_job_problem(version, job, job.extra.schedule_id)
         for flow, index in self.steps_of(job.id):
             return self.step_problem(version, flow, index)
-        owner = self._rule_owner(prefix_owner(version.name), job.spec_row.spec.tags)
+        owner, rule = self._rule_of(prefix_owner(version.name), job.spec_row.spec.tags)
+        if rule is not None and rule.kept_for and owner == version.application:
+            return self._kept_rule_problem(version, rule)
         return owner and self._foreign_problem(version, owner, *job.spec_row.lane)
 
     def _avoids(self, version: Version, job: Job) -> bool:
@@ -110,15 +117,24 @@ class CodeFit:
             return owners.get(("schedule", job.extra.schedule_id), ("",))[0] == application
         for flow, _ in self.steps_of(job.id):
             return application in self.owners_of(flow)
-        return self._rule_owner(prefix_owner(application), job.spec_row.spec.tags) == application
+        return self._rule_of(prefix_owner(application), job.spec_row.spec.tags)[0] == application
 
-    def _rule_owner(self, tenant: str, tags: Iterable[str]) -> str:
-        """Return the application whose rule has started a job with these tags, or ""."""
+    def _rule_of(self, tenant: str, tags: Iterable[str]) -> tuple[str, Owned | None]:
+        """Return the application and its rule that has started a job with these tags, if any."""
         for tag in tags:
             if tag.startswith(RULE_TAG):
                 rule = "rule", (tenant and f"{tenant}.") + tag.removeprefix(RULE_TAG)
-                return self._state().tables.applications.owners.get(rule, ("", None))[0]
-        return ""
+                return self._state().tables.applications.owners.get(rule, ("", None))
+        return "", None
+
+    def _kept_rule_problem(self, version: Version, rule: Owned) -> str:
+        """A rule outlasts a fallback so that no event is lost, but older code must not run it."""
+        tables = self._state().tables
+        declaring = tables.versions.find(rule.kept_for)
+        if declaring is None or version.rank >= declaring.rank:
+            return ""
+        is_pool = declaring.name in tables.applications.by_name[version.application].pools
+        return "" if is_pool else f"only the newer version {declaring.id} has the rule {rule.name}"
 
     def unfit_steps(self, version: Version, job_ids: Iterable[int]) -> Iterator[int]:
         """Yield those of the jobs that are steps which this version must not run."""
@@ -165,7 +181,7 @@ class CodeFit:
             return ""
         if job.id in state.tables.outdated_runs.by_id:
             return OUTDATED
-        current = self.current_version(owner)
+        current = declaring_version(state, "schedule", schedule_id)
         wanted = current and current.outline.schedules.get(owned.name)
         if not wanted or version.outline.schedules.get(owned.name) == wanted:
             return ""

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import cache, partial
 from typing import NamedTuple
 
 from cluster.actors.applications.code_fit import CodeFit
@@ -11,20 +12,23 @@ from cluster.actors.applications.live_versions import has_workers
 from cluster.actors.applications.unfit_arguments import refusing_versions
 from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
-from cluster.machine.applications.tables import Outline, application_of
+from cluster.machine.applications.standing import current_versions
+from cluster.machine.applications.tables import Outline, Version, application_of
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workers.capability_labels import VERSION_PREFIX
-from cluster.machine.workers.job_requirements import RequirementChecker, Wants
+from cluster.machine.workers.job_requirements import RequirementChecker, Wants, release_of
 from quorate.wire.applications import VERSION_LABEL
+from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 from quorate.wire.workers import BUILT_IN_TASKS
 
 ANY_QUEUE = "*"
 DIFFERS = "their schedule or workflow differs from the code of the live workers"
 STOPPED = "their saved steps do not match the code of the live workers"
 UNFIT = "their arguments do not fit the code of the live workers"
+NO_RELEASE = "they require a release that has no worker"
 
 Lane = tuple[str, str]  # a queue and a task
 
@@ -110,20 +114,78 @@ def stranded_jobs(
 ) -> Iterator[Stranded]:
     """Yield the application's work that no live version can run. While the application has no
     workers at all, nothing is known about its next version, and nothing is stranded."""
-    tables = state.tables
-    row = tables.applications.find(application)
-    current = None if row is None else tables.versions.find(row.current)
-    if current is None or not has_workers(state, application):
+    versions = [
+        *filter(None, map(state.tables.versions.find, current_versions(state, application)))
+    ]
+    if not versions or not has_workers(state, application):
         return
-    footprint, outline = Footprint(state, application), current.outline
-    old_queues = map(tables.queues.get, footprint.queues - {*outline.queues, *current.served})
+    footprint = Footprint(state, application)
+    yield from _without_code(state, footprint, versions)
+    yield from _withheld(state, ready, fit, footprint, versions[0])
+    yield from _without_admitted_worker(state, footprint)
+    yield from _without_release(state, footprint)
+
+
+def _without_code(
+    state: State, footprint: Footprint, versions: list[Version]
+) -> Iterator[Stranded]:
+    """Yield the jobs whose task or queue none of the current versions has."""
+    tables, outline = state.tables, versions[0].outline
+    old_queues = map(tables.queues.get, footprint.queues - {*outline.queues, *versions[0].served})
     has_old_tasks = not tables.task_names.keys().isdisjoint(footprint.tasks - outline.tasks.keys())
-    if has_old_tasks or any(queue is not None and queue.specs for queue in old_queues):
-        for lane, jobs in jobs_by_lane(state).items():
-            if not jobs or not footprint.has(*lane) or tables.workers.active.offers(*lane):
-                continue
-            if problem := footprint.problem(outline, current.served, *lane):
-                yield Stranded(*lane, jobs, problem)
+    if not has_old_tasks and not any(queue is not None and queue.specs for queue in old_queues):
+        return
+    for lane, jobs in jobs_by_lane(state).items():
+        if not jobs or not footprint.has(*lane) or tables.workers.active.offers(*lane):
+            continue
+        problems = [footprint.problem(each.outline, each.served, *lane) for each in versions]
+        if all(problems):
+            yield Stranded(*lane, jobs, problems[0])
+
+
+def _without_admitted_worker(state: State, footprint: Footprint) -> Iterator[Stranded]:
+    """Yield the jobs that only retired or undeployed workers offer, and may not take."""
+    workers = state.tables.workers.active
+    workers.follow_deploys(state)
+    if not workers.restrictions:
+        return
+    choosing = cache(partial(_jobs_with, state, _chooses_code))
+    for lane, jobs in jobs_by_lane(state).items():
+        if not jobs or not footprint.has(*lane) or not workers.offers(*lane):
+            continue
+        if problem := RequirementChecker(state, *lane).find(Wants())[0]:
+            others = jobs - choosing()[lane]
+            if others > 0:
+                yield Stranded(*lane, others, problem)
+
+
+def _chooses_code(wants: Wants) -> bool:
+    avoids_version = any(label.startswith(VERSION_PREFIX) for label, _ in wants.avoids)
+    return avoids_version or bool(release_of(wants))
+
+
+def _without_release(state: State, footprint: Footprint) -> Iterator[Stranded]:
+    """Yield the jobs that require a release without a worker, even if they are not due yet."""
+    live = {"", *state.tables.workers.labels.values(RELEASE_LABEL)}
+    for lane, jobs in _jobs_with(state, lambda wants: release_of(wants) not in live).items():
+        if footprint.has(*lane):
+            yield Stranded(*lane, jobs, NO_RELEASE)
+
+
+def _jobs_with(state: State, matches: Callable[[Wants], bool]) -> Counter[Lane]:
+    """Count the unfinished jobs whose requirements match."""
+    table = state.tables.job_keys
+    if not (matching := {*filter(matches, table.all_wants())}):
+        return Counter()
+    ids = [job_id for job_id, row in table.jobs.items() if row.wants in matching]
+    return Counter(job.spec_row.lane for job in filter(None, map(state.tables.jobs.get, ids)))
+
+
+def _withheld(
+    state: State, ready: ReadyQueues, fit: CodeFit, footprint: Footprint, current: Version
+) -> Iterator[Stranded]:
+    """Yield the jobs that avoid every live version."""
+    tables, application, outline = state.tables, current.application, current.outline
     for withheld, wants in withheld_lanes(ready):
         is_unmet = RequirementChecker(state, *withheld.key).find(wants)[0]
         if not is_unmet or not footprint.has(*withheld.key):

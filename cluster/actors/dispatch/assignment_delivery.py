@@ -174,7 +174,7 @@ class AssignmentSender:
     def _unfit(self, session: Session, jobs: Sequence[Job], have_extras: bool) -> set[int]:
         """Return the jobs that the worker's version of its application must not run."""
         tables, fit = self._raft.state.tables, self._registry.code_fit
-        checks_all = have_extras or fit.has_shared_tasks
+        checks_all = have_extras or fit.checks_every_job
         if not checks_all and not (tables.workflows.usage.total and jobs):
             return set()
         if (version := tables.versions.find(session.version)) is None:
@@ -189,7 +189,7 @@ class AssignmentSender:
         tables, fit = self._raft.state.tables, self._registry.code_fit
         if (version := tables.versions.find(session.version)) is None:
             return False
-        if fit.has_shared_tasks:  # The jobs of one range have the same options.
+        if fit.checks_every_job:  # The jobs of one range have the same options.
             firsts = filter(None, (tables.jobs.get(ids[0]) for ids in ranges))
             if any(fit.job_problem(version, job) for job in firsts):
                 return True

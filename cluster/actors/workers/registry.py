@@ -41,6 +41,7 @@ from cluster.machine.command_results import Registered, Rejected, Result, Settle
 from cluster.machine.commands import (
     Command,
     DrainWorker,
+    FailJobs,
     RegisterWorker,
     ReleaseJobs,
     RemoveWorker,
@@ -511,11 +512,11 @@ class WorkerRegistry:
             self._deprioritiser.failed(session, errors)
             # Only the watchdog can report for a blocked worker.
             session.has_culprit |= session.blocked_seconds > 0
-        for command in self._failure_policy.commands(worker_id, errors):
-            if isinstance(command, ChangeJob):  # A job that has gone on meanwhile refuses it.
-                await outlast_stall(partial(self._proposer.propose, command))
-            else:
-                refused += await self._propose_for_refused_ids(command)
+        commands = self._failure_policy.commands(worker_id, errors)
+        moves = [each for each in commands if isinstance(each, ChangeJob)]
+        for command in commands[: len(commands) - len(moves)]:
+            followers = moves if isinstance(command, FailJobs) else ()
+            refused += await self._propose_for_refused_ids(command, followers)
         if (tally := self.completions.tallies.get(worker_id)) is not None:
             stale = {*refused}
             tally.failed += sum(not (each.postpones or each.job_id in stale) for each in errors)
@@ -574,8 +575,19 @@ class WorkerRegistry:
         refused = await self._propose_for_refused_ids(ReleaseJobs(worker_id, job_ids, attempts))
         return [job_id for job_id in refused if job_id not in failed]
 
-    async def _propose_for_refused_ids(self, command: Command) -> list[int]:
-        result: Result = await outlast_stall(partial(self._proposer.propose, command))
+    async def _propose_for_refused_ids(
+        self, command: Command, moves: Sequence[ChangeJob] = ()
+    ) -> list[int]:
+        """`moves` follow the command at once, before its jobs can be assigned again."""
+
+        def propose() -> Awaitable[Result]:
+            future = self._proposer.propose(command)
+            if moves:
+                with suppress(Overloaded):  # A worker that gets the job again reports it again.
+                    self._proposer.propose_together([(move, None) for move in moves])
+            return future
+
+        result: Result = await outlast_stall(propose)
         if isinstance(result, Settled):
             return result.refused
         raise Overloaded(f"the job's result was not recorded: {result!r}")

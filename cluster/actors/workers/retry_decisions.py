@@ -94,7 +94,7 @@ class FailurePolicy:
                 run_at_ms = now_ms + stopped_functions.DELAY_MIN_MS
                 if move := stopped_functions.avoiding_its_version(self._raft.state, job):
                     moves.append(move)
-                    run_at_ms = now_ms
+                    run_at_ms = now_ms + POSTPONED_MIN_MS
                 failure = self._failure(error, now_ms)
                 failures.append(replace(failure, retry_at_ms=run_at_ms, outcome="postponed"))
             elif error.postpones and may_postpone and not self._is_excused_timeout(error):

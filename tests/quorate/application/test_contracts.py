@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import AsyncExitStack
 from dataclasses import asdict, field, make_dataclass
 from functools import wraps
 from typing import Annotated, Any, Literal
@@ -277,10 +278,20 @@ async def test_an_old_pool_runs_a_schedule_whose_call_is_unchanged(
 async def test_a_cluster_at_level_14_gets_no_contracts() -> None:
     async with local_node(feature_level_max=14) as url:
         for count in (1, 20):
-            async with Scheduler(url, name="shop") as app:
+            async with AsyncExitStack() as stack:
+                app = Site(url, stack).app()
                 task = declare(app, by_days)
                 async with Worker(app):
                     for job in await task.submit_many([7] * count):
                         assert await job.result(10) == by_days(7)
                         assert (await job.job()).contract is None
                     assert (await app.client.apps.get("shop")).workers == 1
+
+
+async def test_a_later_job_for_a_release_without_workers_is_stranded(site: Site) -> None:
+    task = declare(site.app(), by_order)
+    await site.start(task.app, release="v2")
+    for release in ("v1", "v2"):
+        await task.submit(1, release=release, delay=3_600)
+    (stranded,) = (await site.client.apps.get("shop")).stranded
+    assert "1 job of task work: they require a release" in stranded

@@ -1,16 +1,17 @@
-"""The descriptions by which a plan tells whether a parameter's type has become narrower."""
+"""The schemas in a contract change with the type, and with nothing else."""
 
 from __future__ import annotations
 
 from dataclasses import field, make_dataclass
 from enum import Enum
+from functools import partial
 from typing import Annotated, Any, Literal, NewType
 
 import msgspec
 import pytest
 from pydantic import AfterValidator, Field, constr, create_model
 
-from quorate.application.type_digests import describe_type
+from quorate.application.json_schemas import schema_of
 
 
 def record(*fields: Any) -> Any:
@@ -36,14 +37,15 @@ NUMBER, NOTE = ("number", int), ("note", str, field(default=""))
         (model(number=(int, ...)), model(number=(int, ...), note=(str, ""))),
     ],
 )
-def test_a_wider_type_only_adds_digests(narrow: Any, wide: Any) -> None:
-    assert {*describe_type(narrow).split()} < {*describe_type(wide).split()}
+def test_a_wider_type_has_another_schema(narrow: Any, wide: Any) -> None:
+    assert schema_of(narrow) != schema_of(wide)
 
 
 @pytest.mark.parametrize(
     ("old", "new"),
     [
         (int, str),
+        (record(NUMBER) | record(NOTE), record(NUMBER, NOTE) | record(NOTE)),
         (Any, int),
         (list[int], set[int]),
         (tuple[int, str], tuple[int, str, str]),
@@ -59,10 +61,25 @@ def test_a_wider_type_only_adds_digests(narrow: Any, wide: Any) -> None:
         (model(number=(int, Field(gt=0))), model(number=(int, Field(gt=5)))),
     ],
 )
-def test_a_type_that_refuses_earlier_values_loses_a_digest(old: Any, new: Any) -> None:
-    assert not {*describe_type(old).split()} <= {*describe_type(new).split()}
+def test_a_narrower_type_has_another_schema(old: Any, new: Any) -> None:
+    assert schema_of(old) != schema_of(new)
 
 
-def test_a_description_has_no_addresses_or_comments() -> None:
-    first, second = (Annotated[int, AfterValidator(lambda n: n), text] for text in "ab")
-    assert describe_type(first) == describe_type(second)
+def one_of(value: str, allowed: Any) -> str:
+    return value
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda names: Annotated[str, AfterValidator(partial(one_of, allowed=names))],
+        lambda names: model(currency=(Literal[names], ...)),
+        lambda names: model(currency=(str, Field(names[0], description=names[0]))),
+        lambda names: model(**dict.fromkeys(names, (int, ...))),
+        lambda names: record(("currency", str, field(default=names[0]))),
+        lambda names: make_dataclass(names[0], [NUMBER]),
+    ],
+)
+def test_a_schema_has_nothing_that_may_differ_between_processes(make: Any) -> None:
+    first, second = (schema_of(make(names)) for names in (("EUR", "USD"), ("USD", "EUR")))
+    assert first and first == second

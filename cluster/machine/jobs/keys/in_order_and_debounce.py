@@ -25,6 +25,7 @@ from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
     keep_until_expiry,
     next_predecessor,
 )
+from cluster.machine.jobs.links.priority_inheritance import change_spec, withdraw_ready_job
 from cluster.machine.jobs.links.tables import Dependents
 from cluster.machine.jobs.storage.submit_commands import (
     ON_CONFLICT_AFTER,
@@ -59,6 +60,10 @@ def submit_in_order(
     ):
         job = state.mutable_job(holder.id)
         assert job is not None
+        if job.spec_row.spec.contract != group.spec.contract:  # It belongs to the payload.
+            if job.state == lifecycle.READY:
+                job = withdraw_ready_job(state, job, effects)
+            change_spec(state, job, replace(job.spec_row.spec, contract=group.spec.contract))
         job.payload = payload
         state.tables.warm.jobs.add(job.id)
         if job.id < state.first_id_after_restore and state.level >= LEVEL_13:

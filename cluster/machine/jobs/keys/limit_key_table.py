@@ -236,6 +236,11 @@ class JobKeys:
         row = self.jobs.get(job_id) if self.sets_with_requirements else None
         return row.wants if row is not None else None
 
+    def all_wants(self) -> set[Wants]:
+        """Return the distinct worker requirements of all jobs."""
+        rows = self._sets.values() if self.sets_with_requirements else ()
+        return {row.wants for row in rows if row.wants is not None}
+
     def runs(self, subject: LimitSubject) -> int:
         """Return the number of running jobs with this key value."""
         usage = self.usage_of(subject)
