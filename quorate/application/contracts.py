@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 DEFAULTS_MAX = 40  # A further field counts as set, whatever its value.
 POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
-STARS = {Parameter.VAR_POSITIONAL: "*", Parameter.VAR_KEYWORD: "**"}
+STARS: dict[object, str] = {Parameter.VAR_POSITIONAL: "*", Parameter.VAR_KEYWORD: "**"}
 EMPTY_FACTORIES = (list, dict, set, frozenset, tuple)
 
 _encode = msgspec.json.Encoder(order="sorted", enc_hook=str).encode

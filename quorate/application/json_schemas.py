@@ -1,13 +1,12 @@
 """Generates the JSON Schema of an annotation with msgspec and pydantic.
 
 Equal code must give equal schemas in every process. So a schema has no defaults, which may come
+from ..wire.fork_safety import late_import
 from a clock or the environment, no names of modules, and nothing in the order of a set.
 """
 
 from __future__ import annotations
 
-import sys
-import warnings
 from contextlib import suppress
 from typing import Any
 
@@ -35,8 +34,7 @@ CONSTRAINTS = (
 def schema_of(kind: Any) -> Schema:
     """Returns a self-contained schema. A type that neither library describes allows any value."""
     normaliser = _Normaliser()
-    with warnings.catch_warnings(action="ignore"):  # They concern defaults, which are left out.
-        schema: Schema = normaliser.normalise(_generate(kind, ()), {})
+    schema: Schema = normaliser.normalise(_generate(kind, ()), {})
     return schema | {"$defs": normaliser.definitions} if normaliser.definitions else schema
 
 
@@ -53,7 +51,15 @@ def _generate(kind: Any, enclosing: tuple[Any, ...]) -> Schema:
 
 def _pydantic_schema(kind: Any) -> Schema:
     """Models travel by the names of their fields, so the schema has no aliases."""
-    return dict(sys.modules["pydantic"].TypeAdapter(kind).json_schema(by_alias=False))
+    with late_import():
+        from pydantic import TypeAdapter
+        from pydantic.json_schema import GenerateJsonSchema
+
+    class Quiet(GenerateJsonSchema):
+        def emit_warning(self, kind: Any, detail: str) -> None:
+            """The user has not asked for this schema, so its gaps deserve no warning."""
+
+    return TypeAdapter(kind).json_schema(by_alias=False, schema_generator=Quiet)
 
 
 def _custom_schema(kind: type) -> Schema:
