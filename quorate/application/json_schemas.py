@@ -1,7 +1,6 @@
 """Generates the JSON Schema of an annotation with msgspec and pydantic.
 
 Equal code must give equal schemas in every process. So a schema has no defaults, which may come
-from ..wire.fork_safety import late_import
 from a clock or the environment, no names of modules, and nothing in the order of a set.
 """
 
@@ -15,6 +14,7 @@ import msgspec
 from ..clients.custom_codecs import has_pydantic_model
 from ..clients.values import type_structure as types
 from ..clients.values.markers import has_pydantic_rules, needs_pydantic
+from ..wire.fork_safety import late_import
 
 Schema = dict[str, Any]
 

@@ -30,6 +30,7 @@ def test_a_task_names_what_follows_its_jobs() -> None:
     handle = app.handle("17")
     assert wire(charge.job(7, depends_on=[handle, "18"])) == {
         "name": "charge", "payload": 7, "depends_on": ["17", "18"],
+        "contract": charge.job(7).contract,
         "on_success": {"name": "thank"},
         "on_failure": {"name": "refund", "payload": {"order": 7}, "queue": "money"},
     }  # fmt: skip
