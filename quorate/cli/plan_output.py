@@ -18,7 +18,7 @@ SECTIONS = (
     ("warning", "*", "Warnings:"),
     ("unknown", "?", "Functions that could not be replayed to their end, and may still stop:"),
 )
-INTERNAL_FIELDS = ("lanes", "following_job_ids", "moving_job_ids")
+INTERNAL_FIELDS = ("lanes", "following_job_ids", "moving_job_ids", "calls", "live_releases")
 
 
 def plan_fields(plan: DeployPlanView) -> dict[str, Any]:

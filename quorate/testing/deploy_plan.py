@@ -6,13 +6,13 @@ whether the arguments of a job fit, and whether a durable function resumes, so t
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Raw, Struct
 from msgspec.structs import replace
 
-from ..application.attempts.exception_reports import exception_message
+from ..application.argument_fit import argument_problem
 from ..application.manifest import manifest_of
 from ..clients.durations import Duration
 from ..clients.response_types import read
@@ -25,6 +25,7 @@ from ..wire.applications import (
 )
 from ..wire.base import Page
 from ..wire.jobs import JobView
+from ..wire.parsing.app_release_label import RELEASE_LABEL
 from ..wire.parsing.encoded_attributes import EXPLICIT_NULL, NO_PAYLOAD
 from ..wire.parsing.stored_secret_references import MARK as SECRET_MARK
 from ..wire.schedule_logical_time import SAMPLE_TIME
@@ -41,7 +42,16 @@ OTHER_ARGUMENTS = "their arguments do not fit, for other reasons"
 UNREADABLE = "the parameters have changed, and their arguments could not be read to check them"
 NOUNS = {"jobs": "job", "function": "sleeping function", "run": "run"}
 IDS_SHOWN_MAX = 5
+NOT_DUE = ("scheduled", "retrying", "dependencies", "waiting")  # reasons of pending jobs
 STORED_MARK = b'"$stored"'
+
+
+# The ids of affected work, by kind, name, problem and the kind of finding.
+Found = dict[tuple[str, str, str, str], list[str]]
+
+
+class _Placement(Struct, frozen=True, gc=False):
+    requires: dict[str, str] = {}
 
 
 class _Job(Struct, frozen=True, gc=False):
@@ -55,6 +65,12 @@ class _Job(Struct, frozen=True, gc=False):
     failures: int = 0
     max_retries: int = 0
     reason: str | None = None
+    contract: str | None = None
+    placement: _Placement | None = None
+
+    @property
+    def release(self) -> str | None:
+        return None if self.placement is None else self.placement.requires.get(RELEASE_LABEL)
 
 
 async def plan_deploy(
@@ -72,7 +88,7 @@ async def plan_deploy(
     plan = await client.apps._plan(app.name, VersionRequest(manifest_of(app, release), [*queues]))
     lanes = {(each.queue, each.task): each for each in plan.lanes}
     sees_payloads = await _sees_payloads(client)
-    found: dict[tuple[str, str, str], list[str]] = {}
+    found: Found = {}
     seen, functions = {*plan.following_job_ids}, list[JobView]()
     moving = {*plan.moving_job_ids}
     async for jobs in _unfinished_jobs(client, sorted({queue for queue, _ in lanes})):
@@ -81,24 +97,36 @@ async def plan_deploy(
                 continue
             seen.add(job.job_id)
             task = app.tasks.get(job.name)
-            lane_problem = None if job.job_id in moving else lane.problem
-            if problem := lane_problem or _argument_problem(task, lane, job, sees_payloads):
-                _note(found, job, problem)
+            if job.release not in (None, plan.release):  # The new code will not get the job.
+                _check_release(found, job, plan)
+            elif lane.problem and job.job_id not in moving:
+                _note(found, job, lane.problem, "jobs")
+            elif problem := _argument_problem(task, lane, job, sees_payloads):
+                _note(found, job, problem, "arguments")
             elif task is not None and _may_have_steps(task, job, sees_payloads):
                 functions.append(_view(job))
         on_progress(len(seen) - len(plan.following_job_ids))
-    changing: dict[tuple[str, str, str], list[str]] = {}
+    changing: Found = {}
     if functions and not sees_payloads:
         problem = "this API key may not see payloads, so they could not be replayed"
         for each in functions:
-            found.setdefault(("function", each.name, problem), []).append(each.job_id)
+            found.setdefault(("function", each.name, problem, "function"), []).append(each.job_id)
     else:
         for replay in await replay_these(app, client, functions, timeout):
             if replay.verdict != "resumes":
                 group = changing if replay.verdict == "changes" else found
-                group.setdefault(("function", replay.name, replay.detail), []).append(replay.job_id)
-    affected = [*map(_with_finding, [*_views_of(found), *plan.affected])]
-    unchecked = [*map(_with_finding, _views_of(changing))]
+                key = "function", replay.name, replay.detail, "function"
+                group.setdefault(key, []).append(replay.job_id)
+    return _with_findings(app, plan, found, changing)
+
+
+def _with_findings(
+    app: Scheduler, plan: DeployPlanView, found: Found, changing: Found
+) -> DeployPlanView:
+    """Merges what the node has found with what the code has found."""
+    for work in (*plan.affected, *_unfit_calls(app, plan)):
+        found.setdefault((work.kind, work.name, work.problem, work.kind), []).extend(work.ids)
+    affected, unchecked = _views_of(found), _views_of(changing)
     return replace(
         plan,
         affected=affected,
@@ -109,14 +137,18 @@ async def plan_deploy(
             *(FindingView(each.finding, "unknown", _text(each)) for each in unchecked),
         ],
         lanes=[],
+        calls=[],
         following_job_ids=[],
         moving_job_ids=[],
     )
 
 
-def _with_finding(work: AffectedWorkView) -> AffectedWorkView:
-    is_misfit = work.kind == "jobs" and "their arguments" in work.problem
-    return replace(work, finding=f"{'arguments' if is_misfit else work.kind}:{work.name}")
+def _unfit_calls(app: Scheduler, plan: DeployPlanView) -> Iterator[AffectedWorkView]:
+    for call in plan.calls:
+        task, payload = app.tasks[call.task], SAMPLE_TIME.filled(call.payload.encode())
+        if problem := argument_problem(task, payload, call.contract, call.current_contract):
+            text = f"{call.work.problem}its arguments do not fit {call.task}: {problem}"
+            yield replace(call.work, problem=text)
 
 
 def _text(work: AffectedWorkView) -> str:
@@ -128,8 +160,15 @@ def _text(work: AffectedWorkView) -> str:
     return f"{count:,} {noun} of {work.name} ({ids}): {work.problem}"
 
 
-def _views_of(found: dict[tuple[str, str, str], list[str]]) -> list[AffectedWorkView]:
-    return [AffectedWorkView(*key, sorted(ids, key=int)) for key, ids in found.items()]
+def _views_of(found: Found) -> list[AffectedWorkView]:
+    return [
+        AffectedWorkView(kind, name, problem, _in_order(ids), f"{finding}:{name}")
+        for (kind, name, problem, finding), ids in found.items()
+    ]
+
+
+def _in_order(ids: list[str]) -> list[str]:
+    return sorted({*ids}, key=lambda each: (len(each), each))
 
 
 def _may_have_steps(task: Task[Any], job: _Job, sees_payloads: bool) -> bool:
@@ -178,19 +217,22 @@ def _argument_problem(
     for text in (
         (NO_PAYLOAD, payload) if payload == EXPLICIT_NULL else (SAMPLE_TIME.filled(payload),)
     ):
-        try:
-            task.signature().bind(text)
-        except Exception as error:  # A user's validator may raise anything.
-            problem = f"their arguments do not fit: {exception_message(error)}"
-        else:
+        if not (problem := argument_problem(task, text, job.contract or "", lane.contract)):
             return ""
-    return problem
+    return f"their arguments do not fit: {problem}"
 
 
-def _note(found: dict[tuple[str, str, str], list[str]], job: _Job, problem: str) -> None:
-    key = "jobs", job.name, problem
-    if key not in found and sum(name == job.name for _, name, _ in found) >= PROBLEMS_PER_TASK_MAX:
-        key = "jobs", job.name, OTHER_ARGUMENTS
+def _check_release(found: Found, job: _Job, plan: DeployPlanView) -> None:
+    """The old workers finish the due jobs of their release before they stop."""
+    if job.reason in NOT_DUE or job.release not in plan.live_releases:
+        _note(found, job, f"they need a worker of release {job.release}", "release")
+
+
+def _note(found: Found, job: _Job, problem: str, finding: str) -> None:
+    key = "jobs", job.name, problem, finding
+    is_new = finding == "arguments" and key not in found
+    if is_new and sum(name == job.name for _, name, _, _ in found) >= PROBLEMS_PER_TASK_MAX:
+        key = "jobs", job.name, OTHER_ARGUMENTS, finding
     found.setdefault(key, []).append(job.job_id)
 
 

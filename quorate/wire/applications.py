@@ -244,12 +244,25 @@ class FindingView(Answer):
 
 class PlannedLaneView(Answer):
     """A task and a queue in which the application has unfinished jobs. `problem` is set if the new
-    version cannot run them. `may_not_fit` is true if the task's parameters have become narrower."""
+    version cannot run them. `may_not_fit` is true if the task's parameters have become narrower.
+    `contract` is the task's contract in the current version."""
 
     queue: str
     task: str = ""
     problem: str | None = None
     may_not_fit: bool = False
+    contract: str = ""
+
+
+class PlannedCallView(Answer):
+    """A call of a changed task that stored `work` will make. `payload` is JSON text. It was written
+    for `contract`, if that is known."""
+
+    work: AffectedWorkView
+    task: str = ""
+    payload: str = ""
+    contract: str = ""
+    current_contract: str = ""
 
 
 class DeployPlanView(Answer):
@@ -259,6 +272,7 @@ class DeployPlanView(Answer):
     scheduled jobs that need no check because they will follow their schedule. The jobs in
     `moving_job_ids` keep their arguments and saved steps, and move to their schedule's queue.
     `unchecked` has the durable functions whose replay could not be followed to its end.
+    `calls` has future jobs to check, if the API key may see payloads.
     A node's `findings` are its warnings. The SDK adds the findings of affected and unchecked work.
     """
 
@@ -274,3 +288,5 @@ class DeployPlanView(Answer):
     following_job_ids: list[str] = []
     moving_job_ids: list[str] = []
     findings: list[FindingView] = []
+    calls: list[PlannedCallView] = []
+    live_releases: list[str] = []

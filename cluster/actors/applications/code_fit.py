@@ -23,6 +23,7 @@ from cluster.actors.applications.graph_differences import (
     compare,
     expects_other_inputs,
 )
+from cluster.actors.applications.outdated_graphs import awaits_current_graph
 from cluster.actors.applications.unfit_arguments import UNFIT, ArgumentChecks
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, DataKeys
 from cluster.machine.applications.standing import declaring_version
@@ -58,6 +59,7 @@ class CodeFit:
         self._comparisons: dict[tuple[int, str], tuple[tuple[StepPlan, ...], Differences]] = {}
         self._cached_index = _Index(None, {}, False, {})
         self.arguments = ArgumentChecks(state)
+        self.kept_graphs: dict[int, str] = {}  # by run, the version whose graph it cannot take
 
     def _index(self) -> _Index:
         tables = self._state().tables
@@ -230,6 +232,8 @@ class CodeFit:
             lane = plan.spec.queue, plan.spec.name
             problems = (self._foreign_problem(version, owner, *lane) for owner in owners)
             return next(filter(None, problems), "")
+        if awaits_current_graph(self._state(), self, version, flow):
+            return "its run is about to get the current graph"
         is_chosen = flow.id in self._state().tables[ChosenGraphs].by_id
         if plan.teardown_of is None and not is_chosen:
             return self.run_problem(version, flow)

@@ -6,7 +6,9 @@ from typing import NamedTuple
 
 from cluster.actors.applications.code_fit import CodeFit
 from cluster.actors.applications.live_versions import has_workers
+from cluster.actors.applications.outdated_graphs import outdated_graph
 from cluster.actors.applications.stranded_work import Footprint
+from cluster.machine.applications.standing import Standing, has_accepted, is_deployed, standing_of
 from cluster.machine.applications.tables import Version
 from cluster.machine.state import State
 from cluster.machine.workflows.table import Workflow
@@ -26,13 +28,14 @@ def stuck_step(state: State, fit: CodeFit, flow: Workflow, index: int) -> Mismat
     run it, or if the code can and only its workers are down.
 
     A failure would undo the completed steps, such as a payment. A deploy must not cause that, so
-    such a run waits for an operator instead."""
+    such a run waits for an operator instead. So does the run of a deployed application, unless the
+    deploy has accepted the plan's finding."""
     pairs = zip(flow.plans, flow.steps, strict=True)
     if flow.id in state.tables.outdated_runs.by_id or any(
         plan.undo is not None and (step.is_over or step.completed) for plan, step in pairs
     ):
         return None
-    if _has_fitting_worker(state, fit, flow, index):
+    if has_fitting_worker(state, fit, flow, index) or outdated_graph(state, fit, flow):
         return None
     found = [_mismatch(state, fit, flow, index, owner) for owner in fit.owners_of(flow)]
     return found[0] if found and all(found) else None
@@ -43,6 +46,8 @@ def _mismatch(
 ) -> Mismatch | None:
     current, spec = fit.current_version(owner), flow.plans[index].spec
     if current is None or not has_workers(state, owner):
+        return None
+    if is_deployed(state, owner) and not has_accepted(state, owner, f"run:{flow.name}"):
         return None
     problem = fit.step_problem(current, flow, index) or Footprint(state, owner).problem(
         current.outline, current.served, spec.queue, spec.name, is_bound=True
@@ -55,12 +60,14 @@ def _mismatch(
     return Mismatch(f"{message}. {rerun_advice(flow)}", is_replaced)
 
 
-def _has_fitting_worker(state: State, fit: CodeFit, flow: Workflow, index: int) -> bool:
+def has_fitting_worker(state: State, fit: CodeFit, flow: Workflow, index: int) -> bool:
     spec, tried = flow.plans[index].spec, set[str]()
     for row in state.tables.workers.values():
         if row.draining or spec.name not in row.spec.tasks:
             continue
         if spec.queue not in row.spec.queues and "*" not in row.spec.queues:
+            continue
+        if standing_of(state, row.spec.labels) is Standing.UNDEPLOYED:
             continue
         if (version := fit.version_of_worker(row.id)) is None:
             return True

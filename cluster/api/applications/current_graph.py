@@ -27,32 +27,44 @@ async def declared_plans(services: Services, flow: Workflow) -> tuple[StepPlan, 
         return ()
     workflow = stored_manifest(services, candidates[0]).workflows[flow.name]
     plans = with_waits_in_tenant(services, await plans_of(services, candidates[0], workflow))
-    return tuple(_with_input(services, flow, plan, plan.id in workflow.fixed) for plan in plans)
+    plans = tuple(_with_options(flow, plan) for plan in plans)
+    return tuple(with_input(services, flow, plan, plan.id in workflow.fixed) for plan in plans)
 
 
-def _with_input(services: Services, flow: Workflow, plan: StepPlan, is_fixed: bool) -> StepPlan:
+def _namesake(flow: Workflow, plan: StepPlan) -> StepPlan | None:
+    return next((each for each in flow.plans if each.id == plan.id), None)
+
+
+def _with_options(flow: Workflow, plan: StepPlan) -> StepPlan:
+    if (old := _namesake(flow, plan)) is None:
+        return plan
+    is_default = plan.spec.priority == JobSpec("").priority
+    spec = replace(plan.spec, priority=old.spec.priority) if is_default else plan.spec
+    return replace(plan, spec=spec, needs=plan.needs or old.needs)
+
+
+def with_input(services: Services, flow: Workflow, plan: StepPlan, is_fixed: bool) -> StepPlan:
     """Gives a declared step what the submission had given to the run's step of the same name."""
-    old = next((each for each in flow.plans if each.id == plan.id), None)
-    if old is not None:
-        is_default = plan.spec.priority == JobSpec("").priority
-        spec = replace(plan.spec, priority=old.spec.priority) if is_default else plan.spec
-        plan = replace(plan, spec=spec, needs=plan.needs or old.needs)
     if is_fixed or plan.is_whole:
         return plan
+    old = _namesake(flow, plan)
     if plan.wait is not None:
         if old is None or old.wait is None:
             raise _no_input(flow, plan)
         return replace(plan, wait=old.wait)
-    if not _takes_input(plan):
+    if not takes_input(plan):
         return plan
-    roots = [each for each in flow.plans if _takes_input(each)]
+    roots = [each for each in flow.plans if takes_input(each)]
     source = old if old in roots else roots[0] if len({each.texts for each in roots}) == 1 else None
     if source is None:
         raise _no_input(flow, plan)
-    return replace(plan, texts=(_plain(services, source.texts[0]),))
+    spec = plan.spec
+    if source.spec.name == spec.name:  # The payload was written for the run's contract.
+        spec = replace(spec, contract=source.spec.contract)
+    return replace(plan, spec=spec, texts=(_plain(services, source.texts[0]),))
 
 
-def _takes_input(plan: StepPlan) -> bool:
+def takes_input(plan: StepPlan) -> bool:
     return plan.has_job and not plan.after and not plan.is_group
 
 

@@ -90,6 +90,7 @@ class ApplicationKeeper(Actor):
             await _reconcile_all(services, retries=is_slow_round)
             await waiting.find(self._raft.state, TimeSlicer(services.clock, self._raft.fork_brake))
             commands = [*await _run_updates(services), *_releases(services)]
+            commands += await _graph_updates(services, checks_all=is_slow_round)
             commands += waiting.commands(self._raft.state)
             if is_slow_round:
                 self._slow_round_ms = now_ms + SLOW_ROUND_MS
@@ -119,6 +120,14 @@ async def _run_updates(services: Services) -> list[Command]:
             run_ids.append(run.run_id)
         await slicer.step()
     return [UpdateRuns(tuple(run_ids))] if run_ids else []
+
+
+async def _graph_updates(services: Services, *, checks_all: bool) -> list[Command]:
+    if not services.raft.state.tables.workflows.usage.total:
+        return []
+    from cluster.api.applications.unstarted_runs import graph_updates
+
+    return await graph_updates(services, checks_all=checks_all)
 
 
 def _releases(services: Services) -> Iterator[Command]:

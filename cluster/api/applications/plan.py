@@ -2,31 +2,60 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from functools import partial
 
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from cluster.actors.applications.call_comparison import are_comparable
 from cluster.actors.applications.code_fit import CodeFit
 from cluster.actors.applications.graph_differences import describe_change
 from cluster.actors.applications.live_versions import active_workers, has_workers
+from cluster.actors.applications.outdated_graphs import has_graph, origins_of
 from cluster.actors.applications.stranded_work import ANY_QUEUE, Footprint, jobs_by_lane
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.applications.deploying import shared_task_warnings
-from cluster.api.applications.manifest import outline_of, read_declared, version_without_outline
+from cluster.api.applications.future_calls import (
+    FutureCall,
+    FutureCalls,
+    Tasks,
+    callback_calls,
+    step_call,
+)
+from cluster.api.applications.manifest import (
+    outline_of,
+    read_declared,
+    stored_manifest,
+    version_without_outline,
+)
+from cluster.api.applications.plan_warnings import (
+    caller_warnings,
+    schedule_warnings,
+    workflow_warnings,
+)
 from cluster.api.applications.switch import Switch
+from cluster.api.applications.unstarted_runs import Graphs
+from cluster.api.errors import ProblemError
 from cluster.api.hooks.triggered_jobs import decrypted, job_for_response
 from cluster.api.job_rendering import time_field
-from cluster.machine.applications.tables import Application, Outline, Parameter, StepCode, Version
+from cluster.machine.applications.standing import is_deployed
+from cluster.machine.applications.tables import Application, Outline, StepCode, Version
+from cluster.machine.base.feature_levels import LEVEL_15
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.event_rules import Rule, event_rule_table
 from cluster.machine.incoming_webhooks import Hook, hooks
-from cluster.machine.jobs.links.commands import Callback
-from cluster.machine.schedules.following_runs import has_no_results, has_progress, is_unstarted
+from cluster.machine.schedules.following_runs import (
+    has_no_results,
+    has_progress,
+    is_unstarted,
+    may_take_graph,
+)
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.workflows.table import Workflow
 from cluster.policy.timing import Occurrence
 from quorate.wire import applications as wire
@@ -36,6 +65,10 @@ from quorate.wire.schedules import ScheduleRequest
 NEXT_RUNS = 3
 DETAILS_MAX = 5  # for each changed declaration
 IDS_MAX = 10_000  # of the jobs with follow-ups, for each problem
+OTHER_SDK = (
+    "only one of the two versions has contracts, so their parameters were not compared, and only "
+    "readable payloads were checked"
+)
 
 
 async def plan_deploy(
@@ -57,8 +90,21 @@ async def plan_deploy(
     await switch.build(declared)
     changes = [*_code_changes(Outline() if current is None else current.outline, outline)]
     changes += [await _with_next_runs(services, switch, each) for each in switch.described]
-    survey = _Survey(services, row, version, declared.schedules)
-    await TimeSlicer(services.clock).run(survey.run())
+    slicer, tasks = TimeSlicer(services.clock), request.manifest.tasks
+    live = [each for each in state.tables.versions.of(row.name) if any(active_workers(state, each))]
+    current_tasks = _tasks_of(services, current)
+    calls = FutureCalls(services, tasks, current_tasks)
+    await slicer.run(calls.compare_with(_tasks_of(services, each) for each in (current, *live)))
+    graphs = Graphs(services, {version.name: request.manifest})
+    survey = _Survey(services, row, version, declared.schedules, calls)
+    await survey.find_moving_runs(graphs)
+    await slicer.run(survey.run())
+    warnings = [*schedule_warnings(state, row, changes)]
+    if current is not None:
+        warnings += await slicer.run(caller_warnings(state, current, current_tasks, version, tasks))
+        warnings += await workflow_warnings(graphs, current, version)
+    if not all(are_comparable(task, current_tasks.get(key, task)) for key, task in tasks.items()):
+        notes.append(OTHER_SDK)
     notes += [*switch.warnings, *shared_task_warnings(state, row.name, outline)]
     notes += _when_it_takes_effect(services, row, version, current)
     return wire.DeployPlanView(
@@ -72,7 +118,17 @@ async def plan_deploy(
         lanes=survey.lanes,
         following_job_ids=survey.following,
         moving_job_ids=survey.moving,
+        findings=warnings,
+        calls=calls.views,
+        live_releases=sorted({each.release for each in live if each.release}),
     )
+
+
+def _tasks_of(services: Services, version: Version | None) -> Tasks:
+    if version is not None:
+        with suppress(ProblemError):  # Its key was deleted, together with all payloads.
+            return stored_manifest(services, version).tasks
+    return {}
 
 
 def _when_it_takes_effect(
@@ -82,6 +138,8 @@ def _when_it_takes_effect(
         return [
             "this is the application's first version, so only the jobs of its tasks are checked"
         ]
+    if is_deployed(services.raft.state, row.name):
+        return []
     if row.pinned not in ("", version.name):
         return [f"version {current.id} is pinned, so the changes apply when you remove the pin"]
     known = services.raft.state.tables.versions.find(version.name)
@@ -145,19 +203,6 @@ def _step_changes(old: Mapping[str, StepCode], new: Mapping[str, StepCode]) -> I
             yield describe_change(step_id, old[step_id], code, "now", "afterwards")
 
 
-def _accepts(new: Sequence[Parameter], old: Sequence[Parameter]) -> bool:
-    """Returns whether the new parameters take all arguments that the old ones took."""
-    by_name = {each.name: each for each in old}
-    keeps_names = by_name.keys() <= {each.name for each in new}
-    return keeps_names and all(_is_as_wide(each, by_name.get(each.name)) for each in new)
-
-
-def _is_as_wide(new: Parameter, old: Parameter | None) -> bool:
-    if old is None:
-        return new.is_optional
-    return {*new.type.split()} >= {*old.type.split()} and new.is_optional >= old.is_optional
-
-
 # -- stored work -----------------------------------------------------------------------------------
 
 
@@ -170,6 +215,7 @@ class _Survey:
         row: Application,
         version: Version,
         schedules: Mapping[str, ScheduleRequest],
+        calls: FutureCalls,
     ) -> None:
         self._services, self._state = services, services.raft.state
         self._row, self._version = row, version
@@ -185,14 +231,8 @@ class _Survey:
             if (stored := stored_as.get(name) or with_tenant(name))
             if (request.name is UNSET) == bool(self._state.tables.schedule_workflows.find(stored))
         }
-        self._narrowed = {
-            name
-            for earlier in self._state.tables.versions.of(row.name)
-            if earlier.name == row.current or any(active_workers(self._state, earlier))
-            for name, task in earlier.outline.tasks.items()
-            if name in version.outline.tasks
-            if not _accepts(version.outline.tasks[name].parameters, task.parameters)
-        }
+        self._calls = calls
+        self._moving_runs: set[int] = set()
         self._found: dict[tuple[str, str, str], list[str]] = {}  # ids by kind, name and problem
         self.lanes: list[wire.PlannedLaneView] = []
         self.following: list[str] = []
@@ -201,6 +241,23 @@ class _Survey:
     @property
     def affected(self) -> list[AffectedWorkView]:
         return [AffectedWorkView(*key, ids) for key, ids in self._found.items()]
+
+    async def find_moving_runs(self, graphs: Graphs) -> None:
+        """Finds the submitted runs that will take the new graph, because no worker can start them
+        before the deploy."""
+        state, name, version = self._state, self._row.name, self._version
+        if state.level < LEVEL_15 or has_workers(state, name):
+            return
+        if state.tables.versions.find(version.name) and not is_deployed(state, name):
+            return  # An automatic rollback moves no run.
+        slicer = TimeSlicer(self._services.clock)
+        for flow in [*state.tables.workflows.by_id.values()]:
+            await slicer.step()
+            is_own = flow.name in version.outline.graphs and self._fit.owners_of(flow) == [name]
+            if not is_own or not may_take_graph(state, flow) or has_graph(self._fit, version, flow):
+                continue
+            if await graphs.moved(flow, origins_of(state, self._fit, flow, name), version):
+                self._moving_runs.add(flow.id)
 
     def run(self) -> Yielding[None]:
         for part in (self._lanes, self._runs, self._follow_ups, self._schedules, self._rules):
@@ -219,27 +276,30 @@ class _Survey:
             self._problems[key] = problem
         return self._problems[key]
 
-    def _future_problem(self, queue: str, task: str) -> str:
-        """Returns why a job that does not exist yet would fail. Its arguments cannot be checked."""
-        is_doubtful = task in self._narrowed and self._is_served(queue)
-        doubt = f"its arguments may not fit the new parameters of {task}" if is_doubtful else ""
-        return self._problem(queue, task) or doubt
-
-    def _callback_problem(self, *callbacks: Callback | None) -> str:
-        for each in filter(None, callbacks):
-            problem = self._future_problem(each.spec.queue, each.spec.name)
-            if problem := problem or self._callback_problem(each.on_success, each.on_failure):
-                return problem
+    def _future_problem(self, work: AffectedWorkView, calls: Iterable[FutureCall]) -> str:
+        """Returns why a job that does not exist yet would fail, beginning with `work.problem`."""
+        for call in calls:
+            problem = self._problem(call.spec.queue, call.spec.name)
+            if not problem and self._is_served(call.spec.queue):
+                problem = self._calls.doubt(call, work)
+            if problem:
+                return work.problem + problem
         return ""
+
+    def _check_calls(self, work: AffectedWorkView, calls: Iterable[FutureCall]) -> None:
+        problem = self._future_problem(work, calls)
+        for item_id in work.ids:
+            self._note(work.kind, work.name, problem, item_id)
 
     def _lanes(self) -> Yielding[None]:
         for (queue, task), jobs in sorted(jobs_by_lane(self._state).items()):
             problem = self._problem(queue, task)
             is_checked = task in self._version.outline.tasks and self._is_served(queue)
             if jobs and (problem or is_checked):
-                may_not_fit = task in self._narrowed
+                may_not_fit = task in self._calls.narrowed
+                contract = self._calls.current_contract(task)
                 lane = wire.PlannedLaneView(
-                    without_tenant(queue), task, problem or None, may_not_fit
+                    without_tenant(queue), task, problem or None, may_not_fit, contract
                 )
                 self.lanes.append(lane)
             yield
@@ -262,34 +322,46 @@ class _Survey:
         is_kept = flow.schedule_id in self._kept_schedules
         # Without a worker, the run cannot start before the deploy, and then follows its schedule.
         is_waiting = self._row.name in owners and not has_workers(state, self._row.name)
-        if is_kept and is_waiting and is_unstarted(state, flow.id):
+        if flow.id in self._moving_runs or (
+            is_kept and is_waiting and is_unstarted(state, flow.id)
+        ):
             self.following += [str(step.job_id) for step in flow.steps if step.job_id]
             return ""
         is_own = self._row.name in owners or is_kept
         is_own |= not owners and not flow.schedule_id and flow.name in version.outline.graphs
         if is_own and (problem := self._fit.run_problem(version, flow)):
             return problem
+        return next(filter(None, self._step_problems(flow, is_own)), "")
+
+    def _step_problems(self, flow: Workflow, is_own: bool) -> Iterator[str]:
+        run = AffectedWorkView("run", flow.name, ids=[str(flow.id)])
         for plan, step in zip(flow.plans, flow.steps, strict=True):
-            if problem := self._callback_problem(plan.undo):
-                return f"step {plan.id} could not be undone: {problem}"
+            work = replace(run, problem=f"step {plan.id} could not be undone: ")
+            undos = (FutureCall(each.spec) for each in callback_calls(plan.undo))
+            yield self._future_problem(work, undos)  # An undo may read the step's result.
             if step.is_over or not plan.has_job:
                 continue
-            problem = self._problem(plan.spec.queue, plan.spec.name, is_own)
-            if problem := problem or self._callback_problem(plan.on_success, plan.on_failure):
-                return f"step {plan.id} could not run: {problem}"
-            if is_own and not step.job_id and plan.spec.name in self._narrowed:
-                return f"the inputs of step {plan.id} may not fit its new parameters"
-        return ""
+            work = replace(run, problem=f"step {plan.id} could not run: ")
+            if problem := self._problem(plan.spec.queue, plan.spec.name, is_own):
+                yield work.problem + problem
+            yield self._future_problem(work, callback_calls(plan.on_success, plan.on_failure))
+            if is_own and not step.job_id:
+                yield self._future_problem(work, [step_call(plan)])
 
     def _follow_ups(self) -> Yielding[None]:
         tables = self._state.tables
         for row in [*tables.callbacks.rows()]:
-            if problem := self._callback_problem(row.on_success, row.on_failure):
-                for job_id in range(row.first, row.first + min(row.count, IDS_MAX)):
-                    job = tables.jobs.get(job_id)
-                    if job and not (job.extra and job.extra.schedule_id in self._kept_schedules):
-                        text = f"their follow-up job could not run: {problem}"
-                        self._note("jobs", job.spec_row.spec.name, text, job_id)
+            calls = [*callback_calls(row.on_success, row.on_failure)]
+            is_changed = any(
+                spec.name in self._calls.changed or self._problem(spec.queue, spec.name)
+                for spec, _, _ in calls
+            )
+            job_ids = range(row.first, row.first + min(row.count, IDS_MAX)) if is_changed else ()
+            for job in filter(None, map(tables.jobs.get, job_ids)):
+                if not (job.extra and job.extra.schedule_id in self._kept_schedules):
+                    task, text = job.spec_row.spec.name, "their follow-up job could not run: "
+                    self._check_calls(AffectedWorkView("jobs", task, text, [str(job.id)]), calls)
+                yield
             yield
 
     def _schedules(self) -> Yielding[None]:
@@ -308,16 +380,11 @@ class _Survey:
                     self._note(kind, row.spec.name, self._cancellation(row.id, run_id), run_id)
             elif not row.paused and not row.ended:
                 scheduled = tables.schedule_workflows.find(row.id)
-                specs = (
-                    [row.spec]
-                    if scheduled is None
-                    else [p.spec for p in scheduled.steps if p.has_job]
-                )
-                problem = next(
-                    filter(None, (self._future_problem(each.queue, each.name) for each in specs)),
-                    "",
-                )
-                self._note("schedule", without_tenant(row.id), problem, without_tenant(row.id))
+                calls = [FutureCall(row.spec, row.payload)]
+                if scheduled is not None:
+                    calls = [step_call(each) for each in scheduled.steps if each.has_job]
+                name = without_tenant(row.id)
+                self._check_calls(AffectedWorkView("schedule", name, ids=[name]), calls)
             yield
 
     def _note_move(self, schedule_id: str, job_id: int) -> None:
@@ -380,4 +447,5 @@ class _Survey:
         declared = self._version.outline.tasks.get(task)
         usual_queue = with_tenant("default") if declared is None else declared.queue
         queue = with_tenant(job["queue"]) if "queue" in job else usual_queue
-        self._note(kind, name, self._future_problem(queue, task), name)
+        call = FutureCall(JobSpec(task, queue))
+        self._check_calls(AffectedWorkView(kind, name, ids=[name]), [call])

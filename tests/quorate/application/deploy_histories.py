@@ -385,6 +385,20 @@ class Team:
             history.events.append(Event(self.tenant, name, token, sent_s, history.now_s))
 
 
+async def change_leader(cluster: ObservedCluster, rng: Random) -> None:
+    index = cluster.world.cluster.members.index(cluster.leader)
+    cluster.world.tell("the leader changes")
+    if rng.random() < 0.3:
+        # The simulated log stalls if its leader dies during a commit without latency.
+        cluster.world.cluster.ledger.record_fault()
+        await asyncio.sleep(0.01)
+        cluster.kill(index)
+        await cluster.until(cluster.world.cluster.leader)
+        cluster.restart(index)
+    else:
+        await cluster.move_leader((index + 1) % len(cluster.urls))
+
+
 async def _refund() -> None:
     """An undo. Its jobs are found in the list of jobs."""
 
@@ -468,20 +482,10 @@ class History:
             await asyncio.sleep(self.rng.uniform(0, 1.2))
 
     async def _change_leaders(self) -> None:
-        cluster = self.cluster
         for _ in range(self.rng.randint(0, 2)):
             await asyncio.sleep(self.rng.uniform(1, 8))
-            from_s, index = self.now_s, cluster.world.cluster.members.index(cluster.leader)
-            cluster.world.tell("the leader changes")
-            if self.rng.random() < 0.3:
-                # The simulated log stalls if its leader dies during a commit without latency.
-                cluster.world.cluster.ledger.record_fault()
-                await asyncio.sleep(0.01)
-                cluster.kill(index)
-                await cluster.until(cluster.world.cluster.leader)
-                cluster.restart(index)
-            else:
-                await cluster.move_leader((index + 1) % len(cluster.urls))
+            from_s = self.now_s
+            await change_leader(self.cluster, self.rng)
             self.elections.append((from_s, self.now_s))
 
     async def _read_results(self, admin: Client) -> None:

@@ -1,0 +1,50 @@
+"""Decides whether a task takes every call that another version of the task takes."""
+
+from __future__ import annotations
+
+from msgspec import UNSET
+
+from cluster.actors.applications.schema_comparison import SchemaComparer
+from quorate.wire.applications import DeclaredTaskRequest, ParameterRequest
+
+ANY_KEYWORD = "**kwargs"
+UNTYPED = b"{}"
+
+
+def are_comparable(new: DeclaredTaskRequest, old: DeclaredTaskRequest) -> bool:
+    """An SDK without contracts has other words for types, and lists the parameters of wrappers."""
+    return bool(new.contract) == bool(old.contract)
+
+
+def call_problem(
+    new: DeclaredTaskRequest, old: DeclaredTaskRequest, *, trusts_annotations: bool = False
+) -> str:
+    """Return why some call of the old task does not fit the new task, or "". With
+    `trusts_annotations`, a parameter's first annotation describes what callers already pass."""
+    if not are_comparable(new, old):
+        return ""
+    before, after = ({each.name: each for each in task.parameters} for task in (old, new))
+    comparer = SchemaComparer()
+    for name in before:
+        if name not in after and (name.startswith("*") or ANY_KEYWORD not in after):
+            return f"the parameter {name} is gone"
+    for name, parameter in after.items():
+        earlier = before.get(name)
+        if not parameter.optional and (earlier is None or earlier.optional):
+            return f"the parameter {name} is now required"
+        if earlier is None or (trusts_annotations and _schema(earlier) == UNTYPED):
+            continue
+        if not _is_as_wide(comparer, parameter, earlier):
+            return f"the parameter {name} no longer takes all of its values"
+    return ""
+
+
+def _schema(parameter: ParameterRequest) -> bytes:
+    return b"" if parameter.schema is UNSET else bytes(parameter.schema)
+
+
+def _is_as_wide(comparer: SchemaComparer, new: ParameterRequest, old: ParameterRequest) -> bool:
+    schemas = _schema(new), _schema(old)
+    if all(schemas):
+        return comparer.is_as_wide(*schemas)
+    return {*new.type.split()} >= {*old.type.split()}

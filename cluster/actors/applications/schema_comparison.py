@@ -1,0 +1,161 @@
+"""Decides whether one JSON Schema takes every value of another, without dropping a field.
+
+The comparison knows the keywords that msgspec and pydantic generate. In doubt, the answer is no:
+for an unknown keyword that has changed, a malformed schema, or a comparison that takes too long.
+An object with `properties` is a model, which neither writes nor keeps other fields unless
+`additionalProperties` says so.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Iterator
+from itertools import zip_longest
+from typing import Any
+
+import msgspec
+
+Schema = dict[str, Any]
+
+STEPS_MAX = 10_000
+UNIONS = ("anyOf", "oneOf")
+COMMENTS = frozenset({
+    "$defs", "title", "description", "default", "examples", "deprecated", "discriminator",
+})  # fmt: skip
+STRUCTURE = frozenset({
+    "type", "properties", "required", "additionalProperties", "propertyNames", "items",
+    "prefixItems",
+})  # fmt: skip
+# How a new bound must compare with the old one.
+BOUNDS = {
+    **dict.fromkeys(("minimum", "exclusiveMinimum"), operator.le),
+    **dict.fromkeys(("minLength", "minItems", "minProperties"), operator.le),
+    **dict.fromkeys(("maximum", "exclusiveMaximum"), operator.ge),
+    **dict.fromkeys(("maxLength", "maxItems", "maxProperties"), operator.ge),
+}
+TYPES = {str: "string", int: "integer", float: "number", bool: "boolean", type(None): "null"}
+
+
+class _TooLarge(Exception):
+    """The comparison has used up its steps."""
+
+
+class SchemaComparer:
+    """Compares pairs of schemas. All of its comparisons together take at most STEPS_MAX steps."""
+
+    def __init__(self) -> None:
+        self._steps = 0
+        self._new_root: Schema = {}
+        self._old_root: Schema = {}
+        self._open: set[tuple[int, int]] = set()  # the pairs that are being compared
+
+    def is_as_wide(self, new: bytes, old: bytes) -> bool:
+        if new == old:
+            return True
+        try:
+            self._new_root, self._old_root = map(msgspec.json.decode, (new, old))
+            self._open = set()
+            return self._covers(self._new_root, self._old_root)
+        except (msgspec.MsgspecError, LookupError, TypeError, AttributeError):  # It is malformed.
+            return False
+        except (_TooLarge, RecursionError):
+            return False
+
+    def _spend(self, steps: int) -> None:
+        self._steps += steps
+        if self._steps > STEPS_MAX:
+            raise _TooLarge
+
+    def _covers(self, new: Schema | bool, old: Schema | bool) -> bool:
+        if (pair := (id(new), id(old))) in self._open:  # The models are recursive.
+            return True
+        self._open.add(pair)
+        members = [*self._members(new, self._new_root)]
+        is_covered = all(
+            any(self._covers_member(member, each) for member in members)
+            for each in self._members(old, self._old_root)
+        )
+        self._open.remove(pair)
+        return is_covered
+
+    def _members(self, schema: Schema | bool, root: Schema) -> Iterator[Schema]:
+        """Yield the alternatives of a schema. Each has at most one type, and no reference."""
+        self._spend(1)
+        if isinstance(schema, bool):
+            yield from [{}] * schema
+            return
+        self._spend(len(schema))
+        rest = {key: value for key, value in schema.items() if key not in COMMENTS}
+        if "$ref" in rest:
+            parts = [root["$defs"][rest.pop("$ref").removeprefix("#/$defs/")]]
+        elif union := next((key for key in UNIONS if key in rest), None):
+            parts = rest.pop(union)
+        elif isinstance(rest.get("type"), list):
+            parts = [{"type": each} for each in rest.pop("type")]
+        elif "const" in rest:
+            parts = [{"enum": [rest.pop("const")]}]
+        elif "enum" in rest and "type" not in rest:
+            self._spend(len(rest["enum"]))
+            parts = _values_by_type(rest.pop("enum"))
+        else:
+            yield rest
+            return
+        for part in parts:
+            yield from self._members({**part, **rest}, root)
+
+    def _covers_member(self, new: Schema, old: Schema) -> bool:
+        self._spend(1 + len(new))
+        kind = old.get("type")
+        if new.get("type", kind) != kind and (new["type"], kind) != ("number", "integer"):
+            return False
+        if not all(_is_implied(key, new[key], old) for key in new.keys() - STRUCTURE):
+            return False
+        if kind == "object":
+            return self._covers_object(new, old)
+        if kind == "array":
+            return self._covers_array(new, old)
+        return kind is not None or STRUCTURE.isdisjoint(new)
+
+    def _covers_object(self, new: Schema, old: Schema) -> bool:
+        if not {*new.get("required", ())} <= {*old.get("required", ())}:
+            return False
+        new_fields, old_fields = new.get("properties", {}), old.get("properties", {})
+        new_rest = new.get("additionalProperties", "properties" not in new)
+        old_rest = old.get("additionalProperties", "properties" not in old)
+        return (
+            self._covers(new_rest, old_rest)
+            and self._covers(new.get("propertyNames", True), old.get("propertyNames", True))
+            and all(
+                self._covers(new_fields.get(name, new_rest), old_fields.get(name, old_rest))
+                for name in {**new_fields, **old_fields}
+            )
+        )
+
+    def _covers_array(self, new: Schema, old: Schema) -> bool:
+        new_rest, old_rest = _further_items(new), _further_items(old)
+        pairs = zip_longest(new.get("prefixItems", ()), old.get("prefixItems", ()))
+        return self._covers(new_rest, old_rest) and all(
+            self._covers(new_rest if ours is None else ours, old_rest if theirs is None else theirs)
+            for ours, theirs in pairs
+        )
+
+
+def _further_items(array: Schema) -> Any:
+    is_tuple = array.get("maxItems") == len(array.get("prefixItems", ()))
+    return array.get("items", not is_tuple)
+
+
+def _values_by_type(values: list[Any]) -> list[Schema]:
+    by_type: dict[str, list[Any]] = {}
+    for value in values:
+        by_type.setdefault(TYPES[type(value)], []).append(value)
+    return [{"type": kind, "enum": each} for kind, each in by_type.items()]
+
+
+def _is_implied(keyword: str, value: Any, old: Schema) -> bool:
+    """Return whether every value of the old schema meets one constraint of the new schema."""
+    if keyword not in old:
+        return False
+    if keyword == "enum":
+        return {*value} >= {*old[keyword]}
+    return bool(BOUNDS.get(keyword, operator.eq)(value, old[keyword]))

@@ -1,0 +1,104 @@
+"""Checks the arguments of the jobs that stored work will create later, for a plan.
+
+If the payload is known, the plan hands it to the SDK, which decodes it with the new code. Otherwise
+the task must take every call that it took before.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import NamedTuple
+
+from msgspec import json
+
+from cluster.actors.applications.call_comparison import call_problem
+from cluster.actors.services_for_api import Services
+from cluster.api.access.principals import PRINCIPAL
+from cluster.machine.base.yielding_generators import Yielding
+from cluster.machine.jobs.links.commands import Callback
+from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.workflows.commands import StepPlan
+from quorate.wire.applications import AffectedWorkView, DeclaredTaskRequest, PlannedCallView
+from quorate.wire.jobs import EndedJob
+from quorate.wire.parsing.stored_secret_references import MARK as SECRET_MARK
+
+BYTES_MAX = 4 << 20  # for all calls of a plan; further payloads count as unknown
+CALL_BYTES = 200  # of a call without its payload
+ENDED_JOB = dict.fromkeys(EndedJob.__struct_fields__) | {
+    "id": "1", "name": "", "status": "completed", "attempt": 1,
+}  # fmt: skip
+
+Tasks = Mapping[str, DeclaredTaskRequest]
+
+
+class FutureCall(NamedTuple):
+    """A job that does not exist yet. Its payload is `stored`, once decrypted, and then `ending`."""
+
+    spec: JobSpec
+    stored: bytes | None = None
+    ending: bytes = b""
+
+
+def step_call(plan: StepPlan) -> FutureCall:
+    return FutureCall(plan.spec, None if plan.inputs else plan.texts[0])
+
+
+def callback_calls(*callbacks: Callback | None) -> Iterator[FutureCall]:
+    for each in filter(None, callbacks):
+        yield FutureCall(each.spec, each.opening, b'"job":%b}' % json.encode(ENDED_JOB))
+        yield from callback_calls(each.on_success, each.on_failure)
+
+
+class FutureCalls:
+    """`narrowed` has the tasks that no longer take every call of some version in use."""
+
+    def __init__(self, services: Services, new: Tasks, current: Tasks) -> None:
+        self._keys, self._new, self._current = services.data_keys, new, current
+        self.changed: set[str] = set()
+        self.narrowed: set[str] = set()
+        self._views: dict[tuple[str, ...], PlannedCallView] = {}
+        self._bytes = 0
+
+    @property
+    def views(self) -> list[PlannedCallView]:
+        return [*self._views.values()]
+
+    def compare_with(self, versions: Iterable[Tasks]) -> Yielding[None]:
+        for tasks in versions:
+            for name in tasks.keys() & self._new.keys():
+                if tasks[name].parameters != self._new[name].parameters:
+                    self.changed.add(name)
+                    if call_problem(self._new[name], tasks[name]):
+                        self.narrowed.add(name)
+                yield
+
+    def current_contract(self, task: str) -> str:
+        return self._current[task].contract if task in self._current else ""
+
+    def doubt(self, call: FutureCall, work: AffectedWorkView) -> str:
+        """Returns why a call may not fit. Returns "" if it fits, or if the SDK will check it."""
+        task = call.spec.name
+        if task not in self.changed:
+            return ""
+        if (payload := self._payload(call)) is None:
+            text = f"its arguments may not fit the new parameters of {task}"
+            return text if task in self.narrowed else ""
+        about, what = (work.kind, work.name, work.problem), (task, payload, call.spec.contract)
+        if (key := about + what) not in self._views:
+            self._bytes += CALL_BYTES + len(payload)
+            view = PlannedCallView(AffectedWorkView(*about), *what, self.current_contract(task))
+            self._views[key] = view
+        self._views[key].work.ids.extend(work.ids)
+        return ""
+
+    def _payload(self, call: FutureCall) -> str | None:
+        """An SDK without contracts would ignore the call."""
+        is_checked = self._new[call.spec.name].contract and PRINCIPAL.get().sees_payloads
+        if call.stored is None or not is_checked or self._bytes > BYTES_MAX:
+            return None
+        text = bytes(call.stored)
+        if self._keys.is_on:
+            text = self._keys.decrypt(text, self._keys.owner_of(call.spec.queue))
+        if SECRET_MARK in text or b'"$stored"' in text:
+            return None
+        return (text + call.ending).decode(errors="replace")

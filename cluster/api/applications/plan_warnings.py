@@ -1,0 +1,100 @@
+"""The findings of a plan that concern no stored work: callers, and schedules that would stop."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from cluster.actors.applications.call_comparison import call_problem
+from cluster.actors.applications.stranded_work import Footprint
+from cluster.api.access.principals import PRINCIPAL
+from cluster.api.access.tenant_name_prefixes import without_tenant
+from cluster.api.applications.future_calls import Tasks
+from cluster.api.applications.unstarted_runs import Graphs
+from cluster.machine.applications.tables import Application, Version
+from cluster.machine.base.yielding_generators import Yielding
+from cluster.machine.state import State
+from quorate.wire.applications import FindingView, PlannedChangeView
+
+RECENT_INTERVALS = 10  # in which the inputs of a schedule are looked for
+
+
+def caller_warnings(
+    state: State, old: Version, old_tasks: Tasks, new: Version, new_tasks: Tasks
+) -> Yielding[list[FindingView]]:
+    """Finds what the old version's processes may submit, and the new version could not run."""
+    footprint, problems = Footprint(state, new.application, new.outline), list[tuple[str, str]]()
+    for name, task in old.outline.tasks.items():
+        problem = footprint.problem(new.outline, new.served, task.queue, name)
+        if not problem and name in old_tasks and name in new_tasks:
+            problem = call_problem(new_tasks[name], old_tasks[name], trusts_annotations=True)
+        if problem and PRINCIPAL.get().sees(task.queue):
+            problems.append((name, problem))
+        yield
+    return [_caller_warning(*each) for each in sorted(problems)]
+
+
+async def workflow_warnings(graphs: Graphs, old: Version, new: Version) -> list[FindingView]:
+    """Finds the workflows whose runs from the old version's processes could not take the new
+    graph."""
+    found = []
+    for name, graph in old.outline.graphs.items():
+        if graph == new.outline.graphs.get(name):
+            continue
+        if name not in new.outline.graphs:
+            found.append(_caller_warning(name, f"the code has no workflow {name}"))
+        elif problem := await graphs.input_problem(name, old, new):
+            found.append(_caller_warning(name, problem))
+    return found
+
+
+def _caller_warning(name: str, problem: str) -> FindingView:
+    text = f"calls of {name} from the current code may not fit: {problem}"
+    return _warning(f"callers:{name}", text)
+
+
+def schedule_warnings(
+    state: State, row: Application, changes: Sequence[PlannedChangeView]
+) -> Iterator[FindingView]:
+    """Finds what stays behind with a schedule's id. A rename looks like a stop and an addition."""
+    actions = {each.name: each.action for each in changes if each.kind == "schedule"}
+    has_new = not {"add", "restore"}.isdisjoint(actions.values())
+    stopped = {
+        each.stored_as: each.name
+        for each in row.owned
+        if each.kind == "schedule" and actions.get(each.name) == "stop"
+    }
+    for stored_as, name in stopped.items():
+        advice = f'If you have renamed the schedule, give it id="{name}"'
+        schedule = state.tables.schedules.get(stored_as)
+        if has_new and schedule is not None and schedule.paused:
+            text = f"schedule {name} is paused, and a new schedule would not inherit the pause"
+            yield _warning(f"paused:{name}", f"{text}. {advice}")
+        readers = (each for each in _readers(state, stored_as) if each not in stopped)
+        users = [f"schedule {without_tenant(each)} waits for" for each in readers]
+        users += [f"alert {without_tenant(each)} watches" for each in _alerts(state, stored_as)]
+        for user in users:
+            text = f"{user} schedule {name}, which would stop"
+            yield _warning(f"references:{name}", f"{text}. {advice}")
+
+
+def _alerts(state: State, schedule_id: str) -> Iterator[str]:
+    for alert in state.tables.alerts.rows():
+        is_visible = alert.name.startswith(PRINCIPAL.get().prefix)
+        if is_visible and (alert.scope, alert.subject) == ("schedule", schedule_id):
+            yield alert.name
+
+
+def _readers(state: State, schedule_id: str) -> Iterator[str]:
+    """Yields the schedules whose recent runs have waited for this schedule by its id."""
+    for ledger in state.tables.ledgers.readers(schedule_id):
+        reader = state.tables.schedules.get(ledger.schedule_id)
+        if reader is None or reader.ended or not PRINCIPAL.get().sees(reader.spec.queue):
+            continue
+        recent = ledger.intervals[-RECENT_INTERVALS:]
+        inputs = (each for interval in recent for each in interval.facts.inputs)
+        if any(each.schedule_id == schedule_id and not each.event for each in inputs):
+            yield reader.id
+
+
+def _warning(finding_id: str, text: str) -> FindingView:
+    return FindingView(finding_id, "warning", text)
