@@ -24,7 +24,11 @@ async def test_the_silence_of_an_idle_primary_counts_from_its_last_heartbeat(sit
     await standby.stop()
     await primary.stop()
     standby = await site.run(standby.settings)
-    with patch.object(standby.services, "clock", Mock(now_ms=lambda: last_contact_ms() + 30_000)):
+    with patch.object(
+        standby.services,
+        "clock",
+        Mock(wraps=standby.clock, now_ms=lambda: last_contact_ms() + 30_000),
+    ):
         _, preview, _ = await site.command("failover", "--to", "us", "--dry-run")
     assert preview["silent_seconds"] == 30
 

@@ -293,7 +293,8 @@ async def test_a_dry_run_counts_the_silence_from_before_a_restart(site: Site) ->
     await standby.stop()
     await primary.stop()
     replicated_ms, standby = standby.raft.state.now_ms, await site.run(standby.settings)
-    with patch.object(standby.services, "clock", Mock(now_ms=lambda: replicated_ms + 900_000)):
+    later = Mock(wraps=standby.clock, now_ms=lambda: replicated_ms + 900_000)
+    with patch.object(standby.services, "clock", later):
         code, preview, _ = await site.command("failover", "--to", "us", "--dry-run")
     assert (code, preview["dry_run"], round(preview["silent_seconds"], -2)) == (0, True, 900)
     assert standby.raft.consensus.term < 10**10
