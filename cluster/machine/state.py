@@ -197,6 +197,8 @@ class State:
         """End a running job's attempt: release its timer, its key limits and its worker's slot."""
         if self.tables.lock_queues.by_job:
             self.attempts_ended.append(job.id)
+        if self.tables.run_times_ms is not None:
+            self.tables.run_times_ms.append((job.id, self.now_ms - job.started_ms))
         self.timers.release(job)
         if self.tables.job_keys.jobs:
             self.tables.job_keys.end(job.id, job.worker_id)

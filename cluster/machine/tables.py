@@ -292,6 +292,8 @@ class Tables:
         self.tenants_running: dict[str, int] = {}  # running jobs per limited tenant or tenant task
         # The lanes in which attempts have ended, tracked if the leader sets this. Not replicated.
         self.freed_lanes: dict[tuple[str, str], None] | None = None
+        # Likewise the job id and run time of each attempt that has ended without success.
+        self.run_times_ms: list[tuple[int, int]] | None = None
         # Tables that save, load and check themselves. Some depend on other tables.
         self.watched = WatcherIndex()
         self.stopping = StoppingJobs()

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 ANY_QUEUE = "*"
 PREEMPTIBLE = PREEMPTIBLE_LABEL, "true"
 CACHE_SIZE_MAX = 10_000  # Bounds the caches, because users choose the names.
+PAST_POOLS_MAX = 100
 GOLDEN_RATIO = 0.618_034  # The fractional parts of its multiples are evenly spread.
 
 LaneKey = tuple[str, str]
@@ -53,6 +54,7 @@ class WorkerShare(NamedTuple):
 class GroupKey(NamedTuple):
     queues: tuple[str, ...]
     tasks: frozenset[str]
+    fleet: str  # See `ShareAccounts`.
     takes_turns: bool
     runs_celery: bool
     is_preemptible: bool
@@ -64,7 +66,7 @@ class WorkerGroup:
 
     def __init__(self, key: GroupKey) -> None:
         self.key = key
-        self.queues, self.tasks, self.takes_turns, self.runs_celery, _ = key
+        self.queues, self.tasks, self.fleet, self.takes_turns, self.runs_celery, _ = key
         self.members: Workers = 0
         self.pool_count = 0
         self.viewpoint = Viewpoint()
@@ -106,6 +108,7 @@ class DispatchPools(WorkerSets):
         super().__init__()
         self._sessions = {}
         self._pools: dict[Hashable, DispatchPool] = {}
+        self._past_viewpoints: dict[Hashable, Viewpoint] = {}  # A restart keeps the turns.
         self.groups: dict[GroupKey, WorkerGroup] = {}
         self._groups_by_queue: dict[str, list[WorkerGroup]] = {}
         self._serving: dict[LaneKey, list[WorkerGroup]] = {}
@@ -178,10 +181,12 @@ class DispatchPools(WorkerSets):
         for queue in queues:
             parts.setdefault(tuple(self._groups_by_queue.get(queue, ())), []).append(queue)
         takes_turns = TURNS_LABEL in spec.labels and (len(queues) > 1 or ANY_QUEUE in queues)
-        traits = takes_turns, CELERY_LABEL in spec.labels, PREEMPTIBLE in spec.labels.items()
+        fleet = next((groups[0].fleet for groups in parts if groups), min(queues, default=""))
+        traits = fleet, takes_turns, CELERY_LABEL in spec.labels, PREEMPTIBLE in spec.labels.items()
         keys = [GroupKey(tuple(part), _as_set(spec.tasks), *traits) for part in parts.values()]
         groups = [self.groups.get(each) or self._new_group(each) for each in keys]
         pool = self._pools[key] = DispatchPool(self, key, spec, groups)
+        pool.viewpoint = self._past_viewpoints.pop(key, None)
         for group in groups:
             group.pool_count += 1
         return pool
@@ -198,6 +203,10 @@ class DispatchPools(WorkerSets):
 
     def _drop_pool(self, pool: DispatchPool) -> None:
         del self._pools[pool.key]
+        if pool.viewpoint is not None:
+            self._past_viewpoints[pool.key] = pool.viewpoint
+            if len(self._past_viewpoints) > PAST_POOLS_MAX:
+                del self._past_viewpoints[next(iter(self._past_viewpoints))]
         for group in pool.groups:
             group.pool_count -= 1
             if group.pool_count:

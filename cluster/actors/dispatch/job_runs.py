@@ -8,12 +8,11 @@ from cluster.actors.dispatch.order_index import Order, OrderIndex, share_value
 from cluster.actors.dispatch.queues.lanes import Line
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
+from cluster.actors.dispatch.queues.share_accounts import Payer
 from cluster.actors.dispatch.start_order import Branch, ByAge, ByShare, ByTurn, Found, Viewpoint
 from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey, ids_of
 from cluster.machine.tables import Job
 from cluster.policy.dispatch.fair_sharing import FairShares
-
-Payer = tuple[FairShares, str, int]  # The accounts, the participant, and its weight.
 
 
 class RunTaker:
@@ -36,21 +35,21 @@ class RunTaker:
         for order in orders:
             node: ByAge | None = order.root
             if self._headroom.tenants and isinstance(node, ByShare):
-                payer = node.shares, tenant, self._headroom.tenant_weight(tenant)
-                count = _burst(node, payer, 0, count, payers)
+                payer: Payer = node.shares, (tenant, 0), self._headroom.tenant_weight(tenant)
+                count = _burst(node, payer, count, payers)
                 node = node.children.get(tenant)
             if isinstance(node, Branch):
                 if isinstance(node, ByShare):
-                    payer = node.shares, queue, self._headroom.queue_weight(queue)
-                    count = _burst(node, payer, head[0], count, payers)
+                    payer = node.shares, (queue, head[0]), self._headroom.queue_weight(queue)
+                    count = _burst(node, payer, count, payers)
                 node = node.children.get(queue)
             if node is not None and (fair := order.fair_queues.get(queue)) is not None:
                 if node.rival_of(fair.by_age) is not None:
                     count = 1  # Each start may make another queue the oldest.
-                payer = self._key_value_payer(fair.shares, line)
+                payer = self._key_value_payer(fair.shares, line, head[0])
                 payers[payer] = None
-                count = _burst(fair, payer, head[0], count, payers)
-                node = fair.children.get(payer[1])
+                count = _burst(fair, payer, count, payers)
+                node = fair.children.get(payer[1][0])
             rival = node.rival_of(line) if node is not None else None
             if rival is not None and (bound is None or rival < bound):
                 bound = rival
@@ -59,23 +58,21 @@ class RunTaker:
         if viewpoint.delay_ms is not None and (true_head := line.head()) is not None:
             bound = bound and (bound[0], bound[1] - head[1] + true_head[1], bound[2])
         jobs = ready.take(line, head, bound, count)
-        for shares, participant, weight in payers if jobs else ():
-            shares.charge(participant, ids_of(jobs), weight)
-            ready.accounts.charged.add(shares)
+        if payers:
+            ready.accounts.charge(payers, ids_of(jobs))
         return jobs
 
-    def _key_value_payer(self, shares: FairShares, line: Line) -> Payer:
+    def _key_value_payer(self, shares: FairShares, line: Line, priority: float) -> Payer:
         value, name = share_value(line), self._headroom.fair_by(line.queue)
-        return shares, value, self._headroom.weight(name, value) if value else 1
+        return shares, (value, priority), self._headroom.weight(name, value) if value else 1
 
 
-def _burst(
-    node: ByShare, payer: Payer, priority: float, count: int, payers: dict[Payer, None]
-) -> int:
+def _burst(node: ByShare, payer: Payer, count: int, payers: dict[Payer, None]) -> int:
     """Return how many of `count` jobs the payer may start before a rival in `node` is next. If it
     has a rival, add it to `payers`."""
     shares, participant, weight = payer
-    own = node.children.get(participant)
+    name, priority = participant
+    own = node.children.get(name)
     rival = node.rival_of(own)
     if rival is None or rival[0] > priority or len(node.children) == (own is not None):
         return count

@@ -41,7 +41,7 @@ JOBS_PER_UNIT = 4  # Of jobs that are taken or set aside.
 # If more lines have changed than this many passes can order, the ordered ones start meanwhile.
 CATCH_UP_PASSES_MAX = 50
 CHOICES_MAX = 32  # Of jobs that choose a worker, before one of them gets it.
-LOOKAHEAD_MAX = 32  # Lines of an order among which a job for backfilling is sought.
+LOOKAHEAD_MAX = 8  # Lines of an order among which a job for backfilling is sought.
 STARVING_MAX = 4  # Lines of an order among which a starving job is sought.
 
 
@@ -69,6 +69,7 @@ class Matcher:
         """Stop following the lines and workers. The next pass starts from scratch."""
         self._index.clear()
         self.resources.stop()
+        self._raft.state.tables.run_times_ms = None
 
     @property
     def has_more_work(self) -> bool:
@@ -79,6 +80,7 @@ class Matcher:
         """Take jobs for the free workers, for a few milliseconds. A worker gets at most `jobs_max`
         jobs."""
         index, newly_free = self._index, self._pools.newly_free
+        self._settle_attempts()
         index.follow_groups()
         self.resources.begin_pass()
         self._budget = PASS_BUDGET
@@ -94,6 +96,8 @@ class Matcher:
         self._budget = PASS_BUDGET
         self._jobs_max = jobs_max
         self._served = 0
+        if self.resources.reserved:
+            self._start_large_jobs()
         while index.awake and self._budget > 0:
             self._step()
             if changed := len(self._ready.context.changed):
@@ -101,7 +105,25 @@ class Matcher:
                 self._budget -= allowance - index.catch_up(allowance)
         runs, self._runs_by_worker = self._runs_by_worker, {}
         self._job_counts.clear()
+        self._settle_attempts()
         return [WorkerShare(session, concat_jobs(*jobs)) for session, jobs in runs.items()]
+
+    def _settle_attempts(self) -> None:
+        """Correct the charges of attempts whose jobs have not finished, such as retried ones."""
+        tables, accounts = self._raft.state.tables, self._ready.accounts
+        for job_id, ran_ms in tables.run_times_ms or ():
+            accounts.settle([job_id], max(ran_ms, 1))
+        tables.run_times_ms = [] if accounts.charged else None
+
+    def _start_large_jobs(self) -> None:
+        """Start the jobs whose reserved workers have room now, so that no resources stay idle."""
+        for session, (line, _) in list(self.resources.reserved.items()):
+            head = line.head() if self._pools.fitting(line.wants, session.bit) else None
+            if head is not None and self._room((head, line)):
+                jobs = self._runs.take((head, line), self._orders_for(session), Viewpoint(), 1)
+                self._hand_over(session, line, jobs)
+                self._job_counts[session] = 1
+                session.credit -= 1
 
     def _notice(self, session: Session) -> None:
         """Wake the orders that a worker with new capacity may serve."""
@@ -125,8 +147,8 @@ class Matcher:
         if found is None:
             heappop(awake)
             order.is_awake = False
-        elif len(awake) > 1 and found[0] > rank:
-            heapreplace(awake, (found[0], order))
+        elif len(awake) > 1 and (true_rank := self._index.rank_among_workers(found)) > rank:
+            heapreplace(awake, (true_rank, order))
         elif self._room(found):
             self._place(found, order)
 
@@ -150,6 +172,11 @@ class Matcher:
     def _search(self, orders: list[Order], viewpoint: Viewpoint, workers: Workers) -> Found | None:
         """Do what `_first` does, where the workers may fit only some lines of an order."""
         refused: list[Wants] = []
+        unreserved = workers & ~self.resources.reserved_workers
+        if unreserved not in (0, workers):
+            found = self._search(orders, viewpoint, unreserved)
+            return found or self._search(orders, viewpoint, workers ^ unreserved)
+        orders = [each for each in orders if self._pools.fitting(each.wants, workers)]
 
         def fits(line: Line, head: HeadKey) -> Workers:
             self._budget -= 1
@@ -157,10 +184,10 @@ class Matcher:
             return self.resources.allowed(line, head, self._pools.fitting(line.wants, workers))
 
         def search_of(order: Order) -> Search:
-            return Search(fits, COUNT_MAX if order.is_mixed else LOOKAHEAD_MAX)
+            return Search(fits, COUNT_MAX if order.is_mixed and unreserved else LOOKAHEAD_MAX)
 
         found = self._index.first(orders, viewpoint, search_of)
-        if found is None and len(orders) == 1 and orders[0].is_mixed and refused:
+        if found is None and unreserved and len(orders) == 1 and orders[0].is_mixed and refused:
             orders[0].wants = common_wants(refused)  # This spares the next search.
         return found
 
@@ -298,6 +325,8 @@ class Matcher:
         self._pools.end_turn(session, self._turn_set(first_line))
         if share - left == space:
             self._budget = 0
+        if self._ready.headroom is not None:
+            self._index.note_start(first_line)
         self._drain_gates(orders, first_line)
 
     def _similar_jobs(self, session: Session, found: Found) -> int:

@@ -73,10 +73,12 @@ class OrderIndex:
         self._ready = ready
         self._pools = pools
         self._headroom = headroom
-        # A heap of the orders that may have a job for a free worker, roughly by their first jobs.
+        # A heap of the orders that may have a job for a free worker, by `rank_among_workers`.
         self.awake: list[tuple[Rank, Order]] = []
         # Lines in reverse order, with the function that adds one of them and returns the cost.
         self._pending: deque[tuple[list[Line], Callable[[Line], int]]] = deque()
+        self._start_count = 0
+        self._last_starts: dict[tuple[str, str], int] = {}
         self._queue_numbers: dict[str, int] = {}
         self._queue_numbers_max = QUEUE_NUMBERS_MIN
         self._orders_until_sweep = SWEEP_THRESHOLD_MIN
@@ -195,8 +197,9 @@ class OrderIndex:
         order = listed.get(key) if gate is None else gate.orders.get((group, label, key))
         if order is None:
             self._orders_until_sweep -= 1
-            shares = self._ready.accounts.tenants
-            root = Tenants("", shares) if self._headroom.tenants else self._new_tenant(group, "")
+            root = self._new_tenant(group, "")
+            if self._headroom.tenants:
+                root = Tenants("", self._ready.accounts.of_fleet(group.fleet))
             order = Order(group, label, key, root)
             order.wants = wants
             self._list(order)
@@ -208,7 +211,7 @@ class OrderIndex:
 
     def _new_tenant(self, group: WorkerGroup, tenant: str) -> ByAge:
         if self._ready.has_weights:
-            return ByShare(tenant, self._ready.accounts.of_queues(tenant))
+            return ByShare(tenant, self._ready.accounts.of_fleet(group.fleet, tenant))
         return ByTurn(tenant, self.number_of) if group.takes_turns else ByAge(tenant)
 
     def _insert(self, group: WorkerGroup, line: Line, head: HeadKey) -> None:
@@ -266,6 +269,7 @@ class OrderIndex:
     def _sweep(self) -> None:
         """Drop the empty orders that no worker has looked at."""
         groups = self._pools.groups.values()
+        self._ready.accounts.keep_fleets({group.fleet for group in groups})
         orders = [each for g in groups for listed in g.orders.values() for each in listed.values()]
         self._orders_until_sweep = SWEEP_THRESHOLD_MIN + len(groups) + len(orders)
         for order in orders:
@@ -321,7 +325,8 @@ class OrderIndex:
             search = search_of(order) if search_of is not None else None
             found = fair.first(viewpoint) if search is None else fair.search(viewpoint, search)
             if found is not None:
-                rank = found[0][0], fair.shares.virtual_time(share_value(found[1])), found[0]
+                head, line = found
+                rank = head[0], fair.shares.virtual_time((share_value(line), head[0])), head
                 fairest = (rank, found) if fairest is None or rank < fairest[0] else fairest
         return best if fairest is None else fairest[1]
 
@@ -337,10 +342,27 @@ class OrderIndex:
         tenant = self._headroom.tenant_of(queue)
         turn: object = 0
         if self._ready.has_weights:
-            turn = accounts.of_queues(tenant).virtual_time(queue)
+            turn = accounts.of_fleet(group.fleet, tenant).virtual_time((queue, head[0]))
         elif group.takes_turns:
             turn = viewpoint.turn_of(tenant, head[0], self.number_of(queue))
-        return accounts.tenants.virtual_time(tenant), tenant, head[0], turn, head
+        used = accounts.of_fleet(group.fleet).virtual_time((tenant, 0))
+        return used, tenant, head[0], turn, head
+
+    def rank_among_workers(self, found: Found) -> Rank:
+        """Return the job's place among jobs for other workers, which decides who gets the room
+        under a shared limit. Tenants and queues take turns for that."""
+        head, line = found
+        fair = self._ready.accounts.key_values.get(line.queue)
+        used = fair.virtual_time((share_value(line), head[0])) if fair is not None else 0
+        tenant_start = self._last_starts.get(("tenant", self._headroom.tenant_of(line.queue)), 0)
+        return tenant_start, head[0], self._last_starts.get(("queue", line.queue), 0), used, head
+
+    def note_start(self, line: Line) -> None:
+        if len(self._last_starts) > QUEUE_NUMBERS_MIN:
+            self._last_starts.clear()
+        self._start_count += 1
+        self._last_starts["tenant", self._headroom.tenant_of(line.queue)] = self._start_count
+        self._last_starts["queue", line.queue] = self._start_count
 
 
 def share_value(line: Line) -> str:

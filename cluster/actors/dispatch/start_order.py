@@ -206,7 +206,7 @@ class ByShare(Branch):
         self._refund_count = shares.refund_count
 
     def rank(self, child: Any, head: HeadKey) -> Rank:
-        return head[0], self.shares.virtual_time(child.name), head
+        return head[0], self.shares.virtual_time((child.name, head[0])), head
 
     def first(self, viewpoint: Viewpoint) -> Found | None:
         if unseen := self.shares.refund_count - self._refund_count:
@@ -238,7 +238,7 @@ class Tenants(ByShare):
     __slots__ = ()
 
     def rank(self, child: Any, head: HeadKey) -> Rank:
-        return 0, self.shares.virtual_time(child.name), child.name
+        return 0, self.shares.virtual_time((child.name, 0)), child.name
 
 
 class KeyValues(ByShare):

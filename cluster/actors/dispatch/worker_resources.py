@@ -25,6 +25,8 @@ from cluster.raft_state import RaftState
 
 RESERVE_AFTER_MS = 60_000
 WORKERS_COMPARED_MAX = 32
+WORKERS_PER_RESERVATION = 4
+RESERVATIONS_MAX = 16
 
 
 class Reservation(NamedTuple):
@@ -141,6 +143,16 @@ class WorkerResources:
 
     # -- large jobs ------------------------------------------------------------------------------
 
+    @property
+    def reserved_workers(self) -> Workers:
+        return sum([session.bit for session in self.reserved])
+
+    def _may_reserve(self, line: Line) -> bool:
+        """In a long backlog every job is old, so only a part of the workers may be reserved."""
+        suitable = self._pools.suitable(line.wants, self._pools.serving(line.key))
+        count_max = min(suitable.bit_count() // WORKERS_PER_RESERVATION, RESERVATIONS_MAX)
+        return (suitable & self.reserved_workers).bit_count() < max(count_max, 1)
+
     def allowed(self, line: Line, head: HeadKey, workers: Workers) -> Workers:
         """Return those of the workers that no reservation keeps from the line's first job."""
         wants = line.wants
@@ -160,6 +172,7 @@ class WorkerResources:
             job is not None
             and job.run_at_ms + RESERVE_AFTER_MS <= self._raft.now_ms
             and all(each.line.wants != line.wants for each in self.reserved.values())
+            and self._may_reserve(line)
             and not self._pools.fitting(line.wants, self._pools.serving(line.key))
         )
 

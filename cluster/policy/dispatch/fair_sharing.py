@@ -3,7 +3,8 @@
 Each participant has a virtual time, and the lowest goes next. Starting a job advances it by the
 expected run time divided by the weight, which is corrected when the job ends. So a burst is charged
 at once, and long jobs cost more than short ones. A participant that was idle catches up with the
-others at its first start, so it saves up no credit.
+others at its first start, so it saves up no credit. Only jobs of one priority compete, so each
+priority has its own accounts and its own clock.
 """
 
 from __future__ import annotations
@@ -20,10 +21,12 @@ PRUNE_THRESHOLD_MIN = 10_000
 REFUNDED_JOBS_MAX = 16  # Refunds let a participant start at most this many jobs in a row.
 REFUNDS_KEPT = 10_000
 
+Participant = tuple[str, float]  # A name and a priority.
+
 
 @dataclass(slots=True, eq=False)
 class Account:
-    participant: str
+    participant: Participant
     time_ms: float = 0.0
     expected_ms: float = INITIAL_RUN_TIME_MS
     refund_ms: float = 0.0  # How far refunds allow `time_ms` to lag behind the others.
@@ -40,24 +43,24 @@ class FairShares:
     of one slot."""
 
     def __init__(self) -> None:
-        self._accounts: dict[str, Account] = {}
-        self._virtual_now_ms = 0.0  # the latest virtual time at which a job has started
+        self._accounts: dict[Participant, Account] = {}
+        self._clocks_ms: dict[float, float] = {}  # by priority, the latest virtual time of a start
         self._charges: dict[int, FairShareCharge] = {}  # by job
         self._prune_threshold = PRUNE_THRESHOLD_MIN
         self._refunded: deque[str] = deque(maxlen=REFUNDS_KEPT)
         self.refund_count = 0
 
-    def virtual_time(self, participant: str) -> float:
+    def virtual_time(self, participant: Participant) -> float:
         """Return a participant's virtual time. The lowest is served first."""
         account = self._accounts.get(participant)
         return account.time_ms if account is not None else 0.0
 
     def last_refunded(self, count: int) -> Iterable[str]:
-        """Return the participants whose time the last `count` refunds have lowered. At most
+        """Return the names whose time the last `count` refunds have lowered. At most
         REFUNDS_KEPT refunds are known."""
         return islice(reversed(self._refunded), count)
 
-    def burst_size(self, participant: str, competitor_time: float, weight: int) -> int:
+    def burst_size(self, participant: Participant, competitor_time: float, weight: int) -> int:
         """Return how many jobs a participant may start in a row before its virtual time passes
         `competitor_time`, that of its next competitor."""
         account = self._accounts.get(participant) or Account(participant)
@@ -66,9 +69,12 @@ class FairShares:
 
     def _start_ms(self, account: Account, weight: int) -> float:
         lag_ms = min(account.refund_ms, REFUNDED_JOBS_MAX * account.expected_ms / weight)
-        return max(account.time_ms, self._virtual_now_ms - lag_ms)
+        return max(account.time_ms, self._now_ms(account) - lag_ms)
 
-    def charge(self, participant: str, job_ids: list[int], weight: int) -> None:
+    def _now_ms(self, account: Account) -> float:
+        return self._clocks_ms.get(account.participant[1], 0.0)
+
+    def charge(self, participant: Participant, job_ids: list[int], weight: int) -> None:
         """Charge a participant for the expected run time of jobs that start, until `ended`."""
         account = self._accounts.get(participant)
         if account is None:
@@ -79,13 +85,9 @@ class FairShares:
         self._charges.update(dict.fromkeys(job_ids, charge))
         cost_ms = account.expected_ms / weight
         account.time_ms = self._start_ms(account, weight) + cost_ms * len(job_ids)
-        self._virtual_now_ms = max(self._virtual_now_ms, account.time_ms - cost_ms)
-        account.refund_ms = max(self._virtual_now_ms - account.time_ms, 0.0)
-
-    @property
-    def has_open_charges(self) -> bool:
-        """Whether any charged job has not ended yet. Always false without fair sharing."""
-        return bool(self._charges)
+        now_ms = max(self._now_ms(account), account.time_ms - cost_ms)
+        self._clocks_ms[participant[1]] = now_ms
+        account.refund_ms = max(now_ms - account.time_ms, 0.0)
 
     def ended(self, job_ids: Iterable[int], ran_ms: int) -> None:
         """Correct the charges of jobs that each ran for `ran_ms`. 0 means they never started."""
@@ -98,7 +100,7 @@ class FairShares:
             account.time_ms -= refund_ms
             if refund_ms > 0:
                 account.refund_ms += refund_ms
-                self._refunded.append(account.participant)
+                self._refunded.append(account.participant[0])
                 self.refund_count += 1
             if ran_ms:
                 error_ms = (account.expected_ms - ran_ms) * (1 - EWMA_WEIGHT) ** count
@@ -110,6 +112,6 @@ class FairShares:
         self._accounts = {
             participant: account
             for participant, account in self._accounts.items()
-            if account.time_ms >= self._virtual_now_ms
+            if account.time_ms >= self._now_ms(account)
         }
         self._prune_threshold = max(2 * len(self._accounts), PRUNE_THRESHOLD_MIN)

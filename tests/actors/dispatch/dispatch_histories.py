@@ -125,16 +125,17 @@ class Referee(ReferenceDispatcher):
     def charge(self, job: Job, worker: Worker, accounts) -> None:
         """Competitors must pay. Without a rival, a charge is optional, and `accounts` decide."""
         has_rival = any(each.tenant != job.tenant for each in self.candidates(worker))
-        if has_rival or job.id in accounts.tenants._charges:
-            self._charge("all", ("tenant", job.tenant), job)
+        if has_rival or job.id in accounts.of_fleet(worker.fleet)._charges:
+            self._charge(worker.fleet, ("tenant", job.tenant), job)
         has_rival = self.has_weights and self.rival_queues(job, worker)
-        if has_rival or job.id in accounts.of_queues(job.tenant)._charges:
-            self._charge(("tenant", job.tenant), ("queue", job.queue), job)
+        if has_rival or job.id in accounts.of_fleet(worker.fleet, job.tenant)._charges:
+            self._charge((worker.fleet, job.tenant), ("queue", job.queue), job)
         if key := self.options["queue", job.queue]["fair_by"]:
             self._charge(("queue", job.queue), (key, job.keys.get(key, "")), job)
 
     def _charge(self, shared, subject: tuple[str, str], job: Job) -> None:
-        self.used[shared].charge(subject[1], [job.id], self.options[subject]["weight"] or 1)
+        participant = subject[1], 0 if subject[0] == "tenant" else self.priority(job)
+        self.used[shared].charge(participant, [job.id], self.options[subject]["weight"] or 1)
 
 
 class History:
@@ -254,6 +255,10 @@ class History:
         spec = WorkerSpec("w", 100, worker.queues, worker.tasks, labels)
         worker_id, self.sinks[worker_id] = await self.rig.worker(0, spec)
         self.workers[worker_id], self.started[worker_id] = worker, []
+        worker.fleet = self.rig.registry.sessions[worker_id].pool.groups[0].fleet
+        if worker.fleet not in self.rig.ready.accounts.fleets:  # It may have been forgotten.
+            for shared in [worker.fleet, *[(worker.fleet, each) for each in ("", *TENANTS)]]:
+                self.referee.used.pop(shared, None)
         self.referee.workers.append(worker)
 
     async def drain(self) -> None:

@@ -40,6 +40,7 @@ class Worker:
     gpus: int
     takes_turns: bool
     credit: int = 0
+    fleet: str = ""  # Workers with queues in common keep their accounts together.
     running: list[Job] = field(default_factory=list)
 
     @property
@@ -68,7 +69,7 @@ class ReferenceDispatcher:
         self.waiting: list[Job] = []
         self.workers: list[Worker] = []
         self.options = defaultdict(lambda: defaultdict(int))  # By subject, as in `Job.subjects`.
-        self.used = defaultdict(FairShares)  # By the subject that is shared, or "all".
+        self.used = defaultdict(FairShares)  # By what is shared.
         # By pool, tenant and priority: for each queue, the queues that must start before it does.
         self.owed = defaultdict(dict)
 
@@ -99,15 +100,18 @@ class ReferenceDispatcher:
     def next_jobs(self, worker):
         """Yield each job that the worker may start next."""
         jobs = self.candidates(worker)
-        for tenant in lowest({job.tenant for job in jobs}, self.used["all"].virtual_time):
+        for tenant in self._least_used({job.tenant for job in jobs}, worker.fleet, 0):
             urgent = lowest([job for job in jobs if job.tenant == tenant], self.priority)
             for queue in self._next_queues(worker, urgent):
                 yield from self._next_in_queue(queue, [job for job in urgent if job.queue == queue])
 
+    def _least_used(self, names, shared, priority):
+        return lowest(names, lambda name: self.used[shared].virtual_time((name, priority)))
+
     def _next_queues(self, worker, jobs):
         queues, tenant = {job.queue for job in jobs}, jobs[0].tenant
         if self.has_weights:
-            return lowest(queues, self.used["tenant", tenant].virtual_time)
+            return self._least_used(queues, (worker.fleet, tenant), self.priority(jobs[0]))
         if worker.takes_turns:
             owed = self.owed[worker.pool, tenant, self.priority(jobs[0])]
             return [queue for queue in queues if not queues & owed.get(queue, set())]
@@ -116,7 +120,7 @@ class ReferenceDispatcher:
     def _next_in_queue(self, queue, jobs):
         key = self.options["queue", queue]["fair_by"]
         values = {job.keys.get(key, "") for job in jobs}
-        for value in lowest(values, self.used["queue", queue].virtual_time):
+        for value in self._least_used(values, ("queue", queue), self.priority(jobs[0])):
             yield min([job for job in jobs if job.keys.get(key, "") == value], key=self.age)
 
     def best_workers(self, job):

@@ -70,11 +70,11 @@ async def test_running_time_counts_and_weights_are_kept() -> None:
 def test_an_idle_key_saves_up_no_share() -> None:
     shares = FairShares()
     for job_id in range(100):
-        shares.charge("a", [job_id], 1)
+        shares.charge(("a", 5), [job_id], 1)
         shares.ended([job_id], 1_000)
-    shares.charge("b", [100], 1)
-    assert shares.virtual_time("b") >= shares.virtual_time("a")
-    assert shares.burst_size("b", shares.virtual_time("a"), 1) <= 2
+    shares.charge(("b", 5), [100], 1)
+    assert shares.virtual_time(("b", 5)) >= shares.virtual_time(("a", 5))
+    assert shares.burst_size(("b", 5), shares.virtual_time(("a", 5)), 1) <= 2
 
 
 @pytest.mark.matrix(1)
@@ -85,7 +85,7 @@ def test_jobs_that_end_together_are_charged_as_if_they_ended_one_by_one(seed: in
     for first in range(0, 2_000, 100):
         who, weight, ids = rng.choice("abc"), rng.randint(1, 4), [*range(first, first + 100)]
         for shares in (together, apart):
-            shares.charge(who, ids, weight)
+            shares.charge((who, 5), ids, weight)
         running += ids
         rng.shuffle(running)
         ended, running = running[:80], running[80:]
@@ -94,8 +94,13 @@ def test_jobs_that_end_together_are_charged_as_if_they_ended_one_by_one(seed: in
         for job_id in ended:
             apart.ended([job_id], ran_ms)
         for each in "abc":
-            assert abs(together.virtual_time(each) - apart.virtual_time(each)) <= 1
-            assert abs(together.burst_size(each, 10**6, 1) - apart.burst_size(each, 10**6, 1)) <= 1
+            assert abs(together.virtual_time((each, 5)) - apart.virtual_time((each, 5))) <= 1
+            assert (
+                abs(
+                    together.burst_size((each, 5), 10**6, 1) - apart.burst_size((each, 5), 10**6, 1)
+                )
+                <= 1
+            )
 
 
 @pytest.mark.slow

@@ -3,7 +3,8 @@
 A line is checked when its turn has come. A blocked line leaves the dispatcher's order, and waits at
 a `Gate`. When the gate opens, a few lines simply return. If the gate has many lines, they get
 orders of their own, which count only while the gate is open. So a limit that opens for one job at a
-time does not move all of its lines each time, and turns and shares still choose that job.
+time does not move all of its lines each time, and turns and shares still choose that job. If
+another limit then blocks such a line, it moves once, to a gate for both limits.
 """
 
 from __future__ import annotations
@@ -26,23 +27,23 @@ if TYPE_CHECKING:
 FEW_LINES = 4
 SWEEP_THRESHOLD_MIN = 1_000
 
-# The name of a gate is a `LimitSubject`, or one of the following.
-GateName = tuple[str, ...]
+# A cause is a `LimitSubject`, or one of the following.
+Cause = tuple[str, ...]
 OVERLOAD = ("overload",)
 PAUSE = "pause"  # Followed by the queue and the task.
 RESUMING = "resuming"  # Followed by a subject. Its rate does not count resuming functions.
 
 
 class Gate:
-    """A reason why lines wait. The `OrderIndex` keeps the `orders`, which lack the `unordered`
-    lines."""
+    """The lines that the same `causes` have blocked. The `OrderIndex` keeps the `orders`, which
+    lack the `unordered` lines."""
 
-    __slots__ = ("is_open", "lines", "name", "opens_ms", "orders", "unordered")
+    __slots__ = ("causes", "closed_by", "is_open", "lines", "orders", "unordered")
 
-    def __init__(self, name: GateName) -> None:
-        self.name = name
+    def __init__(self, causes: frozenset[Cause]) -> None:
+        self.causes = causes
         self.is_open = False
-        self.opens_ms = 0  # The last time that was put into the heap of times.
+        self.closed_by: Cause = ()
         self.lines: dict[Line, None] = {}
         self.unordered: dict[Line, None] = {}
         self.orders: dict[Any, Any] = {}
@@ -51,14 +52,16 @@ class Gate:
 class BlockedLines:
     def __init__(self, ready: ReadyQueues) -> None:
         self._ready = ready
-        self.gates: dict[GateName, Gate] = {}
+        self.gates: dict[frozenset[Cause], Gate] = {}
+        self._closed: dict[Cause, dict[Gate, None]] = {}
+        self._reopen_times_ms: dict[Cause, int] = {}  # The latest entries of `_reopen_heap`.
         self.opened: list[Gate] = []  # The `OrderIndex` empties this list.
         self.moved_jobs = 0  # Counts the work of setting jobs aside.
         # The closed gates of queues, tasks and tenants, with the arguments of `lane_reopens_ms`.
-        self._lane_limits: dict[GateName, tuple[tuple[str, str], LimitSubject, bool]] = {}
+        self._lane_limits: dict[Cause, tuple[tuple[str, str], LimitSubject, bool]] = {}
         self._tracker: Headroom | None = None  # Set while the state records freed lanes.
-        self._to_check: dict[GateName, None] = {}
-        self._reopen_heap: list[tuple[int, GateName]] = []
+        self._to_check: dict[Cause, None] = {}
+        self._reopen_heap: list[tuple[int, Cause]] = []
         self._sweep_threshold = SWEEP_THRESHOLD_MIN
 
     def room(self, line: Line, head: HeadKey) -> int:
@@ -74,11 +77,11 @@ class BlockedLines:
         is_entered = head[0] % 1 > 0
         room, subject, opens_ms = limits.for_lane(line.key, is_entered=is_entered)
         if subject is not None:
-            name = (RESUMING, *subject) if is_entered else subject
-            self._lane_limits[name] = line.key, subject, is_entered
+            cause = (RESUMING, *subject) if is_entered else subject
+            self._lane_limits[cause] = line.key, subject, is_entered
             limits.track_freed()
             self._tracker = limits
-            return self._block(line, name, opens_ms)
+            return self._block(line, cause, opens_ms)
         if isinstance(line, KeyLine):
             return min(room, self.room_for_keys(line))
         moved = line.keyed.set_aside(limits) if line.keyed is not None else 0
@@ -97,26 +100,40 @@ class BlockedLines:
             usage.is_awaited = True
         return self._block(line, subject, opens_ms)
 
-    def _block(self, line: Line, name: GateName, opens_ms: int = 0) -> int:
-        gate = self.gates.get(name)
+    def _block(self, line: Line, cause: Cause, opens_ms: int = 0) -> int:
+        causes = frozenset([cause, *(line.gate.causes if line.gate is not None else ())])
+        gate = self.gates.get(causes)
         if gate is None:
-            if len(self.gates) >= self._sweep_threshold:
-                self._sweep()
-            gate = self.gates[name] = Gate(name)
+            gate = self.gates[causes] = Gate(causes)
+        if gate.closed_by != cause:
+            self._stop_waiting(gate)
+            gate.is_open = False
+            gate.closed_by = cause
+            self._closed.setdefault(cause, {})[gate] = None
         if line.gate is not gate:
             self.leave(line)
             line.gate = gate
             line.stamp += 1
             gate.lines[line] = gate.unordered[line] = None
-        gate.is_open = False
-        self._check_at(gate, opens_ms)
+        self._check_at(cause, opens_ms)
+        if len(self.gates) >= self._sweep_threshold:
+            self._sweep()
         return 0
 
-    def _check_at(self, gate: Gate, opens_ms: int) -> None:
-        is_known = opens_ms == gate.opens_ms and opens_ms > self._ready.context.now_ms
+    def _stop_waiting(self, gate: Gate) -> None:
+        cause, gate.closed_by = gate.closed_by, ()
+        if cause:
+            del self._closed[cause][gate]
+            if not self._closed[cause]:
+                del self._closed[cause]
+                self._lane_limits.pop(cause, None)
+                self._reopen_times_ms.pop(cause, None)
+
+    def _check_at(self, cause: Cause, opens_ms: int) -> None:
+        is_known = self._reopen_times_ms.get(cause) == opens_ms > self._ready.context.now_ms
         if opens_ms and not is_known:
-            gate.opens_ms = opens_ms
-            heappush(self._reopen_heap, (opens_ms, gate.name))
+            self._reopen_times_ms[cause] = opens_ms
+            heappush(self._reopen_heap, (opens_ms, cause))
 
     def _sweep(self) -> None:
         """Drop the gates whose jobs have all been cancelled."""
@@ -132,9 +149,9 @@ class BlockedLines:
         line.stamp += 1
         gate.lines.pop(line, None)
         gate.unordered.pop(line, None)
-        if not gate.lines and self.gates.get(gate.name) is gate:
-            del self.gates[gate.name]
-            self._lane_limits.pop(gate.name, None)
+        if not gate.lines and self.gates.get(gate.causes) is gate:
+            del self.gates[gate.causes]
+            self._stop_waiting(gate)
             gate.is_open = False
             gate.orders.clear()
 
@@ -143,17 +160,18 @@ class BlockedLines:
             self.leave(line)
             self._ready.context.changed.append(line)
 
-    def _open(self, gate: Gate) -> None:
-        self._lane_limits.pop(gate.name, None)
-        if len(gate.lines) <= FEW_LINES:
-            self._dissolve(gate)
-        elif not gate.is_open:
-            gate.is_open = True
-            self.opened.append(gate)
+    def _open(self, cause: Cause) -> None:
+        for gate in list(self._closed[cause]):
+            self._stop_waiting(gate)
+            if len(gate.lines) <= FEW_LINES:
+                self._dissolve(gate)
+            else:
+                gate.is_open = True
+                self.opened.append(gate)
 
     def waits_for(self, asks: SubjectCosts) -> bool:
         """Return whether a line waits for the limit or the breaker of one of these keys."""
-        gates = self.gates
+        gates = self._closed
         return bool(gates) and any(
             subject in gates or subject._replace(kind="breaker") in gates for subject, _ in asks
         )
@@ -171,32 +189,34 @@ class BlockedLines:
     @property
     def opens_ms(self) -> int:
         """When the next rate limit reopens, or 0."""
-        while self._reopen_heap and self._reopen_heap[0][1] not in self.gates:
+        while self._reopen_heap and self._reopen_heap[0][1] not in self._closed:
             heappop(self._reopen_heap)
         return self._reopen_heap[0][0] if self._reopen_heap else 0
 
     # -- what may open a gate --------------------------------------------------------------------
 
     def check_pauses(self) -> None:
-        for gate in [each for name, each in self.gates.items() if name[0] == PAUSE]:
-            if self._ready.may_start(*gate.name[1:]):
-                self._open(gate)
+        for cause in [each for each in self._closed if each[0] == PAUSE]:
+            if self._ready.may_start(*cause[1:]):
+                self._open(cause)
 
     def note_limit(self, limit: Limit) -> None:
         """Note that a limit was set or removed."""
         self._to_check.update(dict.fromkeys(self._lane_limits))
-        for name in self.gates if limit.kind in ("key", "tenant") else ():
-            if isinstance(name, LimitSubject) and (limit.kind == "tenant" or name[1] == limit.name):
-                self._to_check[name] = None
+        for cause in self._closed if limit.kind in ("key", "tenant") else ():
+            if isinstance(cause, LimitSubject) and (
+                limit.kind == "tenant" or cause[1] == limit.name
+            ):
+                self._to_check[cause] = None
 
     def note_freed(self, usages: Iterable[KeyUsage | LimitSubject]) -> None:
         """Note that these limits may have capacity again."""
-        for usage in [each for each in usages if each.is_awaited] if self.gates else ():
+        for usage in [each for each in usages if each.is_awaited] if self._closed else ():
             subject = usage if isinstance(usage, LimitSubject) else usage.subject
             if subject.kind != "key":
-                names = filter(self.gates.__contains__, (subject, (RESUMING, *subject)))
-                self._to_check.update(dict.fromkeys(names))
-            elif subject in self.gates:
+                causes = filter(self._closed.__contains__, (subject, (RESUMING, *subject)))
+                self._to_check.update(dict.fromkeys(causes))
+            elif subject in self._closed:
                 self._to_check[subject] = None
             elif isinstance(usage, KeyUsage):
                 usage.is_awaited = False
@@ -209,24 +229,24 @@ class BlockedLines:
                 self._tracker.track_freed()
             else:
                 self._tracker = None
-        if not self._ready.held_from_priority and OVERLOAD in self.gates:
-            self._open(self.gates[OVERLOAD])
+        if not self._ready.held_from_priority and OVERLOAD in self._closed:
+            self._open(OVERLOAD)
         while self._reopen_heap and self._reopen_heap[0][0] <= now_ms:
             self._to_check[heappop(self._reopen_heap)[1]] = None
         while self._to_check:
-            gate = self.gates.get(self._to_check.popitem()[0])
-            if gate is None or gate.is_open:
+            cause, _ = self._to_check.popitem()
+            if cause not in self._closed:
                 continue
-            opens_ms = self._reopens_ms(gate.name)
+            opens_ms = self._reopens_ms(cause)
             if opens_ms is None:
-                self._open(gate)
+                self._open(cause)
             else:
-                self._check_at(gate, opens_ms)
+                self._check_at(cause, opens_ms)
 
-    def _reopens_ms(self, name: GateName) -> int | None:
+    def _reopens_ms(self, cause: Cause) -> int | None:
         limits = self._ready.headroom
-        if limits is not None and name in self._lane_limits:
-            return limits.lane_reopens_ms(*self._lane_limits[name])
-        if limits is not None and isinstance(name, LimitSubject):
-            return limits.reopens_ms(name)
+        if limits is not None and cause in self._lane_limits:
+            return limits.lane_reopens_ms(*self._lane_limits[cause])
+        if limits is not None and isinstance(cause, LimitSubject):
+            return limits.reopens_ms(cause)
         return None

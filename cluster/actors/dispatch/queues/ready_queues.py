@@ -200,7 +200,7 @@ class ReadyQueues:
             return
         self.headroom = headroom if headroom.is_limited else None
         self.sticky = headroom.sticky
-        self.accounts.keep_only(headroom.tenants, headroom.fair_by)
+        self.accounts.keep_queues(headroom.fair_by)
         if headroom.has_weights != self.has_weights:
             self.has_weights = not self.has_weights
             self.is_indexed = False
@@ -341,7 +341,7 @@ class ReadyQueues:
         if self.blocked.gates:
             self.blocked.note_freed(effects.places_freed)
         if self.accounts.charged:
-            self.accounts.correct(effects.jobs_finished)
+            self.accounts.settle_finished(effects.jobs_finished)
         if not self.is_indexed and self.context.changed:
             self.context.changed.clear()
 
@@ -608,7 +608,7 @@ class ReadyQueues:
     def requeue(self, jobs: Sequence[Job]) -> None:
         """Return taken but unassigned jobs to their old positions. The order of calls does not
         matter."""
-        self.accounts.refund(jobs)
+        self.accounts.settle([job.id for job in jobs], 0)
         levels: dict[tuple[tuple[str, str], int], list[Job]] = {}
         for job in jobs:
             row = self._keys.jobs.get(job.id) if self._keys.jobs else None

@@ -1,55 +1,61 @@
-"""The fair-share accounts of tenants, of weighted queues, and of the key values of fair queues."""
+"""The fair-share accounts of tenants, of weighted queues, and of the key values of fair queues.
+
+Tenants and queues have separate accounts in each *fleet*, which is a set of workers with queues in
+common. With one account, a large fleet would decide the shares of a small one.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable
 from itertools import groupby
 
 from cluster.machine.effects import Finished
-from cluster.machine.tables import Job
-from cluster.policy.dispatch.fair_sharing import FairShares
+from cluster.policy.dispatch.fair_sharing import FairShares, Participant
+
+Payer = tuple[FairShares, Participant, int]  # The accounts, the participant, and its weight.
 
 
 class ShareAccounts:
     def __init__(self) -> None:
-        self.tenants = FairShares()
-        self.queues: dict[str, FairShares] = {}  # By tenant.
+        # By fleet: the accounts of its tenants (None), and those of each tenant's queues.
+        self.fleets: dict[str, dict[str | None, FairShares]] = {}
         self.key_values: dict[str, FairShares] = {}  # By queue.
-        self.charged: set[FairShares] = set()  # The accounts with charges that await correction.
+        self.charged: dict[int, list[FairShares]] = {}  # By job id, until the attempt ends.
 
-    def of_queues(self, tenant: str) -> FairShares:
-        return self.queues.get(tenant) or self.queues.setdefault(tenant, FairShares())
+    def of_fleet(self, fleet: str, tenant: str | None = None) -> FairShares:
+        by_tenant = self.fleets.setdefault(fleet, {})
+        return by_tenant.get(tenant) or by_tenant.setdefault(tenant, FairShares())
 
     def of_key_values(self, queue: str) -> FairShares:
         return self.key_values.get(queue) or self.key_values.setdefault(queue, FairShares())
 
-    def keep_only(self, tenants: Container[str], is_fair: Callable[[str], object]) -> None:
-        """Drop the accounts of deleted tenants, and of queues that are no longer fair."""
-        for tenant in [each for each in self.queues if each and each not in tenants]:
-            self.charged.discard(self.queues.pop(tenant))
-        for queue in [each for each in self.key_values if not is_fair(each)]:
-            self.charged.discard(self.key_values.pop(queue))
+    def keep_fleets(self, fleets: Container[str]) -> None:
+        self.fleets = {name: each for name, each in self.fleets.items() if name in fleets}
 
-    def correct(self, finished: Iterable[Finished]) -> None:
-        """Replace the estimated run times that these jobs were charged with the actual ones."""
-        for (queue, ran_ms), run in groupby(finished, key=_queue_and_run_time):
-            self._end(queue, [each.job.id for each in run], ran_ms)
+    def keep_queues(self, is_fair: Callable[[str], object]) -> None:
+        self.key_values = {name: each for name, each in self.key_values.items() if is_fair(name)}
 
-    def refund(self, jobs: Sequence[Job]) -> None:
-        """Take back the charges of jobs that did not start after all."""
-        for job in jobs if self.charged else ():
-            self._end(job.spec_row.spec.queue, [job.id], 0)
+    def charge(self, payers: Iterable[Payer], job_ids: list[int]) -> None:
+        charged = []
+        for shares, participant, weight in payers:
+            shares.charge(participant, job_ids, weight)
+            charged.append(shares)
+        self.charged.update(dict.fromkeys(job_ids, charged))
 
-    def _end(self, queue: str, job_ids: list[int], ran_ms: int) -> None:
-        of_queues = self.queues.get(queue.partition(".")[0]), self.queues.get("")
-        for shares in (self.tenants, *of_queues, self.key_values.get(queue)):
-            if shares is not None and shares.has_open_charges:
-                shares.ended(job_ids, ran_ms)
-                if not shares.has_open_charges:
-                    self.charged.discard(shares)
+    def settle(self, job_ids: Iterable[int], ran_ms: int) -> None:
+        """Replace the estimated run time that these jobs were charged with the actual one. 0 means
+        that they did not start."""
+        for charged, run in groupby(job_ids, key=lambda job_id: self.charged.pop(job_id, ())):
+            run_ids = [*run]
+            for shares in charged:
+                shares.ended(run_ids, ran_ms)
+
+    def settle_finished(self, finished: Iterable[Finished]) -> None:
+        for ran_ms, run in groupby(finished, key=_ran_ms):
+            self.settle([each.job.id for each in run], ran_ms)
 
 
-def _queue_and_run_time(ended: Finished) -> tuple[str, int]:
-    """The timeout caps the run time, because that may include a wait for a retry."""
-    job, spec = ended.job, ended.job.spec_row.spec
-    return spec.queue, max(min(ended.finished_ms - job.started_ms, spec.timeout_ms), 1)
+def _ran_ms(ended: Finished) -> int:
+    job = ended.job
+    ran_ms = min(ended.finished_ms - job.started_ms, job.spec_row.spec.timeout_ms)
+    return max(ran_ms, 1) if job.started_ms else 0

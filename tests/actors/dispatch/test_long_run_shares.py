@@ -1,0 +1,201 @@
+"""Tests the shares of starts over many jobs, on workers that run their jobs by themselves."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from random import Random
+
+import pytest
+from actor_rig import FakeSink, Rig, virtual
+
+from cluster.actors.dispatch.queues.blocked_lines import BlockedLines
+from cluster.actors.dispatch.worker_resources import WorkerResources
+from cluster.actors.time.timekeeper import Timekeeper
+from cluster.actors.workers.connection_types import AttemptError
+from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
+from cluster.machine.commands import JobGroup, SetLimit, SubmitJobs
+from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
+from cluster.machine.limits.table import rate_of
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.workers.job_requirements import Wants
+from quorate.wire.frames import TURNS_LABEL
+
+pytestmark = pytest.mark.slow
+
+
+class Site:
+    """Each job belongs to a party, which is also its customer."""
+
+    def __init__(self, *settings: SetLimit) -> None:
+        self.rig, self.rng, self.settings = Rig(), Random(1), settings
+        self.starts = Counter[str]()
+        self.jobs: dict[int, tuple[str, float]] = {}
+        self.running: list[asyncio.Task[None]] = []
+
+    async def __aenter__(self) -> Site:
+        rig = self.rig
+        await rig.lead([rig.dispatcher, Timekeeper(rig.raft, rig.proposer, rig.clock)])
+        await rig.proposer.propose(OpenAccess(Key("first", b"1" * 32, "admin"), b"node"))
+        keys = [AddKey(Key(n, b"2" * 32, "submitter", tenant=n)) for n in ("red", "blue", "green")]
+        await rig.proposer.propose_all([*keys, *self.settings])
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        for task in self.running:
+            task.cancel()
+        assert not self.rig.duties.restarts_total
+        await self.rig.resign()
+
+    async def submit(
+        self, party: str, count: int, seconds: float = 1, gpu: int = 0, **spec
+    ) -> None:
+        first = self.rig.raft.state.next_job_id
+        self.jobs |= dict.fromkeys(range(first, first + count), (party, seconds))
+        keys = KeySet((JobKey("customer", party),), Wants((("gpu", gpu),)) if gpu else None)
+        jobs = SubmitJobs([JobGroup(JobSpec(**{"name": "work", **spec}), [b"null"] * count)])
+        await self.rig.submissions.submit_command(jobs, KeyJobs([keys], [1] * count))
+
+    async def worker(self, slots: int, *queues: str, task: str = "work") -> int:
+        labels, sink = {TURNS_LABEL: "true", "resource.gpu": "4"}, FakeSink()
+        sink.send_jobs = lambda jobs: self.running.extend(
+            asyncio.create_task(self._run(worker_id, job.job_id, job.attempt))
+            for job in jobs.rows()
+        )
+        spec = WorkerSpec("w", slots, queues or ("default",), (task,), labels)
+        worker_id, _ = await self.rig.registry.register(spec, 0, [], sink)
+        self.rig.registry.grant(worker_id, slots)
+        return worker_id
+
+    async def _run(self, worker_id: int, job_id: int, attempt: int) -> None:
+        party, seconds = self.jobs[job_id]
+        self.starts[party] += 1
+        await asyncio.sleep(seconds * self.rng.uniform(0.8, 1.2))
+        if party == "failing":
+            error = AttemptError(job_id, attempt, "ValueError", "", retry_after_ms=100)
+            await self.rig.registry.fail(worker_id, [error])
+        else:
+            await self.rig.registry.complete(worker_id, [job_id], [attempt], None, None)
+        self.rig.registry.grant(worker_id, 1)
+
+    async def ratio(self, one: str, other: str, seconds: float):
+        await asyncio.sleep(seconds)
+        return pytest.approx(self.starts[one] / max(self.starts[other], 1), rel=0.25)
+
+
+FAIR = SetLimit("queue", "default", fair_by="customer")
+
+
+def count_calls(monkeypatch: pytest.MonkeyPatch, owner: type, name: str) -> list[None]:
+    calls, method = [], getattr(owner, name)
+    monkeypatch.setattr(owner, name, lambda *given: calls.append(None) or method(*given))
+    return calls
+
+
+@pytest.mark.parametrize("queues", [("bulk", "live"), ("red.q", "blue.q")])
+@pytest.mark.parametrize("limit", [{"concurrency": 2}, {"rate": rate_of(2, 1_000, 0)}])
+@virtual
+async def test_queues_with_their_own_workers_take_turns_at_a_shared_limit(queues, limit) -> None:
+    async with Site(SetLimit("task", "work", **limit)) as site:
+        for queue in queues:
+            await site.submit(queue, 100, queue=queue)
+            await site.worker(4, queue)
+        assert await site.ratio(*queues, 30) == 1
+
+
+@virtual
+async def test_customers_with_their_own_workers_share_the_limit_of_a_fair_queue() -> None:
+    async with Site(FAIR, SetLimit("queue", "default", concurrency=2)) as site:
+        for party in "ab":
+            await site.submit(party, 100, name=party)
+            await site.worker(4, task=party)
+        assert await site.ratio("a", "b", 30) == 1
+
+
+@virtual
+async def test_urgent_jobs_do_not_erode_the_weights_of_other_customers() -> None:
+    async with Site(FAIR, SetLimit("key", "customer", "gold", weight=10)) as site:
+        for party in ("gold", "free"):
+            await site.submit(party, 500)
+        await site.worker(4)
+        for _ in range(200):
+            await site.submit("urgent", 1, priority=3)
+            await asyncio.sleep(0.5)
+        assert await site.ratio("gold", "free", 0) == 10
+
+
+@pytest.mark.parametrize(
+    ("weight", "queues"),
+    [
+        (SetLimit("queue", "paid", weight=5), ("paid", "free", "a", "b")),
+        (SetLimit("tenant", "red", weight=5), ("red.gpu", "blue.gpu", "red.q", "green.q")),
+    ],
+)
+@virtual
+async def test_a_busy_pool_does_not_change_the_shares_of_another(weight, queues) -> None:
+    async with Site(weight) as site:
+        for queue in queues:
+            await site.submit(queue, 900, queue=queue)
+        await site.worker(2, *queues[:2])
+        await site.worker(16, *queues[2:])
+        assert await site.ratio(*queues[:2], 50) == 5
+
+
+@virtual
+async def test_failed_attempts_count_with_their_running_time() -> None:
+    async with Site(FAIR) as site:
+        await site.submit("failing", 500, seconds=5)
+        await site.submit("good", 500)
+        await site.worker(2)
+        assert await site.ratio("good", "failing", 200) == 5
+
+
+@virtual
+async def test_turns_continue_when_a_worker_is_replaced_after_each_job() -> None:
+    async with Site() as site:
+        for queue in "ab":
+            await site.submit(queue, 20, queue=queue)
+        for _ in range(8):
+            worker_id = await site.worker(1, "a", "b")
+            await asyncio.sleep(0.1)
+            await site.rig.registry.drain(worker_id)
+        assert site.starts == {"a": 4, "b": 4}
+
+
+@virtual
+async def test_a_large_job_gets_a_slot_of_the_worker_that_is_reserved_for_it() -> None:
+    async with Site() as site:
+        await site.worker(2)
+        await site.submit("first", 1, seconds=100, gpu=1_000)
+        await site.submit("plain", 500, seconds=5)
+        await site.submit("large", 1, gpu=4_000, priority=8)
+        await asyncio.sleep(70)
+        await site.submit("urgent", 5, gpu=1_000, priority=1)
+        await asyncio.sleep(100)
+        assert (site.starts["large"], site.starts["urgent"]) == (1, 5)
+
+
+@virtual
+async def test_two_limits_that_block_in_turn_do_not_move_all_customers(monkeypatch) -> None:
+    rate = SetLimit("task", "work", rate=rate_of(10, 1_000, 0))
+    async with Site(FAIR, SetLimit("queue", "default", concurrency=10), rate) as site:
+        for customer in range(300):
+            await site.submit(f"c{customer}", 3)
+        await site.worker(50)
+        await asyncio.sleep(10)
+        checks, before = count_calls(monkeypatch, BlockedLines, "room"), site.starts.total()
+        await asyncio.sleep(10)
+        assert len(checks) < 20 * (site.starts.total() - before)
+
+
+@virtual
+async def test_reservations_do_not_make_each_start_scan_the_backlog(monkeypatch) -> None:
+    async with Site() as site:
+        for amount in site.rng.sample(range(250, 4_000), 1_000):
+            await site.submit("all", 1, gpu=amount)
+        await asyncio.sleep(60)
+        for _ in range(4):
+            await site.worker(16)
+        checks = count_calls(monkeypatch, WorkerResources, "allowed")
+        await asyncio.sleep(20)
+        assert len(checks) < 200 * site.starts.total()
