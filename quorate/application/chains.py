@@ -143,6 +143,8 @@ def _workflow_step(
             f"{link!r} is not a task, a job or a group, so it cannot be part of a chain or group"
         )
     step = {**request.to_step(), "id": step_id, "after": dependencies}
+    if request.contract is not None and request.payload is not UNSET:
+        step["contract"] = request.contract
     task = app.tasks.get(request.name)
     if task is not None and (undo := task.undo_request()) is not None:
         step["undo"] = undo

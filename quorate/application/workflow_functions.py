@@ -24,13 +24,13 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, Literal, overload
 
 import msgspec
-from msgspec import UNSET
+from msgspec import UNSET, Raw
 from msgspec.structs import replace
 
 from ..clients.durations import Duration, to_seconds
 from ..clients.failure_rule import rule_of
 from ..clients.job_request_builder import job_request
-from ..clients.payloads import with_items
+from ..clients.payloads import encode_payload, with_items
 from ..clients.resources.schedules import OF_WORKFLOW, ScheduleSpec
 from ..clients.resources.workflows import Condition, Run
 from ..clients.response_types import EndedJob
@@ -563,6 +563,19 @@ class Flow:
             wire["undo"] = undo
         return wire
 
+    def _add_contracts(self, definitions: list[dict[str, Any]]) -> None:
+        """Gives their contracts to the steps that take the run's input."""
+        for step, definition in zip(self.steps.values(), definitions, strict=True):
+            if step.fields["after"] or step.fields.get("each") is not None:
+                continue
+            if isinstance(step, SubWorkflowStep):
+                step.inner._add_contracts(definition["workflow"])
+            elif isinstance(step, TaskStep) and step.payload is UNSET and step.task._job_contract:
+                definition["contract"] = step.task._job_contract
+                if definition.get("payload") is not None:
+                    text = encode_payload(with_items(definition["payload"], self._app._mode))
+                    definition["payload"] = Raw(step.task.signature().marked(text))
+
     def _payload_for(self, step: TaskStep, payload: Any) -> Any:
         """Builds a step's payload from its function's parameters: the run's input, or references to
         an item or to the results of earlier steps. UNSET selects the server's default payload."""
@@ -609,6 +622,7 @@ class Flow:
         self._check_root_payload(root_payload)
         workflows = (client or self._app.client).workflows
         steps = self._definition(root_payload, payload if value is UNSET else value)
+        self._add_contracts(steps)
         view = await workflows.submit(
             self.name,
             steps,

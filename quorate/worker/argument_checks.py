@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from ..application.argument_fit import fit_of
 from ..application.attempts.exception_reports import is_retry_later, type_name
-from ..errors import PayloadInvalid
+from ..errors import PayloadInvalid, RetryLater
 from .running_attempt import RunningAttempt
 
 
@@ -27,6 +27,11 @@ def fitted_payload(run: RunningAttempt, payload: bytes) -> tuple[bytes, str]:
     fit = fit_of(task, payload, check.contract)
     if fit.problem and check.may_refuse:
         raise ArgumentsDoNotFit(fit.problem)
+    if fit.problem and check.is_accepted:
+        try:
+            task.signature().bind(fit.payload)
+        except RetryLater:
+            raise PayloadInvalid(fit.problem) from None
     return fit
 
 

@@ -45,6 +45,7 @@ PLAIN: dict[str, str] = {
     ),
     **dict.fromkeys(("note", "description", "metadata", "reason"), NOTE),
     "type": "It is a digest of a parameter's type, by which versions of a task are compared.",
+    "contract": "It has digests and the names of parameters, and decides where a job runs.",
     "error_type": "Dead letters are grouped by it.",
 }  # fmt: skip
 # Places that differ from the rule for their field's name: route, then JSON pointer.

@@ -123,7 +123,8 @@ def _derive_facts(state: State, version_name: str, spec: JobSpec) -> _TaskFacts:
     if not is_changed:
         return _TaskFacts(FitCheck(may_refuse=True), None, must_wait, others)
     refusing = FitCheck(may_refuse=True, is_changed=True, contract=spec.contract)
-    return _TaskFacts(refusing, replace(refusing, may_refuse=False), must_wait, others)
+    last_resort = replace(refusing, may_refuse=False, is_accepted=is_deployed(state, application))
+    return _TaskFacts(refusing, last_resort, must_wait, others)
 
 
 def _candidates(state: State, facts: _TaskFacts, spec: JobSpec, job: Job | None) -> Iterator[int]:

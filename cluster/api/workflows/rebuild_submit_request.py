@@ -169,7 +169,7 @@ def _wait(plan: StepPlan, wait: Wait) -> Fields:
 
 
 def _job(plan: StepPlan, plans: Sequence[StepPlan], prefix: str) -> Fields:
-    fields = request_fields(plan)
+    fields = request_fields(plan) | _nonempty(contract=plan.spec.contract)
     if plan.texts[0] != NO_PAYLOAD:
         fields["payload"] = Raw(plan.texts[0])
     if plan.each is not None:

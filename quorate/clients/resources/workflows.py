@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from ...errors import (
     Conflict,
     NotFound,
+    QuorateError,
     ResultTimeout,
     TooManyWaiting,
     ValidationError,
@@ -158,8 +159,15 @@ class Workflows(Resource[WorkflowView]):
             return await self._transport.request(
                 "POST", "/v1/workflows", escape_placeholders(payloads.encode_payload(body))
             )
-        except ValidationError as error:
-            if body.traceparent is not None and is_traceparent_error(error):
+        except QuorateError as error:
+            if (
+                _may_refuse_contracts(error)
+                and (plain := _without_contracts(body.steps)) != body.steps
+            ):
+                body.steps = plain
+            elif not isinstance(error, ValidationError):
+                raise
+            elif body.traceparent is not None and is_traceparent_error(error):
                 body.traceparent = None
             elif body.failure_rule is not None and is_rule_unknown(error):
                 rule, steps, body.failure_rule = body.failure_rule, body.steps, None
@@ -454,3 +462,21 @@ class Run:
                 await self._workflows._transport.require_shown(step.job_id)
         final_outputs = await self._workflows.large_outputs.load(final_outputs)
         return next(iter(final_outputs.values())) if len(final_outputs) == 1 else final_outputs
+
+
+def _may_refuse_contracts(error: QuorateError) -> bool:
+    pointer = getattr(error, "pointer", None) or ""
+    return error.code == "feature_level" or pointer.endswith("/contract")
+
+
+def _without_contracts(steps: Any) -> Any:
+    """Returns steps for a cluster below feature level 15."""
+    if isinstance(steps, list):
+        return [*map(_without_contracts, steps)]
+    if not isinstance(steps, dict):
+        return steps
+    return {
+        name: _without_contracts(value) if name == "workflow" else value
+        for name, value in steps.items()
+        if name != "contract"
+    }

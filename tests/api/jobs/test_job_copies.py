@@ -67,6 +67,7 @@ REQUESTS: dict[str, Body] = {
         "unique_key": "two\nlines",
         "unique_ttl_seconds": 50,
         "release": "v1",
+        "contract": "0123456789ab;letter",
         "traceparent": f"00-{'a1' * 16}-{'b2' * 8}-01",
         "logical_time": {"nominal_at": "2026-03-01T00:00:00Z", "timezone": "Europe/Rome"},
         "on_success": {**OPTIONS, "name": "next", "locks": ["a"], "on_failure": {"name": "last"}},

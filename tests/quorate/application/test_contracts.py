@@ -285,6 +285,8 @@ async def test_a_cluster_at_level_14_gets_no_contracts() -> None:
                     for job in await task.submit_many([7] * count):
                         assert await job.result(10) == by_days(7)
                         assert (await job.job()).contract is None
+                    run = await app.chain(task.job(7)).submit()
+                    assert await run.result(10) == by_days(7)
                     assert (await app.client.apps.get("shop")).workers == 1
 
 
@@ -295,3 +297,38 @@ async def test_a_later_job_for_a_release_without_workers_is_stranded(site: Site)
         await task.submit(1, release=release, delay=3_600)
     (stranded,) = (await site.client.apps.get("shop")).stranded
     assert "1 job of task work: they require a release" in stranded
+
+
+async def test_an_accepted_job_with_an_unknown_argument_fails_at_once(site: Site) -> None:
+    task = declare(site.app(), by_days)
+    await deploy(task, "v1", "arguments:work")
+    await site.start(task.app, release="v1")
+    with pytest.raises(JobFailed, match="batch"):
+        await (await declare(site.app(), by_batch).submit(batch=1)).result(10)
+
+
+async def test_the_job_of_a_chain_keeps_the_names_of_its_arguments(site: Site) -> None:
+    old = declare(site.app(), by_days)
+    await site.start(declare(site.app(), by_batch).app)
+    assert await (await old.app.chain(old.job(365)).submit()).result(10) == by_batch(days=365)
+
+
+async def test_the_job_of_an_encrypted_tenant_goes_to_the_version_that_fits() -> None:
+    async with (
+        local_node(encryption_key=f"{'ab' * 32} red={'cd' * 32}") as url,
+        AsyncExitStack() as stack,
+    ):
+        site = Site(url, stack)
+        access = site.app(None, (await site.client.access.init()).key).client.access
+        key = (await access.create("red", "admin", tenant="red")).key
+        await access.encrypt("red")
+        old, new = (declare(site.app(key=key), each) for each in (by_user, by_order))
+        await deploy(old, "v1")
+        await deploy(new, "v2")
+        async with Worker(new.app, release="v2"):
+            job = await old.submit(5)
+            await asyncio.sleep(3)
+            assert "arguments do not fit" in str(await job.why())
+            assert "no parameter `user_id`" in str(await old.app.client.jobs.timeline(job.id))
+            async with Worker(old.app, release="v1"):
+                assert await job.result(10) == by_user(5)
