@@ -79,6 +79,7 @@ def all_parts() -> list[Part]:
     durable = "tests/quorate/durable"
     structures = f"{durable}/test_random_structures.py"
     deploys = "tests/quorate/application/test_deploy_model.py"
+    rollouts = "tests/quorate/application/test_rollout_model.py"
     of_marked_tests = [
         *in_shards(4, Part("rig", [rig, "-k", "through_deploys"])),
         *in_shards(3, Part("upgrade", [rig, "-k", "an_upgrade"])),
@@ -97,7 +98,8 @@ def all_parts() -> list[Part]:
         Part("functions", [durable, *_ignoring([structures])]),
         Part("structures", [structures]),
         *in_shards(2, Part("deploys", [deploys])),
-        Part("sdk", ["tests/quorate", *_ignoring([durable, deploys])]),
+        Part("rollouts", [rollouts]),
+        Part("sdk", ["tests/quorate", *_ignoring([durable, deploys, rollouts])]),
         Part("celery", ["tests/broker", *_ignoring([same_as_redis])]),
         *in_shards(2, Part("celery-programs", [same_as_redis])),
         Part("e2e", ["tests/e2e"]),

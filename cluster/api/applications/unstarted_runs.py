@@ -139,6 +139,9 @@ class Graphs:
                 return ()
         old = await self._declared(origins[0], flow.name)
         new = await self._declared(target, flow.name)
+        inputs = (plan.spec for plan in flow.plans if plan.id in new.open_steps)
+        if not all(_binds_alike(spec, (*origins, target)) for spec in inputs):
+            return ()
         jobs = [plan for plan in flow.plans if plan.has_job]
         if any(plan.spec.queue != old.plans[plan.id].spec.queue for plan in jobs):
             return ()  # The caller has chosen queues, perhaps those of a tenant.
@@ -154,6 +157,13 @@ class Graphs:
 def _is_open(manifest: ManifestRequest, plan: StepPlan) -> bool:
     task = manifest.tasks.get(plan.spec.name)
     return plan.wait is not None or (takes_input(plan) and (task is None or bool(task.parameters)))
+
+
+def _binds_alike(spec: JobSpec, versions: Sequence[Version]) -> bool:
+    """Without a contract, a run's input goes to whichever parameter comes first."""
+    tasks = filter(None, (each.outline.tasks.get(spec.name) for each in versions))
+    names = {first.name for task in tasks for first in task.parameters[:1]}
+    return bool(spec.contract) or len(names) <= 1
 
 
 def _has_contracts(version: Version, flow: Workflow) -> bool:

@@ -229,6 +229,8 @@ class Model:
                 assert ids in [[*each] for each in graphs], f"run {run.id}: old graph"
         else:
             origins = [self.history.submitted[run.id]]
+            for attempt in self.attempts[run.steps[0].job_id][:1]:  # It may have taken a new graph.
+                origins.append(attempt.life.release)
 
         def cannot_run(release: Release) -> bool:
             is_gone = name and release.schedules.get(name, ScheduleCode("", 0)).role != FLOW
