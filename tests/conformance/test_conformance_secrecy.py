@@ -36,6 +36,7 @@ PLAIN: dict[str, str] = {
             "name", "queue", "queues", "task", "tasks", "id", "event", "events", "owner", "lock",
             "lock_owners", "locks", "source", "tenants", "release", "fair_by", "sticky_by",
             "pointer", "schedule", "checkin", "topic", "tenant", "delete", "delete_prefixes",
+            "accept",
         ),
         NAME,
     ),

@@ -13,6 +13,7 @@ import pytest
 
 from quorate import Client
 from quorate.cli import main
+from quorate.testing import deploying
 from tests.quorate.application.application_site import Site, site
 
 __all__ = ["site"]  # a fixture
@@ -50,7 +51,7 @@ async def test_a_release_is_planned_deployed_and_rolled_back(
     old = load(first)
     old_worker = await site.start(old.app, release="v1")
     for order in (1, 2):
-        await old.ship.submit(order, "1 Main Street", delay="1h")
+        await old.ship.submit(order, "1 Main Street", delay="20s")
 
     monkeypatch.setenv("QUORATE_KEY", (await run(create_key))[1].strip())
     load(second)
@@ -68,16 +69,16 @@ async def test_a_release_is_planned_deployed_and_rolled_back(
             await asyncio.sleep(3)
             return (await client.schedules.get("cleanup")).schedule
 
+        deploy, roll_back = re.findall(r"(?m)^quorate apps deploy \S+ --release v\d$", PAGE)
+        (retire,) = re.findall(r"(?m)^quorate apps retire [^#\n]*", PAGE)
+        assert (await run(deploy))[0] == 0
+        assert await timing() == "0 4 * * *"
         new_worker = await site.start(new.app, release="v2")
-        await site.stop(old_worker)
-        assert await timing() == "0 4 * * *"
-        assert (await run("quorate apps pin shop v1"))[0] == 0
+        assert (await run(retire))[0] == 0
+        load(first)
+        assert (await run(roll_back))[0] == 0
         assert await timing() == "0 3 * * *"
-        assert (await run("quorate apps unpin shop"))[0] == 0
-        assert await timing() == "0 4 * * *"
-        old_worker = await site.start(old.app, release="v1")
         await site.stop(new_worker)
-        assert await timing() == "0 3 * * *"
     await site.stop(old_worker)
     await old.app.close()
     await new.app.close()
@@ -110,9 +111,7 @@ async def test_a_canary_gets_a_share_or_the_jobs_that_name_its_release(site: Sit
 
 
 @pytest.mark.slow
-async def test_a_newer_worker_finishes_its_jobs_after_a_rollback(
-    site: Site, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_newer_worker_finishes_its_jobs_after_a_rollback(site: Site) -> None:
     old, new = site.app(), site.app()
 
     @old.task(name="ship")
@@ -122,15 +121,10 @@ async def test_a_newer_worker_finishes_its_jobs_after_a_rollback(
     async def new_ship(order: int, address: str, carrier: str = "post") -> str:
         return carrier
 
-    site.task(new, "digest", "new")
-    await site.start(old, release="v1")
-    job = await new_ship.submit(1, "1 Main Street", "air")
-    await asyncio.sleep(5)
-    assert "older release" in (await job.why()).explanation
-
-    await site.client.apps.pin("shop", "v1")
-    await site.start(new, release="v2")
-    monkeypatch.setenv("QUORATE_NODES", site.url)
-    (command,) = re.findall(r"(?m)^quorate (jobs change [^#\n]*)", PAGE)
-    assert await asyncio.to_thread(main, command.replace("17", job.id).split()) == 0
-    assert (await job.result(timeout="2m"), await site.release()) == ("air", "v1")
+    for release, app in (("v1", old), ("v2", new)):
+        await deploying.deploy(app, site.client, release=release)
+        await site.start(app, release=release)
+    job = await new_ship.submit(1, "1 Main Street", "air", delay=10)
+    await deploying.deploy(old, site.client, release="v1")
+    await site.client.apps.wait_drained("shop", "v2", timeout=30)
+    assert (await job.result(timeout=1), await site.release()) == ("air", "v1")

@@ -87,13 +87,17 @@ class Deployments:
     # By application, why the last switch failed.
     problems: dict[str, str] = field(default_factory=dict)
     _starting_until_ms: dict[str, int] = field(default_factory=dict)  # by version
+    _expecting_worker: set[str] = field(default_factory=set)  # the starting versions that said so
     _returning_since_ms: dict[str, int] = field(default_factory=dict)  # by application
     _pools_left_ms: dict[str, dict[str, int]] = field(default_factory=dict)  # likewise, by version
 
-    def note_starting(self, version_name: str, now_ms: int) -> None:
+    def note_starting(self, version_name: str, now_ms: int, *, has_worker: bool) -> None:
         starting = self._starting_until_ms.items()
         self._starting_until_ms = {name: until for name, until in starting if until > now_ms}
         self._starting_until_ms[version_name] = now_ms + STARTING_MS
+        self._expecting_worker.intersection_update(self._starting_until_ms)
+        if has_worker:
+            self._expecting_worker.add(version_name)
 
     def note_registered(self, version_name: str) -> None:
         self._starting_until_ms.pop(version_name, None)
@@ -112,7 +116,8 @@ class Deployments:
         for other in versions:
             if other.name == version.name or not _may_be_pool(version, other, releases):
                 continue
-            if self._is_starting(other, now_ms) or any(active_workers(state, other)):
+            is_expected = other.name in self._expecting_worker and self._is_starting(other, now_ms)
+            if is_expected or any(active_workers(state, other)):
                 pools.append(other)
             elif {other.name, version.name} <= in_force:
                 since_ms = left_ms.get(other.name, now_ms)

@@ -48,7 +48,9 @@ async def announce(services: Services, name: str, request: wire.AnnounceRequest)
     await _share_queues(services, version)
     state = services.raft.state
     if request.starts_worker or (known is None and not has_workers(state, version.application)):
-        deployments.note_starting(version.name, services.clock.monotonic_ms())
+        deployments.note_starting(
+            version.name, services.clock.monotonic_ms(), has_worker=request.starts_worker
+        )
     await reconcile(services, version.application)
     row = services.raft.state.tables.applications.find(version.application)
     row = row or Application(version.application)
@@ -193,7 +195,11 @@ async def switch_to(services: Services, version: Version, accepted: tuple[str, .
         if (row := services.raft.state.tables.applications.find(version.application)) is None:
             return
         switch = await _built(services, row, version, is_deploy=accepted is not None)
-        result = await _propose_with_claims(services, command := switch.command, accepted)
+        command = switch.command
+        is_recorded = row.releases and row.accepted == accepted and is_switched_to(row, version)
+        if is_recorded and not command.changes and (command.owned, ()) == (row.owned, row.pools):
+            return
+        result = await _propose_with_claims(services, command, accepted)
         if not isinstance(result, Rejected):
             _log_switch(row, version, switch)
             return

@@ -10,11 +10,13 @@ from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine.applications.reducers import workers_of
 from cluster.machine.applications.standing import current_versions, standing_of
-from cluster.machine.applications.tables import Application, Version
+from cluster.machine.applications.tables import Application, TaskCode, Version, WorkerVersions
 from cluster.machine.base.yielding_generators import Yielding
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.workers.capability_labels import VALUE, version_label
 from cluster.machine.workers.job_requirements import Wants, release_of
 from quorate.wire.applications import VERSION_LABEL, AppReleaseView
+from quorate.wire.contracts import Contract
 
 RUNS_COMPARED_MAX = 2_000
 NEEDS_SHOWN_MAX = 20  # per release
@@ -69,6 +71,8 @@ class _Survey:
                 yield
         if self._others:
             yield from self._count_jobs_with_requirements()
+            yield from self._count_other_contracts()
+            yield from self._count_sleeping_functions()
 
     def _count_work_in_progress(self, version: Version) -> None:
         workers, needs = self._state.tables.workers, self._needs[version.release_name]
@@ -96,7 +100,8 @@ class _Survey:
         for job_id in [*tables.job_keys.jobs] if tables.job_keys.sets_with_requirements else ():
             wants = tables.job_keys.wants(job_id)
             if wants is not None and (job := tables.jobs.get(job_id)) is not None:
-                groups[job.spec_row.lane, wants] += 1
+                is_counted = not release_of(wants) and self._written_for(job.spec_row.spec)
+                groups[job.spec_row.lane, wants] += not is_counted
             yield
         for (lane, wants), jobs in groups.items():
             able = [each for each in self._others if each.has_lane(*lane)]
@@ -106,6 +111,39 @@ class _Survey:
             elif any(_avoids(wants, each) for each in self._current):
                 able = [each for each in able if not _avoids(wants, each)]
                 self._add(able, jobs, f"of {lane[1]} that the current release cannot run")
+            yield
+
+    def _count_other_contracts(self) -> Yielding[None]:
+        """A job that is not due yet has met no worker that could refuse its arguments."""
+        for row in [*self._state.tables.specs.values()]:
+            text = f"of {row.spec.name} whose arguments may not fit the current release"
+            self._add(self._written_for(row.spec), row.jobs, text)
+            yield
+
+    def _written_for(self, spec: JobSpec) -> list[Version]:
+        """Returns the versions with a job's contract, if the current release has changed it."""
+        if not spec.contract:
+            return []
+        digest, lane = Contract.parse(spec.contract).digest, (spec.queue, spec.name)
+        current = [each.outline.tasks[spec.name] for each in self._current if each.has_lane(*lane)]
+        return [
+            each
+            for each in self._others
+            if current and each.has_lane(*lane)
+            if Contract.parse((task := each.outline.tasks[spec.name]).contract).digest == digest
+            if not _only_adds_optional_parameters(task, current[0])
+        ]
+
+    def _count_sleeping_functions(self) -> Yielding[None]:
+        """Only a replay on the current release shows that it can resume a function."""
+        tables, others = self._state.tables, {each.name: each for each in self._others}
+        for function in [*tables.functions.by_job.values()]:
+            job = tables.jobs.get(function.job_id)
+            if job is not None and tables.functions.is_suspended(job.id, job.attempt):
+                ran = tables[WorkerVersions].find(job.worker_id)
+                if ran is not None and ran.version in others:
+                    text = f"of {job.spec_row.spec.name} that last ran here before sleeping"
+                    self._add([others[ran.version]], 1, text)
             yield
 
     def _add(self, versions: list[Version], jobs: int, text: str) -> None:
@@ -140,6 +178,11 @@ class _Survey:
             can_stop = state != "current" and not needs
             views.append(AppReleaseView(name, state, workers[name], texts, can_stop))
         return views
+
+
+def _only_adds_optional_parameters(old: TaskCode, new: TaskCode) -> bool:
+    before, after = {*old.parameters}, {*new.parameters}
+    return before <= after and all(each.is_optional for each in after - before)
 
 
 def _avoids(wants: Wants, version: Version) -> bool:

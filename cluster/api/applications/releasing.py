@@ -28,7 +28,8 @@ async def deploy(services: Services, name: str, request: wire.DeployRequest) -> 
         version = replace(version, served=_inherited_queues(state, current, request.manifest))
     await deploying.store(services, version, request.manifest)
     if request.canary:
-        await propose(services, AdmitCanary(version.application, version.release_name))
+        if row is not None and row.state_of(version.release_name) != "canary":
+            await propose(services, AdmitCanary(version.application, version.release_name))
     elif (stored := services.raft.state.tables.versions.find(version.name)) is not None:
         await deploying.switch_to(services, stored, tuple(sorted({*request.accept})))
     services.registry.deployments.problems.pop(version.application, None)

@@ -8,7 +8,7 @@ import types
 
 import pytest
 
-from quorate import Client, Conflict, Scheduler
+from quorate import Client, Conflict, Context, Scheduler
 from quorate.cli import main
 from quorate.errors import AccessDenied, NotFound, ResultTimeout
 from quorate.testing.deploying import deploy
@@ -118,6 +118,38 @@ async def test_a_rollback_needs_no_acceptance_and_the_retired_release_drains(sit
         await site.client.apps.wait_drained("shop", timeout=1)
     await site.client.apps.wait_drained("shop")
     assert site.ran == ["refund", "ship"]
+
+
+async def test_a_sleeping_function_needs_its_release_until_the_current_one_resumes_it(
+    site: Site,
+) -> None:
+    app = site.app()
+
+    @app.task()
+    async def remind(ctx: Context) -> None:
+        await ctx.sleep("1d")
+
+    await site.start(app, release="1")
+    await remind.submit()
+    await asyncio.sleep(10)
+    await deploy(app, site.client, release="2")
+    assert not (await site.client.apps.retire("shop")).releases[1].can_stop
+    await site.start(app, release="2")
+    await site.client.apps.wait_drained("shop", timeout=20)
+
+
+async def test_a_misfit_reaches_the_retired_release_beside_split_pools(site: Site) -> None:
+    old, whole, pool = site.app(), with_tasks(site, "ship", "encode"), with_tasks(site, "ship")
+
+    @old.task()
+    async def ship(value: int, carrier: str) -> str:
+        return carrier
+
+    await site.start(old, release="1")
+    await deploy(whole, site.client, release="2", accept=["callers:ship"])
+    await site.start(pool, release="2")
+    await site.client.apps.retire("shop")
+    assert await (await ship.submit(1, "air")).result(10) == "air"
 
 
 async def test_all_pools_of_the_deployed_release_are_current(

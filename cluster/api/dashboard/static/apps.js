@@ -45,7 +45,7 @@ function Version({ app, version, pin }) {
     <td class="right wide">${count(version.bound_runs)}</td>
     <td class="right" title=${`${count(version.failed)} of ${counted(attempts, "attempt")} failed`}>${percent(version.failure_rate)}</td>
     <td class="right wide"><${Time} at=${app.deploys.find((each) => each.version === version.id)?.at} /></td>
-    <td class="right buttons">${live.mayOperate && html`<button onClick=${pin}>${isPinned ? "Unpin…" : "Pin…"}</button>`}</td></tr>`;
+    <td class="right buttons">${live.mayOperate && !app.deployed && html`<button onClick=${pin}>${isPinned ? "Unpin…" : "Pin…"}</button>`}</td></tr>`;
 }
 
 function Declarations({ items }) {
