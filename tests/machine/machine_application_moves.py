@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from cluster.machine import commands as c
 from cluster.machine.applications import resource_type as commands
-from cluster.machine.applications.tables import Outline, Owned, Version
+from cluster.machine.applications.tables import Outline, Owned, TaskCode, Version
 from cluster.machine.base.feature_levels import LEVEL_14, LEVEL_15
 from cluster.machine.event_rules import PutRule, Rule
 from cluster.machine.schedules.commands import PutOpenSchedule, UpdateRuns
@@ -24,6 +24,9 @@ def application(state: State, m: Move) -> c.Command | None:
         return UpdateRuns(tuple(state.tables.outdated_runs.by_id))
     if state.tables.versions.find(version) is None or m.c == 0:
         row = Version(version, f"r{m.b % 2}", b"{}", Outline(("default",)), (f"q{m.d % 2}",), ())
+        if state.level >= LEVEL_15:
+            tasks = {"a": TaskCode("default", (), "", "digest;order")}
+            row = replace(row, outline=Outline(("default",), tasks))
         return commands.StoreVersion(row, row.served if state.level >= LEVEL_15 else ())
     flow_id = pick([*state.tables.workflows.by_id], m.d)
     others = {
@@ -36,6 +39,8 @@ def application(state: State, m: Move) -> c.Command | None:
     if state.level >= LEVEL_15 and m.a % 2:
         others[1] = commands.AdmitCanary(name, f"r{m.d % 3}")
         others[3] = commands.RetireReleases(name, (f"r{m.d % 3}",))
+        spec = replace(spec_of(m.d), contract="digest;order")
+        others[4] = c.SubmitJobs([c.JobGroup(spec, [b"1"])])
         deploy = commands.DeployRelease(_switch(state, name, version, m), ("arguments:a",))
         return others.get(m.c, deploy)
     return others.get(m.c) or _switch(state, name, version, m)
@@ -56,4 +61,6 @@ def _switch(state: State, name: str, version: str, m: Move) -> commands.SwitchVe
         owned, change = replace(owned, stopped_ms=state.now_ms), c.PauseSchedule(schedule_id)
     revision = state.tables.applications.find(name).version + (m.c == 7)
     changes = (change, PutRule(Rule("declared", "paid:*", b"{}")))
-    return commands.SwitchVersion(name, revision, version, (), (owned,), (), changes)
+    pools = (f"{name}@{1 - m.b % 2}",) if state.level >= LEVEL_15 and m.d % 2 else ()
+    owned = replace(owned, kept_for="".join(pools))
+    return commands.SwitchVersion(name, revision, version, (), (owned,), (), changes, (), pools)

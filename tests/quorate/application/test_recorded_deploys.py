@@ -127,7 +127,7 @@ async def test_a_sleeping_function_needs_its_release_until_the_current_one_resum
 
     @app.task()
     async def remind(ctx: Context) -> None:
-        await ctx.sleep("1d")
+        await ctx.sleep("rest", "1d")
 
     await site.start(app, release="1")
     await remind.submit()
