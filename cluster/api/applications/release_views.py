@@ -109,7 +109,8 @@ class _Survey:
                 if any(each.release == release for each in able):
                     self._needs[release]["job", f"of {lane[1]} submitted for this release"] += jobs
             elif any(_avoids(wants, each) for each in self._current):
-                able = [each for each in able if not _avoids(wants, each)]
+                refusing = {each.release_name for each in able if _avoids(wants, each)}
+                able = [each for each in able if each.release_name not in refusing]
                 self._add(able, jobs, f"of {lane[1]} that the current release cannot run")
             yield
 

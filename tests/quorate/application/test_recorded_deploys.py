@@ -127,11 +127,11 @@ async def test_a_sleeping_function_needs_its_release_until_the_current_one_resum
 
     @app.task()
     async def remind(ctx: Context) -> None:
-        await ctx.sleep("rest", "1d")
+        await ctx.event("paid", timeout="1d")
 
     await site.start(app, release="1")
     await remind.submit()
-    await asyncio.sleep(10)
+    await asyncio.sleep(70)  # The function leaves its worker after a minute.
     await deploy(app, site.client, release="2")
     assert not (await site.client.apps.retire("shop")).releases[1].can_stop
     await site.start(app, release="2")
