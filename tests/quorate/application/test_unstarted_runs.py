@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import AsyncExitStack
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from quorate.application.manifest import manifest_of
 from quorate.application.workflow_functions import Flow
+from quorate.testing import local_node
 from quorate.testing.deploy_plan import plan_deploy
 from quorate.testing.deploying import deploy
 from quorate.wire.applications import DeployRequest
@@ -17,7 +20,7 @@ from tests.quorate.application.application_site import Site, site
 __all__ = ["site"]  # a fixture
 
 
-def release(site: Site, *steps: str, kind: type = int, **options: Any) -> Flow:
+def release(site: Site, *steps: str, kind: Any = int, **options: Any) -> Flow:
     """Returns a chain of `fetch`, which takes the run's input, and further steps."""
     flow = (app := site.app(key=options.pop("key", None))).workflow("sales")
 
@@ -109,3 +112,33 @@ async def test_a_started_run_waits_unless_the_deploy_has_accepted_its_loss(
     await site.client.events.send("go")
     assert not await site.during(10)
     assert (await run.view()).status == ("failed" if is_accepted else "running")
+
+
+@pytest.mark.slow
+async def test_an_encrypted_tenant_is_planned_and_moved_without_plain_text(tmp_path: Path) -> None:
+    (keys := tmp_path / "keys").write_text(f"{'ab' * 32}\nred={'cd' * 32}\n")
+    node = local_node(encryption_key_file=keys, data=tmp_path / "data")
+    async with node as url, AsyncExitStack() as stack:
+        site = Site(url, stack)
+        admin = site.app(key=(await site.client.access.init()).key).client
+        key = (await admin.access.create("red", "admin", tenant="red")).key
+        await admin.transport.json("PUT", "/v1/tenants/red/encryption", {})
+        old, unfit = release(site, kind=str, key=key), release(site, key=key)
+        new, client = release(site, "report", kind=str | None, key=key), old._app.client
+        await deploy(old._app, client, release="v1")
+        await client.schedules.put("daily", "sales.fetch", payload="classified", every="1d")
+        follow_up = {"name": "sales.fetch", "payload": {"order": "classified"}}
+        await client.transport.json("POST", "/v1/jobs", {"name": "other", "on_success": follow_up})
+        affected = (await plan_deploy(unfit._app, client)).affected
+        assert ["got `str`" in each.problem for each in affected] == [True, True]
+
+        run = await old.submit("classified")
+        await deploy(new._app, client, release="v2")
+        worker = await site.start(new._app, release="v2")
+        assert ((await run.wait(60)).status, site.ran) == ("completed", ["classified", "report"])
+        await site.stop(worker)
+    assert not files_with(tmp_path, b"classified") and files_with(tmp_path, b"sales.fetch")
+
+
+def files_with(folder: Path, text: bytes) -> list[Path]:
+    return [each for each in folder.rglob("*") if each.is_file() and text in each.read_bytes()]
