@@ -18,7 +18,6 @@ ContractText = Annotated[
     str,
     Meta(
         max_length=CONTRACT_CHARACTERS_MAX,
-        pattern=r"^[^\x00-\x1f]*$(?!\n)",
         description="Identifies the parameters of a task. The Python SDK sets it.",
     ),
 ]

@@ -9,8 +9,9 @@ it, where it runs with a warning or fails.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import NamedTuple
+from functools import partial
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.actors.applications.live_versions import active_workers
@@ -44,13 +45,13 @@ def refusing_versions(state: State, job: Job) -> set[str]:
     return {worker.version for worker in workers if worker is not None}
 
 
-class _TaskFacts(NamedTuple):
+class _TaskFacts(Struct, frozen=True):
     """What the stored versions say about the jobs with one task and contract on one version."""
 
     refusing: FitCheck | None = None
     last_resort: FitCheck | None = None
     must_wait: bool = False
-    others: tuple[Version, ...] = ()  # the other versions that have the task
+    others: frozenset[str] = frozenset()  # the other versions that have the task
 
 
 class ArgumentChecks:
@@ -59,13 +60,36 @@ class ArgumentChecks:
     def __init__(self, state: Callable[[], State]) -> None:
         self._state = state
         self._basis: object = None
-        self._facts: dict[tuple[str, str, str], _TaskFacts] = {}
+        self._by_version: dict[str, Callable[[JobSpec, Job | None], FitCheck | None]] = {}
 
-    def check_for(self, version_name: str, spec: JobSpec, job: Job | None) -> FitCheck | None:
-        """Return the check for an assignment. `job` may be None for a first attempt."""
-        state = self._state()
-        facts = self._facts_of(state, version_name, spec)
-        if facts.must_wait or (facts.others and any(_candidates(state, facts, spec, job))):
+    def of(
+        self, state: State, version_name: str
+    ) -> Callable[[JobSpec, Job | None], FitCheck | None]:
+        """Return the function that gives the check for an assignment to this version. Its job may
+        be None for a first attempt. The function is valid until the state changes."""
+        tables = state.tables
+        basis = tables.applications, tables.applications.writes, tables.versions.writes
+        if basis != self._basis:
+            self._basis = basis
+            self._by_version.clear()
+        if version_name not in self._by_version:
+            self._by_version[version_name] = partial(self._check, version_name, {})
+        return self._by_version[version_name]
+
+    def _check(
+        self,
+        version_name: str,
+        known: dict[tuple[str, str], _TaskFacts],
+        spec: JobSpec,
+        job: Job | None,
+    ) -> FitCheck | None:
+        key = spec.name, spec.contract
+        if key not in known:
+            if len(known) >= CHECKS_CACHED:
+                known.clear()
+            known[key] = _derive_facts(self._state(), version_name, spec)
+        facts = known[key]
+        if facts.must_wait or (facts.others and any(_candidates(self._state(), facts, spec, job))):
             return facts.refusing
         return facts.last_resort
 
@@ -73,7 +97,7 @@ class ArgumentChecks:
         """Return whether a job must go on avoiding a version because of its arguments."""
         if version.name not in refusing_versions(self._state(), job):
             return False
-        check = self.check_for(version.name, job.spec_row.spec, job)
+        check = self.of(self._state(), version.name)(job.spec_row.spec, job)
         return check is not None and check.may_refuse
 
     def lasting_labels(self, job: Job) -> set[str]:
@@ -86,17 +110,6 @@ class ArgumentChecks:
             for each in versions
             if each.name in current_versions(state, each.application) and self.keeps_away(each, job)
         }
-
-    def _facts_of(self, state: State, version_name: str, spec: JobSpec) -> _TaskFacts:
-        applications = state.tables.applications
-        basis = applications, applications.writes, state.tables.versions.writes
-        if basis != self._basis or len(self._facts) >= CHECKS_CACHED:
-            self._basis = basis
-            self._facts.clear()
-        key = version_name, spec.name, spec.contract
-        if (facts := self._facts.get(key)) is None:
-            facts = self._facts[key] = _derive_facts(state, version_name, spec)
-        return facts
 
 
 def _derive_facts(state: State, version_name: str, spec: JobSpec) -> _TaskFacts:
@@ -114,25 +127,27 @@ def _derive_facts(state: State, version_name: str, spec: JobSpec) -> _TaskFacts:
         is_changed = Contract.parse(spec.contract).digest != Contract.parse(code.contract).digest
     else:
         is_changed = any(each.outline.tasks[spec.name].contract != code.contract for each in others)
+    # A finding is about the code that was deployed, so no other release may use its acceptance.
+    is_current = version_name in current_versions(state, application)
+    is_accepted = is_current and has_accepted(state, application, f"arguments:{spec.name}")
     # If nobody has validated a payload and the task has not changed, the payload is simply invalid.
     must_wait = (
-        (is_changed or bool(spec.contract))
-        and is_deployed(state, application)
-        and not has_accepted(state, application, f"arguments:{spec.name}")
+        (is_changed or bool(spec.contract)) and is_deployed(state, application) and not is_accepted
     )
+    names = frozenset(each.name for each in others)
     if not is_changed:
-        return _TaskFacts(FitCheck(may_refuse=True), None, must_wait, others)
+        return _TaskFacts(FitCheck(may_refuse=True), None, must_wait, names)
     refusing = FitCheck(may_refuse=True, is_changed=True, contract=spec.contract)
-    last_resort = replace(refusing, may_refuse=False, is_accepted=is_deployed(state, application))
-    return _TaskFacts(refusing, last_resort, must_wait, others)
+    last_resort = replace(refusing, may_refuse=False, is_accepted=is_accepted)
+    return _TaskFacts(refusing, last_resort, must_wait, names)
 
 
 def _candidates(state: State, facts: _TaskFacts, spec: JobSpec, job: Job | None) -> Iterator[int]:
     """Yield the workers of other versions that may still try the job."""
     live = state.tables.workers.labels.values(VERSION_LABEL)
-    versions = [each for each in facts.others if each.name in live]
-    if not versions:
+    if facts.others.isdisjoint(live):
         return
+    versions = filter(None, map(state.tables.versions.find, facts.others.intersection(live)))
     refusing = set() if job is None else refusing_versions(state, job)
     wants = (None if job is None else state.tables.job_keys.wants(job.id)) or Wants()
     for version in versions:

@@ -137,7 +137,7 @@ class AssignmentSender:
     def _checks(self, session: Session) -> FitChecks | None:
         if not session.version:
             return None
-        return partial(self._registry.code_fit.arguments.check_for, session.version)
+        return self._registry.code_fit.arguments.of(self._raft.state, session.version)
 
     def _sendable_jobs(self, session: Session, jobs: Sequence[Job]) -> tuple[Sequence[Job], bool]:
         """Release the jobs that have changed, must stop or cannot be decrypted. Return the others,

@@ -121,6 +121,8 @@ def _validated_spec(
     name, is_command, contract, *tags = labels
     if name is not UNSET:
         check_label(name, "/name")
+    if not contract.isprintable():
+        raise validation_error("/contract", "a contract may have only printable characters")
     attributes: dict[str, Any] = {"queue": f"{prefix}default", "timeout_ms": to_ms(timeout_s)}
     attributes |= spec_attributes(zip(SPEC_OPTIONS, values, strict=True))
     for position, tag in enumerate(tags):

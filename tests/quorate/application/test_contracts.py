@@ -332,3 +332,16 @@ async def test_the_job_of_an_encrypted_tenant_goes_to_the_version_that_fits() ->
             assert "no parameter `user_id`" in str(await old.app.client.jobs.timeline(job.id))
             async with Worker(old.app, release="v1"):
                 assert await job.result(10) == by_user(5)
+
+
+async def test_an_acceptance_lets_no_earlier_release_run_a_job_that_does_not_fit(
+    site: Site,
+) -> None:
+    old, new = declare(site.app(), by_user), declare(site.app(), by_order)
+    await deploy(old, "v1")
+    await deploy(new, "v2", "arguments:work")
+    await site.start(old.app, release="v1")
+    job = await new.submit(5)
+    await asyncio.sleep(3)
+    await site.start(new.app, release="v2")
+    assert await job.result(10) == by_order(5)
