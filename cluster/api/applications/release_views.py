@@ -6,6 +6,7 @@ from collections import Counter, defaultdict
 
 from cluster.actors.applications.live_versions import active_workers
 from cluster.actors.applications.stranded_work import ANY_QUEUE, Lane
+from cluster.actors.applications.unfit_arguments import refusing_versions
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine.applications.reducers import workers_of
@@ -13,8 +14,10 @@ from cluster.machine.applications.standing import current_versions, standing_of
 from cluster.machine.applications.tables import Application, TaskCode, Version, WorkerVersions
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.state import State
 from cluster.machine.workers.capability_labels import VALUE, version_label
 from cluster.machine.workers.job_requirements import Wants, release_of
+from cluster.machine.workflows.table import Workflow
 from quorate.wire.applications import VERSION_LABEL, AppReleaseView
 from quorate.wire.contracts import Contract
 
@@ -45,8 +48,17 @@ def bound_runs(services: Services, row: Application, version: Version) -> int:
         row.name in fit.owners_of(run)
         and bool(fit.run_problem(current, run))
         and not fit.run_problem(version, run)
+        and not _has_refused_a_step(services.raft.state, version, run)
         for run in runs[:RUNS_COMPARED_MAX]
     )
+
+
+def _has_refused_a_step(state: State, version: Version, run: Workflow) -> bool:
+    """Returns whether some pool of the version's release has refused a step's arguments."""
+    jobs = filter(None, (state.tables.jobs.get(step.job_id) for step in run.steps if step.job_id))
+    names = {name for job in jobs for name in refusing_versions(state, job)}
+    refusing = filter(None, map(state.tables.versions.find, names))
+    return any(each.release_name == version.release_name for each in refusing)
 
 
 class _Survey:
@@ -60,19 +72,21 @@ class _Survey:
         self._current = [each for each in self._versions if each.name in current]
         self._others = [each for each in self._versions if each.name not in current]
         self._needs = defaultdict[str, Counter[Need]](Counter)  # by release
+        self._refused = Counter[tuple[str, Lane]]()  # the jobs that each release cannot take
 
     def run(self, lanes: Counter[Lane]) -> Yielding[None]:
+        if not self._others:
+            return
         for version in self._others:
             self._count_work_in_progress(version)
             yield
+        yield from self._count_jobs_with_requirements()  # `_count_lane` needs its refusals.
         for lane, jobs in lanes.items():
-            if jobs and self._others:
+            if jobs:
                 self._count_lane(lane, jobs)
-                yield
-        if self._others:
-            yield from self._count_jobs_with_requirements()
-            yield from self._count_other_contracts()
-            yield from self._count_sleeping_functions()
+            yield
+        yield from self._count_other_contracts()
+        yield from self._count_sleeping_functions()
 
     def _count_work_in_progress(self, version: Version) -> None:
         workers, needs = self._state.tables.workers, self._needs[version.release_name]
@@ -85,31 +99,36 @@ class _Survey:
     def _count_lane(self, lane: Lane, jobs: int) -> None:
         able = [each for each in self._others if each.has_lane(*lane)]
         if not any(each.has_lane(*lane) for each in self._current):
-            self._add(able, jobs, f"of {lane[1]}, whose task or queue the current release lacks")
+            self._add(
+                able, jobs, f"of {lane[1]}, whose task or queue the current release lacks", lane
+            )
         elif not any(self._is_serving(each, lane) for each in self._current):
             serving = [
                 each
                 for each in able
                 if self._state_of(each) != "retired" and self._is_serving(each, lane)
             ]
-            self._add(serving, jobs, f"of {lane[1]}, for which the current release has no worker")
+            self._add(
+                serving, jobs, f"of {lane[1]}, for which the current release has no worker", lane
+            )
 
     def _count_jobs_with_requirements(self) -> Yielding[None]:
         tables = self._state.tables
-        groups = Counter[tuple[Lane, Wants]]()
+        groups = Counter[tuple[Lane, Wants, bool]]()
         for job_id in [*tables.job_keys.jobs] if tables.job_keys.sets_with_requirements else ():
             wants = tables.job_keys.wants(job_id)
             if wants is not None and (job := tables.jobs.get(job_id)) is not None:
-                is_counted = not release_of(wants) and self._written_for(job.spec_row.spec)
-                groups[job.spec_row.lane, wants] += not is_counted
+                has_other_contract = bool(self._written_for(job.spec_row.spec))
+                groups[job.spec_row.lane, wants, has_other_contract] += 1
             yield
-        for (lane, wants), jobs in groups.items():
+        for (lane, wants, has_other_contract), jobs in groups.items():
             able = [each for each in self._others if each.has_lane(*lane)]
+            refusing = {each.release_name for each in able if _avoids(wants, each)}
+            self._refused.update({(name, lane): jobs for name in refusing})
             if release := release_of(wants):
                 if any(each.release == release for each in able):
                     self._needs[release]["job", f"of {lane[1]} submitted for this release"] += jobs
-            elif any(_avoids(wants, each) for each in self._current):
-                refusing = {each.release_name for each in able if _avoids(wants, each)}
+            elif not has_other_contract and any(_avoids(wants, each) for each in self._current):
                 able = [each for each in able if each.release_name not in refusing]
                 self._add(able, jobs, f"of {lane[1]} that the current release cannot run")
             yield
@@ -147,10 +166,12 @@ class _Survey:
                     self._add([others[ran.version]], 1, text)
             yield
 
-    def _add(self, versions: list[Version], jobs: int, text: str) -> None:
+    def _add(self, versions: list[Version], jobs: int, text: str, lane: Lane | None = None) -> None:
+        """With `lane`, the count has all its jobs, including those that a release has refused."""
         admitted = {each.release_name for each in versions if self._state_of(each) != "undeployed"}
         for release in admitted:
-            self._needs[release]["job", text] += jobs
+            refused = 0 if lane is None else self._refused[release, lane]
+            self._needs[release]["job", text] += jobs - refused
 
     def _is_serving(self, version: Version, lane: Lane) -> bool:
         queue, task = lane

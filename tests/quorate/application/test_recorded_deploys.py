@@ -110,11 +110,11 @@ async def test_a_rollback_needs_no_acceptance_and_the_retired_release_drains(sit
     with pytest.raises(Conflict, match="jobs:refund"):
         await deploy(one, site.client, release="3")
     retired, _ = (await deploy(one, site.client, release="1")).releases
-    assert retired.needed_by == [
+    assert sorted(retired.needed_by) == [
         "1 job of refund, whose task or queue the current release lacks",
         "1 job of ship submitted for this release",
     ]
-    with pytest.raises(ResultTimeout, match="release 2 is still needed by 1 job of refund"):
+    with pytest.raises(ResultTimeout, match="release 2 is still needed by 1 job"):
         await site.client.apps.wait_drained("shop", timeout=1)
     await site.client.apps.wait_drained("shop")
     assert site.ran == ["refund", "ship"]
