@@ -250,6 +250,9 @@ class DispatchPools(WorkerSets):
             return workers
         return self.unused.having(wants, self.with_labels(wants, workers))
 
+    def with_credit(self, credit: int) -> Workers:
+        return self._by_credit.get(credit, 0)
+
     def rarest(self, labels: Labels) -> tuple[str, str] | None:
         """Return the label that the fewest workers have."""
         return min(labels, key=lambda each: self.labelled(each).bit_count(), default=None)

@@ -109,10 +109,11 @@ class Turn:
             self._cycle, self._number = cycle, number
             self._next_turns[cycle] = number
             queues = 1
-            for order in self._orders if self._share > 1 else ():
+            for order in self._orders if room > 1 else ():
                 if isinstance(node := order.of_tenant(tenant), ByTurn):
                     queues += len(node.children) - (line.key[0] in node.children)
-            self._left = 1 if is_limited and queues > 1 else max(self._share // queues, 1)
+            part = 1 if is_limited else max(self._share // queues, 1)
+            self._left = part if queues > 1 else room
         return min(room, self._left)
 
     def count(self, started: int) -> None:

@@ -9,10 +9,11 @@ is awake, or the `OrderIndex` is behind.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from heapq import heappop, heapreplace
+from itertools import islice
 
-from cluster.actors.dispatch.available_worker_index import WorkerShare
+from cluster.actors.dispatch.available_worker_index import ANY_QUEUE, WorkerShare
 from cluster.actors.dispatch.job_runs import RunTaker, Turn
 from cluster.actors.dispatch.order_index import Order, OrderIndex, common_wants
 from cluster.actors.dispatch.queues.lanes import Line
@@ -24,7 +25,12 @@ from cluster.actors.dispatch.worker_resources import WorkerResources
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
-from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey, concat_jobs, ids_of
+from cluster.machine.jobs.storage.waiting_job_ranges import (
+    BULK_ASSIGN_MIN,
+    HeadKey,
+    concat_jobs,
+    ids_of,
+)
 from cluster.machine.tables import Job
 from cluster.machine.workers.job_requirements import Wants
 from cluster.machine.workers.worker_sets import Workers
@@ -36,6 +42,7 @@ PASS_BUDGET = 600
 CHOICE_COST = 3  # Of choosing a worker.
 KEYED_RUN_COST = 4
 STICKY_COST = 5  # Of looking for a worker's own job.
+PEERS_MAX = 32  # Workers that get their jobs from one choice.
 KEYS_SAMPLED = 32
 JOBS_PER_UNIT = 4  # Of jobs that are taken or set aside.
 # If more lines have changed than this many passes can order, the ordered ones start meanwhile.
@@ -270,7 +277,7 @@ class Matcher:
             self._fill(session, found, orders, viewpoint, 1)
         else:
             share = self._even_share(session, own, workers)
-            self._fill(session, own, own_orders, own_viewpoint, share)
+            self._fill(session, own, own_orders, own_viewpoint, share, workers)
 
     # -- how many jobs ---------------------------------------------------------------------------
 
@@ -290,24 +297,77 @@ class Matcher:
         return min(max(share, self._job_counts.get(session, 0) // 2), session.credit)
 
     def _fill(
-        self, session: Session, found: Found, orders: list[Order], viewpoint: Viewpoint, share: int
-    ) -> None:
+        self, session: Session, found: Found, orders: list[Order], viewpoint: Viewpoint, share: int,
+        equals: Workers = 0,
+    ) -> None:  # fmt: skip
         """Give the worker up to `share` jobs: this one, and the next ones that would choose the
-        same worker."""
+        same worker. Some of the workers `equals` may get as many."""
         first_line, wants = found[1], found[1].wants
         if wants is not None and wants.resources and self._yields_to_large_job(session, viewpoint):
             return
-        space = self._jobs_max - self._job_counts.get(session, 0)
-        left = share = min(share, space, self._similar_jobs(session, found))
+        among, similar = self._turn_set(first_line), self._similar_jobs(session, found)
+        shares = {session: min(share, similar, self._jobs_max - self._job_counts.get(session, 0))}
+        if share < BULK_ASSIGN_MIN and similar == COUNT_MAX and equals & (equals - 1):
+            shares |= self._peers(session, found, orders, share, equals)
         if first_line.key[0] in self._ready.sticky:
             self._budget -= STICKY_COST
             found = self._sticky.overtaker(found, session, orders, viewpoint)
-        takes_turns = orders[0].group.takes_turns and not self._ready.has_weights
-        turn = Turn(self._index, self._headroom, orders, viewpoint, share) if takes_turns else None
+        recipients, left, counts = iter(shares.items()), 0, dict[Session, int]()
+        for line, run in self._take_runs(found, orders, viewpoint, shares):
+            jobs = run if len(shares) == 1 else [*run]
+            while jobs:
+                if not left:
+                    session, left = next(recipients)
+                own, jobs = (jobs, ()) if len(jobs) <= left else (jobs[:left], jobs[left:])
+                self._hand_over(session, line, own)
+                counts[session] = counts.get(session, 0) + len(own)
+                left -= len(own)
+        for each, count in counts.items():
+            each.credit -= count
+            self._served |= each.bit
+            self._job_counts[each] = self._job_counts.get(each, 0) + count
+            if self._job_counts[each] >= self._jobs_max:
+                self._budget = 0
+        self._pools.end_turn(session, among)
+        if self._ready.headroom is not None:
+            self._index.note_start(first_line)
+        self._drain_gates(orders, first_line)
+
+    def _peers(
+        self, session: Session, found: Found, orders: list[Order], share: int, equals: Workers
+    ) -> dict[Session, int]:
+        """Return the shares of further workers that have the same credit and the same next jobs. In
+        a large fleet, choosing each of them would cost more than its few jobs."""
+        pools, peers = self._pools, dict[Session, int]()
+        equals &= pools.with_credit(session.credit) & ~self._served & -(session.bit << 1)
+        count = min(len(found[1]) // share - 1, PEERS_MAX)
+        if len(orders) > 1 or orders[0].is_mixed or share > self._jobs_max:
+            return peers
+        if 1 < share < session.credit:
+            return peers  # The later workers' even shares may be smaller.
+        group = orders[0].group
+        has_turns = group.takes_turns and (len(group.queues) > 1 or ANY_QUEUE in group.queues)
+        for peer in islice(pools.sessions(equals), max(count, 0)):
+            is_alike = peer.pool is session.pool or not has_turns
+            if peer in self._job_counts or not is_alike or self._orders_for(peer) != orders:
+                break
+            peers[peer] = share
+        return peers
+
+    def _take_runs(
+        self, found: Found, orders: list[Order], viewpoint: Viewpoint, shares: dict[Session, int]
+    ) -> Iterator[tuple[Line, Sequence[Job]]]:
+        """Take the jobs for these workers, beginning with `found`."""
+        session, first_line, left = next(iter(shares)), found[1], sum(shares.values())
+        turn = None
+        if orders[0].group.takes_turns and not self._ready.has_weights:
+            together = left if len(shares) == 1 else 1
+            turn = Turn(self._index, self._headroom, orders, viewpoint, together)
         while room := min(left, self._room(found)):
             count = room if turn is None else turn.begin(found, room, is_limited=room < left)
             jobs = self._runs.take(found, orders, viewpoint, count)
-            self._hand_over(session, found[1], jobs)
+            assert jobs, "the line that is next gave no job"
+            yield found[1], jobs
             left -= len(jobs)
             if turn is not None:
                 turn.count(len(jobs))
@@ -319,15 +379,6 @@ class Matcher:
             found = following
         if turn is not None:
             turn.end()
-        session.credit -= share - left
-        self._job_counts[session] = self._jobs_max - space + share - left
-        self._served |= session.bit
-        self._pools.end_turn(session, self._turn_set(first_line))
-        if share - left == space:
-            self._budget = 0
-        if self._ready.headroom is not None:
-            self._index.note_start(first_line)
-        self._drain_gates(orders, first_line)
 
     def _similar_jobs(self, session: Session, found: Found) -> int:
         """Return for how many jobs, from this one on, the choice of the worker holds."""
@@ -354,7 +405,6 @@ class Matcher:
         return pools.serving(other.key) & pools.free == session.bit
 
     def _hand_over(self, session: Session, line: Line, jobs: Sequence[Job]) -> None:
-        assert jobs, "the line that is next gave no job"
         self._budget -= 1 if line.keyed is None else KEYED_RUN_COST
         self._budget -= len(jobs) // JOBS_PER_UNIT
         self._runs_by_worker.setdefault(session, []).append(jobs)

@@ -147,6 +147,7 @@ class History:
         prefixes = ["", *[f"{each}." for each in TENANTS if "tenants" in self.features]]
         self.queues = [rng.choice(prefixes) + f"q{n}" for n in range(rng.randint(1, 6))]
         self.rig = rig = Rig(fast_paths=has_fast_paths)
+        self.twin_share = rng.choice((0.1, 0.3, 0.9))
         self.referee = Referee()
         self.jobs: dict[int, Job] = {}
         self.workers: dict[int, Worker] = {}
@@ -248,7 +249,7 @@ class History:
             rng.choice((0, 2, 5)),
             rng.random() < 0.7,
         )
-        if self.workers and rng.random() < 0.3:
+        if self.workers and rng.random() < self.twin_share:
             worker = Worker(*rng.choice(self.referee.workers).pool)
         labels = {**dict(sorted(worker.labels)), "resource.gpu": str(worker.gpus)}
         labels |= {TURNS_LABEL: "true"} if worker.takes_turns else {}

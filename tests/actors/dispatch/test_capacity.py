@@ -285,7 +285,8 @@ async def test_assignments_beyond_the_in_flight_limit_are_all_made_eventually(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(dispatcher, "ASSIGNING_MAX", 10)
-    monkeypatch.setattr(matching, "PASS_BUDGET", 20)
+    monkeypatch.setattr(matching, "PASS_BUDGET", 1)
+    monkeypatch.setattr(matching, "PEERS_MAX", 3)
     rig = Rig()
     await rig.lead([rig.dispatcher])
     sinks = [(await rig.worker(2))[1] for _ in range(50)]
