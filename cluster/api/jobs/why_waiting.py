@@ -311,8 +311,6 @@ def _no_worker(services: Services, view: JobView) -> Obstacle:
 
 def _requirement_obstacle(services: Services, view: JobView) -> Obstacle | None:
     """Describes the job's requirement that no worker meets. Returns None if there is none."""
-    if view.unmet and view.wants is None:  # Only the standing of its workers keeps it from them.
-        return Obstacle("no_worker", view.unmet, "operator")
     if text := why_no_version(services, view):
         return Obstacle("no_worker", text, "operator")
     release, text = release_of(view.wants), view.unmet

@@ -68,7 +68,7 @@ async def test_undeployed_code_gets_only_the_jobs_that_name_it(site: Site) -> No
     assert await ran(site, 9) == {"v1": 9}
     assert await ran(site, 1, release="try") == {"try": 1}
     job = await site.client.submit("new")
-    assert "never deployed" in (await job.why()).explanation
+    assert "has no task new" in (await job.why()).explanation
     await deploy(laptop, site.client, release="try", canary=True)
     await job.result(timeout=5)
     await asyncio.sleep(1)
