@@ -17,7 +17,7 @@ async def test_a_warning_of_the_node_is_logged_once(caplog: pytest.LogCaptureFix
         body = {"ids": [job_id], "errors": [], "warnings": [f"job {job_id}: it needs 7 ovens"]}
         return Response(201, {}, json.dumps(body).encode())
 
-    ids, transport = iter("12"), SimpleNamespace(request=request)
+    ids, transport = iter("12"), SimpleNamespace(_omits_contracts_until=0.0, request=request)
     for expected in "12":
         assert (await post_batch(transport, [b"{}"]))[0] == [expected]  # type: ignore[arg-type]
     assert caplog.messages == [
