@@ -16,6 +16,7 @@ from ...wire.applications import (
     RetireRequest,
     VersionRequest,
 )
+from ..connection.sync_async_bridge import switch_to_loop
 from ..durations import Duration, to_seconds
 from ..manifests_for_older_nodes import send_version
 from .base import MANY_SECONDS, Deletable, Listable, Readable
@@ -40,6 +41,7 @@ class Apps(Listable[AppView], Readable[AppView], Deletable[AppView]):
     ) -> AppView:
         """Waits until no work needs a release, so that its workers can stop. The default is all
         retired releases. Raises ResultTimeout, which names the remaining work."""
+        await switch_to_loop()
         loop = asyncio.get_running_loop()
         deadline = loop.time() + to_seconds(timeout)
         while True:
