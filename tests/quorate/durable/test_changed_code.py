@@ -24,8 +24,8 @@ from quorate import (
     Worker,
     current,
 )
-from quorate.cli.apps import _plan_lines
 from quorate.cli.command_line import run
+from quorate.cli.plan_output import plan_lines, plan_summary
 from quorate.errors import Conflict, JobFailed
 from quorate.extend import StepRecords
 from quorate.testing import local_node
@@ -207,7 +207,8 @@ async def test_an_added_step_leaves_the_way_back_open(named: Shop, added: str, s
 async def test_the_plan_says_that_an_outcome_is_unknown(named: Shop) -> None:
     await named.begin(order_of(named, "charge", "go"))
     new = named.app(order_of(named, "added audit", "audit", "pay", "go"))
-    text = "\n".join(_plan_lines(await plan_deploy(new, named.site.client)))
+    plan = await plan_deploy(new, named.site.client)
+    text = "\n".join([*plan_lines(plan), plan_summary(plan)])
     assert f"? 1 sleeping function of order ({named.job.id})" in text
     assert "The outcome is unknown for 1 job" in text and "No stored work" not in text
 
