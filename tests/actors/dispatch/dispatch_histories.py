@@ -123,13 +123,17 @@ class Referee(ReferenceDispatcher):
         return worker not in best or (self._is_sticky(job) and len(best) > 1)
 
     def charge(self, job: Job, worker: Worker, accounts) -> None:
-        """Competitors must pay. Without a rival, a charge is optional, and `accounts` decide."""
-        has_rival = any(each.tenant != job.tenant for each in self.candidates(worker))
-        if has_rival or job.id in accounts.of_fleet(worker.fleet)._charges:
-            self._charge(worker.fleet, ("tenant", job.tenant), job)
-        has_rival = self.has_weights and self.rival_queues(job, worker)
-        if has_rival or job.id in accounts.of_fleet(worker.fleet, job.tenant)._charges:
-            self._charge((worker.fleet, job.tenant), ("queue", job.queue), job)
+        """Competitors must pay. Without a rival a charge is optional, and a swapped job pays in the
+        other worker's fleet. In those cases, the leader's `accounts` decide."""
+        has_rival_tenant = any(each.tenant != job.tenant for each in self.candidates(worker))
+        has_rival_queue = self.has_weights and self.rival_queues(job, worker)
+        is_bound = not self.may_be_swapped
+        for fleet in [worker.fleet] if is_bound else [*accounts.fleets]:
+            if (is_bound and has_rival_tenant) or job.id in accounts.of_fleet(fleet)._charges:
+                self._charge(fleet, ("tenant", job.tenant), job)
+            is_charged = job.id in accounts.of_fleet(fleet, job.tenant)._charges
+            if (is_bound and has_rival_queue) or is_charged:
+                self._charge((fleet, job.tenant), ("queue", job.queue), job)
         if key := self.options["queue", job.queue]["fair_by"]:
             self._charge(("queue", job.queue), (key, job.keys.get(key, "")), job)
 
