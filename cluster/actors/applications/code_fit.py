@@ -2,6 +2,7 @@
 
 * A scheduled job goes to a version that calls its task as the current version does.
 * A workflow's step goes to a version in which the rest of the run's graph is unchanged.
+* The workers of a deployed release run the payloads of its deploy, even if they declare others.
 * The job of a schedule, rule or workflow stays with its application, even if another one has a task
   of the same name in the same queue.
 * A job stays away from a version that has refused its arguments: see `unfit_arguments`.
@@ -17,6 +18,8 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from cluster.actors.applications.graph_differences import (
     Differences,
     Graph,
@@ -27,7 +30,7 @@ from cluster.actors.applications.outdated_graphs import awaits_current_graph
 from cluster.actors.applications.unfit_arguments import UNFIT, ArgumentChecks
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, DataKeys
 from cluster.machine.applications.standing import declaring_version
-from cluster.machine.applications.tables import ChosenGraphs, Owned, Version
+from cluster.machine.applications.tables import ChosenGraphs, Owned, StepCode, Version
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.schedules.following_runs import has_progress
 from cluster.machine.state import State
@@ -93,6 +96,18 @@ class CodeFit:
         tables = self._state().tables
         row = tables.applications.find(application)
         return None if row is None else tables.versions.find(row.current)
+
+    def _deployed_instead_of(self, version: Version) -> Version | None:
+        """Return the version that was deployed for a worker's release, if it is another one."""
+        tables = self._state().tables
+        row = tables.applications.find(version.application)
+        if row is None or not row.releases or not version.release:
+            return None
+        if tables.versions.find(version.name) is not version:  # A plan asks about its own deploy.
+            return None
+        ids = (each.version_id for each in reversed(row.deploys) if each.release == version.release)
+        deployed = tables.versions.find(f"{row.name}@{next(ids, version.id)}")
+        return None if deployed is version else deployed
 
     # -- any job ---------------------------------------------------------------------------------
 
@@ -187,6 +202,9 @@ class CodeFit:
         wanted = current and current.outline.schedules.get(owned.name)
         if not wanted or version.outline.schedules.get(owned.name) == wanted:
             return ""
+        deployed, task = self._deployed_instead_of(version), job.spec_row.spec.name
+        if deployed is not None and _has_same_parameters(version, deployed, task):
+            return self._scheduled_job_problem(deployed, job, schedule_id)
         return f"the current version has changed the task or the payload of schedule {owned.name}"
 
     # -- workflows -------------------------------------------------------------------------------
@@ -240,7 +258,7 @@ class CodeFit:
         graph = version.outline.graphs.get(flow.name)  # A teardown is owed, whatever else changes.
         if graph is None or (is_chosen and not expects_other_inputs(graph, flow.plans, plan)):
             return ""
-        return self.differences(version, flow, graph).changed.get(index, "")
+        return self._release_differences(version, flow, graph).changed.get(index, "")
 
     def run_problem(self, version: Version, flow: Workflow) -> str:
         """Compare the rest of a run with the graph in a version of its own application."""
@@ -250,7 +268,19 @@ class CodeFit:
             # A later run may come from another program, to which the workflow has moved.
             is_removed = flow.schedule_id or flow.created_ms <= version.created_ms
             return f"the code has no workflow {flow.name}" if is_removed else ""
-        return self.differences(version, flow, graph).in_rest_of(flow, graph)
+        return self._release_differences(version, flow, graph).in_rest_of(flow, graph)
+
+    def _release_differences(self, version: Version, flow: Workflow, graph: Graph) -> Differences:
+        """Like `differences`, but a step may also have the payload of the release's deploy."""
+        own = self.differences(version, flow, graph)
+        deployed = self._deployed_instead_of(version) if own else None
+        if deployed is None:
+            return own
+        deployed_graph = deployed.outline.graphs.get(flow.name, {})
+        if _without_payloads(deployed_graph) != _without_payloads(graph):
+            return own
+        changed = self.differences(deployed, flow, deployed_graph).changed
+        return own._replace(changed={i: text for i, text in own.changed.items() if i in changed})
 
     def differences(self, version: Version, flow: Workflow, graph: Graph) -> Differences:
         key = flow.id, version.name
@@ -267,6 +297,15 @@ class CodeFit:
 
     def _decrypt(self, text: bytes) -> bytes:
         return self._data_keys.decrypt(text) if self._data_keys.is_on else text
+
+
+def _has_same_parameters(one: Version, other: Version, task: str) -> bool:
+    first, second = one.outline.tasks.get(task), other.outline.tasks.get(task)
+    return first is not None and second is not None and first.parameters == second.parameters
+
+
+def _without_payloads(graph: Graph) -> dict[str, StepCode]:
+    return {step_id: replace(code, payload="") for step_id, code in graph.items()}
 
 
 def _shown(application: str) -> str:

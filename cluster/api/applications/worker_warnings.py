@@ -37,6 +37,23 @@ def standing_warnings(
             f"the deploy of release {release} did not include {missing:.300}: deploy a module "
             "that declares the definitions of all pools"
         )
+    if is_other_pool and (changed := _with_other_calls(services, row, version)):
+        yield (
+            f"the deploy of release {release} has another task or payload for {changed:.300}, and "
+            "the deployed definition applies: deploy with the same settings as the workers"
+        )
+
+
+def _with_other_calls(services: Services, row: Application, version: Version) -> str:
+    versions = services.raft.state.tables.versions
+    own, deployed = versions.find(version.name), versions.find(row.current)
+    if own is None or deployed is None:
+        return ""
+    return ", ".join(
+        f"the schedule {name}"
+        for name, call in own.outline.schedules.items()
+        if deployed.outline.schedules.get(name, call) != call
+    )
 
 
 def _not_in_force(services: Services, row: Application, manifest: ManifestRequest) -> str:
