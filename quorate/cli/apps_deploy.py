@@ -153,3 +153,5 @@ def _print_outcome(args: Namespace, app: AppView) -> None:
             print(f"Release {release.name} of {app.name} is a canary.")
         elif release.state == "current" or (release.state == "retired" and release.workers):
             print(f"Release {release.name} of {app.name} is {release.state}.")
+        if release.state in ("current", "canary") and not release.workers:
+            print(f"Release {release.name} has no worker. Start its workers now.")

@@ -126,5 +126,5 @@ async def test_a_newer_worker_finishes_its_jobs_after_a_rollback(site: Site) -> 
         await site.start(app, release=release)
     job = await new_ship.submit(1, "1 Main Street", "air", delay=10)
     await deploying.deploy(old, site.client, release="v1")
-    await site.client.apps.wait_drained("shop", "v2", timeout=30)
+    await site.client.apps.wait_drained("shop", "v2", timeout=90)
     assert (await job.result(timeout=1), await site.release()) == ("air", "v1")

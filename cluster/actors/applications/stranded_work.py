@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache, partial
 from typing import NamedTuple
@@ -150,6 +150,7 @@ def _without_admitted_worker(state: State, footprint: Footprint) -> Iterator[Str
     if not workers.restrictions:
         return
     choosing = cache(partial(_jobs_with, state, _chooses_code))
+    requirements = [each for each in state.tables.job_keys.all_wants() if not _chooses_code(each)]
     for lane, jobs in jobs_by_lane(state).items():
         if not jobs or not footprint.has(*lane) or not workers.offers(*lane):
             continue
@@ -157,6 +158,25 @@ def _without_admitted_worker(state: State, footprint: Footprint) -> Iterator[Str
             others = jobs - choosing()[lane]
             if others > 0:
                 yield Stranded(*lane, others, problem)
+        else:
+            yield from _with_requirements_of_old_workers(state, lane, requirements)
+
+
+def _with_requirements_of_old_workers(
+    state: State, lane: Lane, requirements: Iterable[Wants]
+) -> Iterator[Stranded]:
+    """Yield the jobs whose labels or resources only retired or undeployed workers have."""
+    workers = state.tables.workers.active
+    serving = workers.serving(*lane)
+    by_problem = defaultdict[str, set[Wants]](set)
+    for wants in requirements:
+        if suitable := workers.suitable(wants, serving):
+            admitted, problem = workers.admitted(lane, wants, suitable)
+            if not admitted:
+                by_problem[problem].add(wants)
+    for problem, unmet in sorted(by_problem.items()):
+        if jobs := _jobs_with(state, unmet.__contains__)[lane]:
+            yield Stranded(*lane, jobs, problem)
 
 
 def _chooses_code(wants: Wants) -> bool:

@@ -102,6 +102,8 @@ class AssignmentSender:
             self._spawn(self._release(session.worker_id, sendable))
             return
         self.sent_total += len(sendable)
+        if session.version:
+            self._note_calls(session, sendable)
         data_keys = self._proposer.sealer.data_keys
         tables, decryptor = self._raft.state.tables, data_keys if data_keys.is_on else None
         assigned = AssignedJobs(
@@ -131,8 +133,17 @@ class AssignmentSender:
         if session.version and self._may_not_fit(session, ranges):
             return False
         self.sent_total += count
+        if session.version:
+            has_wants = self._raft.state.tables.job_keys.sets_with_requirements
+            self._note_calls(session, started.rows() if has_wants else started.samples())
         session.sink.send_jobs(AssignedColumns(started, self._checks(session)))
         return True
+
+    def _note_calls(self, session: Session, jobs: Sequence[Job]) -> None:
+        wants_of = self._raft.state.tables.job_keys.wants
+        distinct = {(id(job.spec_row), wants_of(job.id)): job for job in jobs}
+        for (_, wants), job in distinct.items():
+            self._registry.recent_calls.note(session.version, job.spec_row.spec, wants)
 
     def _checks(self, session: Session) -> FitChecks | None:
         if not session.version:

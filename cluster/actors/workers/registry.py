@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from cluster.actors.applications.code_fit import CodeFit
 from cluster.actors.applications.live_versions import Deployments
+from cluster.actors.applications.recent_calls import RecentCalls
 from cluster.actors.dispatch.available_worker_index import DispatchPools
 from cluster.actors.dispatch.deployed_graphs import graphs_label
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
@@ -126,6 +127,7 @@ class WorkerRegistry:
         self.completions = CompletionBatcher(raft, proposer)
         self.code_fit = CodeFit(lambda: raft.state, proposer.sealer.data_keys)
         self.deployments = Deployments()
+        self.recent_calls = RecentCalls(clock)
         self.returning = ReturningWorkers(clock, self._admit_held)
         # Returns the names of the secrets that a job's worker would get. The API sets it.
         self.granted_secrets: Callable[[JobSpec, bytes], Collection[str]] = lambda *job: ()

@@ -31,6 +31,7 @@ from cluster.machine.schedules.following_runs import next_move
 from cluster.machine.workers.capability_labels import VALUE, VERSION_PREFIX
 from cluster.machine.workers.job_requirements import Wants
 from cluster.raft_state import RaftState
+from quorate.wire.applications import VERSION_LABEL
 
 if TYPE_CHECKING:
     from cluster.actors.applications.waiting_functions import WaitingFunctions
@@ -76,6 +77,8 @@ class ApplicationKeeper(Actor):
     async def on_start(self) -> None:
         self._slow_round_ms = 0
         self._waiting_functions = None
+        if live_versions := self._raft.state.tables.workers.labels.values(VERSION_LABEL):
+            self._services().registry.recent_calls.begin(live_versions)
         self._wake()
 
     async def receive(self, message: Any) -> None:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from collections.abc import Iterator
 
 from cluster.actors.applications.live_versions import active_workers
+from cluster.actors.applications.recent_calls import Call, call_of
 from cluster.actors.applications.stranded_work import ANY_QUEUE, Lane
 from cluster.actors.applications.unfit_arguments import refusing_versions
 from cluster.actors.services_for_api import Services
@@ -13,16 +15,18 @@ from cluster.machine.applications.reducers import workers_of
 from cluster.machine.applications.standing import current_versions, standing_of
 from cluster.machine.applications.tables import Application, TaskCode, Version, WorkerVersions
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.jobs.links.commands import Callback
 from cluster.machine.state import State
 from cluster.machine.workers.capability_labels import VALUE, version_label
-from cluster.machine.workers.job_requirements import Wants, release_of
+from cluster.machine.workers.job_requirements import Wants, meets_requirements, release_of
 from cluster.machine.workflows.table import Workflow
 from quorate.wire.applications import VERSION_LABEL, AppReleaseView
 from quorate.wire.contracts import Contract
 
 RUNS_COMPARED_MAX = 2_000
 NEEDS_SHOWN_MAX = 20  # per release
+UNSEEN_CALLERS = "possible callers, until the new leader has watched it for a minute"
+NO_WANTS = Wants()
 
 Need = tuple[str, str]  # a noun to count, and the words that follow it
 
@@ -73,6 +77,7 @@ class _Survey:
         self._others = [each for each in self._versions if each.name not in current]
         self._needs = defaultdict[str, Counter[Need]](Counter)  # by release
         self._refused = Counter[tuple[str, Lane]]()  # the jobs that each release cannot take
+        self._callers = defaultdict[str, set[str]](set)  # descriptions, by release
 
     def run(self, lanes: Counter[Lane]) -> Yielding[None]:
         if not self._others:
@@ -87,6 +92,8 @@ class _Survey:
             yield
         yield from self._count_other_contracts()
         yield from self._count_sleeping_functions()
+        yield from self._count_follow_ups()
+        yield from self._find_callers()
 
     def _count_work_in_progress(self, version: Version) -> None:
         workers, needs = self._state.tables.workers, self._needs[version.release_name]
@@ -102,7 +109,7 @@ class _Survey:
             self._add(
                 able, jobs, f"of {lane[1]}, whose task or queue the current release lacks", lane
             )
-        elif not any(self._is_serving(each, lane) for each in self._current):
+        elif not self._current_serves(lane):
             serving = [
                 each
                 for each in able
@@ -118,7 +125,7 @@ class _Survey:
         for job_id in [*tables.job_keys.jobs] if tables.job_keys.sets_with_requirements else ():
             wants = tables.job_keys.wants(job_id)
             if wants is not None and (job := tables.jobs.get(job_id)) is not None:
-                has_other_contract = bool(self._written_for(job.spec_row.spec))
+                has_other_contract = bool(self._written_for(call_of(job.spec_row.spec)))
                 groups[job.spec_row.lane, wants, has_other_contract] += 1
             yield
         for (lane, wants, has_other_contract), jobs in groups.items():
@@ -131,26 +138,31 @@ class _Survey:
             elif not has_other_contract and any(_avoids(wants, each) for each in self._current):
                 able = [each for each in able if each.release_name not in refusing]
                 self._add(able, jobs, f"of {lane[1]} that the current release cannot run")
+            elif self._current_serves(lane) and not self._current_serves(lane, wants):
+                able = [each for each in able if self._is_serving(each, lane, wants)]
+                if not any(_avoids(wants, each) for each in self._current):
+                    text = f"of {lane[1]} whose requirements no worker of the current release meets"
+                    self._add(able, jobs, text)
             yield
 
     def _count_other_contracts(self) -> Yielding[None]:
         """A job that is not due yet has met no worker that could refuse its arguments."""
         for row in [*self._state.tables.specs.values()]:
             text = f"of {row.spec.name} whose arguments may not fit the current release"
-            self._add(self._written_for(row.spec), row.jobs, text)
+            self._add(self._written_for(call_of(row.spec)), row.jobs, text)
             yield
 
-    def _written_for(self, spec: JobSpec) -> list[Version]:
+    def _written_for(self, call: Call) -> list[Version]:
         """Returns the versions with a job's contract, if the current release has changed it."""
-        if not spec.contract:
+        if not call.contract:
             return []
-        digest, lane = Contract.parse(spec.contract).digest, (spec.queue, spec.name)
-        current = [each.outline.tasks[spec.name] for each in self._current if each.has_lane(*lane)]
+        digest, lane = Contract.parse(call.contract).digest, call.lane
+        current = [each.outline.tasks[lane[1]] for each in self._current if each.has_lane(*lane)]
         return [
             each
             for each in self._others
             if current and each.has_lane(*lane)
-            if Contract.parse((task := each.outline.tasks[spec.name]).contract).digest == digest
+            if Contract.parse((task := each.outline.tasks[lane[1]]).contract).digest == digest
             if not _only_adds_optional_parameters(task, current[0])
         ]
 
@@ -166,6 +178,57 @@ class _Survey:
                     self._add([others[ran.version]], 1, text)
             yield
 
+    def _count_follow_ups(self) -> Yielding[None]:
+        """Counts the follow-up jobs and undos that unfinished jobs and runs may still create."""
+        tables, calls = self._state.tables, Counter[Call]()
+        for row in [*tables.callbacks.rows()]:
+            unfinished = 0  # `row.left` includes dead letters.
+            for job_id in range(row.first, row.first + row.count):
+                unfinished += job_id in tables.jobs
+                yield
+            for call in _follow_ups(row.on_success, row.on_failure):
+                calls[call] += unfinished
+        for run in [each for each in tables.workflows.by_id.values() if not each.ended_ms]:
+            for plan, step in zip(run.plans, run.steps, strict=True):
+                calls.update(_follow_ups(plan.undo))
+                if not step.is_over and not step.job_id:
+                    calls.update(_follow_ups(plan.on_success, plan.on_failure))
+            yield
+        for call, jobs in calls.items():
+            need = "follow-up job", f"of {call.lane[1]} that may not run on the current release"
+            for name in {each.release_name for each in self._others if self._is_needed(each, call)}:
+                self._needs[name][need] += jobs
+            yield
+
+    def _find_callers(self) -> Yielding[None]:
+        recent = self._services.registry.recent_calls
+        live = {each.release_name for each in self._others if workers_of(self._state, each.name)}
+        for version in (each for each in self._others if each.release_name in live):
+            callers = self._callers[version.release_name]
+            if not recent.is_complete(version.name):
+                callers.add(UNSEEN_CALLERS)
+            for call in recent.of(version.name):
+                if self._is_needed(version, call):
+                    callers.add(f"callers of {call.lane[1]}, whose jobs it ran in the last minute")
+                yield
+
+    def _is_needed(self, version: Version, call: Call) -> bool:
+        """Returns whether a new job of this kind would need the version."""
+        lane, wants = call.lane, call.wants or NO_WANTS
+        if not version.has_lane(*lane):
+            return False
+        if release := release_of(wants):
+            return release == version.release
+        if self._state_of(version) == "undeployed":
+            return False
+        if not any(each.has_lane(*lane) for each in self._current):
+            return True
+        if any(_avoids(wants, each) for each in self._current):
+            return True
+        if version in self._written_for(call):
+            return True
+        return self._is_serving(version, lane, wants) and not self._current_serves(lane, wants)
+
     def _add(self, versions: list[Version], jobs: int, text: str, lane: Lane | None = None) -> None:
         """With `lane`, the count has all its jobs, including those that a release has refused."""
         admitted = {each.release_name for each in versions if self._state_of(each) != "undeployed"}
@@ -173,12 +236,16 @@ class _Survey:
             refused = 0 if lane is None else self._refused[release, lane]
             self._needs[release]["job", text] += jobs - refused
 
-    def _is_serving(self, version: Version, lane: Lane) -> bool:
+    def _current_serves(self, lane: Lane, wants: Wants = NO_WANTS) -> bool:
+        return any(self._is_serving(each, lane, wants) for each in self._current)
+
+    def _is_serving(self, version: Version, lane: Lane, wants: Wants = NO_WANTS) -> bool:
         queue, task = lane
         specs = (self._state.tables.workers[i].spec for i in active_workers(self._state, version))
         return any(
             task in spec.tasks and (queue in spec.queues or ANY_QUEUE in spec.queues)
             for spec in specs
+            if meets_requirements(spec.labels, wants)
         )
 
     def _state_of(self, version: Version) -> str:
@@ -197,9 +264,17 @@ class _Survey:
         for name, state in states.items():
             needs = (+self._needs[name]).most_common(NEEDS_SHOWN_MAX)
             texts = [_need_text(need, count) for need, count in needs]
-            can_stop = state != "current" and not needs
+            texts += sorted(self._callers[name])[: NEEDS_SHOWN_MAX - len(texts)]
+            can_stop = state != "current" and not texts
             views.append(AppReleaseView(name, state, workers[name], texts, can_stop))
         return views
+
+
+def _follow_ups(*callbacks: Callback | None) -> Iterator[Call]:
+    for each in filter(None, callbacks):
+        keys = None if each.needs is None else each.needs.keys
+        yield call_of(each.spec, None if keys is None else keys.wants)
+        yield from _follow_ups(each.on_success, each.on_failure)
 
 
 def _only_adds_optional_parameters(old: TaskCode, new: TaskCode) -> bool:

@@ -34,6 +34,12 @@ class Site:
 
         return app.task(name, **options)(run)
 
+    def with_tasks(self, *names: str) -> Scheduler:
+        app = self.app()
+        for name in names:
+            self.task(app, name, name)
+        return app
+
     def ticking(
         self, mark: str, name: str | None = "shop", payload: Any = None, **options: Any
     ) -> Scheduler:

@@ -45,6 +45,7 @@ WHOLE = "whole"  # the pool whose code declares everything
 DEPLOYS = 3
 DELAY_S = 5  # of the jobs that are not due at once
 SETTLE_S = 20  # Work that can end does so within this time.
+CALLERS_S = 60  # A release stays needed for this long after its last job.
 RETRIES = 20  # so that crashes fail no job
 
 
@@ -317,7 +318,7 @@ class Rollout:
         staffed = {name for name, release in others.items() if self._live(release)}
         for name in sorted(staffed):
             await self._staff(others[name])
-        for _ in range(SETTLE_S // 2):
+        for _ in range((SETTLE_S + CALLERS_S) // 2):
             await asyncio.sleep(2)
             for view in (await self.client.apps.get(NAME)).releases:
                 self._tell(f"apps show: {view}")

@@ -8,7 +8,7 @@ import types
 
 import pytest
 
-from quorate import Client, Conflict, Context, Scheduler
+from quorate import Client, Conflict, Context
 from quorate.cli import main
 from quorate.errors import AccessDenied, NotFound, ResultTimeout
 from quorate.testing.deploying import deploy
@@ -20,13 +20,6 @@ pytestmark = pytest.mark.slow
 
 async def states(site: Site) -> dict[str, str]:
     return {each.name: each.state for each in (await site.client.apps.get("shop")).releases}
-
-
-def with_tasks(site: Site, *names: str) -> Scheduler:
-    app = site.app()
-    for name in names:
-        site.task(app, name, name)
-    return app
 
 
 async def test_after_a_deploy_no_worker_changes_a_definition(
@@ -101,7 +94,7 @@ async def test_decisions_that_make_no_sense_are_refused(site: Site) -> None:
 
 
 async def test_a_rollback_needs_no_acceptance_and_the_retired_release_drains(site: Site) -> None:
-    one, two = with_tasks(site, "ship"), with_tasks(site, "ship", "refund")
+    one, two = site.with_tasks("ship"), site.with_tasks("ship", "refund")
     for release, app in (("1", one), ("2", two)):
         await deploy(app, site.client, release=release)
         await site.start(app, release=release)
@@ -139,7 +132,7 @@ async def test_a_sleeping_function_needs_its_release_until_the_current_one_resum
 
 
 async def test_a_misfit_reaches_the_retired_release_beside_split_pools(site: Site) -> None:
-    old, whole, pool = site.app(), with_tasks(site, "ship", "encode"), with_tasks(site, "ship")
+    old, whole, pool = site.app(), site.with_tasks("ship", "encode"), site.with_tasks("ship")
 
     @old.task()
     async def ship(value: int, carrier: str) -> str:
@@ -157,7 +150,7 @@ async def test_all_pools_of_the_deployed_release_are_current(
 ) -> None:
     whole = site.ticking("mail", max_retries=7)
     site.task(whole, "encode", "video")
-    video = with_tasks(site, "encode")
+    video = site.with_tasks("encode")
     video.every("2s", id="extra")(video.tasks["encode"])
     await deploy(whole, site.client, release="1")
     await site.start(site.ticking("mail", max_retries=7), release="1", queues=["default", "host"])
@@ -189,7 +182,7 @@ async def test_the_commands(
     site: Site, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     code = types.ModuleType("releases")
-    code.one, code.two = with_tasks(site, "ship"), site.app()
+    code.one, code.two = site.with_tasks("ship"), site.app()
     monkeypatch.setitem(sys.modules, "releases", code)
     monkeypatch.setenv("QUORATE_NODES", site.url)
 
@@ -199,6 +192,7 @@ async def test_the_commands(
         assert result == exit_code
 
     await check("deploy releases:one --release 1", 0, "Release 1 of shop is current.")
+    await check("deploy releases:one --release 1", 0, "Release 1 has no worker.")
     await site.start(code.one, release="1")
     await code.one.tasks["ship"].submit(delay=20)
     await check("deploy releases:two --release 2", 1, "--accept jobs:ship")
@@ -207,4 +201,4 @@ async def test_the_commands(
     await check(f"deploy releases:two --release 2 {accept}", 0, "Release 2 of shop is current.")
     await check("show shop", 0, "Release 1 (earlier, 1 worker) is still needed by:\n  1 job")
     await check("retire shop --wait 1s", 1, "still needed by 1 job of ship")
-    await check("retire shop 1 --wait 1m", 0, "Its workers can stop.")
+    await check("retire shop 1 --wait 2m", 0, "Its workers can stop.")

@@ -67,6 +67,10 @@ class StartedJobs(Struct, gc=False):
         """Build a temporary row for each job."""
         return [job for job_slice in self.slices for job in job_slice.rows(job_slice.ids, RUNNING)]
 
+    def samples(self) -> list[Job]:
+        """Return at least one row for each spec, without building rows. Read only their specs."""
+        return [job_slice.template for job_slice in self.slices]
+
     def columns(self, jobs_min: int) -> tuple[list[Columns], list[Job]]:
         """Return columns for each spec that has at least `jobs_min` jobs, and rows for the rest."""
         by_spec: dict[int, list[Slice]] = {}

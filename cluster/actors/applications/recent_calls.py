@@ -1,0 +1,64 @@
+"""Remembers which kinds of jobs each version was sent in the last minute.
+
+Short jobs leave no stored work behind, so only this record shows that callers still need a release.
+It is not replicated: a new leader begins with an empty record.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from cluster.clock import Clock
+from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.workers.job_requirements import Wants
+
+RECENT_MS = 60_000
+CALLS_MAX = 20_000  # for all versions; the oldest call is dropped first
+
+
+class Call(NamedTuple):
+    """The parts of a job that decide which releases can run it."""
+
+    lane: tuple[str, str]
+    contract: str
+    wants: Wants | None
+
+
+def call_of(spec: JobSpec, wants: Wants | None = None) -> Call:
+    return Call((spec.queue, spec.name), spec.contract, wants)
+
+
+class RecentCalls:
+    """Uses wall time, because the monotonic clock of a simulation skips idle periods."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._sent_ms = OrderedDict[tuple[str, Call], int]()  # by version and call, oldest first
+        self._began_ms = clock.now_ms()
+        self._earlier_versions = frozenset[str]()
+
+    def begin(self, live_versions: Iterable[str]) -> None:
+        """Start a leader's record. The previous leader may have sent jobs to `live_versions`."""
+        self._began_ms = self._clock.now_ms()
+        self._earlier_versions = frozenset(live_versions)
+
+    def note(self, version_name: str, spec: JobSpec, wants: Wants | None) -> None:
+        key = version_name, call_of(spec, wants)
+        self._sent_ms[key] = self._clock.now_ms()
+        self._sent_ms.move_to_end(key)
+        if len(self._sent_ms) > CALLS_MAX:
+            self._sent_ms.popitem(last=False)
+
+    def of(self, version_name: str) -> list[Call]:
+        since_ms = self._clock.now_ms() - RECENT_MS
+        return [
+            call
+            for (name, call), sent_ms in self._sent_ms.items()
+            if name == version_name and sent_ms > since_ms
+        ]
+
+    def is_complete(self, version_name: str) -> bool:
+        is_new = self._clock.now_ms() < self._began_ms + RECENT_MS
+        return not (is_new and version_name in self._earlier_versions)
