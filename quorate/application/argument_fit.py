@@ -1,7 +1,7 @@
 """Decides whether a job's arguments fit a task's code. Workers and the plan both ask here.
 
 The job's contract gives each argument its name. Code does not fit if it would refuse one of the
-values, drop one, or pass one to a parameter of another name.
+values, drop one, read one as another class, or pass one to a parameter of another name.
 """
 
 from __future__ import annotations
@@ -25,6 +25,8 @@ from ..wire.parsing.encoded_attributes import (
 from .attempts.exception_reports import exception_message
 from .contracts import FrameworkCall
 from .dropped_fields import dropped_fields
+from .sender_classes import with_sender_classes
+from .sender_shapes import parameter_shapes
 
 if TYPE_CHECKING:
     from .function_signatures import Signature
@@ -54,6 +56,7 @@ def fit_of(task: Task[Any], payload: bytes, contract_text: str) -> Fit:
     try:
         if task.framework_call is None:
             bound = _with_name(task, payload, contract)
+            bound = _with_classes(task, bound, contract)
             dropped = _dropped_by_function(task, bound, contract)
         elif any(map(task.framework_call._adds_arguments, task.signature().bind(payload).values())):
             dropped = []
@@ -88,6 +91,35 @@ def _with_name(task: Task[Any], payload: bytes, contract: Contract) -> bytes:
     if name == signature.names[0] and {*signature.needed} <= {name}:
         return payload
     return with_argument_mark(json.encode({name: Raw(payload)}), NAMED_ARGUMENTS)
+
+
+def _with_classes(task: Task[Any], payload: bytes, contract: Contract) -> bytes:
+    """Adds the markers with which the function reads each value as its sender's class."""
+    kinds = task._contract.annotations
+    is_known = payload.startswith(ARGUMENT_MARKS) or bool(contract.digest)
+    if contract.digest == task._contract.declared.digest or not (kinds and payload and is_known):
+        return payload
+
+    def marked(name: str, text: Raw) -> Raw:
+        shapes = parameter_shapes(contract.shapes, name)
+        return with_sender_classes(text, kinds.get(name, Any), shapes, name)
+
+    if _holds_names(payload, contract):
+        sent = split_object(payload)
+        arguments = {name: marked(name, text) for name, text in sent.items()}
+        text = payload if arguments == sent else json.encode(arguments)
+        mark = NAMED_ARGUMENTS
+    else:
+        text = bytes(marked(next(iter(kinds)), Raw(payload)))
+        mark = SINGLE_ARGUMENT
+    is_unmarked = payload[:1] == b"{" and not payload.startswith(ARGUMENT_MARKS)
+    return text if text == payload or is_unmarked else with_argument_mark(text, mark)
+
+
+def _holds_names(payload: bytes, contract: Contract) -> bool:
+    if payload[:1] != b"{" or payload.startswith(ARGUMENT_MARKS):
+        return payload.startswith(NAMED_ARGUMENTS)
+    return not contract.names or split_object(payload).keys() <= {*contract.names, "job"}
 
 
 def _dropped_by_function(task: Task[Any], payload: bytes, contract: Contract) -> list[str]:

@@ -23,6 +23,7 @@ from ..utils.lazy_annotations import header_of
 from ..wire.contracts import CONTRACT_CHARACTERS_MAX, Contract
 from .json_schemas import schema_of
 from .parameter_fields import declared_parameters
+from .sender_shapes import shapes_text
 
 if TYPE_CHECKING:
     from .tasks import Task
@@ -50,8 +51,11 @@ class TaskContract:
         names = tuple(names)
         digest = short_digest(_encode((self.parameters, names)))
         self.declared = Contract(digest, names)
-        defaults = _default_digests(each.annotation for each in parameters)
-        self.text = Contract(digest, names, defaults).text
+        self.annotations = {each.name: each.annotation for each in parameters}
+        defaults = _default_digests(self.annotations.values())
+        self.text = Contract(digest, names, defaults, shapes_text(self.annotations)).text
+        if len(self.text) > CONTRACT_CHARACTERS_MAX:
+            self.text = Contract(digest, names, defaults).text
         if len(self.text) > CONTRACT_CHARACTERS_MAX:
             self.declared = Contract(digest)
             self.text = digest

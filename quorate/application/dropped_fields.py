@@ -11,26 +11,44 @@ from ..clients.values import markers
 from ..clients.values import type_structure as types
 from ..wire.contracts import Contract
 from .contracts import field_digest
+from .sender_shapes import Shape, aliases_of, object_shapes, parameter_shapes, part_shapes
 
 
-def dropped_fields(sent: Any, received: Any, contract: Contract, path: str) -> Iterator[str]:
-    """Yields the paths of the fields that the caller has set in `sent`, which is parsed JSON."""
+def dropped_fields(sent: Any, received: Any, contract: Contract, name: str) -> Iterator[str]:
+    """Yields the paths of the fields that the caller has set in `sent`, which is the parsed JSON
+    of the parameter `name`. A field that the caller's own version ignores does not count."""
+    return _in_value(sent, received, contract, parameter_shapes(contract.shapes, name), name)
+
+
+def _in_value(
+    sent: Any, received: Any, contract: Contract, shapes: list[Shape], path: str
+) -> Iterator[str]:
     if not isinstance(sent, dict | list) or isinstance(received, EndedJob):
         return
     if types.is_root_model(type(received)):
         received = received.root
     if isinstance(sent, list):
-        yield from _in_array(sent, received, contract, path)
+        yield from _in_array(sent, received, contract, shapes, path)
         return
     kept = _fields_by_key(sent, received)
+    shapes = object_shapes(shapes, type(received))
+    computed = getattr(type(received), "model_computed_fields", ())
     for key, value in sent.items():
+        if shapes and all(each.part(key) is None for each in shapes):
+            continue
+        if key in computed and (not shapes or getattr(received, key) == value):
+            continue
         if key in kept:
-            yield from dropped_fields(value, kept[key], contract, f"{path}.{key}")
+            yield from _in_value(
+                value, kept[key], contract, part_shapes(shapes, key), f"{path}.{key}"
+            )
         elif _is_set(sent, key, contract):
             yield f"{path}.{key}"
 
 
-def _in_array(sent: list[Any], received: Any, contract: Contract, path: str) -> Iterator[str]:
+def _in_array(
+    sent: list[Any], received: Any, contract: Contract, shapes: list[Shape], path: str
+) -> Iterator[str]:
     if types.is_record(type(received)):  # a Struct with `array_like`
         tag = [None] if _tag_field(received) else []
         received = tag + [getattr(received, name) for name in types.fields_of(received.__class__)]
@@ -40,8 +58,8 @@ def _in_array(sent: list[Any], received: Any, contract: Contract, path: str) -> 
         return
     if isinstance(received, set | frozenset) and len({*map(type, received)}) > 1:
         return  # The items cannot be paired.
-    for item, value in zip(sent, received, strict=True):
-        yield from dropped_fields(item, value, contract, f"{path}[]")
+    for index, (item, value) in enumerate(zip(sent, received, strict=True)):
+        yield from _in_value(item, value, contract, part_shapes(shapes, index), f"{path}[]")
 
 
 def _tag_field(record: Any) -> str | None:
@@ -60,16 +78,10 @@ def _fields_by_key(sent: dict[str, Any], received: Any) -> Mapping[str, Any]:
     if tag_field := _tag_field(received):
         kept[tag_field] = None
     for name, field in getattr(kind, "__pydantic_fields__", {}).items():
-        kept |= dict.fromkeys((name, *_aliases(field)), getattr(received, name, None))
+        kept |= dict.fromkeys((name, *aliases_of(field)), getattr(received, name, None))
     if is_pydantic_model(kind):
-        kept |= dict.fromkeys((*kind.model_computed_fields, *(received.model_extra or ())))
+        kept |= dict.fromkeys(received.model_extra or ())
     return kept
-
-
-def _aliases(field: Any) -> Iterator[str]:
-    for alias in getattr(field.validation_alias, "choices", [field.validation_alias]):
-        if alias is not None:
-            yield alias if isinstance(alias, str) else alias.path[0]
 
 
 def _is_set(sent: dict[str, Any], key: str, contract: Contract) -> bool:

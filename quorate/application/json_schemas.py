@@ -7,13 +7,14 @@ from a clock or the environment, no names of modules, and nothing in the order o
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Any
+from typing import Any, get_args
 
 import msgspec
 
 from ..clients.custom_codecs import has_pydantic_model
 from ..clients.values import type_structure as types
-from ..clients.values.markers import has_pydantic_rules, needs_pydantic
+from ..clients.values.markers import has_pydantic_rules, name_of, needs_pydantic
+from ..wire.contracts import CLASS_KEYWORD
 from ..wire.fork_safety import late_import
 
 Schema = dict[str, Any]
@@ -76,13 +77,32 @@ def _from_parts(kind: Any, enclosing: tuple[Any, ...]) -> Schema:
     if types.is_record(kind) or types.is_typed_dict(kind):
         fields = types.fields_of(kind).values()
         properties = {field.key: _generate(field.kind, enclosing) for field in fields}
-        return {"type": "object", "properties": properties}
+        return {"type": "object", "title": name_of(kind), "properties": properties}
     parts = [_generate(part, enclosing) for part in types.parts_of(kind)]
     if not parts:
         return {}
     if types.is_mapping(kind):
         return {"type": "object", "additionalProperties": parts[-1]}
+    if types.origin_of(kind) is tuple and ... not in get_args(kind):
+        count = len(parts)
+        return {"type": "array", "prefixItems": parts, "minItems": count, "maxItems": count}
     return {"type": "array", "items": {"anyOf": parts}}
+
+
+def _class_name(schema: Any, scope: dict[str, Schema]) -> str:
+    if not isinstance(schema, dict):
+        return ""
+    scope = scope | schema.get("$defs", {})
+    target = scope.get(schema.get("$ref", "").removeprefix(DEFINITIONS), schema)
+    return str(target.get("title", "")) if "properties" in target else ""
+
+
+def _name_classes(members: list[Schema], names: list[str]) -> None:
+    """A marker selects a member of a union by name. The name of a lone class does not matter."""
+    if sum(map(bool, names)) > 1:
+        for member, name in zip(members, names, strict=True):
+            if name:
+                member[CLASS_KEYWORD] = name
 
 
 class _Normaliser:
@@ -106,6 +126,8 @@ class _Normaliser:
                 # The cache of `typing` returns a union in the order in which it was first written.
                 members = sorted(value, key=repr) if keyword in UNIONS else value
                 result[keyword] = [self.normalise(each, scope) for each in members]
+                if keyword in UNIONS:
+                    _name_classes(result[keyword], [_class_name(each, scope) for each in members])
             elif keyword in SCHEMAS_BY_NAME:
                 result[keyword] = {key: self.normalise(value[key], scope) for key in sorted(value)}
             elif keyword in SETS and isinstance(value, list):

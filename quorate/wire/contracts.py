@@ -13,6 +13,8 @@ from msgspec import Meta, Struct
 # The error type of an attempt that a worker has refused before the function started.
 ARGUMENTS_DO_NOT_FIT = "ArgumentsDoNotFit"
 CONTRACT_CHARACTERS_MAX = 1_000
+# In a schema, this keyword names each class of a union that has several classes.
+CLASS_KEYWORD = "x-class"
 
 ContractText = Annotated[
     str,
@@ -24,26 +26,29 @@ ContractText = Annotated[
 
 
 class Contract(NamedTuple):
-    """A contract, which is written as `digest;names;defaults`.
+    """A contract, which is written as `digest;names;defaults;shapes`.
 
     Attributes:
         digest: The digest of the parameters and their schemas.
         names: The names of the arguments that the payload holds without a name.
         defaults: A digest for each field of a model that has a default, with that default.
+        shapes: The classes of the arguments and their fields: see application/sender_shapes.py.
     """
 
     digest: str = ""
     names: tuple[str, ...] = ()
     defaults: tuple[str, ...] = ()
+    shapes: str = ""
 
     @classmethod
     def parse(cls, text: str) -> Contract:
-        digest, names, defaults, *_ = f"{text};;".split(";")
-        return cls(digest, tuple(names.split()), tuple(defaults.split()))
+        digest, names, defaults, shapes, *_ = f"{text};;;".split(";")
+        return cls(digest, tuple(names.split()), tuple(defaults.split()), shapes)
 
     @property
     def text(self) -> str:
-        return f"{self.digest};{' '.join(self.names)};{' '.join(self.defaults)}".rstrip(";")
+        parts = self.digest, " ".join(self.names), " ".join(self.defaults), self.shapes
+        return ";".join(parts).rstrip(";")
 
 
 class FitCheck(Struct, frozen=True, omit_defaults=True, gc=False):

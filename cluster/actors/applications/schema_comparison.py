@@ -15,6 +15,8 @@ from typing import Any
 
 import msgspec
 
+from quorate.wire.contracts import CLASS_KEYWORD
+
 Schema = dict[str, Any]
 
 STEPS_MAX = 10_000
@@ -24,7 +26,7 @@ COMMENTS = frozenset({
 })  # fmt: skip
 STRUCTURE = frozenset({
     "type", "properties", "required", "additionalProperties", "propertyNames", "items",
-    "prefixItems",
+    "prefixItems", CLASS_KEYWORD,
 })  # fmt: skip
 # How a new bound must compare with the old one.
 BOUNDS = {
@@ -117,6 +119,8 @@ class SchemaComparer:
         return kind is not None or STRUCTURE.isdisjoint(new)
 
     def _covers_object(self, new: Schema, old: Schema) -> bool:
+        if "properties" in new and old.get(CLASS_KEYWORD) not in (None, new.get(CLASS_KEYWORD)):
+            return False
         if not {*new.get("required", ())} <= {*old.get("required", ())}:
             return False
         new_fields, old_fields = new.get("properties", {}), old.get("properties", {})

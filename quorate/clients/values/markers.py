@@ -143,7 +143,7 @@ def _may_have_markers(kind: Any) -> bool:
 def _has_text_choice(kind: Any) -> bool:
     """Returns whether the annotation has a union such as `UUID | str` at any depth."""
     unions = (each for each in types.contents_of(kind) if typing.get_origin(each) in _UNIONS)
-    return any(map(_text_members, unions))
+    return any(map(text_members, unions))
 
 
 def decoder(kind: Any) -> Decoder:
@@ -172,7 +172,7 @@ def _union(members: list[Any]) -> Any:
 
 
 @cached
-def _by_json_type(kind: Any) -> tuple[list[Any], list[Any], list[Any]]:
+def by_json_type(kind: Any) -> tuple[list[Any], list[Any], list[Any]]:
     """Sorts the members of a union into objects, arrays and the rest."""
     members = types.members_of(kind)
     objects = [m for m in members if m is Any or types.is_record(m) or types.is_mapping(m)]
@@ -181,34 +181,34 @@ def _by_json_type(kind: Any) -> tuple[list[Any], list[Any], list[Any]]:
 
 
 @cached
-def _records_in(kind: Any) -> list[Any]:
+def records_in(kind: Any) -> list[Any]:
     """Returns the records that a marker may select: none if the object could be a user's dict."""
-    objects = _by_json_type(kind)[0]
+    objects = by_json_type(kind)[0]
     return objects if all(map(types.is_record, objects)) else []
 
 
 @cached
-def _root_model_in(kind: Any) -> Any:
+def root_model_in(kind: Any) -> Any:
     """Returns the pydantic RootModel that is the annotation's only container, or else None."""
-    objects, arrays, _ = _by_json_type(kind)
+    objects, arrays, _ = by_json_type(kind)
     is_alone = len(objects) == 1 and not arrays
     return objects[0] if is_alone and types.is_root_model(objects[0]) else None
 
 
 @cached
-def _text_members(kind: Any) -> list[Any]:
+def text_members(kind: Any) -> list[Any]:
     """Returns the scalar members of a union if msgspec cannot tell them apart, as in `UUID | str`.
     JSON's own types come first, because they get the values without a marker."""
-    objects, _, scalars = _by_json_type(kind)
+    objects, _, scalars = by_json_type(kind)
     members = [member for member in types.members_of(kind) if member is not NoneType]
-    if len(members) < 2 or not scalars or (objects and not _records_in(kind)):
+    if len(members) < 2 or not scalars or (objects and not records_in(kind)):
         return []
     if not any(map(is_pydantic_type, scalars)) and _cached_decoder(_union(scalars)) is not None:
         return []
     return sorted(scalars, key=lambda member: (member is NoneType, member not in _JSON_SCALARS))
 
 
-def _name(member: Any) -> str:
+def name_of(member: Any) -> str:
     return str(getattr(types.origin_of(member), "__name__", ""))
 
 
@@ -234,10 +234,10 @@ class _Reader(msgspec.Struct, frozen=True):
         if len(members) == 1:
             parts = types.parts_of(members[0]) if members[0] == kind else [members[0]]
         else:
-            objects, arrays, scalars = _by_json_type(kind)
-            if len(arrays) > 1 or (len(objects) > 1 and not _records_in(kind)):
+            objects, arrays, scalars = by_json_type(kind)
+            if len(arrays) > 1 or (len(objects) > 1 and not records_in(kind)):
                 return False
-            if scalars and not _text_members(kind) and self._decoder(_union(scalars)) is None:
+            if scalars and not text_members(kind) and self._decoder(_union(scalars)) is None:
                 return False
             parts = [_as_written(kind, member) for member in members]
         return bool(parts) and all(self.supports(part, (*seen, kind)) for part in parts)
@@ -255,7 +255,7 @@ class _Reader(msgspec.Struct, frozen=True):
         if typing.get_origin(kind) is typing.Annotated:
             return self._read_annotated(kind, raw)
         members = types.members_of(kind)
-        if root := _root_model_in(kind):
+        if root := root_model_in(kind):
             value = self.read(types.item_type(root, "root"), raw)
             return pydantic_reader(root, from_json=False)(value)
         if members != (kind,):
@@ -281,14 +281,14 @@ class _Reader(msgspec.Struct, frozen=True):
         return value
 
     def _read_union(self, kind: Any, raw: bytes, decode: Decoder | None) -> Any:
-        objects, arrays, scalars = _by_json_type(kind)
-        if raw[:1] == b"{" and _text_members(kind) and VALUE in (fields := split_object(raw)):
+        objects, arrays, scalars = by_json_type(kind)
+        if raw[:1] == b"{" and text_members(kind) and VALUE in (fields := split_object(raw)):
             name = msgspec.json.decode(fields.get(TYPE, b'""'), type=str)
-            named = [member for member in scalars if _name(member) == name]
+            named = [member for member in scalars if name_of(member) == name]
             if not named:
                 raise ValidationError(f"the {name[:80] or 'value'} fits no member of {kind}")
             return self.read(_as_written(kind, named[0]), fields[VALUE])
-        if raw[:1] == b"{" and len(_records_in(kind)) > 1:
+        if raw[:1] == b"{" and len(records_in(kind)) > 1:
             return self._read_member(kind, raw, decode)
         containers = objects if raw[:1] == b"{" else arrays if raw[:1] == b"[" else []
         if len(containers) == 1:
@@ -296,7 +296,7 @@ class _Reader(msgspec.Struct, frozen=True):
         if decode is not None:
             return decode(raw)
         errors = []
-        for member in _text_members(kind) or scalars or objects or arrays:
+        for member in text_members(kind) or scalars or objects or arrays:
             try:
                 return self.read(_as_written(kind, member), raw)
             except (ValidationError, ModelError) as error:
@@ -330,10 +330,10 @@ class _Reader(msgspec.Struct, frozen=True):
         return next(iter(decode(_join({key: None}))))
 
     def _read_member(self, kind: Any, raw: bytes, decode: Decoder | None) -> Any:
-        fields, records = split_object(raw), _records_in(kind)
+        fields, records = split_object(raw), records_in(kind)
         name = msgspec.json.decode(fields.pop(TYPE, b'""'), type=str)
-        names = " | ".join(map(_name, records))
-        fitting = self.fitting([each for each in records if name in ("", _name(each))], fields)
+        names = " | ".join(map(name_of, records))
+        fitting = self.fitting([each for each in records if name in ("", name_of(each))], fields)
         if not fitting:
             raise ValidationError(f"the {name[:80] or 'object'} fits no member of {names}")
         if len(fitting) == 1:
@@ -416,8 +416,8 @@ def has_choice(kind: Any, seen: tuple[Any, ...] = ()) -> bool:
     """Returns whether the annotation has a union at any depth whose members may need a marker."""
     parts = (part for member in types.members_of(kind) for part in types.parts_of(member))
     return kind not in seen and (
-        len(_records_in(kind)) > 1
-        or bool(_text_members(kind))
+        len(records_in(kind)) > 1
+        or bool(text_members(kind))
         or any(has_choice(part, (*seen, kind)) for part in parts)
     )
 
@@ -425,8 +425,8 @@ def has_choice(kind: Any, seen: tuple[Any, ...] = ()) -> bool:
 def is_ambiguous(kind: Any, raw: bytes) -> bool:
     """Returns whether the JSON has no marker and fits several members equally well."""
     if raw[:1] == b'"':
-        return sum(_fits(member, raw) for member in _text_members(kind)) > 1
-    if len(records := _records_in(kind)) < 2 or raw.lstrip()[:1] != b"{":
+        return sum(_fits(member, raw) for member in text_members(kind)) > 1
+    if len(records := records_in(kind)) < 2 or raw.lstrip()[:1] != b"{":
         return False
     fields = split_object(raw)
     return TYPE not in fields and len(_READER.fitting(records, fields)) > 1
@@ -490,9 +490,9 @@ class Writer(msgspec.Struct, frozen=True):
             return msgspec.structs.replace(self, marks_scalars=False).mark(value, kind, raw)
         if raw[:1] not in b"{[":
             return Raw(_mark_scalar(value, kind, raw) if self.marks_scalars else raw)
-        if type(value) is (root := _root_model_in(kind)):
+        if type(value) is (root := root_model_in(kind)):
             return self.mark(value.root, types.item_type(root, "root"), raw)
-        objects, arrays, _ = _by_json_type(kind)
+        objects, arrays, _ = by_json_type(kind)
         if raw[:1] == b"[":
             if len(arrays) == 1 and isinstance(value, (list, tuple, set, frozenset)):
                 items = enumerate(zip(value, split_array(raw), strict=True))
@@ -510,7 +510,7 @@ class Writer(msgspec.Struct, frozen=True):
         return not (self.overrides_pydantic or needs_markers(kind) or needs_pydantic(kind))
 
     def _mark_record(self, value: Any, kind: Any, raw: bytes) -> bytes:
-        records = _records_in(kind)
+        records = records_in(kind)
         record = next((each for each in records if types.origin_of(each) is type(value)), None)
         if record is None:
             return raw
@@ -553,12 +553,12 @@ class Writer(msgspec.Struct, frozen=True):
 
 def _mark_scalar(value: Any, kind: Any, raw: bytes) -> bytes:
     """Names the member of a union such as `UUID | str`, unless only that member fits."""
-    fitting = [member for member in _text_members(kind) if _fits(member, raw)]
+    fitting = [member for member in text_members(kind) if _fits(member, raw)]
     if type(value) in _JSON_SCALARS or len(fitting) < 2:
         return raw
     for cls in type(value).__mro__:
         if cls in fitting and cls not in _JSON_SCALARS:
-            return _join({TYPE: _name(cls), VALUE: Raw(raw)})
+            return _join({TYPE: name_of(cls), VALUE: Raw(raw)})
     return raw
 
 
@@ -572,4 +572,4 @@ def with_type(record: Any, raw: bytes) -> bytes:
     """Adds the name of the record's class to its JSON object."""
     if raw[:1] != b"{" or types.is_root_model(type(record)):
         return raw
-    return _join({**split_object(raw), TYPE: _name(type(record))})
+    return _join({**split_object(raw), TYPE: name_of(type(record))})

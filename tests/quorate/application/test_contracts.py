@@ -3,32 +3,28 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from contextlib import AsyncExitStack
-from dataclasses import asdict, field, make_dataclass
-from functools import wraps
+from dataclasses import field, make_dataclass
 from typing import Annotated, Any, Literal
 
 import msgspec
 import pytest
 from pydantic import AfterValidator, Field, create_model
 
-from quorate import Context, JobFailed, Scheduler, Task, Worker
+from quorate import Context, JobFailed, Worker
 from quorate.application.argument_fit import argument_problem
-from quorate.application.manifest import manifest_of
 from quorate.testing import local_node
-from quorate.wire.applications import DeployRequest
 from tests.quorate.application.application_site import Site, site
+from tests.quorate.application.contract_tasks import (
+    declare,
+    deploy,
+    model,
+    offline,
+    problem_of,
+    taking,
+)
 
 __all__ = ["site"]  # a fixture
-
-
-def taking(kind: Any) -> Callable[..., Any]:
-    def work(value: Any) -> Any:
-        return asdict(value) if hasattr(value, "__dataclass_fields__") else value
-
-    work.__annotations__["value"] = kind
-    return work
 
 
 def by_days(days: int = 30) -> Any:
@@ -73,34 +69,7 @@ MISFITS = {
 }
 
 
-def declare(app: Scheduler, function: Callable[..., Any], **options: Any) -> Task[Any]:
-    @wraps(function)
-    async def work(*args: Any, **kwargs: Any) -> Any:
-        return function(*args, **kwargs)
-
-    task: Task[Any] = app.task("work", max_retries=0, **options)(work)
-    return task
-
-
-def offline(function: Callable[..., Any]) -> Task[Any]:
-    return declare(Scheduler("http://127.0.0.1:1", name="shop"), function)
-
-
-async def deploy(task: Task[Any], release: str, *accept: str) -> None:
-    request = DeployRequest(manifest_of(task.app, release), accept=[*accept])
-    await task.app.client.apps._deploy("shop", request)
-
-
 # -- what fits -------------------------------------------------------------------------------------
-
-
-def problem_of(old: Any, new: Any, value: Any) -> str:
-    request = offline(taking(old)).job(value)
-    return argument_problem(offline(taking(new)), bytes(request.payload), request.contract)
-
-
-def model(name: str, fields: list[Any]) -> Any:
-    return create_model(name, **{each[0]: (*each[1:], ...)[:2] for each in fields})
 
 
 @pytest.mark.parametrize("make", [make_dataclass, msgspec.defstruct, model])

@@ -1,0 +1,166 @@
+"""The shapes of a contract: which classes the sender's version expects where, and their fields.
+
+Shapes are written as `name,key.1.2,key`, with spaces between them. Names and keys are digests. The
+numbers after a key are the positions of the shapes that its value may have. The first shape has the
+parameters. A value without shapes is unknown: it may have any class, and all of its fields count.
+"""
+
+from __future__ import annotations
+
+import typing
+from base64 import urlsafe_b64encode
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import lru_cache
+from hashlib import blake2b
+from types import NoneType
+from typing import Any
+
+from ..clients.values import markers
+from ..clients.values import type_structure as types
+
+ARRAY, MAPPING, SCALAR = "[", "{", "="  # A name without one of these prefixes is a record's.
+ANY_KEY = "*"
+ALIAS = "~"
+SHAPES_MAX = 500  # A generic class can expand without end.
+
+
+@dataclass(eq=False)
+class Shape:
+    name: str
+    parts: dict[str, list[Shape]] = field(default_factory=dict)
+
+    @property
+    def is_record(self) -> bool:
+        return not self.name.startswith((ARRAY, MAPPING, SCALAR))
+
+    def part(self, key: str | int) -> list[Shape] | None:
+        """Returns the shapes of a field or item, or None if the sender ignores that field."""
+        digest = name_digest(str(key))
+        known = (each for each in (digest, ALIAS + digest, ANY_KEY) if each in self.parts)
+        return self.parts.get(next(known, ""))
+
+
+@lru_cache(maxsize=4_096)
+def name_digest(name: str) -> str:
+    return urlsafe_b64encode(blake2b(name.encode(), digest_size=3).digest()).decode()
+
+
+def class_digest(kind: Any) -> str:
+    return name_digest(markers.name_of(kind))
+
+
+def aliases_of(model_field: Any) -> Iterator[str]:
+    for alias in getattr(model_field.validation_alias, "choices", [model_field.validation_alias]):
+        if alias is not None:
+            yield alias if isinstance(alias, str) else alias.path[0]
+
+
+# -- writing ---------------------------------------------------------------------------------------
+
+
+def shapes_text(parameters: Mapping[str, Any]) -> str:
+    """Returns the shapes of these annotations. Plain JSON needs none."""
+    found: list[Any] = []
+
+    def positions(kind: Any) -> str:
+        members = _described_members(kind)
+        found.extend(each for each in members if each not in found)
+        return "".join(f".{found.index(each) + 1}" for each in members)
+
+    roots = {name_digest(name): positions(kind) for name, kind in parameters.items()}
+    shapes = ["".join(f",{key}{numbers}" for key, numbers in roots.items() if numbers)]
+    for member in found:  # The list grows meanwhile.
+        if len(found) > SHAPES_MAX:
+            return ""
+        name, parts = _describe(member)
+        shapes.append(",".join([name, *(key + positions(kind) for key, kind in parts.items())]))
+    is_plain = all(
+        each in types.ARRAYS or each in types.MAPPINGS for each in map(types.origin_of, found)
+    )
+    return "" if is_plain else " ".join(shapes)
+
+
+def _described_members(kind: Any) -> list[Any]:
+    members = [each for each in types.members_of(kind) if each is not NoneType]
+    if len(members) == 1 and types.is_root_model(members[0]):
+        return _described_members(types.item_type(members[0], "root"))
+    if Any in members or any(map(types.is_root_model, members)):
+        return []
+    if len(members) == 1 and isinstance(members[0], type):
+        return [] if members[0] in (str, int, float, bool) else members
+    return sorted(filter(_has_parts, members), key=markers.name_of)
+
+
+def _has_parts(kind: Any) -> bool:
+    return types.is_record(kind) or types.is_mapping(kind) or types.origin_of(kind) in types.ARRAYS
+
+
+def _describe(kind: Any) -> tuple[str, dict[str, Any]]:
+    """Returns the name of a type's shape, and the annotations of its parts by key."""
+    origin, arguments = types.origin_of(kind), typing.get_args(kind)
+    if types.is_record(kind):
+        return class_digest(kind), _kept_fields(kind)
+    if types.is_typed_dict(kind):
+        return MAPPING, _kept_fields(kind)
+    if origin is tuple and arguments and ... not in arguments:
+        return ARRAY, {name_digest(str(index)): each for index, each in enumerate(arguments)}
+    if _has_parts(kind):
+        return MAPPING if types.is_mapping(kind) else ARRAY, {ANY_KEY: types.item_type(kind, 0)}
+    return SCALAR + class_digest(kind), {}
+
+
+def _kept_fields(kind: Any) -> dict[str, Any]:
+    parts = {name_digest(each.key): each.kind for each in types.fields_of(kind).values()}
+    origin = types.origin_of(kind)
+    for name, model_field in getattr(origin, "__pydantic_fields__", {}).items():
+        for digest in map(name_digest, (name, *aliases_of(model_field))):
+            if digest not in parts:
+                parts[ALIAS + digest] = model_field.annotation
+    if tag_field := getattr(getattr(origin, "__struct_config__", None), "tag_field", None):
+        parts[name_digest(tag_field)] = Any
+    config = getattr(origin, "model_config", getattr(origin, "__pydantic_config__", None))
+    if isinstance(config, dict) and config.get("extra") == "allow":
+        parts[ANY_KEY] = Any
+    return parts
+
+
+# -- reading ---------------------------------------------------------------------------------------
+
+
+@lru_cache(maxsize=256)
+def parameter_shapes(text: str, name: str) -> list[Shape]:
+    """Returns the shapes of one parameter. A malformed text has none."""
+    rows = [each.split(",") for each in text.split(" ")]
+    shapes = {str(position): Shape(row[0]) for position, row in enumerate(rows)}
+    for shape, row in zip(shapes.values(), rows, strict=True):
+        for key, *positions in (each.split(".") for each in row[1:]):
+            if not shapes.keys() >= {*positions}:
+                return []
+            shape.parts[key] = [shapes[each] for each in positions]
+    return shapes["0"].part(name) or []
+
+
+def object_shapes(shapes: list[Shape], kind: Any) -> list[Shape]:
+    """Returns the shapes that an object may have had, if the receiver reads it as `kind`."""
+    objects = [each for each in shapes if each.is_record or each.name == MAPPING]
+    return [each for each in objects if each.name == class_digest(kind)] or objects
+
+
+def part_shapes(shapes: list[Shape], key: str | int) -> list[Shape]:
+    """Returns the shapes of an object's field, or of the item with this index."""
+    parts = [each.part(key) for each in shapes if (each.name == ARRAY) == isinstance(key, int)]
+    return [] if [] in parts else [*dict.fromkeys(each for part in parts for each in part or ())]
+
+
+def closest_classes(records: list[Shape], keys: Collection[str]) -> set[str]:
+    """Returns the records whose fields match the keys best. The sender leaves out the marker of a
+    union's member only if this measure selects the member: see `markers.is_ambiguous`."""
+    digests = {*map(name_digest, keys)}
+
+    def distance(record: Shape) -> tuple[int, int]:
+        own = {key for key in record.parts if not key.startswith((ALIAS, ANY_KEY))}
+        return sum(record.part(key) is None for key in keys), len(own - digests)
+
+    least = min(map(distance, records))
+    return {each.name for each in records if distance(each) == least}

@@ -1,0 +1,50 @@
+"""Tasks with given parameters, for the tests of contracts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import asdict
+from functools import wraps
+from typing import Any
+
+from pydantic import create_model
+
+from quorate import Scheduler, Task
+from quorate.application.argument_fit import argument_problem
+from quorate.application.manifest import manifest_of
+from quorate.wire.applications import DeployRequest
+
+
+def taking(kind: Any) -> Callable[..., Any]:
+    def work(value: Any) -> Any:
+        return asdict(value) if hasattr(value, "__dataclass_fields__") else value
+
+    work.__annotations__["value"] = kind
+    return work
+
+
+def declare(app: Scheduler, function: Callable[..., Any], **options: Any) -> Task[Any]:
+    @wraps(function)
+    async def work(*args: Any, **kwargs: Any) -> Any:
+        return function(*args, **kwargs)
+
+    task: Task[Any] = app.task("work", max_retries=0, **options)(work)
+    return task
+
+
+def offline(function: Callable[..., Any]) -> Task[Any]:
+    return declare(Scheduler("http://127.0.0.1:1", name="shop"), function)
+
+
+async def deploy(task: Task[Any], release: str, *accept: str) -> None:
+    request = DeployRequest(manifest_of(task.app, release), accept=[*accept])
+    await task.app.client.apps._deploy("shop", request)
+
+
+def problem_of(old: Any, new: Any, value: Any) -> str:
+    request = offline(taking(old)).job(value)
+    return argument_problem(offline(taking(new)), bytes(request.payload), request.contract)
+
+
+def model(name: str, fields: list[Any]) -> Any:
+    return create_model(name, **{each[0]: (*each[1:], ...)[:2] for each in fields})
