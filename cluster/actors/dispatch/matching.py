@@ -330,7 +330,7 @@ class Matcher:
                 self._budget = 0
         self._pools.end_turn(session, among)
         if self._ready.headroom is not None:
-            self._index.note_start(first_line)
+            self._index.note_start(found)
         self._drain_gates(orders, first_line)
 
     def _peers(

@@ -8,7 +8,7 @@ filter, and the jobs that a worker does not fit cost it nothing.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from heapq import heappush
 from typing import cast
@@ -78,7 +78,7 @@ class OrderIndex:
         # Lines in reverse order, with the function that adds one of them and returns the cost.
         self._pending: deque[tuple[list[Line], Callable[[Line], int]]] = deque()
         self._start_count = 0
-        self._last_starts: dict[tuple[str, str], int] = {}
+        self._last_starts: dict[Hashable, int] = {}
         self._queue_numbers: dict[str, int] = {}
         self._queue_numbers_max = QUEUE_NUMBERS_MIN
         self._orders_until_sweep = SWEEP_THRESHOLD_MIN
@@ -328,7 +328,10 @@ class OrderIndex:
                 head, line = found
                 rank = head[0], fair.shares.virtual_time((share_value(line), head[0])), head
                 fairest = (rank, found) if fairest is None or rank < fairest[0] else fairest
-        return best if fairest is None else fairest[1]
+        if fairest is None or fairest[1][1] is best[1]:
+            return best
+        # A blocked job must be set aside first, because it may have made its queue the oldest.
+        return fairest[1] if self._ready.blocked.room(best[1], best[0]) else best
 
     def _is_before(self, one: Found, other: Found, group: WorkerGroup, view: Viewpoint) -> bool:
         if one[1].key[0] == other[1].key[0]:
@@ -352,17 +355,24 @@ class OrderIndex:
         """Return the job's place among jobs for other workers, which decides who gets the room
         under a shared limit. Tenants and queues take turns for that."""
         head, line = found
+        if self._ready.headroom is None:
+            return 0, head[0], 0, 0, head
         fair = self._ready.accounts.key_values.get(line.queue)
         used = fair.virtual_time((share_value(line), head[0])) if fair is not None else 0
-        tenant_start = self._last_starts.get(("tenant", self._headroom.tenant_of(line.queue)), 0)
-        return tenant_start, head[0], self._last_starts.get(("queue", line.queue), 0), used, head
+        tenant, queue = [self._last_starts.get(each, 0) for each in self._turn_keys(found)]
+        return tenant, head[0], queue, used, head
 
-    def note_start(self, line: Line) -> None:
+    def _turn_keys(self, found: Found) -> tuple[Hashable, Hashable]:
+        """Only a start under the same limits uses a turn."""
+        head, line = found
+        limits = self._headroom.limit_names(line.key, head[2])
+        return ("tenant", self._headroom.tenant_of(line.queue), limits), (line.queue, limits)
+
+    def note_start(self, found: Found) -> None:
         if len(self._last_starts) > QUEUE_NUMBERS_MIN:
             self._last_starts.clear()
         self._start_count += 1
-        self._last_starts["tenant", self._headroom.tenant_of(line.queue)] = self._start_count
-        self._last_starts["queue", line.queue] = self._start_count
+        self._last_starts.update(dict.fromkeys(self._turn_keys(found), self._start_count))
 
 
 def share_value(line: Line) -> str:

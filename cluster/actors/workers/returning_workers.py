@@ -36,6 +36,7 @@ class ReturningWorkers:
         self._clock = clock
         self._admit = admit
         self._missing: set[int] = set()
+        self._returned: set[int] = set()  # while many were missing; each worker counts once
         self._inherited: set[int] = set()  # the missing workers that this leader has never seen
         self._inherited_return_ms = -inf  # the latest return of such a worker
         self._crowd_return_ms = -inf  # the latest sign that a crowd is returning
@@ -47,10 +48,13 @@ class ReturningWorkers:
         """Start again after a change of leadership."""
         self.held.clear()
         self._end_hold()
+        self._returned.clear()
         self._missing = set(worker_ids)
         self._inherited = set(self._missing)
 
     def note_disconnected(self, worker_id: int) -> None:
+        if len(self._missing) < MANY_MISSING:
+            self._returned.clear()
         self._missing.add(worker_id)
 
     def note_connected(self, worker_id: int) -> None:
@@ -96,6 +100,9 @@ class ReturningWorkers:
         if len(self._missing) < MANY_MISSING:
             self._end_hold()
             return
+        if worker_id in self._returned:
+            return
+        self._returned.add(worker_id)
         self._crowd_return_ms = now_ms
         if self._hold_timer is None:
             self._hold_end_ms = now_ms + HOLD_MAX_MS

@@ -5,6 +5,9 @@ expected run time divided by the weight, which is corrected when the job ends. S
 at once, and long jobs cost more than short ones. A participant that was idle catches up with the
 others at its first start, so it saves up no credit. Only jobs of one priority compete, so each
 priority has its own accounts and its own clock.
+
+Other workers may advance the clock faster than these participants get slots. If every start caught
+up, they would alternate. So a participant catches up at most once in as many starts as its weight.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ INITIAL_RUN_TIME_MS = 1_000.0  # the assumed run time until a first job has ende
 EWMA_WEIGHT = 0.2  # weight of the latest run time in the moving average
 PRUNE_THRESHOLD_MIN = 10_000
 REFUNDED_JOBS_MAX = 16  # Refunds let a participant start at most this many jobs in a row.
+ROUNDING_MS = 1e-4
 REFUNDS_KEPT = 10_000
 
 Participant = tuple[str, float]  # A name and a priority.
@@ -30,6 +34,7 @@ class Account:
     time_ms: float = 0.0
     expected_ms: float = INITIAL_RUN_TIME_MS
     refund_ms: float = 0.0  # How far refunds allow `time_ms` to lag behind the others.
+    exempt_starts: int = 0  # How many jobs it may start before it must catch up again.
 
 
 class FairShareCharge(NamedTuple):
@@ -65,9 +70,12 @@ class FairShares:
         `competitor_time`, that of its next competitor."""
         account = self._accounts.get(participant) or Account(participant)
         ahead_ms = competitor_time - self._start_ms(account, weight)
-        return max(int(ahead_ms * weight / account.expected_ms), 0) + 1
+        count = max(int(ahead_ms * weight / account.expected_ms), 0) + 1
+        return min(count, account.exempt_starts or count)
 
     def _start_ms(self, account: Account, weight: int) -> float:
+        if account.exempt_starts:
+            return account.time_ms
         lag_ms = min(account.refund_ms, REFUNDED_JOBS_MAX * account.expected_ms / weight)
         return max(account.time_ms, self._now_ms(account) - lag_ms)
 
@@ -83,11 +91,19 @@ class FairShares:
             account = self._accounts[participant] = Account(participant)
         charge = FairShareCharge(account, account.expected_ms, weight)
         self._charges.update(dict.fromkeys(job_ids, charge))
-        cost_ms = account.expected_ms / weight
-        account.time_ms = self._start_ms(account, weight) + cost_ms * len(job_ids)
+        exempt_count = min(account.exempt_starts, len(job_ids))
+        for count in filter(None, (exempt_count, len(job_ids) - exempt_count)):
+            self._advance(account, count, weight)
+
+    def _advance(self, account: Account, count: int, weight: int) -> None:
+        cost_ms, start_ms = account.expected_ms / weight, self._start_ms(account, weight)
+        if start_ms > account.time_ms + ROUNDING_MS:
+            account.exempt_starts = weight
+        account.exempt_starts = max(account.exempt_starts - count, 0)
+        account.time_ms = start_ms + cost_ms * count
         now_ms = max(self._now_ms(account), account.time_ms - cost_ms)
-        self._clocks_ms[participant[1]] = now_ms
-        account.refund_ms = max(now_ms - account.time_ms, 0.0)
+        self._clocks_ms[account.participant[1]] = now_ms
+        account.refund_ms = min(account.refund_ms, max(now_ms - account.time_ms, 0.0))
 
     def ended(self, job_ids: Iterable[int], ran_ms: int) -> None:
         """Correct the charges of jobs that each ran for `ran_ms`. 0 means they never started."""

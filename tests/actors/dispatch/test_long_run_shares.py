@@ -142,6 +142,27 @@ async def test_a_busy_pool_does_not_change_the_shares_of_another(weight, queues)
 
 
 @virtual
+async def test_a_busy_pool_does_not_erase_the_weights_in_a_fair_queue() -> None:
+    async with Site(FAIR, SetLimit("key", "customer", "gold", weight=5)) as site:
+        for party, task in (("gold", "few"), ("free", "few"), ("a", "many"), ("b", "many")):
+            await site.submit(party, 900, name=task)
+        await site.worker(2, task="few")
+        await site.worker(12, task="many")
+        assert await site.ratio("gold", "free", 50) == 5
+
+
+@virtual
+async def test_other_jobs_of_a_queue_do_not_use_its_turns_at_a_shared_limit() -> None:
+    async with Site(SetLimit("task", "work", concurrency=1)) as site:
+        for queue in "ab":
+            await site.submit(queue, 100, queue=queue)
+            await site.worker(4, queue)
+        await site.submit("other", 500, seconds=0.2, queue="a", name="other")
+        await site.worker(1, "a", task="other")
+        assert await site.ratio("a", "b", 30) == 1
+
+
+@virtual
 async def test_failed_attempts_count_with_their_running_time() -> None:
     async with Site(FAIR) as site:
         await site.submit("failing", 500, seconds=5)

@@ -29,6 +29,10 @@ def test_jobs_start_in_an_order_that_the_reference_allows(first: int, has_fast_p
     check(range(first, first + 5), has_fast_paths)
 
 
+def test_a_blocked_job_does_not_make_its_fair_queue_older(has_fast_paths: bool) -> None:
+    assert run_history(1_449, has_fast_paths=has_fast_paths)
+
+
 @pytest.mark.nightly
 @pytest.mark.parametrize("first", range(0, 2_000, 50))
 def test_two_thousand_histories_agree_with_the_reference(first: int, has_fast_paths: bool) -> None:

@@ -14,7 +14,9 @@ from cluster.actors.workers.returning_workers import (
     HOLD_MAX_MS,
     MANY_MISSING,
     RETURNS_PER_CHECK_MIN,
+    ReturningWorkers,
 )
+from cluster.actors.workers.session import Session
 
 TTL_S = TTL_MS / 1000
 COMMIT_S = 0.02
@@ -204,3 +206,17 @@ async def test_the_saturated_leader_of_a_large_fleet_waits_longer(
     assert worker_ids[0] in rig.raft.state.tables.workers
     await asyncio.sleep(2 * SLACK_S)
     assert worker_ids[0] not in rig.raft.state.tables.workers
+
+
+@virtual
+async def test_one_flapping_worker_does_not_keep_extending_the_grace_of_dead_workers() -> None:
+    clock = Rig().clock
+    returning = ReturningWorkers(clock, lambda worker_id: None)
+    dead = Session(1, None, clock.monotonic_ms(), 0)
+    for worker_id in range(1, 200):
+        returning.note_disconnected(worker_id)
+    for _ in range(5):
+        returning.note_disconnected(999)
+        returning.note_connected(999)
+        await asyncio.sleep(8)
+    assert returning.grace_ms(dead, 10_000) == 10_000
