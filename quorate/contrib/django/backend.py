@@ -115,13 +115,12 @@ class TaskBackend(BaseTaskBackend):
         options = dict(self._options(task, call))
         if call.id is not None:
             options |= {"key": call.id, "key_ttl": self.settings.result_ttl}
+        request = job_request(task.module_path, call, options)
+        declared = framework_call(task.func, task.takes_context)
+        request.contract = declared.contract_for(call.args, call.kwargs)
         if self.settings.outbox is not None:
-            options["outbox"] = self.settings.outbox
-            job_id = self.scheduler.submit_sync(task.module_path, call, **options).id
+            job_id = self.scheduler.submit_many_sync([request], outbox=self.settings.outbox)[0].id
         else:
-            request = job_request(task.module_path, call, options)
-            declared = framework_call(task.func, task.takes_context)
-            request.contract = declared.contract_for(call.args, call.kwargs)
             client, thread = self.scheduler.sync_parts()
             job_id = thread.call(client.submit_request(request)).id
         if call.id is None:

@@ -32,6 +32,7 @@ from .database_drivers import database_at
 from .insert_in_transaction import undo_ascii_escapes
 from .relay_connection import Locked
 from .row_claims import ClaimedBatch, OutboxRow, Outcome, RowClaimer, logger, ordering_key_of
+from .row_contracts import with_contract_field
 
 if TYPE_CHECKING:
     from ...application.app import Scheduler
@@ -44,6 +45,7 @@ QUIET_SHARE = 0.1  # The polling pause is this share of the idle time.
 POLL_SECONDS = 5.0  # Interval of the checks for abandoned batches and a backlog.
 BACKLOG_LOG_SECONDS = 60.0
 OLD_SECONDS = 10.0
+UPGRADE_SECONDS = 60.0  # How long jobs are sent without contracts after a refusal.
 RETRY_SECONDS = 2.0  # For one request. The relay itself retries forever.
 LAST_SECONDS = 3.0  # For the batch in flight when the relay is stopped.
 CLOSE_SECONDS = 1.0  # after that, the thread closes a silent connection by itself
@@ -85,6 +87,7 @@ class Relay:
         self._thread: LoopThread | None = None
         self._name, self._batch_number = uuid4().hex, 0
         self._backlog_logged_at = self._takeover_check_at = 0.0
+        self._omits_contracts_until = 0.0
         self._in_flight_batch = (
             ""  # a batch that this relay may have claimed, and has no outcome for
         )
@@ -252,13 +255,17 @@ class Relay:
         self, client: Client, claim: ClaimedBatch, outage_log: RelayOutageLog
     ) -> Outcome:
         """Submits a batch, retrying until the cluster gives an outcome."""
+        loop = asyncio.get_running_loop()
+        sends_contracts = loop.time() >= self._omits_contracts_until
         while True:
             try:
-                outcome = await hand_over(client.transport, claim)
+                outcome = await hand_over(client.transport, claim, sends_contracts)
             except Exception as error:  # A proxy may respond with anything.
                 await self._back_off(outage_log.record_error("the cluster", error))
                 continue
             outage_log.record_recovery()
+            if outcome.refuses_contracts:
+                self._omits_contracts_until = loop.time() + UPGRADE_SECONDS
             for row_id, reason in outcome.refused.items():
                 message = "%r: the cluster refused job %d of the outbox, which is kept there: %s"
                 logger.error(message, self, row_id, reason)
@@ -357,17 +364,23 @@ _decode_single_value = msgspec.json.Decoder(msgspec.Raw).decode
 _decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
-async def hand_over(transport: Transport, claim: ClaimedBatch) -> Outcome:
+async def hand_over(
+    transport: Transport, claim: ClaimedBatch, sends_contracts: bool = True
+) -> Outcome:
     """Submits the batch and returns its outcome. Raises QuorateError if it must be resent later."""
     began_at = time.monotonic()
+    rows = [*map(_with_contract, claim.rows)] if sends_contracts else [*claim.rows]
     try:
-        response, is_atomic = await _submit(transport, claim, claim.rows)
+        response, is_atomic = await _submit(transport, claim, rows)
     except QuorateError as error:
         if error.code == SETTLED:
             return Outcome(claim)
         is_invalid = isinstance(error, ValidationError | Conflict | PayloadTooLarge)
+        pointer = getattr(error, "pointer", None)
+        is_too_old = rows != [*claim.rows] and _may_concern_contract(error.code, pointer)
         if (
             not is_invalid
+            and not is_too_old
             and error.code not in NO_ROOM
             and error.status not in JOB_SPECIFIC_STATUSES
         ):
@@ -380,11 +393,26 @@ async def hand_over(transport: Transport, claim: ClaimedBatch) -> Outcome:
             response, is_atomic = await _submit(transport, claim, ())
         except QuorateError:
             raise error from None  # The first error is more informative.
+        if not response.ids and is_too_old:
+            ids = [row.id for row in rows]
+            return Outcome(claim, {}, ids, is_atomic=is_atomic, refuses_contracts=True)
         if not response.ids:
             return _after_refusal(claim, error, is_invalid)._replace(
                 is_atomic=is_atomic, seconds=seconds
             )
     return _outcome_of(claim, response)._replace(is_atomic=is_atomic)
+
+
+def _with_contract(row: OutboxRow) -> OutboxRow:
+    return row._replace(job=with_contract_field(row.job))
+
+
+def _may_concern_contract(code: str | None, pointer: str | None) -> bool:
+    return code == "feature_level" or _is_contract(pointer)
+
+
+def _is_contract(pointer: str | None) -> bool:
+    return re.fullmatch(r"(/[0-9]+)?/contract", pointer or "") is not None
 
 
 def _after_refusal(claim: ClaimedBatch, error: QuorateError, is_invalid: bool) -> Outcome:
@@ -437,20 +465,24 @@ def _outcome_of(claim: ClaimedBatch, response: BatchAnswer) -> Outcome:
             f"{len(response.ids)} ids for {len(claim.rows)} jobs"
         )
     refused: dict[int, str] = {}
+    refuses_contracts = False
     for item in response.errors:
-        if item.code not in NO_ROOM and not _forbids_queue(item.detail, claim.rows[item.index]):
+        row = claim.rows[item.index]
+        if _is_contract(item.pointer) and _with_contract(row) != row:
+            refuses_contracts = True
+        elif item.code not in NO_ROOM and not _forbids_queue(item.detail, row):
             pointer = (item.pointer or "").removeprefix(f"/{item.index}") or None
             detail = item.detail
             if item.code == PayloadTooLarge.code:
                 detail = f"{detail.partition(': ')[0]}: {SMALLER}"
             problem = {"code": item.code, "detail": detail, "pointer": pointer}
-            refused[claim.rows[item.index].id] = str(error_from_problem(0, problem))
+            refused[row.id] = str(error_from_problem(0, problem))
     retry_ids = [
         row.id
         for row, job_id in zip(claim.rows, response.ids, strict=True)
         if job_id is None and row.id not in refused
     ]
-    return Outcome(claim, refused, retry_ids)
+    return Outcome(claim, refused, retry_ids, refuses_contracts=refuses_contracts)
 
 
 def text_now(row: OutboxRow) -> str:

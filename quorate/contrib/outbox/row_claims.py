@@ -196,6 +196,7 @@ class Outcome(NamedTuple):
     * `needs_smaller_batch`: the next batch must be smaller.
     * `is_atomic`: the cluster accepts batches atomically, as it does from feature level 10 on.
     * `no_room`: why the cluster accepts none of the jobs for now. The refusal took `seconds`.
+    * `refuses_contracts`: the cluster is too old for contracts, so the next batch must omit them.
     """
 
     claim: ClaimedBatch
@@ -205,6 +206,7 @@ class Outcome(NamedTuple):
     is_atomic: bool = True
     no_room: str = ""
     seconds: float = 0.0
+    refuses_contracts: bool = False
 
 
 class RowClaimer:

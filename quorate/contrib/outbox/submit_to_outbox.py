@@ -12,6 +12,7 @@ from ...extend import checked_requests
 from .insert_in_transaction import insert_jobs, insert_jobs_sync
 from .placeholder_handles import outbox_handle, sync_outbox_handle
 from .relay_wakeup import wake_relays
+from .row_contracts import contract_suffix
 
 
 async def submit(requests: Sequence[JobRequest], connection: Any) -> list[Handle[Any]]:
@@ -29,13 +30,18 @@ async def submit(requests: Sequence[JobRequest], connection: Any) -> list[Handle
         OutboxMissing: The database has no outbox table. Other driver errors pass through.
         TypeError: The connection is not supported.
     """
-    await insert_jobs(connection, checked_requests(requests))
+    await insert_jobs(connection, _rows(requests))
     wake_relays()
     return [outbox_handle(request.name) for request in requests]
 
 
 def submit_sync(requests: Sequence[JobRequest], connection: Any) -> list[SyncHandle[Any]]:
     """Writes jobs to the outbox like `submit`, but blocks, and needs a blocking connection."""
-    insert_jobs_sync(connection, checked_requests(requests))
+    insert_jobs_sync(connection, _rows(requests))
     wake_relays()
     return [sync_outbox_handle(request.name) for request in requests]
+
+
+def _rows(requests: Sequence[JobRequest]) -> list[bytes]:
+    pairs = zip(checked_requests(requests), requests, strict=True)
+    return [text + contract_suffix(request.contract) for text, request in pairs]
