@@ -6,6 +6,7 @@ from msgspec import UNSET
 
 from cluster.actors.applications.schema_comparison import SchemaComparer
 from quorate.wire.applications import DeclaredTaskRequest, ParameterRequest
+from quorate.wire.contracts import Contract
 
 ANY_KEYWORD = "**kwargs"
 UNTYPED = b"{}"
@@ -36,6 +37,21 @@ def call_problem(
             continue
         if not _is_as_wide(comparer, parameter, earlier):
             return f"the parameter {name} no longer takes all of its values"
+    return ""
+
+
+def position_problem(new: DeclaredTaskRequest, old: DeclaredTaskRequest) -> str:
+    """Return which positional argument of a job without a contract would be misread, or ""."""
+    if not are_comparable(new, old):
+        return ""
+    for name, parameter in zip(Contract.parse(old.contract).names, new.parameters, strict=False):
+        if parameter.name.startswith("*"):
+            break
+        if parameter.name != name:
+            return (
+                f"the parameter {name} has moved, so a positional argument that is sent over HTTP, "
+                f"by task name or by an older SDK would go to {parameter.name}"
+            )
     return ""
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from cluster.actors.applications.call_comparison import call_problem
+from cluster.actors.applications.call_comparison import call_problem, position_problem
 from cluster.actors.applications.stranded_work import Footprint
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.tenant_name_prefixes import without_tenant
@@ -27,6 +27,7 @@ def caller_warnings(
         problem = footprint.problem(new.outline, new.served, task.queue, name)
         if not problem and name in old_tasks and name in new_tasks:
             problem = call_problem(new_tasks[name], old_tasks[name], trusts_annotations=True)
+            problem = problem or position_problem(new_tasks[name], old_tasks[name])
         if problem and PRINCIPAL.get().sees(task.queue):
             problems.append((name, problem))
         yield

@@ -42,6 +42,13 @@ async def findings(app: Scheduler, **options: Any) -> dict[str, str]:
     return {each.id: each.severity for each in plan.findings}
 
 
+async def test_a_plan_warns_of_a_moved_positional_parameter(site: Site) -> None:
+    await site.start(shipping(site, "days: int = 30"))
+    moved = shipping(site, "batch: int = 500, days: int = 30")
+    assert await findings(moved) == {"callers:ship": "warning"}
+    assert not await findings(shipping(site, "days: int = 30, batch: int = 500"))
+
+
 async def test_a_plan_warns_of_calls_that_the_current_code_may_still_make(site: Site) -> None:
     await site.start(shipping(site, same := "box: Box, count: int = 1", queue="low"))
     for parameters in (
