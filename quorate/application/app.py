@@ -552,7 +552,11 @@ class Scheduler:
         if task is not None and (task.cache or is_computed(task.options)):
             return task.request(payload, options)
         payload = with_items(payload, self._mode)
-        return job_request(name, payload, {**(task.options if task else {}), **options})
+        request = job_request(name, payload, {**(task.options if task else {}), **options})
+        # An object is not validated here, so it may have fields that the contract does not cover.
+        if task is not None and payload is not UNSET and bytes(request.payload)[:1] != b"{":
+            request.contract = task._job_contract
+        return request
 
     def handle(
         self, job_id: str | None = None, *, public_id: str | UUID | None = None

@@ -2,19 +2,24 @@
 
 Only the code can tell whether arguments fit. A worker refuses such a job before its function
 starts, and the job then avoids that version, as a stopped function does. When no other live version
-is left, the job of a deployed application waits. Any other job goes to a worker that may not refuse
-it, where it runs with a warning or fails.
+is left, the job of a deployed application waits if some release can be expected to fit it. Any
+other job goes to a worker that may not refuse it, where it runs with a warning or fails.
+
+A job without a contract may have fields that nobody wants. A worker misses only those that the
+current release, or a release that is newer than the current one, declares.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.actors.applications.live_versions import active_workers
+from cluster.actors.applications.task_differences import TaskDifference, TaskDifferences
+from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, DataKeys
 from cluster.machine.applications.standing import (
     Standing,
     current_versions,
@@ -52,13 +57,17 @@ class _TaskFacts(Struct, frozen=True):
     last_resort: FitCheck | None = None
     must_wait: bool = False
     others: frozenset[str] = frozenset()  # the other versions that have the task
+    awaited: frozenset[str] = frozenset()  # releases that must try the job before it may fail
+    readers: frozenset[str] = frozenset()  # versions that read one of the check's `fields`
+    awaited_readers: frozenset[str] = frozenset()  # the current release, if it is a reader
 
 
 class ArgumentChecks:
     """Tells the workers of a version how to check the arguments of their jobs."""
 
-    def __init__(self, state: Callable[[], State]) -> None:
+    def __init__(self, state: Callable[[], State], data_keys: DataKeys) -> None:
         self._state = state
+        self._differences = TaskDifferences(data_keys)
         self._basis: object = None
         self._by_version: dict[str, Callable[[JobSpec, Job | None], FitCheck | None]] = {}
 
@@ -87,9 +96,16 @@ class ArgumentChecks:
         if key not in known:
             if len(known) >= CHECKS_CACHED:
                 known.clear()
-            known[key] = _derive_facts(self._state(), version_name, spec)
-        facts = known[key]
-        if facts.must_wait or (facts.others and any(_candidates(self._state(), facts, spec, job))):
+            try:
+                known[key] = _derive_facts(self._state(), self._differences, version_name, spec)
+            except DataKeyMissing:  # The job cannot be sent either.
+                return FitCheck(may_refuse=True, is_changed=True, contract=spec.contract)
+        facts, state = known[key], self._state()
+        if facts.must_wait or facts.refusing is None:
+            return facts.refusing
+        if _awaits(state, facts.awaited_readers, job) or _may_try(state, facts.readers, spec, job):
+            return replace(facts.refusing, needs_fields=True)
+        if _awaits(state, facts.awaited, job) or _may_try(state, facts.others, spec, job):
             return facts.refusing
         return facts.last_resort
 
@@ -112,7 +128,9 @@ class ArgumentChecks:
         }
 
 
-def _derive_facts(state: State, version_name: str, spec: JobSpec) -> _TaskFacts:
+def _derive_facts(
+    state: State, differences: TaskDifferences, version_name: str, spec: JobSpec
+) -> _TaskFacts:
     version = state.tables.versions.find(version_name)
     code = None if version is None else version.outline.tasks.get(spec.name)
     if version is None or code is None or not code.contract:
@@ -124,30 +142,86 @@ def _derive_facts(state: State, version_name: str, spec: JobSpec) -> _TaskFacts:
         if each is not version and spec.name in each.outline.tasks
     )
     if spec.contract:
-        is_changed = Contract.parse(spec.contract).digest != Contract.parse(code.contract).digest
+        is_changed = Contract.parse(spec.contract).digest != _digest(version, spec)
     else:
         is_changed = any(each.outline.tasks[spec.name].contract != code.contract for each in others)
     # A finding is about the code that was deployed, so no other release may use its acceptance.
     is_current = version_name in current_versions(state, application)
     is_accepted = is_current and has_accepted(state, application, f"arguments:{spec.name}")
-    # If nobody has validated a payload and the task has not changed, the payload is simply invalid.
-    must_wait = (
-        (is_changed or bool(spec.contract)) and is_deployed(state, application) and not is_accepted
-    )
+    may_wait = is_deployed(state, application) and not is_accepted
     names = frozenset(each.name for each in others)
-    if not is_changed:
-        return _TaskFacts(FitCheck(may_refuse=True), None, must_wait, names)
     refusing = FitCheck(may_refuse=True, is_changed=True, contract=spec.contract)
     last_resort = replace(refusing, may_refuse=False, is_accepted=is_accepted)
-    return _TaskFacts(refusing, last_resort, must_wait, names)
+    if is_changed and spec.contract:
+        return _TaskFacts(refusing, last_resort, may_wait, names)
+    rivals = [each for each in others if each.release_name != version.release_name]
+    leading = [each for each in rivals if _is_current_or_newer(state, each)]
+    if not is_changed:
+        # The payload is invalid, unless newer code with the same schemas has validated it.
+        senders = (each for each in leading if _digest(each, spec) == _digest(version, spec))
+        awaited = _releases(senders if may_wait and spec.contract else ())
+        return _TaskFacts(FitCheck(may_refuse=True), others=names, awaited=awaited)
+
+    def difference(other: Version) -> TaskDifference:
+        return differences.between(version, other, spec.name)
+
+    earlier = [each for each in rivals if _standing(state, each) is Standing.EARLIER]
+    wider = (each for each in leading + earlier if difference(each).takes_other_calls)
+    readers = [each for each in leading if difference(each).fields]
+    current = (each for each in readers if _standing(state, each) is Standing.CURRENT)
+    fields = tuple(sorted({name for each in readers for name in difference(each).fields}))
+    return _TaskFacts(
+        replace(refusing, fields=fields),
+        replace(last_resort, fields=fields),
+        others=names,
+        awaited=_releases(wider if may_wait else ()),
+        readers=frozenset(each.name for each in readers),
+        awaited_readers=_releases(current if may_wait else ()),
+    )
 
 
-def _candidates(state: State, facts: _TaskFacts, spec: JobSpec, job: Job | None) -> Iterator[int]:
-    """Yield the workers of other versions that may still try the job."""
+def _digest(version: Version, spec: JobSpec) -> str:
+    return Contract.parse(version.outline.tasks[spec.name].contract).digest
+
+
+def _standing(state: State, version: Version) -> Standing:
+    return standing_of(state, {VERSION_LABEL: version.name})
+
+
+def _is_current_or_newer(state: State, version: Version) -> bool:
+    """A newer version is a canary, or was rolled back."""
+    standing = _standing(state, version)
+    if standing in (Standing.CURRENT, Standing.UNDEPLOYED):
+        return standing is Standing.CURRENT
+    tables = state.tables
+    current = tables.versions.find(tables.applications.by_name[version.application].current)
+    return current is not None and version.rank > current.rank
+
+
+def _releases(versions: Iterable[Version | None]) -> frozenset[str]:
+    return frozenset(each.release_name for each in versions if each is not None)
+
+
+def _awaits(state: State, releases: frozenset[str], job: Job | None) -> bool:
+    """Return whether one of the releases has not refused the job yet."""
+    if not releases or job is None:
+        return bool(releases)
+    refusing = map(state.tables.versions.find, refusing_versions(state, job))
+    return not releases <= _releases(refusing)
+
+
+def _may_try(state: State, names: frozenset[str], spec: JobSpec, job: Job | None) -> bool:
+    return bool(names) and any(_candidates(state, names, spec, job))
+
+
+def _candidates(
+    state: State, names: frozenset[str], spec: JobSpec, job: Job | None
+) -> Iterator[int]:
+    """Yield the workers of these versions that may still try the job."""
     live = state.tables.workers.labels.values(VERSION_LABEL)
-    if facts.others.isdisjoint(live):
+    if names.isdisjoint(live):
         return
-    versions = filter(None, map(state.tables.versions.find, facts.others.intersection(live)))
+    versions = filter(None, map(state.tables.versions.find, names.intersection(live)))
     refusing = set() if job is None else refusing_versions(state, job)
     wants = (None if job is None else state.tables.job_keys.wants(job.id)) or Wants()
     for version in versions:
