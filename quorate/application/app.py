@@ -554,7 +554,7 @@ class Scheduler:
         payload = with_items(payload, self._mode)
         request = job_request(name, payload, {**(task.options if task else {}), **options})
         # An object is not validated here, so it may have fields that the contract does not cover.
-        if task is not None and payload is not UNSET and bytes(request.payload)[:1] != b"{":
+        if task is not None and request.payload is not UNSET and bytes(request.payload)[:1] != b"{":
             request.contract = task._job_contract
         return request
 
