@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import asdict
+from dataclasses import asdict, field, make_dataclass
 from functools import wraps
 from typing import Any
 
@@ -13,6 +13,29 @@ from quorate import Scheduler, Task
 from quorate.application.argument_fit import argument_problem
 from quorate.application.manifest import manifest_of
 from quorate.wire.applications import DeployRequest
+
+Refund = make_dataclass("Refund", [("order", int)])
+PartialRefund = make_dataclass("Refund", [("order", int), ("cents", int, field(default=0))])
+
+
+def by_days(days: int = 30) -> Any:
+    return {"days": days}
+
+
+def by_batch(batch: int = 500, days: int = 30) -> Any:
+    return {"batch": batch, "days": days}
+
+
+def by_user(user_id: int) -> Any:
+    return {"user_id": user_id}
+
+
+def by_order(order_id: int) -> Any:
+    return {"order_id": order_id}
+
+
+def with_carrier(order_id: int, carrier: str) -> Any:
+    return carrier
 
 
 def taking(kind: Any) -> Callable[..., Any]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import AsyncExitStack
-from dataclasses import field, make_dataclass
+from dataclasses import make_dataclass
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -16,35 +16,22 @@ from quorate.application.argument_fit import argument_problem
 from quorate.testing import local_node
 from tests.quorate.application.application_site import Site, site
 from tests.quorate.application.contract_tasks import (
+    PartialRefund,
+    Refund,
+    by_batch,
+    by_days,
+    by_order,
+    by_user,
     declare,
     deploy,
     model,
     offline,
     problem_of,
     taking,
+    with_carrier,
 )
 
 __all__ = ["site"]  # a fixture
-
-
-def by_days(days: int = 30) -> Any:
-    return {"days": days}
-
-
-def by_batch(batch: int = 500, days: int = 30) -> Any:
-    return {"batch": batch, "days": days}
-
-
-def by_user(user_id: int) -> Any:
-    return {"user_id": user_id}
-
-
-def by_order(order_id: int) -> Any:
-    return {"order_id": order_id}
-
-
-def with_carrier(order_id: int, carrier: str) -> Any:
-    return carrier
 
 
 def one_of(*allowed: str) -> Any:
@@ -55,9 +42,6 @@ def one_of(*allowed: str) -> Any:
 
     return Annotated[str, AfterValidator(check)]
 
-
-Refund = make_dataclass("Refund", [("order", int)])
-PartialRefund = make_dataclass("Refund", [("order", int), ("cents", int, field(default=0))])
 
 # The caller's function, code that does not fit, an argument, and the result of a direct call.
 MISFITS = {

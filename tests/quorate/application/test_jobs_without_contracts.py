@@ -12,7 +12,7 @@ from pydantic import AfterValidator
 from quorate import JobFailed, Task, Worker
 from quorate.testing import local_node
 from tests.quorate.application.application_site import Site, site
-from tests.quorate.application.test_contracts import (
+from tests.quorate.application.contract_tasks import (
     PartialRefund,
     Refund,
     by_batch,
