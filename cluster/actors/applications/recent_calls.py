@@ -12,6 +12,8 @@ from typing import NamedTuple
 
 from cluster.clock import Clock
 from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.state import State
+from cluster.machine.tables import Job
 from cluster.machine.workers.job_requirements import Wants
 
 RECENT_MS = 60_000
@@ -36,6 +38,8 @@ class RecentCalls:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._sent_ms = OrderedDict[tuple[str, Call], int]()  # by version and call, oldest first
+        self._second = 0
+        self._seen: set[tuple[str, JobSpec, Wants | None]] = set()  # in that second
         self._began_ms = clock.now_ms()
         self._earlier_versions = frozenset[str]()
 
@@ -44,7 +48,20 @@ class RecentCalls:
         self._began_ms = self._clock.now_ms()
         self._earlier_versions = frozenset(live_versions)
 
-    def note(self, version_name: str, spec: JobSpec, wants: Wants | None) -> None:
+    def note(self, state: State, version_name: str, jobs: Iterable[Job]) -> None:
+        """Record jobs that were sent. To keep this cheap, equal jobs count once in a second."""
+        if state.now_ms // 1_000 != self._second:
+            self._second = state.now_ms // 1_000
+            self._seen.clear()
+        keys = state.tables.job_keys
+        for job in jobs:
+            wants = keys.wants(job.id) if keys.sets_with_requirements else None
+            kind = version_name, job.spec_row.spec, wants
+            if kind not in self._seen:
+                self._seen.add(kind)
+                self._record(*kind)
+
+    def _record(self, version_name: str, spec: JobSpec, wants: Wants | None) -> None:
         key = version_name, call_of(spec, wants)
         self._sent_ms[key] = self._clock.now_ms()
         self._sent_ms.move_to_end(key)

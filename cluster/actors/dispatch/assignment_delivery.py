@@ -103,7 +103,7 @@ class AssignmentSender:
             return
         self.sent_total += len(sendable)
         if session.version:
-            self._note_calls(session, sendable)
+            self._registry.recent_calls.note(self._raft.state, session.version, sendable)
         data_keys = self._proposer.sealer.data_keys
         tables, decryptor = self._raft.state.tables, data_keys if data_keys.is_on else None
         assigned = AssignedJobs(
@@ -134,16 +134,14 @@ class AssignmentSender:
             return False
         self.sent_total += count
         if session.version:
-            has_wants = self._raft.state.tables.job_keys.sets_with_requirements
-            self._note_calls(session, started.rows() if has_wants else started.samples())
+            keys = self._raft.state.tables.job_keys
+            has_wants = keys.sets_with_requirements and not all(
+                map(keys.jobs.keys().isdisjoint, ranges)
+            )
+            jobs = started.rows() if has_wants else started.samples()
+            self._registry.recent_calls.note(self._raft.state, session.version, jobs)
         session.sink.send_jobs(AssignedColumns(started, self._checks(session)))
         return True
-
-    def _note_calls(self, session: Session, jobs: Sequence[Job]) -> None:
-        wants_of = self._raft.state.tables.job_keys.wants
-        distinct = {(id(job.spec_row), wants_of(job.id)): job for job in jobs}
-        for (_, wants), job in distinct.items():
-            self._registry.recent_calls.note(session.version, job.spec_row.spec, wants)
 
     def _checks(self, session: Session) -> FitChecks | None:
         if not session.version:
