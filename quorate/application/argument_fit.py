@@ -133,10 +133,11 @@ def _dropped_by_function(task: Task[Any], payload: bytes, contract: Contract) ->
         sent = {signature.names[0]: json.decode(payload)}
     else:  # Other senders, such as webhooks, often have more fields than the task wants.
         return []
+    kinds = task._contract.annotations
     return [
         path
         for name, value in arguments.items()
-        for path in dropped_fields(sent.get(name), value, contract, name)
+        for path in dropped_fields(sent.get(name), value, contract, name, kinds.get(name, Any))
     ]
 
 

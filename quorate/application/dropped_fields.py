@@ -11,43 +11,52 @@ from ..clients.values import markers
 from ..clients.values import type_structure as types
 from ..wire.contracts import Contract
 from .contracts import field_digest
-from .sender_shapes import Shape, aliases_of, object_shapes, parameter_shapes, part_shapes
+from .sender_shapes import ANY_KEY, Shape, aliases_of, object_shapes, parameter_shapes, part_shapes
 
 
-def dropped_fields(sent: Any, received: Any, contract: Contract, name: str) -> Iterator[str]:
+def dropped_fields(
+    sent: Any, received: Any, contract: Contract, name: str, kind: Any = Any
+) -> Iterator[str]:
     """Yields the paths of the fields that the caller has set in `sent`, which is the parsed JSON
-    of the parameter `name`. A field that the caller's own version ignores does not count."""
-    return _in_value(sent, received, contract, parameter_shapes(contract.shapes, name), name)
+    of the parameter `name`. A field that the caller's own version ignores does not count. Nor does
+    a key that a validator removes from a plain dict. `kind` is the receiver's annotation."""
+    return _in_value(sent, received, kind, contract, parameter_shapes(contract.shapes, name), name)
 
 
 def _in_value(
-    sent: Any, received: Any, contract: Contract, shapes: list[Shape], path: str
+    sent: Any, received: Any, kind: Any, contract: Contract, shapes: list[Shape], path: str
 ) -> Iterator[str]:
     if not isinstance(sent, dict | list) or isinstance(received, EndedJob):
         return
     if types.is_root_model(type(received)):
-        received = received.root
+        received, kind = received.root, types.item_type(type(received), "root")
+    kind = _container_type(kind, received)
     if isinstance(sent, list):
-        yield from _in_array(sent, received, contract, shapes, path)
+        yield from _in_array(sent, received, kind, contract, shapes, path)
         return
     kept = _fields_by_key(sent, received)
     shapes = object_shapes(shapes, type(received))
     computed = getattr(type(received), "model_computed_fields", ())
+    # The fields of a sender's class or TypedDict count even if the receiver has a plain dict.
+    is_plain = types.origin_of(kind) in types.MAPPINGS and all(ANY_KEY in s.parts for s in shapes)
+    if is_plain and types.item_type(kind, 0) is Any:
+        return
     for key, value in sent.items():
         if shapes and all(each.part(key) is None for each in shapes):
             continue
         if key in computed and (not shapes or getattr(received, key) == value):
             continue
         if key in kept:
+            part = _field_type(kind, key)
             yield from _in_value(
-                value, kept[key], contract, part_shapes(shapes, key), f"{path}.{key}"
+                value, kept[key], part, contract, part_shapes(shapes, key), f"{path}.{key}"
             )
-        elif _is_set(sent, key, contract):
+        elif not is_plain and _is_set(sent, key, contract):
             yield f"{path}.{key}"
 
 
 def _in_array(
-    sent: list[Any], received: Any, contract: Contract, shapes: list[Shape], path: str
+    sent: list[Any], received: Any, kind: Any, contract: Contract, shapes: list[Shape], path: str
 ) -> Iterator[str]:
     if types.is_record(type(received)):  # a Struct with `array_like`
         tag = [None] if _tag_field(received) else []
@@ -59,7 +68,28 @@ def _in_array(
     if isinstance(received, set | frozenset) and len({*map(type, received)}) > 1:
         return  # The items cannot be paired.
     for index, (item, value) in enumerate(zip(sent, received, strict=True)):
-        yield from _in_value(item, value, contract, part_shapes(shapes, index), f"{path}[]")
+        part = types.item_type(kind, index)
+        yield from _in_value(item, value, part, contract, part_shapes(shapes, index), f"{path}[]")
+
+
+def _container_type(kind: Any, received: Any) -> Any:
+    """Returns the only member of the annotation that describes `received`, or else Any."""
+    if types.is_record(type(received)):
+        return type(received)
+    if isinstance(received, Mapping):
+        members = [*filter(types.is_mapping, types.members_of(kind))]
+    else:
+        members = [each for each in types.members_of(kind) if types.origin_of(each) in types.ARRAYS]
+    return members[0] if len(members) == 1 else Any
+
+
+def _field_type(kind: Any, key: str) -> Any:
+    if not types.is_record(kind):
+        return types.item_type(kind, key) if types.is_mapping(kind) else Any
+    for name, field in getattr(kind, "__pydantic_fields__", {}).items():
+        if key in (name, *aliases_of(field)):
+            return field.annotation
+    return next((each.kind for each in types.fields_of(kind).values() if each.key == key), Any)
 
 
 def _tag_field(record: Any) -> str | None:

@@ -4,11 +4,20 @@ from __future__ import annotations
 
 from dataclasses import make_dataclass
 from datetime import date
-from typing import Any, Literal
+from typing import Annotated, Any, Generic, Literal, TypeVar
 
 import msgspec
 import pytest
-from pydantic import BaseModel, ConfigDict, Field, RootModel, computed_field, create_model
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    ConfigDict,
+    Field,
+    RootModel,
+    computed_field,
+    create_model,
+)
+from typing_extensions import TypedDict
 
 from cluster.actors.applications.schema_comparison import SchemaComparer
 from quorate.application.argument_fit import argument_problem, fit_of
@@ -132,6 +141,35 @@ def test_a_field_that_the_sender_keeps_in_any_way_is_missed() -> None:
     allowing = create_model("Refund", cents=(int, 0), __config__=ConfigDict(extra="allow"))
     for old in (aliased, allowing, dict[str, int], Any):
         assert "extra`" in problem_of(old, Refund, {"cents": 1, "extra": 2})
+
+
+def without_blanks(tags: dict[str, str]) -> dict[str, str]:
+    return {key: value for key, value in tags.items() if value}
+
+
+class Price(TypedDict):
+    cents: int
+
+
+@every_container
+def test_a_validator_may_remove_keys_from_a_plain_dict(kind: Any, value: Any) -> None:
+    tags = Annotated[dict[str, str], AfterValidator(without_blanks)]
+    fields = [("tags", tags), ("price", Price | None, None)]
+    old, new = kind(model("Order", fields)), kind(model("Order", [*fields, NOTE]))
+    assert not problem_of(old, new, value({"tags": {"a": "", "b": "x"}}))
+    assert not problem_of(kind(tags), kind(tags) | None, value({"a": "", "b": "x"}))
+
+
+@every_library
+def test_a_key_that_a_typed_dict_lacks_is_missed(make: Any) -> None:
+    sent = {"cents": 1, "extra": 2}
+    for new in (Price, RootModel[Price]):
+        assert "extra`" in problem_of(dict[str, int], new, sent)
+    old = make("Order", [("prices", list[dict[str, int]])])
+    item = TypeVar("item")
+    generic = make_dataclass("Order", [("prices", list[item])], bases=(Generic[item],))
+    for new in (make("Order", [("prices", list[Price])]), generic[Price]):
+        assert "extra`" in problem_of(old, new, {"prices": [sent]})
 
 
 def test_a_field_that_becomes_computed_is_missed() -> None:
