@@ -11,7 +11,7 @@ a release's other pools stay, and so do the rules of a version that may only be 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 
@@ -77,6 +77,22 @@ def _may_be_pool(version: Version, other: Version, releases_in_force: set[str]) 
     return not other.outline.tasks.keys() <= version.outline.tasks.keys()
 
 
+def _unreplaced_pools(row: Application, version: Version, versions: Sequence[Version]) -> set[str]:
+    """Return the pools that the release of `version` has not reached yet. That release has none of
+    the tasks which distinguish such a pool from a pool beside it."""
+    if row.pinned or not row.pools or not version.release:
+        return set()
+    pools = [each for each in versions if each.release and each.name in (row.current, *row.pools)]
+    successors = (each for each in versions if each.release == version.release)
+    taken_over = {task for each in successors for task in each.outline.tasks}
+
+    def is_unreplaced(pool: Version) -> bool:
+        differences = (pool.outline.tasks.keys() - each.outline.tasks.keys() for each in pools)
+        return any(tasks and tasks.isdisjoint(taken_over) for tasks in differences)
+
+    return {each.name for each in pools if each.release != version.release and is_unreplaced(each)}
+
+
 @dataclass
 class Deployments:
     """What the leader knows about deploys beyond the replicated state. Times are monotonic."""
@@ -112,9 +128,11 @@ class Deployments:
             return [each for each in versions if each.name in row.pools]
         in_force = {row.current, *row.pools}
         releases = {each.release for each in versions if each.name in in_force and not row.pinned}
+        unreplaced = _unreplaced_pools(row, version, versions)
         pools = []
         for other in versions:
-            if other.name == version.name or not _may_be_pool(version, other, releases):
+            is_pool = other.name in unreplaced or _may_be_pool(version, other, releases)
+            if other.name == version.name or not is_pool:
                 continue
             is_expected = other.name in self._expecting_worker and self._is_starting(other, now_ms)
             if is_expected or any(active_workers(state, other)):

@@ -25,7 +25,7 @@ async def read_pools(services: Services, current: Pool, others: Iterable[Version
     pools = [current]
     for version in others:
         declared = await read_declared(services, stored_manifest(services, version))
-        if not version.release:
+        if not version.release or current.version.release not in ("", version.release):
             declared = _for_other_work(declared, current.version.outline)
         for _, taken in pools:
             declared = Declared(
@@ -43,7 +43,7 @@ def _without(declared: Mapping[str, T], taken: Mapping[str, T]) -> dict[str, T]:
 
 
 def _for_other_work(declared: Declared, current: Outline) -> Declared:
-    """Without releases, code that has a task and lacks its schedule has removed that schedule."""
+    """Except within a release, code that has a task and lacks its schedule has removed it."""
     schedules = {
         name: each for name, each in declared.schedules.items() if not _has_work(current, each)
     }

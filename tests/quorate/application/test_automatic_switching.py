@@ -109,6 +109,47 @@ async def test_two_modules_keep_their_definitions_through_restarts(
     assert (await site.client.jobs.get(job.id)).max_retries == 7
 
 
+def pool(site: Site, *scheduled: str) -> Scheduler:
+    app = site.app()
+    site.task(app, "shared", "shared")
+    for name in scheduled:
+        app.every("2s")(site.task(app, name, name))
+    return app
+
+
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize("mail_release", ["3", "4", None])
+async def test_pools_move_to_a_new_release_one_at_a_time(
+    site: Site, order: int, mail_release: str | None
+) -> None:
+    mail, video = with_rule(site, pool(site, "mail")), pool(site, "video", "removed")
+    workers = {app: await site.start(app, release="1") for app in (mail, video)[::order]}
+    for release in ("2", "3"):
+        await site.start(pool(site, "video"), release=release)
+        await asyncio.sleep(3)
+        assert {*await site.during(5)} == {"mail", "video"}
+        await site.client.events.send("paid")
+        await asyncio.sleep(2)
+        assert "bill" in site.ran
+    if mail_release:
+        await site.start(pool(site, "mail"), release=mail_release)
+    else:
+        await site.stop(workers[mail])
+    await asyncio.sleep(3 if mail_release else 65)
+    assert not await rules(site)
+    assert {*await site.during(5)} == ({"mail", "video"} if mail_release else {"video"})
+
+
+async def test_the_pool_of_an_earlier_release_keeps_no_removed_schedule(site: Site) -> None:
+    for name in ("mail", "video"):
+        app = pool(site, name)
+        app.every("2s")(app.tasks["shared"])
+        await site.start(app, release="1")
+    await site.start(pool(site, "video"), release="2")
+    await asyncio.sleep(3)
+    assert {*await site.during(5)} == {"mail", "video"}
+
+
 async def test_a_crash_loop_does_not_stop_a_schedule(site: Site) -> None:
     one, two = site.app(), site.app()
     for app, interval in ((one, "20s"), (two, "25s")):
