@@ -6,12 +6,13 @@ leader has found in another release's manifest count.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Any
 
 from msgspec import json
 
-from ..wire.contracts import Contract
+from ..wire.contracts import ANY_KEYS, READ_ELSEWHERE, Contract
 from ..wire.parsing.encoded_attributes import NAMED_ARGUMENTS, SINGLE_ARGUMENT
 from .dropped_fields import dropped_fields
 
@@ -32,9 +33,15 @@ def unread_field_problem(task: Task[Any], payload: bytes, fields: Collection[str
     is_named = isinstance(sent, dict) and _has_names(signature, payload, {*sent}, {*arguments})
     for name, value in arguments.items():
         for path in dropped_fields(sent.get(name) if is_named else sent, value, Contract(), name):
-            if any(path.endswith(f".{field}") for field in fields):
-                return f"the code would drop the field `{path}`, which another release reads"
+            if any(_matches(path, field) for field in fields):
+                return f"the code would drop the field `{path}`, {READ_ELSEWHERE}"
     return ""
+
+
+def _matches(path: str, field: str) -> bool:
+    keys = field.replace("[]", "").split(".")
+    parts = (r"(\..*)?" if key == ANY_KEYS else re.escape(f".{key}") for key in keys)
+    return re.fullmatch("".join(parts), "." + path.replace("[]", "")) is not None
 
 
 def _has_names(signature: Signature, payload: bytes, keys: set[str], bound: set[str]) -> bool:

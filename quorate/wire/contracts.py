@@ -12,6 +12,9 @@ from msgspec import Meta, Struct
 
 # The error type of an attempt that a worker has refused before the function started.
 ARGUMENTS_DO_NOT_FIT = "ArgumentsDoNotFit"
+# Ends the message of a refusal if the worker could run the job by dropping a field.
+READ_ELSEWHERE = "which another release reads"
+ANY_KEYS = "*"  # In the path of a field, this stands for any number of keys.
 CONTRACT_CHARACTERS_MAX = 1_000
 # In a schema, this keyword names each class of a union that has several classes.
 CLASS_KEYWORD = "x-class"
@@ -57,7 +60,7 @@ class FitCheck(Struct, frozen=True, omit_defaults=True, gc=False):
     the worker refuses a job that does not fit. Otherwise no other worker will run the job. With
     `is_accepted`, a deploy has accepted that, so the job must not wait for newer workers.
 
-    For a job without a contract, `fields` names the fields that only other releases read. A worker
+    For a job without a contract, `fields` has the paths that only other releases read. A worker
     that would drop one refuses the job if `needs_fields` is set, and otherwise logs a warning."""
 
     may_refuse: bool = False

@@ -13,16 +13,17 @@ from cluster.actors.payloads.tenant_key_cache import DataKeys
 from cluster.machine.applications.tables import Version
 from quorate.wire import decoders
 from quorate.wire.applications import DeclaredTaskRequest
+from quorate.wire.contracts import ANY_KEYS
 
 DIFFERENCES_CACHED = 4_096
 NODES_MAX = 5_000  # of the schemas of one task
-FIELD_CONTAINERS = ("anyOf", "oneOf", "allOf", "prefixItems", "items", "additionalProperties")
+FIELD_CONTAINERS = ("anyOf", "oneOf", "allOf", "prefixItems", "items")
 
 Path = tuple[str, ...]
 
 
 class TaskDifference(NamedTuple):
-    """`fields` has the names of the fields and parameters that only the other version declares."""
+    """`fields` has the dotted paths of the fields that only the other version declares."""
 
     takes_other_calls: bool = False
     fields: frozenset[str] = frozenset()
@@ -60,8 +61,18 @@ class TaskDifferences:
 def _compare(own: DeclaredTaskRequest | None, other: DeclaredTaskRequest | None) -> TaskDifference:
     if own is None or other is None or not are_comparable(own, other):
         return TaskDifference(takes_other_calls=True)
-    paths = {*_field_paths(other)} - {*_field_paths(own)}
-    return TaskDifference(bool(call_problem(own, other)), frozenset(path[-1] for path in paths))
+    paths = {path for path in _field_paths(other) if path[-1] != ANY_KEYS} - {*_field_paths(own)}
+    names = {each.name for each in own.parameters}
+    fields = frozenset(".".join(each) for path in paths for each in _own_paths(path, names))
+    return TaskDifference(bool(call_problem(own, other)), fields)
+
+
+def _own_paths(path: Path, parameters: set[str]) -> list[Path]:
+    """A parameter that this version lacks may have another name here, or be a model's field."""
+    if path[0] in parameters:
+        return [path]
+    tails = path, path[1:]
+    return [path[1:] or path, *((name, *tail) for name in parameters for tail in tails)]
 
 
 def _field_paths(task: DeclaredTaskRequest) -> Iterator[Path]:
@@ -83,9 +94,13 @@ def _field_paths(task: DeclaredTaskRequest) -> Iterator[Path]:
             pending.append((path, part, definitions, entered))
         for name, part in _object(schema.get("properties")).items():
             pending.append(((*path, name), part, definitions, entered))
+        if values := _object(schema.get("additionalProperties")):
+            pending.append(((*path, ANY_KEYS), values, definitions, entered))
         target = str(schema.get("$ref", "")).rpartition("/")[2]
         if target in definitions and target not in entered:
             pending.append((path, definitions[target], definitions, entered | {target}))
+        elif target in definitions and ANY_KEYS not in path:  # a recursive model
+            pending.append(((*path, ANY_KEYS), node, definitions, frozenset()))
 
 
 def _parsed(text: bytes) -> Any:

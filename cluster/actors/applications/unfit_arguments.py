@@ -6,7 +6,7 @@ is left, the job of a deployed application waits if some release can be expected
 other job goes to a worker that may not refuse it, where it runs with a warning or fails.
 
 A job without a contract may have fields that nobody wants. A worker misses only those that the
-current release, or a release that is newer than the current one, declares.
+current release, or a release for which the job may have been written, declares: see `job_senders`.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from functools import partial
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster.actors.applications.job_senders import may_be_written_for
 from cluster.actors.applications.live_versions import active_workers
 from cluster.actors.applications.task_differences import TaskDifference, TaskDifferences
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, DataKeys
@@ -28,13 +29,13 @@ from cluster.machine.applications.standing import (
     standing_of,
 )
 from cluster.machine.applications.tables import Version, WorkerVersions
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.shared_value_types import Attempt, JobSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workers.capability_labels import version_label
 from cluster.machine.workers.job_requirements import Wants, meets_requirements, release_of
 from quorate.wire.applications import VERSION_LABEL
-from quorate.wire.contracts import ARGUMENTS_DO_NOT_FIT, Contract, FitCheck
+from quorate.wire.contracts import ARGUMENTS_DO_NOT_FIT, READ_ELSEWHERE, Contract, FitCheck
 
 CHECKS_CACHED = 4_096
 # The reason is not repeated here, because it may quote the payload.
@@ -43,11 +44,23 @@ UNFIT = "its arguments do not fit the code, as the job's timeline explains"
 
 def refusing_versions(state: State, job: Job) -> set[str]:
     """Return the names of the versions that have refused a job's arguments."""
-    if job.extra is None or not job.extra.attempts:
-        return set()
+    return {*_last_refusals(state, job)}
+
+
+def _last_refusals(state: State, job: Job | None) -> dict[str, Attempt]:
+    if job is None or job.extra is None or not job.extra.attempts:
+        return {}
     refusals = (each for each in job.extra.attempts if each.error_type == ARGUMENTS_DO_NOT_FIT)
-    workers = (state.tables[WorkerVersions].find(each.worker_id) for each in refusals)
-    return {worker.version for worker in workers if worker is not None}
+    workers = state.tables[WorkerVersions]
+    return {worker.version: each for each in refusals if (worker := workers.find(each.worker_id))}
+
+
+class _Reader(Struct, frozen=True):
+    """Another version, and the fields that only it reads."""
+
+    version: Version
+    fields: frozenset[str]
+    is_awaited: bool  # Jobs wait for this version while it has no worker.
 
 
 class _TaskFacts(Struct, frozen=True):
@@ -58,8 +71,7 @@ class _TaskFacts(Struct, frozen=True):
     must_wait: bool = False
     others: frozenset[str] = frozenset()  # the other versions that have the task
     awaited: frozenset[str] = frozenset()  # releases that must try the job before it may fail
-    readers: frozenset[str] = frozenset()  # versions that read one of the check's `fields`
-    awaited_readers: frozenset[str] = frozenset()  # the current release, if it is a reader
+    readers: tuple[_Reader, ...] = ()
 
 
 class ArgumentChecks:
@@ -67,6 +79,7 @@ class ArgumentChecks:
 
     def __init__(self, state: Callable[[], State], data_keys: DataKeys) -> None:
         self._state = state
+        self._data_keys = data_keys
         self._differences = TaskDifferences(data_keys)
         self._basis: object = None
         self._by_version: dict[str, Callable[[JobSpec, Job | None], FitCheck | None]] = {}
@@ -103,18 +116,35 @@ class ArgumentChecks:
         facts, state = known[key], self._state()
         if facts.must_wait or facts.refusing is None:
             return facts.refusing
-        if _awaits(state, facts.awaited_readers, job) or _may_try(state, facts.readers, spec, job):
-            return replace(facts.refusing, needs_fields=True)
-        if _awaits(state, facts.awaited, job) or _may_try(state, facts.others, spec, job):
+        if facts.readers and (fields := _needed_fields(state, facts.readers, spec, job)):
+            return replace(facts.refusing, fields=fields, needs_fields=True)
+        unable = self._unable_versions(job)
+        if _awaits(state, facts.awaited, unable):
             return facts.refusing
-        return facts.last_resort
+        may_pass_on = _may_try(state, facts.others - unable, spec, job)
+        return facts.refusing if may_pass_on else facts.last_resort
+
+    def _unable_versions(self, job: Job | None) -> set[str]:
+        """Return the versions that have refused a job for more than an unread field."""
+        refusals = _last_refusals(self._state(), job)
+        return {name for name, each in refusals.items() if not self._is_for_unread_field(each)}
+
+    def _is_for_unread_field(self, refusal: Attempt) -> bool:
+        keys, message = self._data_keys, refusal.error_message
+        try:
+            message = keys.decrypt_text(message) if keys.is_on else message
+        except DataKeyMissing:  # The job cannot be sent either.
+            return False
+        return message.endswith(READ_ELSEWHERE)
 
     def keeps_away(self, version: Version, job: Job) -> bool:
         """Return whether a job must go on avoiding a version because of its arguments."""
         if version.name not in refusing_versions(self._state(), job):
             return False
         check = self.of(self._state(), version.name)(job.spec_row.spec, job)
-        return check is not None and check.may_refuse
+        if check is None or not check.may_refuse:
+            return False
+        return check.needs_fields or version.name in self._unable_versions(job)
 
     def lasting_labels(self, job: Job) -> set[str]:
         """Return the labels that a job avoids even while no worker has them. A retired release gets
@@ -167,17 +197,34 @@ def _derive_facts(
 
     earlier = [each for each in rivals if _standing(state, each) is Standing.EARLIER]
     wider = (each for each in leading + earlier if difference(each).takes_other_calls)
-    readers = [each for each in leading if difference(each).fields]
-    current = (each for each in readers if _standing(state, each) is Standing.CURRENT)
-    fields = tuple(sorted({name for each in readers for name in difference(each).fields}))
+    readers = tuple(
+        _Reader(each, difference(each).fields, may_wait and standing is Standing.CURRENT)
+        for each in rivals
+        if (standing := _standing(state, each)) is not Standing.UNDEPLOYED
+        if difference(each).fields
+    )
+    fields = tuple(sorted({name for each in leading for name in difference(each).fields}))
     return _TaskFacts(
         replace(refusing, fields=fields),
         replace(last_resort, fields=fields),
         others=names,
         awaited=_releases(wider if may_wait else ()),
-        readers=frozenset(each.name for each in readers),
-        awaited_readers=_releases(current if may_wait else ()),
+        readers=readers,
     )
+
+
+def _needed_fields(
+    state: State, readers: Iterable[_Reader], spec: JobSpec, job: Job | None
+) -> tuple[str, ...]:
+    """Return the fields for which a worker must leave the job to another version."""
+    refusing, fields = {*_last_refusals(state, job)}, set[str]()
+    for reader in readers:
+        version = reader.version
+        is_awaited = reader.is_awaited and _awaits(state, _releases([version]), refusing)
+        may_run = is_awaited or _may_try(state, frozenset({version.name} - refusing), spec, job)
+        if may_run and (job is None or may_be_written_for(state, version, job)):
+            fields |= reader.fields
+    return tuple(sorted(fields))
 
 
 def _digest(version: Version, spec: JobSpec) -> str:
@@ -202,12 +249,9 @@ def _releases(versions: Iterable[Version | None]) -> frozenset[str]:
     return frozenset(each.release_name for each in versions if each is not None)
 
 
-def _awaits(state: State, releases: frozenset[str], job: Job | None) -> bool:
+def _awaits(state: State, releases: frozenset[str], refusing: set[str]) -> bool:
     """Return whether one of the releases has not refused the job yet."""
-    if not releases or job is None:
-        return bool(releases)
-    refusing = map(state.tables.versions.find, refusing_versions(state, job))
-    return not releases <= _releases(refusing)
+    return bool(releases) and not releases <= _releases(map(state.tables.versions.find, refusing))
 
 
 def _may_try(state: State, names: frozenset[str], spec: JobSpec, job: Job | None) -> bool:
@@ -222,10 +266,9 @@ def _candidates(
     if names.isdisjoint(live):
         return
     versions = filter(None, map(state.tables.versions.find, names.intersection(live)))
-    refusing = set() if job is None else refusing_versions(state, job)
     wants = (None if job is None else state.tables.job_keys.wants(job.id)) or Wants()
     for version in versions:
-        for worker_id in () if version.name in refusing else active_workers(state, version):
+        for worker_id in active_workers(state, version):
             worker = state.tables.workers[worker_id].spec
             if spec.queue not in worker.queues and "*" not in worker.queues:
                 continue

@@ -138,8 +138,8 @@ class AssignmentSender:
             has_wants = keys.sets_with_requirements and not all(
                 map(keys.jobs.keys().isdisjoint, ranges)
             )
-            jobs = started.rows() if has_wants else started.samples()
-            self._registry.recent_calls.note(self._raft.state, session.version, jobs)
+            calls = started.rows() if has_wants else started.samples()
+            self._registry.recent_calls.note(self._raft.state, session.version, calls)
         session.sink.send_jobs(AssignedColumns(started, self._checks(session)))
         return True
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import AsyncExitStack
+from dataclasses import make_dataclass
 from typing import Annotated, Any
 
 import pytest
@@ -36,7 +37,7 @@ async def refunds(site: Site, *releases: str) -> tuple[Task[Any], Task[Any]]:
     return old, new
 
 
-@pytest.mark.parametrize("releases", [(), ("v1", "v2"), ("v1", "v2", "v1")])
+@pytest.mark.parametrize("releases", [(), ("v1", "v2")])
 async def test_a_new_field_reaches_the_release_that_reads_it(site: Site, releases: Any) -> None:
     old, new = await refunds(site, *releases)
     await site.start(old.app, release="v1")
@@ -46,7 +47,10 @@ async def test_a_new_field_reaches_the_release_that_reads_it(site: Site, release
 
 
 @pytest.mark.parametrize("sender", ["step", "rule", "follow-up"])
-async def test_a_job_that_the_cluster_starts_keeps_a_new_field(site: Site, sender: str) -> None:
+@pytest.mark.parametrize("is_removed", [False, True])
+async def test_a_job_that_the_cluster_starts_keeps_a_field(
+    site: Site, sender: str, is_removed: bool
+) -> None:
     seen = []
 
     async def release(name: str, kind: Any) -> Any:
@@ -72,7 +76,8 @@ async def test_a_job_that_the_cluster_starts_keeps_a_new_field(site: Site, sende
 
     old, *_ = await release("v1", Refund)
     new, flow, first, follower = await release("v2", PartialRefund)
-    await site.start(old, release="v1")
+    if not is_removed:
+        await site.start(old, release="v1")
     if sender == "step":
         await flow.submit()
     elif sender == "rule":
@@ -80,9 +85,44 @@ async def test_a_job_that_the_cluster_starts_keeps_a_new_field(site: Site, sende
     else:
         await first.submit(on_success=follower.job(PartialRefund(1, 5)))
     await asyncio.sleep(3)
+    if is_removed:
+        await site.client.queues.pause("default")
+        latest, *_ = await release("v3", Refund)
+        await site.start(latest, release="v3")
     await site.start(new, release="v2")
+    if is_removed:
+        await site.client.queues.resume("default")
     await asyncio.sleep(3)
     assert seen == [PartialRefund(1, 5)]
+
+
+async def test_a_rolled_back_release_gets_only_the_jobs_of_its_time(site: Site) -> None:
+    old, new = await refunds(site, "v1", "v2")
+    await site.client.queues.pause("default")
+    before = await site.app(None).submit_many([("work", BODY)] * 8)
+    await asyncio.sleep(1)
+    await deploy(old, "v1")
+    after = await site.app(None).submit_many([("work", BODY)] * 8)
+    await site.start(old.app, release="v1", slots=20)
+    await site.start(new.app, release="v2")
+    await site.client.queues.resume("default")
+    assert [await job.result(30) for job in before] == [BODY] * 8
+    assert [await job.result(30) for job in after] == [{"order": 1}] * 8
+
+
+async def test_a_field_is_recognized_by_its_whole_path(site: Site) -> None:
+    def nesting(kind: Any) -> Task[Any]:
+        body = make_dataclass("Body", [("refunds", dict[str, list[kind]])])
+        return declare(site.app(), taking(body))
+
+    await deploy(old := nesting(Refund), "v1")
+    await deploy(nesting(PartialRefund), "v2")
+    await site.start(old.app, release="v1")
+    nested = await site.client.submit("work", {"refunds": {"a.b": [BODY]}})
+    top_level = await site.client.submit("work", {"refunds": {}, "cents": 5})
+    await top_level.result(10)
+    await asyncio.sleep(3)
+    assert await nested.status() == "pending"
 
 
 async def test_a_field_that_no_release_reads_is_ignored(site: Site) -> None:
@@ -150,7 +190,8 @@ async def test_a_call_by_name_of_a_declared_task_keeps_its_argument(site: Site) 
         assert await job.result(10) == by_batch(days=365)
 
 
-async def test_the_job_of_an_encrypted_tenant_keeps_a_new_field() -> None:
+@pytest.mark.parametrize("rolls_back", [False, True])
+async def test_an_encrypted_job_waits_for_its_reader_until_a_rollback(rolls_back: bool) -> None:
     async with (
         local_node(encryption_key=f"{'ab' * 32} red={'cd' * 32}") as url,
         AsyncExitStack() as stack,
@@ -165,5 +206,15 @@ async def test_the_job_of_an_encrypted_tenant_keeps_a_new_field() -> None:
         async with Worker(old.app, release="v1"):
             job = await old.app.client.submit("work", BODY)
             await asyncio.sleep(3)
+            if rolls_back:
+                await deploy(old, "v1")
+                assert await job.result(30) == {"order": 1}
+                return
             async with Worker(new.app, release="v2"):
                 assert await job.result(10) == BODY
+                await deploy(old, "v1")
+                await old.submit(Refund(2), on_success=new.job(PartialRefund(3, 5)))
+                await asyncio.sleep(3)
+                done = (await old.app.client.jobs.list(status="completed")).items
+                follow_up = max((each.job_id for each in done), key=int)
+                assert await old.app.client.handle(follow_up).result(10) == {"order": 3, "cents": 5}
