@@ -118,6 +118,9 @@ class ArgumentChecks:
             return facts.refusing
         if facts.readers and (fields := _needed_fields(state, facts.readers, spec, job)):
             return replace(facts.refusing, fields=fields, needs_fields=True)
+        live = state.tables.workers.active.by_label.get(VERSION_LABEL, ())
+        if not facts.awaited and facts.others.isdisjoint(live):  # Only this version can try.
+            return facts.last_resort
         unable = self._unable_versions(job)
         if _awaits(state, facts.awaited, unable):
             return facts.refusing
