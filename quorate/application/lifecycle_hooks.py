@@ -7,18 +7,13 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Awaitable, Callable, Coroutine, Generator
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, closing
-from contextvars import Context as Variables
-from contextvars import copy_context
 from functools import partial
-from types import coroutine
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from ..clients.strict_mode import warn_once
 from ..errors import QuorateError, TaskDefinitionError
 from ..utils import django_connections
-from ..wire.compatibility import INHERITED_VARIABLES, Mode
 from .context import WAIT_FOR_RESULT, Context, current
 from .telemetry_observers import WATCHERS, with_watchers
 
@@ -28,20 +23,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("quorate.worker")
 
 F = TypeVar("F", bound=Callable[..., Any])
-T = TypeVar("T")
 Call = Callable[[], Any]
-
-# Libraries set these variables merely by being used, and create new values where they are missing.
-HARMLESS_VARIABLES = (
-    "quorate_",
-    "simulated_",
-    "asgiref.",
-    "current_context",
-    "decimal_context",
-    "current_scope",
-    "isolation_scope",
-    "current_async_library",
-)
 
 
 class HookFailed(QuorateError):
@@ -272,57 +254,6 @@ class Hooks:
                         logger.exception("the lifecycle hook %s failed", _name(after_hook))
 
         return run_async if is_async else run
-
-
-class StartVariables:
-    """The context variables with which each job of one worker or pool process starts.
-
-    Call the start and stop hooks through `run` or `run_async`. For a named application they run in
-    `empty`, so jobs get only the variables that the hooks have set.
-    """
-
-    def __init__(self, mode: Mode, empty: Variables) -> None:
-        self._own = empty if INHERITED_VARIABLES.applies_to(mode) else None
-
-    def run(self, hook: Callable[[], T]) -> T:
-        return hook() if self._own is None else self._own.run(hook)
-
-    async def run_async(self, work: Coroutine[Any, Any, T]) -> T:
-        """Awaits `work` in the caller's asyncio task, to which a hook may bind a task group."""
-        result: T = await (work if self._own is None else _with_variables(self._own, work))
-        return result
-
-    def copy(self) -> Variables:
-        return copy_context() if self._own is None else self._own.copy()
-
-    def warn_if_inherited(self) -> None:
-        """Warns if jobs will share variables that no hook has set. Call it before the hooks."""
-        names = {variable.name for variable in self.copy()}
-        if shared := sorted(name for name in names if not name.startswith(HARMLESS_VARIABLES)):
-            warn_once(
-                f"all jobs share the values of the context variables {', '.join(shared)}, which "
-                "were set before the worker started. Jobs that share a database session commit and "
-                "roll back each other's work. Give each job its own with app.hooks.job_scope "
-                "(with Scheduler(name=...), jobs do not inherit these variables)",
-                once_per=INHERITED_VARIABLES,
-            )
-
-
-@coroutine
-def _with_variables(
-    variables: Variables, work: Coroutine[Any, Any, Any]
-) -> Generator[Any, Any, Any]:
-    """Runs each step of the coroutine with these context variables."""
-    step: Call = partial(work.send, None)
-    while True:
-        try:
-            awaited = variables.run(step)
-        except StopIteration as end:
-            return end.value
-        try:
-            step = partial(work.send, (yield awaited))
-        except BaseException as error:  # The coroutine handles it, as under a plain `await`.
-            step = partial(work.throw, error)
 
 
 def _require_async_scope(make: Call, scope: object) -> AbstractAsyncContextManager[Any]:

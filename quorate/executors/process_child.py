@@ -44,7 +44,7 @@ from ..application.durable.step_store_interface import Store
 from ..application.durable.stream_chunks import DONE
 from ..application.durable.sync_context import SyncContext
 from ..application.find_scheduler_in_app import scheduler_of
-from ..application.lifecycle_hooks import StartVariables
+from ..application.start_variables import StartVariables
 from ..application.tasks import Task
 from ..application.telemetry_observers import notify_failed
 from ..application.workflow_functions import TaskStep

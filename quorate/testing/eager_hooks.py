@@ -9,7 +9,7 @@ from contextvars import Context as Variables
 from contextvars import ContextVar, copy_context
 from typing import TYPE_CHECKING
 
-from ..application.lifecycle_hooks import StartVariables
+from ..application.start_variables import StartVariables
 from ..clients.strict_mode import warn_once
 from ..executors.process_hooks import track_processes
 from ..wire.compatibility import EAGER_START_HOOKS, INHERITED_VARIABLES

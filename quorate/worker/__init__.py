@@ -81,7 +81,7 @@ from .websocket_link import WebSocketLink
 
 if TYPE_CHECKING:
     from ..application.app import Scheduler
-    from ..application.lifecycle_hooks import StartVariables
+    from ..application.start_variables import StartVariables
     from ..application.tasks import Task
     from ..executors.fork_server import ForkServer
     from .task_declarations import TaskDeclarer
@@ -434,7 +434,7 @@ class Worker:
                 await self._run_stop_hooks()
 
     async def _run_start_hooks(self, app: Scheduler) -> None:
-        from ..application.lifecycle_hooks import StartVariables
+        from ..application.start_variables import StartVariables
 
         for worker in (self, *self.beside):
             worker._mode = app._mode
