@@ -39,6 +39,7 @@ class Part:
     markers: str = "nightly"
     environment: dict[str, str] = field(default_factory=dict)
     python: str = ""  # A version that `.ci/install` knows. The default is this interpreter.
+    installs: Sequence[str] = ()  # The parts of `.ci/install` that only this part needs.
     runs_alone: bool = False  # It cannot be divided, and needs two cores to end in time.
 
 
@@ -102,6 +103,7 @@ def all_parts() -> list[Part]:
         Part("sdk", ["tests/quorate", *_ignoring([durable, deploys, rollouts])]),
         Part("celery", ["tests/broker", *_ignoring([same_as_redis])]),
         *in_shards(2, Part("celery-programs", [same_as_redis])),
+        Part("rq-tasks", ["tests/same_as_rq"], installs=["rq"]),
         Part("e2e", ["tests/e2e"]),
         *in_shards(3, Part("full-node", [full_node])),
         Part("bench", ["tests/bench", *_ignoring([full_node])]),
@@ -149,10 +151,11 @@ def run_part(part: Part, folder: Path, limit_s: float = LIMIT_S) -> Outcome:
     file.unlink(missing_ok=True)
     python = f"build/python{part.python}/bin/python" if part.python else sys.executable
     options = ["-m", part.markers, f"--results={file}", f"--timeout={limit_s}", "--durations=3"]
+    installs = [*part.installs, f"python{part.python}"] if part.python else part.installs
     began_s = time.monotonic()
     with log_file.open("w") as log:
         start = partial(subprocess.Popen, cwd=ROOT, stdout=log, stderr=subprocess.STDOUT)
-        if part.python and start([".ci/install", f"python{part.python}"]).wait():
+        if installs and start([".ci/install", *installs]).wait():
             verdict = "NOT INSTALLED"
         else:
             command = [python, "-m", "pytest", *options, *part.arguments]
