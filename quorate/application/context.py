@@ -89,7 +89,6 @@ class ProcessWaker(Protocol):
 class StartedProcesses(Protocol):
     """The processes that a function has started. See `executors.job_processes`."""
 
-    def add(self, child: Any, call: Any = None) -> None: ...
     def kill(self) -> None: ...
     def stop(self) -> asyncio.Task[None]: ...
     def stop_with_shared_pools(self) -> asyncio.Task[None]: ...
@@ -124,6 +123,7 @@ class Context(DurableMethods):
         "_waiters",
         "attempt",
         "failures",
+        "has_returned",
         "has_saved_step",
         "has_sent",
         "in_process",
@@ -177,6 +177,7 @@ class Context(DurableMethods):
         # The job was cancelled, but its function keeps the attempt to run its clean-up steps.
         self.is_cleaning_up = False
         self.has_saved_step = False  # Whether the attempt saved a step before it was stopped.
+        self.has_returned = False  # The function has returned in time, and has left processes.
         self.has_sent = False  # Whether the attempt may have sent stream chunks.
         self._earlier_checkpoint = checkpoint
         self._checkpoint_state: AttemptCheckpoint | None = None

@@ -2,7 +2,9 @@
 
 Functions share the worker's process group, so no signal reaches just the processes of one job.
 Instead, `process_hooks` records each process in the context of the job that starts it. A process
-with a session of its own is not the job's, as for a command.
+with a session of its own is not the job's, as for a command. Nor is a helper that code keeps on a
+pipe (see `child_pipes`). Whatever becomes of its processes, a function that has returned in time
+has succeeded.
 
 In an application without a name, a process may be a helper that later jobs use. So a stopped job
 ends only the processes that it is waiting for. In any application, the same goes for a daemon of
@@ -13,10 +15,13 @@ In any other pool, a failed attempt waits for its calls.
 from __future__ import annotations
 
 import asyncio
+import logging
+import math
 import os
 import signal
 import sys
 import threading
+import time
 from asyncio.subprocess import Process
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -29,7 +34,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, cast
 from ..application.context import Context
 from ..application.durable.interruptible_thread_call import ThreadCall
 from ..clients.strict_mode import warn_once
+from ..utils.new_session import status_fields
 from ..wire.compatibility import LEFT_PROCESSES
+from .child_pipes import ChildPipes, is_kept, locals_of
 from .command import POLL_SECONDS, TERM_SECONDS, WAIT_POLL_SECONDS, live_processes
 
 if TYPE_CHECKING:
@@ -37,10 +44,33 @@ if TYPE_CHECKING:
 
     from .job_pools import JobPool
 
+logger = logging.getLogger("quorate.worker")
+
+STUCK_SECONDS = 10.0  # A function that runs so long after its stop may be waiting for a helper.
 NOTICE_SECONDS = 1.0  # After so long, the job's log says why the job has not ended.
 OPT_OUT = "Start a process that should outlive its job with start_new_session=True"
 
-Child: TypeAlias = "Popen[Any] | Process | Forked"
+Child: TypeAlias = "Popen[Any] | Process | Forked | BareChild"
+
+
+class BareChild:
+    """A child of `os.fork` or `os.posix_spawn`. Its starter keeps only the process id."""
+
+    def __init__(self, pid: int) -> None:
+        self.pid = pid
+        self._started = _start_time(pid)
+
+    def poll(self) -> int | None:
+        """Returns 0 once the child is reaped, even if another process has its id by now."""
+        return None if _start_time(self.pid) == self._started else 0
+
+    returncode = property(poll)
+
+
+def _start_time(pid: int) -> bytes:
+    with suppress(OSError, IndexError):
+        return status_fields(pid)[19]
+    return b""
 
 
 @dataclass
@@ -48,6 +78,8 @@ class Start:
     """What is known about a child."""
 
     call: ThreadCall | None  # the plain function or step that has started it
+    child: Any = None  # None for the workers of a pool
+    pipes: ChildPipes | None = None  # set while the child may be a helper
     is_daemon: bool = False
     thread: int = field(default_factory=threading.get_ident)
     is_awaited: bool = False  # The job waits for its end, or did so when the job was stopped.
@@ -70,7 +102,8 @@ class JobProcesses:
         self._context = context
         self._owns_all = LEFT_PROCESSES.applies_to(context._mode)
         self._is_abandoned = False
-        self._children: dict[Child, Start] = {}
+        self._children: dict[int, Start] = {}  # by process id
+        self._stuck_at = math.inf
         self._pools: dict[int, UsedPool] = {}  # by the `id` of the pool
         self._has_woken_waiters = False
         # The next two have start times by process id. Once its parent has ended, a descendant
@@ -79,10 +112,18 @@ class JobProcesses:
         self._orphans: dict[int, int] = {}  # below the children that the function itself has killed
         self._ending: asyncio.Task[None] | None = None
 
-    def add(self, child: Child, call: ThreadCall | None = None, *, is_daemon: bool = False) -> None:
-        """Records a child, and forgets those that have ended."""
-        running = {each: start for each, start in self._children.items() if is_running(each)}
-        self._children = {**running, child: Start(call, is_daemon)}
+    def add(
+        self,
+        child: Child,
+        call: ThreadCall | None = None,
+        *,
+        pipes: ChildPipes | None = None,
+        is_daemon: bool = False,
+    ) -> None:
+        """Records a child, and forgets those that have ended. It replaces the record of a lower
+        layer, such as the `Popen` of an asyncio `Process`."""
+        running = {pid: each for pid, each in [*self._children.items()] if is_running(each.child)}
+        self._children = {**running, child.pid: Start(call, child, pipes, is_daemon)}
 
     def use_pool(self, pool: object, call: ThreadCall | None) -> JobPool:
         """Records that the job creates a pool or gives it work. Call it in the job's context."""
@@ -109,14 +150,14 @@ class JobProcesses:
         return self.stop()
 
     @contextmanager
-    def waiting_for(self, child: Child) -> Iterator[None]:
-        """Surrounds a call that waits until the child has ended."""
-        start = self._children.get(child)
+    def waiting_for(self, pid: int) -> Iterator[None]:
+        """Surrounds a call that waits for the child's end, or for one of its pipes."""
+        start = self._children.get(pid)
         if start is None or start.is_awaited or start.thread != threading.get_ident():
             yield
             return
         # An asyncio task may only watch a helper, so its wait counts once the stop cancels it.
-        start.is_awaited, is_interrupted = not isinstance(child, Process), False
+        start.is_awaited, is_interrupted = not isinstance(start.child, Process), False
         try:
             yield
         except BaseException as error:
@@ -143,15 +184,30 @@ class JobProcesses:
 
     def _running_children(self) -> dict[int, Start]:
         """Returns the running children, including the workers of the job's pools, by process id."""
-        pooled = {each: start for pool, start, _ in self._own_pools() for each in pool.processes()}
-        children = self._children | pooled
-        return {child.pid: start for child, start in children.items() if is_running(child)}
+        children = [(start.child, start) for start in [*self._children.values()]]
+        pooled = [
+            (each, start) for pool, start, _ in self._own_pools() for each in pool.processes()
+        ]
+        return {child.pid: start for child, start in children + pooled if is_running(child)}
 
     def _running(self) -> set[int]:
-        return {pid for pid, start in self._running_children().items() if not start.is_daemon}
+        """Returns the children that the job waits for after its function has returned."""
+        return {
+            pid
+            for pid, start in self._running_children().items()
+            if not start.is_daemon and not isinstance(start.child, BareChild)
+        }
 
     def _must_end(self, start: Start) -> bool:
-        return (self._owns_all and not start.is_daemon) or (start.is_awaited and self._is_stopped())
+        if start.is_awaited and self._is_stopped():
+            return True
+        if not self._owns_all or start.is_daemon:
+            return False
+        if isinstance(start.child, BareChild):
+            return self._is_stopped() and not self._context.has_returned
+        if start.pipes is not None and start.pipes.takes_input(start.child):
+            return self._is_abandoned or time.monotonic() >= self._stuck_at
+        return True
 
     def _to_end(self) -> dict[int, Start]:
         """Returns the running children that must not outlive the attempt, by process id."""
@@ -205,13 +261,16 @@ class JobProcesses:
 
     def stop(self) -> asyncio.Task[None]:
         """Starts to end the processes with SIGTERM, and with SIGKILL after TERM_SECONDS."""
+        self._stuck_at = min(self._stuck_at, time.monotonic() + STUCK_SECONDS)
         if self._ending is None or self._ending.done():
             self._ending = asyncio.get_running_loop().create_task(self._end())
         return self._ending
 
     async def _end(self) -> None:
         loop = asyncio.get_running_loop()
-        kill_at = loop.time() + TERM_SECONDS
+        # A worker that exits must still have the time to report the function's result.
+        is_hurried = self._context.has_returned and self._context.stop_reason == "shutdown"
+        kill_at = loop.time() + (TERM_SECONDS / 2 if is_hurried else TERM_SECONDS)
         self._interrupt_starters()
         self._wake_pool_waiters()
         for thread in self._end_pools():  # A signal could kill a worker that holds a pool's lock.
@@ -226,7 +285,12 @@ class JobProcesses:
         """Waits for the processes or ends them, after the function has returned or has raised
         `error`. Returns the attempt's error."""
         if self._owns_all:
-            is_complete = error is None and await self._wait()
+            self._release_helpers(error)
+            # A function may have returned only because its program was ended.
+            is_complete = error is None and not self._signalled
+            if is_complete:
+                self._context.has_returned |= not self._is_stopped()
+                await self._wait()
         else:
             is_complete = not self._to_end() and not self._signalled
             if self._running() - self._to_end().keys():
@@ -242,6 +306,28 @@ class JobProcesses:
         if error is None and not is_complete:
             return asyncio.CancelledError("its processes were still running")
         return error
+
+    def _release_helpers(self, error: BaseException | None) -> None:
+        """Forgets the helpers, and treats the other children with pipes like any child.
+
+        After an error, a child that only writes is taken for the job's own program, and so is a
+        child that only the failed function's variables refer to."""
+        failed_locals = locals_of(error)
+        for pid, start in [*self._children.items()]:
+            pipes, start.pipes = start.pipes, None
+            if pipes is None or start.is_awaited or not pipes.is_open(start.child):
+                continue
+            if error is not None:
+                was_reading = isinstance(start.child, Process) and (
+                    id(start.child.stdout) in failed_locals
+                )
+                may_serve = pipes.takes_input(start.child) and not was_reading
+                if may_serve and is_kept(start, failed_locals):
+                    self._children.pop(pid, None)
+            elif isinstance(start.child, Process) or is_kept(start, ()):
+                self._children.pop(pid, None)
+            else:
+                pipes.abandon(start.child)
 
     async def _wait_for_calls(self) -> None:
         """Waits for the job's calls in pools, and meanwhile ends the processes that they start."""
@@ -265,8 +351,8 @@ class JobProcesses:
             once_per=(LEFT_PROCESSES, context.name),
         )
 
-    async def _wait(self) -> bool:
-        """Waits until the processes have ended. Returns False if the job is stopped first."""
+    async def _wait(self) -> None:
+        """Waits until the processes have ended, or the job is stopped."""
         loop, context = asyncio.get_running_loop(), self._context
         notice_at: float | None = loop.time() + NOTICE_SECONDS
         with suppress(asyncio.CancelledError):
@@ -275,7 +361,10 @@ class JobProcesses:
                     notice_at = None
                     context.log(f"The job waits for the processes {sorted(pids)}. {OPT_OUT}.")
                 await asyncio.sleep(POLL_SECONDS if notice_at else WAIT_POLL_SECONDS)
-        return not self._running() and not self._signalled
+        if pids := self._running():
+            text = f"The function has returned, but its processes {sorted(pids)} had to be ended."
+            context.log(text)
+            logger.warning("job %s (%s): %s %s", context.job_id, context.name, text, OPT_OUT)
 
 
 def _with_descendants(children: set[int], known: dict[int, int]) -> dict[int, int]:

@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ..clients.texts.logging_setup import is_json_logging
-from ..utils.new_session import signal_other_groups, start_in_new_session
+from ..utils.new_session import signal_other_groups, spawn_lock, start_in_new_session
 from ..wire.compatibility import LEFT_PROCESSES
 from . import process_messages as wire
-from .fork_server import ForkedProcess
+from .fork_server import ForkedProcess, ForkServer
 
 if TYPE_CHECKING:
     from .base import Tools
@@ -51,19 +51,17 @@ class PoolProcess:
 
     async def start(self, modules: list[str]) -> None:
         """Starts the process, and waits until it has imported the tasks. Raises ProcessGone."""
-        worker_end, child_end = socket.socketpair()
+        sandbox = self._tools.sandbox
+        self._sandbox_resources = None if sandbox is None else sandbox.open()
+        server = self._tools.fork_server if sandbox is None else None
         try:
-            with child_end:
-                sandbox = self._tools.sandbox
-                self._sandbox_resources = None if sandbox is None else sandbox.open()
-                server = self._tools.fork_server if sandbox is None else None
-                forked = await server.fork(child_end) if server is not None else None
-                self._process = forked or self._spawn(child_end.fileno())
+            forked = None if server is None else await self._fork(server)
+            worker_end = forked or self._spawn()
         except BaseException:
-            worker_end.close()
             if self._sandbox_resources is not None:
                 self._sandbox_resources.close()
             raise
+        assert self._process is not None
         self._tools.begun(self._process.pid)
         self._reader, self._writer = await asyncio.open_connection(sock=worker_end)
         main_path = str(Path(getattr(sys.modules["__main__"], "__file__", None) or "").absolute())
@@ -95,7 +93,31 @@ class PoolProcess:
         """The id of its process group, or 0 before it has started."""
         return 0 if self._process is None else self._process.pid
 
-    def _spawn(self, descriptor: int) -> subprocess.Popen[bytes]:
+    async def _fork(self, server: ForkServer) -> socket.socket | None:
+        """Returns the worker's end of the socket, or None if the server cannot fork."""
+        worker_end, child_end = socket.socketpair()
+        try:
+            with child_end:
+                self._process = await server.fork(child_end)
+        finally:
+            if self._process is None:
+                worker_end.close()
+        return None if self._process is None else worker_end
+
+    def _spawn(self) -> socket.socket:
+        """Returns the worker's end of the socket. If a job's fork inherited the other end, the
+        worker would not notice the exit of the process."""
+        with spawn_lock():
+            worker_end, child_end = socket.socketpair()
+            try:
+                with child_end:
+                    self._process = self._start_interpreter(child_end.fileno())
+            except BaseException:
+                worker_end.close()
+                raise
+        return worker_end
+
+    def _start_interpreter(self, descriptor: int) -> subprocess.Popen[bytes]:
         env = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
         env |= dict([self._tools.mark.split("=")] if self._tools.mark else ())
         if self._sandbox_resources is not None:

@@ -280,14 +280,14 @@ class Process:
             if signature.context is not None:
                 arguments[signature.context] = context
             try:
-                value = _call_and_finish(partial(self._function(task), **arguments), context)
+                output = self._call_with_processes(task, arguments, context)
             except BeginAgain as again:
                 if context.is_cleaning_up:
                     return wire.Halted()
                 return wire.Restarted(encode_payload(task._checked_payload(again.payload)))
             if context.is_cleaning_up:
                 return wire.Halted()
-            return wire.Done(None if value is None else task._encode_result(value))
+            return wire.Done(output)
         except ThreadStopped:
             return wire.Halted()
         except BaseException as error:  # sys.exit() in a task ends the job, not the process
@@ -300,6 +300,21 @@ class Process:
             self._context = self._port.store = None
             CURRENT.reset(token)
             ProcessJob.queue = ""
+
+    def _call_with_processes(
+        self, task: Task[Any], arguments: dict[str, Any], context: Context
+    ) -> bytes | None:
+        """Returns the function's encoded result, once the processes that it has left have ended."""
+        try:
+            value = _call_and_finish(partial(self._function(task), **arguments), context)
+            if context.is_cleaning_up:
+                return None
+            output = None if value is None else task._encode_result(value)
+            if context.processes is not None and not context.cancelled:
+                self._port.send(wire.Returned(output))
+            return output
+        finally:
+            _finish_processes(context, sys.exception())
 
 
 def _call_and_finish(function: Callable[[], Any], context: Context) -> Any:
@@ -314,10 +329,7 @@ def _call_and_finish(function: Callable[[], Any], context: Context) -> Any:
     finally:
         exit_if_forked(sys.exception())
         _stop_alarm()
-        try:
-            finish_from_thread(context, sys.exception())
-        finally:
-            _finish_processes(context, sys.exception())
+        finish_from_thread(context, sys.exception())
 
 
 def _finish_processes(context: Context, error: BaseException | None) -> None:

@@ -90,13 +90,20 @@ class ProcessFunction(Executor):
             pool.release(process)
             raise
         timeout_stacks: list[str] = []
+        returned: list[wire.Returned] = []
         try:
-            outcome = await self._run_in_process(process, payload, context, timeout_stacks)
+            outcome = await self._run_in_process(
+                process, payload, context, timeout_stacks, returned
+            )
         except ProcessGone as error:
             await pool.drop(process)
+            if returned:
+                return _output_of(returned[0])
             raise ProcessCrashed(str(error)) from None
         except asyncio.CancelledError:
             await asyncio.shield(pool.drop(process))
+            if returned:
+                return _output_of(returned[0])
             raise asyncio.CancelledError from (
                 Stopped(timeout_stacks[0]) if timeout_stacks else None
             )
@@ -114,10 +121,15 @@ class ProcessFunction(Executor):
             raise BeginAgain(msgspec.Raw(outcome.payload))
         if isinstance(outcome, wire.Failed):
             raise (RemoteError if outcome.retryable else FinalRemoteError)(outcome)
-        return None if outcome.output is None else msgspec.Raw(outcome.output)
+        return _output_of(outcome)
 
     async def _run_in_process(
-        self, process: PoolProcess, payload: bytes, context: Context, timeout_stacks: list[str]
+        self,
+        process: PoolProcess,
+        payload: bytes,
+        context: Context,
+        timeout_stacks: list[str],
+        returned: list[wire.Returned],
     ) -> wire.Ended:
         left_seconds = max(context.stop_at - time.monotonic(), 0.001) if context.stop_at else 0.0
         process.send(
@@ -151,6 +163,9 @@ class ProcessFunction(Executor):
                     return message
                 if isinstance(message, wire.TimeoutStack):
                     timeout_stacks += [message.text] if message.text else []
+                elif isinstance(message, wire.Returned):
+                    context.has_returned = True
+                    returned.append(message)
                 elif isinstance(message, wire.StoreRequest):
                     steps.ask(message)
                 elif isinstance(message, wire.Suspended):
@@ -164,6 +179,10 @@ class ProcessFunction(Executor):
     async def _forward_stop(self, process: PoolProcess, context: Context) -> None:
         await context.wait_cancelled()
         process.send(wire.Stop(context.stop_reason or "cancelled", context.has_saved_step))
+
+
+def _output_of(message: wire.Done | wire.Returned) -> msgspec.Raw | None:
+    return None if message.output is None else msgspec.Raw(message.output)
 
 
 async def _forward_report(message: wire.ToWorker, context: Context) -> None:

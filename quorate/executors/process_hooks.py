@@ -13,22 +13,24 @@ import os
 import sys
 import threading
 from asyncio.subprocess import Process
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine, Generator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from functools import cache, partial, wraps
 from subprocess import Popen
-from types import ModuleType
+from types import ModuleType, coroutine
 from typing import Any, NamedTuple, cast
 from weakref import WeakKeyDictionary
 
 from ..aliases import when_imported
 from ..application.context import CURRENT, Context
 from ..application.durable.interruptible_thread_call import RUNNING, ThreadCall
+from ..utils.new_session import spawn_lock
 from ..wire.compatibility import LEFT_PROCESSES
+from .child_pipes import ChildPipes
 from .command import SHELL
-from .job_processes import Child, JobProcesses, is_running
+from .job_processes import BareChild, Child, JobProcesses, is_running
 
 Method = Callable[..., Any]
 # The modules whose processes serve a pool or a manager.
@@ -46,7 +48,8 @@ _lock = threading.RLock()  # Several threads of a job may start processes.
 _submitter: ContextVar[Owner | None] = ContextVar("quorate_submitter", default=None)
 _joiners: dict[int | None, Owner] = {}  # by the id of the joined thread
 # The children that no job has started, with their threads. A job may still join those.
-_unowned: WeakKeyDictionary[Child, threading.Thread] = WeakKeyDictionary()
+_unowned: WeakKeyDictionary[Child, tuple[threading.Thread, ChildPipes]] = WeakKeyDictionary()
+_is_in_multiprocessing: ContextVar[bool] = ContextVar("quorate_multiprocessing", default=False)
 _fork_listeners: list[Callable[[int], None]] = []
 
 
@@ -80,30 +83,83 @@ def _processes_of(owner: Owner) -> JobProcesses:
 
 def _recording(construct: Method) -> Method:
     def construct_and_record(child: Any, /, *args: Any, **options: Any) -> None:
-        construct(child, *args, **options)
+        with spawn_lock():
+            construct(child, *args, **options)
         if options.get("start_new_session"):
             return
+        pipes = ChildPipes(options)
         with _lock:
-            if (owner := _owner()) is not None:
-                _processes_of(owner).add(child, owner.call)
-            else:
-                _unowned[child] = threading.current_thread()
+            if (owner := _owner()) is None:
+                _unowned[child] = (threading.current_thread(), pipes)
+                return
+            _processes_of(owner).add(child, owner.call, pipes=pipes)
+        if LEFT_PROCESSES.applies_to(owner.context._mode) and not isinstance(child, Process):
+            pipes.watch(child, partial(_waiting_for, child.pid))
 
     return construct_and_record
 
 
-def _waiting_for(child: Child) -> AbstractContextManager[None]:
+def _recording_pid(start: Method) -> Method:
+    def start_and_record(*args: Any, **options: Any) -> Any:
+        with spawn_lock():
+            started = start(*args, **options)
+        pid = started[0] if isinstance(started, tuple) else started  # `forkpty` returns a pair.
+        if pid and not _is_in_multiprocessing.get() and (owner := _owner()) is not None:
+            with _lock:
+                _processes_of(owner).add(BareChild(pid), owner.call)
+        return started
+
+    return start_and_record
+
+
+def _spawning(method: Method) -> Method:
+    """Wraps a coroutine of uvloop, which starts a program in its first step, without `Popen`."""
+
+    @coroutine
+    def first_step_locked(work: Coroutine[Any, Any, Any]) -> Generator[Any, Any, Any]:
+        try:
+            with spawn_lock():
+                awaited = work.send(None)
+            while True:
+                try:
+                    sent = yield awaited
+                except BaseException as error:
+                    awaited = work.throw(error)
+                else:
+                    awaited = work.send(sent)
+        except StopIteration as end:
+            return end.value
+
+    async def spawn(*args: Any, **options: Any) -> Any:
+        return await first_step_locked(method(*args, **options))
+
+    return spawn
+
+
+def _hook_uvloop(module: ModuleType) -> None:
+    _hook(module.Loop, "subprocess_exec subprocess_shell", _spawning)
+
+
+def _waiting_for(pid: int) -> AbstractContextManager[None]:
     processes = _processes()
-    return nullcontext() if processes is None else processes.waiting_for(child)
+    return nullcontext() if processes is None else processes.waiting_for(pid)
+
+
+def _waiting_for_pid(original: Method) -> Method:
+    def wait(pid: int, options: int) -> Any:
+        with nullcontext() if options & os.WNOHANG else _waiting_for(pid):
+            return original(pid, options)
+
+    return wait
 
 
 def _waiting(method: Method) -> Method:
     def wait(child: Child, /, *args: Any, **options: Any) -> Any:
-        with _waiting_for(child):
+        with _waiting_for(child.pid):
             return method(child, *args, **options)
 
     async def wait_async(child: Child, /, *args: Any, **options: Any) -> Any:
-        with _waiting_for(child):
+        with _waiting_for(child.pid):
             return await method(child, *args, **options)
 
     return wait_async if inspect.iscoroutinefunction(method) else wait
@@ -129,6 +185,19 @@ def _system(original: Method) -> Method:
 
 
 # -- multiprocessing -------------------------------------------------------------------------------
+
+
+def _starting(method: Method) -> Method:
+    """A bare fork below `Process.start` may serve a pool, as with joblib."""
+
+    def start(process: Any) -> Any:
+        token = _is_in_multiprocessing.set(True)
+        try:
+            return method(process)
+        finally:
+            _is_in_multiprocessing.reset(token)
+
+    return start
 
 
 def _recording_fork(construct: Method) -> Method:
@@ -192,6 +261,10 @@ def _recording_result(construct: Method) -> Method:
         _record_call(pool, result)
 
     return construct_and_record
+
+
+def _hook_processes(module: ModuleType) -> None:
+    _hook(module.BaseProcess, "start", _starting)
 
 
 def _hook_forks(module: ModuleType) -> None:
@@ -264,9 +337,9 @@ def _joining(method: Method) -> Method:
             with _lock:
                 if thread.is_alive():  # Otherwise another thread may have its id.
                     _joiners[thread.ident] = owner
-                for child, starter in [*_unowned.items()]:
+                for child, (starter, pipes) in [*_unowned.items()]:
                     if starter is thread and is_running(child):
-                        _processes_of(owner).add(child, owner.call)
+                        _processes_of(owner).add(child, owner.call, pipes=pipes)
             return method(thread, timeout)
         finally:
             if _joiners.get(thread.ident) is owner:
@@ -301,6 +374,10 @@ def track_processes() -> None:
     if inspect.isbuiltin(os.system):
         _hook(os, "system", _system)
         os.system.__module__ = "os"  # `pickle` must find it by name, as for `pool.map`.
+    _hook(os, "fork forkpty posix_spawn posix_spawnp", _recording_pid)
+    _hook(os, "waitpid wait4", _waiting_for_pid)
+    when_imported("uvloop", _hook_uvloop)
+    when_imported("multiprocessing.process", _hook_processes)
     _hook(ThreadPoolExecutor, "submit", _submitting)
     _hook(threading.Thread, "join", _joining)
     when_imported("multiprocessing.popen_fork", _hook_forks)

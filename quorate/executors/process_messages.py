@@ -150,6 +150,13 @@ class Suspended(msgspec.Struct, array_like=True, tag="left"):
     """The durable function is suspended, and the cluster has recorded that."""
 
 
+class Returned(msgspec.Struct, array_like=True, tag="returned"):
+    """The function has returned in time, so the job completes even if its process is killed while
+    it waits for its children. `Done` follows."""
+
+    output: bytes | None
+
+
 class Done(msgspec.Struct, array_like=True, tag="done"):
     """The job has completed. `output` is JSON text, or None if the function returned None."""
 
@@ -188,6 +195,7 @@ ToWorker = (
     | UsageReport
     | StoreRequest
     | Suspended
+    | Returned
     | Ended
 )
 

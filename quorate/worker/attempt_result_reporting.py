@@ -68,7 +68,7 @@ class OutcomeReporter:
             self._reports.released(run.key)
         elif error is not None and type_name(error) == UndoPostponed.__name__:
             self._postpone(run, error)
-        elif reason == TIMEOUT:
+        elif reason == TIMEOUT and not (error is None and run.context().has_returned):
             self._fail_timeout(run, error)
         elif error is None:
             self._reports.add_success(run.key, output, run.log_text())

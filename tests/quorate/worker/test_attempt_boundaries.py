@@ -323,9 +323,12 @@ def start(how: str, line: str) -> None:
         process = kind(target=os.system, args=(line,), daemon=how == "daemon")
         process.start()
         process.join()
-    elif how == "fork and leave":
+    elif how == "fork and poll":
         import multiprocessing
-        multiprocessing.Process(target=os.system, args=(line,)).start()
+        process = multiprocessing.Process(target=os.system, args=(line,))
+        process.start()
+        while process.is_alive():
+            time.sleep(0.01)
     elif how in ("map", "imap"):
         import multiprocessing
         with multiprocessing.Pool(2) as pool:
@@ -475,7 +478,7 @@ JOINED = [("thread", "fork"), ("thread", "daemon"), ("step", "map"), ("async", "
 STARTED = [
     ("thread", "spawn"),
     ("thread", "forkserver"),
-    ("thread", "fork and leave"),
+    ("thread", "fork and poll"),
     ("async", "map"),
 ]
 

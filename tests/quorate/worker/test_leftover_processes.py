@@ -1,0 +1,241 @@
+"""Tests what becomes of a job and of its child processes once its function has ended."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+from pathlib import Path
+from typing import Any
+
+import pytest
+from observed_nodes import ObservedNode, StartProcess, ended
+
+pytestmark = [pytest.mark.real, pytest.mark.counts_work, pytest.mark.usefixtures("forked")]
+
+APP = """
+import asyncio, os, subprocess, threading, time
+from pathlib import Path
+from subprocess import PIPE, Popen
+from quorate import Scheduler
+from quorate.executors import job_processes
+from quorate.worker import runner
+
+runner.COOPERATIVE_SECONDS = job_processes.TERM_SECONDS = 0.2
+app = Scheduler(name="shop")
+kept = []
+
+def fork(line):
+    pid = os.fork()
+    if not pid:
+        os.execv("/bin/sh", ["sh", "-c", line])
+    return pid
+
+def helper(line):
+    kept.append(Popen(line, shell=True, stdin=PIPE, stdout=PIPE))
+    return kept[-1]
+
+def own_pipe(line):
+    read_end, write_end = os.pipe()
+    kept.extend([Popen(line, shell=True, stdin=read_end), write_end])
+
+def idle():
+    while True:
+        time.sleep(0.01)
+
+STARTS = {
+    "plain": lambda line: Popen(line, shell=True),
+    "silenced": lambda line: Popen(line, shell=True, stdout=PIPE, stderr=PIPE),
+    "first line": lambda line: os.popen(line).readline(),
+    "dropped input": lambda line: Popen(line, shell=True, stdin=PIPE),
+    "helper": helper,
+    "own pipe": own_pipe,
+    "kept output": lambda line: kept.append(Popen(line, shell=True, stdout=PIPE)),
+    "kept input": lambda line: kept.append(Popen(line, shell=True, stdin=PIPE).stdin),
+    "read": lambda line: helper(line).stdout.read(),
+    "read line": lambda line: helper(line).stdout.readline(),
+    "write": lambda line: helper(line).stdin.write(bytes(10_000_000)),
+    "popen": lambda line: os.popen(line).read(),
+    "local": lambda line: Popen(line, shell=True, stdin=PIPE, stdout=PIPE),
+    "fork": fork,
+    "waitpid": lambda line: os.waitpid(fork(line), 0),
+    "spawn": lambda line: os.waitpid(os.posix_spawn("/bin/sh", ["sh", "-c", line], os.environ), 0),
+}
+
+def wait_for(path):
+    while not Path(path).exists() or not Path(path).read_text():
+        time.sleep(0.01)
+
+def start(how: str, line: str, pid: str, then: str) -> str:
+    started = STARTS[how](line)
+    wait_for(pid)
+    if then == "raise":
+        raise KeyError(how)
+    return idle() if then == "idle" else "returned"
+
+app.task("thread")(start)
+app.task("process", kind="process")(start)
+
+@app.task("async")
+async def start_async(how: str, line: str, pid: str, then: str) -> str:
+    pipes = {} if how == "plain" else {"stdin": PIPE, "stdout": PIPE}
+    child = await asyncio.create_subprocess_shell(line, **pipes)
+    if how != "local":
+        kept.append(child)
+    await asyncio.to_thread(wait_for, pid)
+    if how == "read":
+        await child.stdout.read()
+    if then == "raise":
+        raise KeyError(how)
+    await asyncio.sleep(3600 if then == "idle" else 0)
+    return "returned"
+
+@app.task(kind="process")
+def warm() -> None: ...
+"""
+
+FOREVER = "exec sleep 100"
+STUBBORN = "trap '' TERM; exec sleep 100"
+
+
+def is_alive(pid: int) -> bool:
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
+    except OSError:
+        return False
+
+
+class Trial:
+    """Runs jobs that each start one program."""
+
+    def __init__(self, node: ObservedNode, folder: Path) -> None:
+        self._node = node
+        self._folder = folder
+
+    async def add(self, task: str, how: str, then: str, program: str, **options: Any) -> Any:
+        path = self._folder / f"{task}-{how}-{then}".replace(" ", "-")
+        line = f"echo $$ > {path}; {program}"
+        payload = {"how": how, "line": line, "pid": str(path), "then": then}
+        job_id = await self._node.add(task, payload, max_retries=0, **options)
+        async with asyncio.timeout(60):
+            while not path.exists() or not path.read_text():  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+        return job_id, int(path.read_text())
+
+    async def run(
+        self, task: str, how: str, then: str, program: str = FOREVER, **options: Any
+    ) -> tuple[str, bool]:
+        """Returns the job's result or error type, and whether the program has outlived the job."""
+        job_id, pid = await self.add(task, how, then, program, **options)
+        job = await self._node.finished(job_id)
+        is_left = is_alive(pid)
+        if is_left:
+            os.kill(pid, signal.SIGKILL)
+        return job.get("error_type") or job["output"], is_left
+
+
+@pytest.fixture
+async def trial(observed: ObservedNode, start_process: StartProcess, tmp_path: Path) -> Trial:
+    await start_process(APP)
+    await observed.finished(await observed.add("warm"))
+    return Trial(observed, tmp_path)
+
+
+async def test_a_helper_on_a_pipe_is_neither_awaited_nor_killed(trial: Trial) -> None:
+    for task in ("thread", "process"):
+        for how in ("helper", "own pipe", "kept output", "kept input", "fork"):
+            assert await trial.run(task, how, "return") == ("returned", True), (task, how)
+    assert await trial.run("async", "helper", "return") == ("returned", True)
+
+
+async def test_a_helper_outlives_a_job_that_fails_or_is_stopped(trial: Trial) -> None:
+    tasks = ("thread", "process", "async")
+    for task in tasks:
+        assert await trial.run(task, "helper", "raise") == ("KeyError", True), task
+        assert await trial.run(task, "local", "raise") == ("KeyError", False), task
+    stopped = [trial.run(task, "helper", "idle", timeout_seconds=3) for task in tasks[::2]]
+    assert await asyncio.gather(*stopped) == [("timeout", True)] * 2
+
+
+async def test_a_program_whose_pipes_nobody_holds_is_awaited(trial: Trial, tmp_path: Path) -> None:
+    for task in ("thread", "process"):
+        done = tmp_path / f"{task}-done"
+        program = f"sleep 0.2; seq 30000 && touch {done}"
+        assert await trial.run(task, "silenced", "return", program) == ("returned", False)
+        assert done.exists()
+        assert await trial.run(task, "first line", "return", "exec yes") == ("returned", False)
+        assert await trial.run(task, "dropped input", "return", "exec cat") == ("returned", False)
+
+
+async def test_a_leftover_process_does_not_cause_a_timeout(trial: Trial) -> None:
+    runs = [
+        trial.run(task, "plain", "return", STUBBORN, timeout_seconds=3)
+        for task in ("thread", "process", "async")
+    ]
+    assert await asyncio.gather(*runs) == [("returned", False)] * 3
+
+
+async def test_a_stopped_job_ends_the_programs_that_it_waits_for(trial: Trial) -> None:
+    ways = ("read", "read line", "write", "popen", "local", "fork", "waitpid", "spawn")
+    cases = [*(("thread", how) for how in ways), ("async", "read"), ("async", "local")]
+    runs = [trial.run(task, how, "idle", timeout_seconds=3) for task, how in cases]
+    outcomes = dict(zip(cases, await asyncio.gather(*runs), strict=True))
+    assert outcomes == dict.fromkeys(cases, ("timeout", False))
+
+
+async def test_a_stopping_worker_completes_a_job_whose_function_has_returned(
+    observed: ObservedNode, start_process: StartProcess, tmp_path: Path
+) -> None:
+    worker = await start_process(APP, "--grace-seconds", "3")
+    trial = Trial(observed, tmp_path)
+    jobs = [await trial.add(task, "plain", "return", STUBBORN) for task in ("process", "thread")]
+    worker.terminate()
+    await ended(worker)
+    for job_id, pid in jobs:
+        assert observed.job(job_id)["status"] == "completed"
+        assert not is_alive(pid)
+
+
+# Each start of a program invites a job to fork, at the moment when `Popen` has its pipes open.
+FORKING_APP = """
+import asyncio, multiprocessing, subprocess, threading, time
+from quorate import Scheduler
+
+app = Scheduler(name="shop")
+ready, invited, forked = threading.Event(), threading.Event(), threading.Event()
+fork_exec = subprocess._fork_exec
+
+def slow_fork_exec(*args):
+    if ready.is_set():
+        invited.set()
+        forked.wait(0.5)
+    return fork_exec(*args)
+
+subprocess._fork_exec = slow_fork_exec
+
+@app.task()
+def fork() -> None:
+    ready.set()
+    invited.wait()
+    multiprocessing.get_context("fork").Process(target=time.sleep, args=(600,), daemon=True).start()
+    forked.set()
+
+@app.task()
+def is_ready() -> None:
+    ready.wait()
+
+@app.task()
+async def blocking() -> None:
+    subprocess.run(["true"])
+"""
+
+
+@pytest.mark.parametrize(("task", "payload"), [("command", {"command": "true"}), ("blocking", {})])
+async def test_a_fork_does_not_block_the_start_of_a_program(
+    observed: ObservedNode, start_process: StartProcess, task: str, payload: Any
+) -> None:
+    await start_process(FORKING_APP)
+    fork = await observed.add("fork")
+    await observed.finished(await observed.add("is_ready"))
+    for job_id in (await observed.add(task, payload), fork):
+        assert (await observed.finished(job_id))["status"] == "completed"
