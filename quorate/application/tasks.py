@@ -219,6 +219,7 @@ class Task(Undoable, Generic[R]):
         never if it rolls back: `confirm.after_commit(session).submit_sync(7)`.
 
         If no transaction is open, the job is submitted at once. Otherwise its handle has no id. A
+        transaction that ends without a commit or an explicit rollback logs an error for the job. A
         crash right after the commit loses the job, which only `outbox=` prevents.
 
         Args:

@@ -15,12 +15,11 @@ from django.db import connections
 from django.utils import timezone
 from msgspec import Struct
 
-from ...clients.job_request_builder import job_request
+from ...clients.job_request_builder import JobRequest, job_request
 from ...clients.response_types import JobView
 from ...errors import NotFound, QuorateError, Unavailable
 from ...extend import compute_keys, signature_of
 from ...wire import decoders
-from ..outbox.after_commit import after_commit, open_transactions
 from ..outbox.database_drivers import (
     CONNECT_SECONDS,
     Database,
@@ -29,6 +28,8 @@ from ..outbox.database_drivers import (
     configure_sqlite,
     mysql_timeouts,
 )
+from ..outbox.django_commits import hold_in, open_transactions
+from ..outbox.held_jobs import HeldJobs
 from ..outbox.table import MYSQL, POSTGRESQL, REFUSED, SQLITE, TABLE
 from .django_tasks_imports import (
     BaseTaskBackend,
@@ -103,29 +104,31 @@ class TaskBackend(BaseTaskBackend):
         if self.settings.outbox or open_aliases:
             call.id = new_id(task.module_path)
             object.__setattr__(task_result, "id", call.id)
-        submit = partial(self._submit, task_result, call)
+        request = self._request(task, call)
+        announce = partial(signal("task_enqueued").send, type(self), task_result=task_result)
         if open_aliases and not self.settings.outbox:
-            after_commit(open_aliases, submit)
-        else:
-            submit()
+            hold_in(open_aliases, HeldJobs(self.scheduler, [request], announce))
+            return task_result
+        job_id = self._submit(request)
+        if call.id is None:
+            object.__setattr__(task_result, "id", job_id)
+        announce()
         return task_result
 
-    def _submit(self, task_result: Any, call: Call) -> None:
-        task = task_result.task
+    def _request(self, task: Any, call: Call) -> JobRequest:
         options = dict(self._options(task, call))
         if call.id is not None:
             options |= {"key": call.id, "key_ttl": self.settings.result_ttl}
         request = job_request(task.module_path, call, options)
         declared = framework_call(task.func, task.takes_context)
         request.contract = declared.contract_for(call.args, call.kwargs)
+        return request
+
+    def _submit(self, request: JobRequest) -> str:
         if self.settings.outbox is not None:
-            job_id = self.scheduler.submit_many_sync([request], outbox=self.settings.outbox)[0].id
-        else:
-            client, thread = self.scheduler.sync_parts()
-            job_id = thread.call(client.submit_request(request)).id
-        if call.id is None:
-            object.__setattr__(task_result, "id", job_id)
-        signal("task_enqueued").send(type(self), task_result=task_result)
+            return self.scheduler.submit_many_sync([request], outbox=self.settings.outbox)[0].id
+        client, thread = self.scheduler.sync_parts()
+        return thread.call(client.submit_request(request)).id
 
     def _options(self, task: Any, call: Call) -> Mapping[str, Any]:
         declared = {k: v for k, v in options_of(task.func).items() if k not in FOR_WORKERS}

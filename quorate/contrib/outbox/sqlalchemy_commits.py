@@ -1,19 +1,34 @@
-"""Calls functions after a SQLAlchemy session has committed, as Django's `on_commit` does."""
+"""Holds jobs until a SQLAlchemy session has committed."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from typing import Any
+from dataclasses import dataclass
+from traceback import walk_stack
+from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary, ref
 
 from sqlalchemy import Connection, event
+from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 from sqlalchemy.util import await_only
 
 from ...errors import QuorateError
-from .commit_errors import CommitErrors
+from . import transaction_status
+from .held_jobs import ROLLED_BACK_BY_DATABASE, HeldJobs, Loss, Send, submit_committed
+
+if TYPE_CHECKING:
+    from ...application.app import Scheduler
 
 INFO_KEY = "quorate_after_commit"
-Callback = Callable[[], None]
+NOT_COMMITTED = Loss(
+    "the session's transaction ended without a commit",
+    "Call session.commit() after the submission. Reading an attribute or a row opens a new "
+    "transaction, so if your data is already committed, submit without after_commit()",
+)
+OUTER_TRANSACTION = Loss(
+    "the session's connection has an outer transaction",
+    "Let the session begin the transaction, or submit after the outer commit",
+)
 
 
 def session_of(given: Any) -> tuple[Session | None, bool]:
@@ -24,20 +39,17 @@ def session_of(given: Any) -> tuple[Session | None, bool]:
     return session if isinstance(session, Session) else None, session is not target
 
 
-def wait_in_commit(function: Callable[..., Awaitable[Any]], *args: Any) -> Any:
-    """Awaits a function inside `await session.commit()`, whose events are plain functions."""
-    return await_only(function(*args))
-
-
-def call_after_commit(session: Session, callback: Callback) -> bool:
-    """Calls `callback` after the commit, unless its transaction or savepoint rolls back. Returns
-    False, and does nothing, if no transaction is open."""
+def hold(session: Session, held: HeldJobs, is_async: bool) -> bool:
+    """Holds the jobs until the session commits. Returns False, and does nothing, if there is
+    nothing to wait for."""
     _refuse_outer_transaction(session)
     if not session.in_transaction():
         return False
+    if _is_in_autocommit(session) and not (session.new or session.dirty or session.deleted):
+        return False
     if INFO_KEY not in session.info:
-        session.info[INFO_KEY] = Callbacks(session)
-    session.info[INFO_KEY].waiting.setdefault(_innermost(session), []).append(callback)
+        session.info[INFO_KEY] = SessionWatcher(session)
+    session.info[INFO_KEY].add(session, held, is_async)
     return True
 
 
@@ -62,31 +74,162 @@ def _innermost(session: Session) -> SessionTransaction | None:
     return session.get_nested_transaction() or session.get_transaction()
 
 
-class Callbacks:
-    """The callbacks of one session, by their transaction or savepoint."""
+def _connections_of(session: Session) -> set[Connection]:
+    root = session.get_transaction()
+    joined = [] if root is None else root._connections.values()
+    return {connection for connection, *_ in joined}
+
+
+def _link_of(connection: Connection) -> Any:
+    """Returns the driver's connection, or None if it is lost."""
+    is_lost = connection.closed or connection.invalidated
+    return None if is_lost else connection.connection.driver_connection
+
+
+def _is_in_autocommit(session: Session) -> bool:
+    """Whether the session has run statements, and the database has committed each by itself."""
+    connections = _connections_of(session)
+    return bool(connections) and all(map(_commits_each_statement, connections))
+
+
+def _commits_each_statement(connection: Connection) -> bool:
+    link = _link_of(connection)
+    if link is None or transaction_status.is_open(link):
+        return False
+    is_configured: bool = connection._is_autocommit_isolation()
+    return is_configured or transaction_status.has_autocommit(connection.dialect.name, link)
+
+
+def _is_aborted(connection: Connection) -> bool:
+    link = _link_of(connection)
+    return link is not None and transaction_status.is_aborted(
+        connection.dialect.name, link, connection.connection
+    )
+
+
+def _is_rolling_back(session: Session) -> bool:
+    """Whether the caller is in `rollback()`, or in a `with` block's exit with an exception.
+
+    No event says so, because SQLAlchemy announces the rollback after a failed flush, and then
+    treats `rollback()` and `close()` alike.
+    """
+    for frame, _ in walk_stack(None):
+        name = frame.f_code.co_name
+        if name == "rollback" or (name == "__exit__" and frame.f_locals.get("type_")):
+            transaction = frame.f_locals.get("self")
+            if isinstance(transaction, SessionTransaction) and transaction.session is session:
+                return True
+    return False
+
+
+def _awaiting_sender(app: Scheduler) -> Send:
+    """Submits inside `await session.commit()`, whose events are plain functions."""
+    return lambda requests: await_only(app.submit_many(requests))
+
+
+@dataclass
+class Waiting:
+    held: HeldJobs
+    transaction: SessionTransaction | None  # the innermost one, which may be a savepoint
+    is_async: bool
+    is_stored: bool = False  # With autocommit, a flush has stored the changes before the jobs.
+    is_undone: bool = False  # The database has rolled back the changes before the jobs.
+
+
+class SessionWatcher:
+    """Follows the transactions of one session."""
 
     def __init__(self, session: Session) -> None:
-        self.waiting: dict[SessionTransaction | None, list[Callback]] = {}
+        self.waiting: list[Waiting] = []
         self._committed: SessionTransaction | None = None
+        event.listen(session, "after_begin", self._on_begin)
+        event.listen(session, "after_flush_postexec", self._on_flush)
+        event.listen(session, "before_commit", self._before_commit)
         event.listen(session, "after_commit", self._on_commit)
         event.listen(session, "after_transaction_end", self._on_end)
+        for connection in _connections_of(session):
+            self._watch_errors(connection)
+
+    def add(self, session: Session, held: HeldJobs, is_async: bool) -> None:
+        held.hold()
+        self.waiting.append(Waiting(held, _innermost(session), is_async))
+
+    def mark_undone(self) -> None:
+        for each in self.waiting:
+            each.is_undone = not each.is_stored
+
+    def _on_begin(self, session: Session, transaction: object, connection: Connection) -> None:
+        self._watch_errors(connection)
+
+    def _watch_errors(self, connection: Connection) -> None:
+        _watchers[connection] = ref(self)
+        if not event.contains(connection.dialect, "handle_error", _on_error):
+            event.listen(connection.dialect, "handle_error", _on_error)
+
+    def _on_flush(self, session: Session, context: object) -> None:
+        if self.waiting and _is_in_autocommit(session):
+            for each in self.waiting:
+                each.is_stored = True
+
+    def _before_commit(self, session: Session) -> None:
+        is_final = bool(self.waiting) and not session.in_nested_transaction()
+        if is_final and any(map(_is_aborted, _connections_of(session))):
+            self.mark_undone()
 
     def _on_commit(self, session: Session) -> None:
         self._committed = _innermost(session)
 
     def _on_end(self, session: Session, transaction: SessionTransaction) -> None:
         """Runs once the session has released its connection, and can be used again."""
-        callbacks = self.waiting.pop(transaction, [])
+        if transaction.parent is not None and not transaction.nested:
+            return  # A flush has ended.
         is_committed = transaction is self._committed
-        if not is_committed:
-            return
         self._committed = None
-        if transaction.parent is not None:
-            self.waiting.setdefault(_innermost(session), []).extend(callbacks)
-            return
-        if callbacks:
-            _refuse_outer_transaction(session)  # It may have begun after the submission.
-        errors = CommitErrors()
-        for callback in callbacks:
-            errors.call(callback)
-        errors.raise_first()
+        ended = [each for each in self.waiting if each.transaction is transaction]
+        if is_committed and transaction.nested:
+            for each in ended:
+                each.transaction = _innermost(session)
+        elif ended:
+            self.waiting = [each for each in self.waiting if each.transaction is not transaction]
+            _settle(session, ended, is_committed)
+
+
+def _settle(session: Session, ended: list[Waiting], is_committed: bool) -> None:
+    is_explicit = not is_committed and _is_rolling_back(session)
+    ready = []
+    for each in ended:
+        if each.is_stored or (is_committed and not each.is_undone):
+            ready.append(each.held)
+        elif is_explicit:
+            each.held.discard(None)
+        else:
+            each.held.discard(ROLLED_BACK_BY_DATABASE if each.is_undone else NOT_COMMITTED)
+    if not ready:
+        return
+    try:
+        _refuse_outer_transaction(session)  # It may have begun after the submission.
+    except QuorateError:
+        for held in ready:
+            held.discard(OUTER_TRANSACTION)
+        raise
+    if any(each.is_async for each in ended):
+        submit_committed(ready, _awaiting_sender)
+    else:
+        submit_committed(ready)
+
+
+# Only the dialect has an event for errors. The reference is weak, because a watcher refers to its
+# connections.
+_watchers: WeakKeyDictionary[Connection, ref[SessionWatcher]] = WeakKeyDictionary()
+
+
+def _on_error(context: ExceptionContext) -> None:
+    connection = context.connection
+    if connection is None or connection not in _watchers or context.is_disconnect:
+        return
+    watcher = _watchers[connection]()
+    link = _link_of(connection)
+    if watcher is None or link is None:
+        return
+    if transaction_status.has_rolled_back(context.dialect.name, link, context.original_exception):
+        watcher.mark_undone()

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import inspect
+import json
+import os
 import subprocess
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -185,3 +188,22 @@ with submitted(app) as jobs:
 def test_django_submits_after_its_commit() -> None:
     pytest.importorskip("django")
     subprocess.run([sys.executable, "-c", DJANGO], cwd=ROOT, check=True)
+
+
+@pytest.mark.extended
+@pytest.mark.real
+@pytest.mark.parametrize("vendor", ["sqlite3", "postgresql"])
+def test_the_ends_of_a_django_transaction(
+    vendor: str, request: pytest.FixtureRequest, tmp_path: Path
+) -> None:
+    pytest.importorskip("django")
+    database = {"ENGINE": f"django.db.backends.{vendor}", "NAME": str(tmp_path / "shop.db")}
+    if vendor == "postgresql":
+        server = request.getfixturevalue(vendor)
+        database |= {"NAME": server.name, "USER": server.user}
+        database |= {"HOST": server.host, "PORT": server.port}
+    env = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
+    env["CASES_DATABASE"] = json.dumps(database)
+    cases = Path(__file__).with_name("django_commit_cases.py")
+    command = [sys.executable, "-m", "pytest", "--tb=short", cases]
+    subprocess.run(command, cwd=ROOT, env=env, check=True)
