@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 from ..clients.strict_mode import warn_once
 from ..wire.compatibility import INHERITED_VARIABLES, Mode
+from .library_settings import inherit_settings, settings_copier
 
 T = TypeVar("T")
 
@@ -31,11 +32,13 @@ class StartVariables:
     """The context variables with which each job of one worker or pool process starts.
 
     Call the start and stop hooks through `run` or `run_async`. For a named application they run in
-    `empty`, so jobs get only the variables that the hooks have set.
+    `empty`, so jobs get only the variables that the hooks have set, and the settings of libraries.
     """
 
     def __init__(self, mode: Mode, empty: Variables) -> None:
         self._own = empty if INHERITED_VARIABLES.applies_to(mode) else None
+        if self._own is not None:
+            inherit_settings(self._own)
 
     def run(self, hook: Callable[[], T]) -> T:
         return hook() if self._own is None else self._own.run(hook)
@@ -47,6 +50,17 @@ class StartVariables:
 
     def copy(self) -> Variables:
         return copy_context() if self._own is None else self._own.copy()
+
+    def settings_copier(self) -> Callable[[], None] | None:
+        """Returns the function that each job calls first, if there is one. Call it after the
+        hooks."""
+        return None if self._own is None else settings_copier(self._own)
+
+    def for_one_job(self) -> Variables:
+        variables = self.copy()
+        if (copy_settings := self.settings_copier()) is not None:
+            variables.run(copy_settings)
+        return variables
 
     def warn_if_inherited(self) -> None:
         """Warns if jobs will share variables that no hook has set. Call it before the hooks."""

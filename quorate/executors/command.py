@@ -35,6 +35,7 @@ from ..utils.new_session import (
 )
 from ..wire import decoders
 from ..wire.compatibility import BACKGROUND_PROGRAMS, BEHAVE_AS
+from ..wire.fork_safety import without_forks
 from . import sandbox as confinement
 from .base import Executor, JobLimits, Sandbox, Tools, confinement_of, read_payload
 from .cpu_and_memory_metering import child_peak_memory
@@ -410,14 +411,15 @@ class ProcessGroup:
             if stdin is not None:
                 source.write(stdin.encode())
                 source.seek(0)
-            process = start_in_new_session(
-                list(argv),
-                stdin=source if stdin is not None else subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.PIPE,
-                cwd=cwd,
-                env=dict(env),
-            )
+            with without_forks():
+                process = start_in_new_session(
+                    list(argv),
+                    stdin=source if stdin is not None else subprocess.DEVNULL,
+                    stdout=subprocess.PIPE,
+                    stderr=subprocess.PIPE,
+                    cwd=cwd,
+                    env=dict(env),
+                )
         return cls(process, sinks)
 
     async def _wait_exit(self) -> None:

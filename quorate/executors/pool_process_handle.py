@@ -14,8 +14,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ..clients.texts.logging_setup import is_json_logging
-from ..utils.new_session import signal_other_groups, spawn_lock, start_in_new_session
+from ..utils.new_session import signal_other_groups, start_in_new_session
 from ..wire.compatibility import LEFT_PROCESSES
+from ..wire.fork_safety import without_forks
 from . import process_messages as wire
 from .fork_server import ForkedProcess, ForkServer
 
@@ -107,7 +108,7 @@ class PoolProcess:
     def _spawn(self) -> socket.socket:
         """Returns the worker's end of the socket. If a job's fork inherited the other end, the
         worker would not notice the exit of the process."""
-        with spawn_lock():
+        with without_forks():
             worker_end, child_end = socket.socketpair()
             try:
                 with child_end:

@@ -12,6 +12,7 @@ import socket
 import sys
 import threading
 import time
+import traceback
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import Context as Variables
@@ -51,8 +52,9 @@ from ..application.workflow_functions import TaskStep
 from ..clients.job_tenant import ProcessJob
 from ..clients.payloads import encode_payload
 from ..clients.texts import escape_surrogates, make_stdout_lenient
+from ..clients.texts.dev_debugger import use_dev_terminal
 from ..clients.texts.log_masking import register_log_mask
-from ..clients.texts.logging_setup import configure_logging
+from ..clients.texts.logging_setup import configure_worker_logging
 from ..clients.texts.secret_masking import SecretMask
 from ..errors import BeginAgain, NonRetryable
 from ..utils import django_setup
@@ -157,6 +159,7 @@ class Process:
 
     def __init__(self, link: socket.socket) -> None:
         self._link = link
+        link.setblocking(True)  # The application may have called `socket.setdefaulttimeout`.
         self._port = Port(link)
         self._jobs: queue.SimpleQueue[wire.Run | None] = queue.SimpleQueue()
         self._context: Context | None = None
@@ -193,6 +196,7 @@ class Process:
                 self._variables[app].run(app.hooks.start_process)
             apply_resource_limits(begin.limits)
         except BaseException as error:  # Importing a user's module may raise anything.
+            traceback.print_exception(error)
             text = f"{type(error).__name__}: {exception_message(error)}"
             text += SANDBOXED * bool(begin.sandbox)
             self._port.send(wire.Ready(text))
@@ -209,8 +213,8 @@ class Process:
     def _run_with_variables(self, task: Task[Any] | None, job: wire.Run) -> wire.Ended:
         if task is None or not INHERITED_VARIABLES.applies_to(task.app._mode):
             return self._run(task, job)
-        variables = self._variables.get(task.app)
-        return (Variables() if variables is None else variables.copy()).run(self._run, task, job)
+        variables = self._variables.get(task.app) or StartVariables(task.app._mode, Variables())
+        return variables.for_one_job().run(self._run, task, job)
 
     def _read(self) -> wire.ToProcess | None:
         body = wire.receive(self._link)
@@ -382,7 +386,8 @@ def _import(begin: wire.Initialize) -> dict[str, Mapping[str, Any]]:
             variable, _, value = begin.mark.partition("=")
             os.environ[variable] = value
         return {name: vars(import_module(name)) for name in begin.modules}
-    configure_logging(begin.log_level, is_json=begin.log_json)
+    configure_worker_logging(begin.log_level, is_json=begin.log_json)
+    use_dev_terminal()
     django_setup.set_up_django()
     return {
         name: _run_main(begin.main_path) if name == "__main__" else vars(import_module(name))

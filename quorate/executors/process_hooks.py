@@ -26,8 +26,8 @@ from weakref import WeakKeyDictionary
 from ..aliases import when_imported
 from ..application.context import CURRENT, Context
 from ..application.durable.interruptible_thread_call import RUNNING, ThreadCall
-from ..utils.new_session import spawn_lock
 from ..wire.compatibility import LEFT_PROCESSES
+from ..wire.fork_safety import spawn_lock
 from .child_pipes import ChildPipes
 from .command import SHELL
 from .job_processes import BareChild, Child, JobProcesses, is_running

@@ -19,6 +19,7 @@ from ..application.context import CURRENT, WAIT_FOR_RESULT, GetContext
 from ..application.durable.asyncio_hooks import observed
 from ..application.durable.interruptible_thread_call import ThreadCall, ThreadStopped
 from ..application.durable.sync_context import SyncContext
+from ..application.library_settings import with_thread_settings
 from ..application.tasks import Task
 from .base import Executor, Tools
 from .cpu_and_memory_metering import LoopMeter, MeteredAwaitable, in_thread
@@ -50,7 +51,7 @@ class ThreadFunction(Executor):
 
     def call(self, arguments: dict[str, Any]) -> Awaitable[Any]:
         """Calls the function in a thread, with arguments that are already decoded."""
-        function = partial(self._function, **arguments)
+        function = with_thread_settings(partial(self._function, **arguments))
         if self._tools.measures:
             function = partial(in_thread, function)
         variables, awaited = contextvars.copy_context(), None

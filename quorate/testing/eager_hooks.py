@@ -71,7 +71,7 @@ class EagerHooks:
         lock or a task of the job that has submitted it."""
         own = copy_context()
         is_inherited = not INHERITED_VARIABLES.applies_to(self._app._mode)
-        variables = Variables() if is_inherited else self._variables.copy()
+        variables = Variables() if is_inherited else self._variables.for_one_job()
         for variable, value in own.items():
             name = variable.name
             if name.startswith(KIT_VARIABLES) or (is_inherited and not name.startswith("quorate_")):

@@ -13,32 +13,21 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from ..wire.fork_safety import ProcessLock, fork_lock
-
 RESTARTS_MAX = 5
 LISTINGS_MAX = 10
 PF_EXITING = 0x4
 PF_FORKNOEXEC = 0x40  # Linux clears this flag of a process when it executes a program.
 
-# `Popen` waits until every copy of a pipe is closed. If another thread forked meanwhile, it would
-# wait for as long as that fork lives. So a worker holds this lock for both, before any other lock.
-spawn_lock = ProcessLock()
-
 
 def start_in_new_session(argv: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
     """Calls `subprocess.Popen`, and repeats the call if the child died before it executed."""
     for _ in range(RESTARTS_MAX):
-        process = _start(argv, options)
+        process = subprocess.Popen(argv, start_new_session=True, **options)
         if not _died_before_exec(process.pid):
             return process
         with process:  # Closes its pipes and reaps it.
             pass
-    return _start(argv, options)
-
-
-def _start(argv: Sequence[str], options: dict[str, Any]) -> subprocess.Popen[bytes]:
-    with spawn_lock(), fork_lock():  # A fork that bypasses the worker's hooks takes the second.
-        return subprocess.Popen(argv, start_new_session=True, **options)
+    return subprocess.Popen(argv, start_new_session=True, **options)
 
 
 def signal_other_groups(session: int, number: int) -> bool:

@@ -37,6 +37,16 @@ class ProcessLock:
 
 # Held during a fork. Hold it for short work that a child must not inherit half done.
 fork_lock = ProcessLock()
+# `Popen` waits until every copy of a pipe is closed. If another thread forked meanwhile, it would
+# wait for as long as that fork lives. So a worker holds this lock for both, before any other lock.
+spawn_lock = ProcessLock()
+
+
+@contextmanager
+def without_forks() -> Iterator[None]:
+    """Keeps other threads from forking while the worker starts a program."""
+    with spawn_lock(), fork_lock():  # A fork that bypasses the worker's hooks takes the second.
+        yield
 
 
 @contextmanager

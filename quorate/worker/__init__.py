@@ -658,6 +658,8 @@ class Worker:
 
     def _prepare_runner(self, runner: Runner, watchdog: Watchdog) -> None:
         runner.variables = self._job_variables()
+        if self.app is not None:
+            runner.copy_settings = self._start_variables.settings_copier()
         runner.on_hung = self._on_hung
         if self.restarts:
             watchdog.on_turn = partial(self._check_descriptors, FdLeakDetector(), runner)

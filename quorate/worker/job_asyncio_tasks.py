@@ -47,6 +47,7 @@ class AttemptTasks(JobPort):
         self._stopping: dict[AttemptKey, RunningAttempt] = {}  # asked to stop, but still running
         self._outcomes = OutcomeReporter(reports)
         self.variables = copy_context()  # Every job starts with these context variables.
+        self.copy_settings: Callable[[], None] | None = None  # Replaces the mutable ones.
         self._queue: deque[RunningAttempt] = deque()
         # The shared task that is scheduled to run the queue, but has not started yet.
         self._next_task: asyncio.Task[None] | None = None
@@ -126,6 +127,8 @@ class AttemptTasks(JobPort):
                 self._next_task = self._create_shared_task()
             successor, run.task = self._next_task, task
             CURRENT.set(get_context := run.context)
+            if self.copy_settings is not None:
+                self.copy_settings()
             variables_before = variables.copy()
             await self._run_attempt(run, get_context)
             if successor is None:
@@ -149,9 +152,11 @@ class AttemptTasks(JobPort):
         self, run: RunningAttempt, get_context: GetContext | None = None
     ) -> None:
         """Runs one attempt and queues its report. A caller that passes `get_context` must already
-        have stored it in `CURRENT`."""
+        have stored it in `CURRENT`, and have copied the settings."""
         if get_context is None:
             CURRENT.set(get_context := run.context)
+            if self.copy_settings is not None:
+                self.copy_settings()
         run.started = True
         definition, started_at = run.definition, self._loop.time() if WATCHERS else 0.0
         output: bytes | None = None

@@ -20,6 +20,7 @@ from typing import Any
 
 from ..application.context import CURRENT
 from ..utils.new_session import start_in_new_session
+from ..wire.fork_safety import without_forks
 from .running_attempt import RunningAttempt
 from .watchdog_process import CALL, CALLS_MAX, CHECKS_PER_TTL, NAME_BYTES, TTL_SECONDS
 
@@ -73,12 +74,13 @@ class Watchdog:
             -1,
         )  # The number may be reused later.
         try:
-            self._process = start_in_new_session(
-                [*arguments, str(calls_descriptor)],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.DEVNULL,
-                pass_fds=(calls_descriptor,) if calls_descriptor >= 0 else (),
-            )
+            with without_forks():
+                self._process = start_in_new_session(
+                    [*arguments, str(calls_descriptor)],
+                    stdin=subprocess.PIPE,
+                    stdout=subprocess.DEVNULL,
+                    pass_fds=(calls_descriptor,) if calls_descriptor >= 0 else (),
+                )
         except (OSError, TypeError) as error:  # gevent raises TypeError in another thread.
             logger.warning(
                 "the watchdog process could not start, so a task that blocks the event "

@@ -13,6 +13,8 @@ from typing import Any
 
 from msgspec import Struct
 
+from ..library_settings import with_thread_settings
+
 REINTERRUPT_SECONDS = 5.0  # between two attempts to interrupt a thread
 
 ValueOrError = tuple[Any, BaseException | None]
@@ -91,7 +93,7 @@ STEP: ContextVar[StepThreads | None] = ContextVar("quorate_step", default=None)
 async def run_in_thread(function: Callable[[], Any]) -> Any:
     """Runs a function in a thread, like `asyncio.to_thread`. If the wait is cancelled, the thread
     is added to the enclosing step's `StepThreads`, so that it can be stopped or awaited later."""
-    thread = StepThread(function)
+    thread = StepThread(with_thread_settings(function))
     try:
         value, error = await asyncio.shield(thread.ended)
     except asyncio.CancelledError:

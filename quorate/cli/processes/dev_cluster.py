@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from ...clients.client import Client
+from ...clients.texts.dev_debugger import terminal_variable
 from ...clients.transport import DEFAULT_NODES
 from ...errors import QuorateError
 from ...run_installed_module import module_command_line
@@ -85,7 +86,7 @@ def _child_environment() -> dict[str, str]:
     dev_variables = {env_var_name(flag) for flag in FLAGS} | {"QUORATE_DEV_NODES", "QUORATE_NODES"}
     dev_variables.add("QUORATE_DEV_CELLS")
     inherited = {name: value for name, value in os.environ.items() if name not in dev_variables}
-    return {**inherited, "PYTHONUNBUFFERED": "1"}
+    return {**inherited, **terminal_variable(), "PYTHONUNBUFFERED": "1"}
 
 
 def _write_key(file: Path, key: str) -> None:

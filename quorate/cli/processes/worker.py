@@ -10,6 +10,7 @@ import math
 import os
 import signal
 import sys
+import sysconfig
 import traceback
 from collections.abc import AsyncIterator, Coroutine, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -21,7 +22,8 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from ... import extension_registry
-from ...clients.texts.logging_setup import configure_logging
+from ...clients.texts.dev_debugger import use_dev_terminal
+from ...clients.texts.logging_setup import configure_worker_logging
 from ...wire.parsing.env_value_cleanup import strip_quotes
 from ..options import (
     UsageError,
@@ -273,7 +275,8 @@ def run(args: argparse.Namespace) -> int:
     from ...errors import QuorateError
 
     queues = queue_names(args.queues or None)  # None means the queue `default`.
-    configure_logging(args.log_level.upper(), is_json=args.log_format == "json")
+    configure_worker_logging(args.log_level.upper(), is_json=args.log_format == "json")
+    use_dev_terminal()
     fork_under_supervisor(restarts=args.restart or bool(args.processes))
     try:
         return _work(args, queues)
@@ -560,7 +563,18 @@ def _error_location(error: BaseException) -> str:
     ]
     if isinstance(error, SyntaxError) or not frames:
         return ""
+    libraries = tuple(map(sysconfig.get_path, ("stdlib", "purelib", "platlib")))
+    frames = [frame for frame in frames if not frame.filename.startswith(libraries)] or frames
     return f" ({frames[-1].filename}, line {frames[-1].lineno})"
+
+
+def _print_traceback(error: BaseException) -> None:
+    """Prints the traceback of a failed import, from the first frame of the application on."""
+    importers = (HERE, "<frozen", importlib.__file__)
+    trace = error.__traceback__
+    while trace is not None and trace.tb_frame.f_code.co_filename.startswith(importers):
+        trace = trace.tb_next
+    traceback.print_exception(type(error), error, trace)
 
 
 def load_module(spec: str) -> tuple[ModuleType, str]:
@@ -588,9 +602,12 @@ def load_module(spec: str) -> tuple[ModuleType, str]:
         return importlib.import_module(module_name), name or "app"
     except ModuleNotFoundError as error:
         is_misnamed = f"{module_name}.".startswith(f"{error.name}.")
-        error_class = UsageError if is_misnamed else ApplicationFailed
-        raise error_class(f"cannot import {module_name!r}: {error}") from error
+        if is_misnamed:
+            raise UsageError(f"cannot import {module_name!r}: {error}") from error
+        _print_traceback(error)
+        raise ApplicationFailed(f"cannot import {module_name!r}: {error}") from error
     except Exception as error:  # Importing user code can raise anything.
+        _print_traceback(error)
         raise ApplicationFailed(
             f"cannot import {module_name!r}: {type(error).__name__}: "
             f"{error}{_error_location(error)}"
@@ -608,6 +625,7 @@ def load_app(spec: str) -> Scheduler:
     except TaskDefinitionError as error:
         raise ApplicationFailed(str(error)) from error
     except Exception as error:  # Task modules may be imported only at this point.
+        _print_traceback(error)
         raise ApplicationFailed(
             f"cannot load {spec!r}: {type(error).__name__}: {error}{_error_location(error)}"
         ) from error

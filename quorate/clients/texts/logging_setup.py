@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import sys
 from datetime import UTC, datetime
+from functools import wraps
 from typing import Any
 
 import msgspec
@@ -49,6 +50,45 @@ def configure_logging(level: int | str, *, is_json: bool) -> None:
     if is_json:
         handler.addFilter(extension_registry.hook("logging.job_fields")(outside=None))
     logging.basicConfig(level=level, handlers=[handler])
+
+
+def configure_worker_logging(level: int | str, *, is_json: bool) -> None:
+    """Sets up logging before a worker imports its application, and lets the application's
+    `logging.basicConfig` take effect anyway. That function ignores a root logger with a handler.
+
+    The worker's handler then stays only if the application logs to files, or if it writes JSON."""
+    root, configure = logging.getLogger(), logging.basicConfig
+    if root.handlers:
+        return
+    configure_logging(level, is_json=is_json)
+    (own,) = root.handlers
+    own_level = root.level
+    is_configured = False
+
+    @wraps(configure)
+    def basic_config(**options: Any) -> None:
+        nonlocal is_configured
+        if is_configured or root.handlers != [own] or options.get("force") or not options:
+            configure(**options)
+            return
+        is_configured = True
+        root.removeHandler(own)
+        try:
+            configure(**options)
+        finally:
+            if is_json:
+                root.handlers = [each for each in root.handlers if not _is_console(each)]
+            if is_json or all(isinstance(each, logging.FileHandler) for each in root.handlers):
+                root.addHandler(own)
+        worker_logger = logging.getLogger("quorate")
+        if root.level != own_level and not worker_logger.level:
+            worker_logger.setLevel(own_level)
+
+    logging.basicConfig = basic_config
+
+
+def _is_console(handler: logging.Handler) -> bool:
+    return getattr(handler, "stream", None) in (sys.stdout, sys.stderr)
 
 
 def is_default_log_handler(handler: logging.Handler) -> bool:

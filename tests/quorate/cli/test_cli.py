@@ -105,17 +105,20 @@ def test_an_application_is_named_as_python_names_it(
         ("x = (", "cannot import 'odd_app': SyntaxError: '(' was never closed"),
         ("\n1 / 0", "cannot import 'odd_app': ZeroDivisionError: division by zero ("),
         ("raise ConnectionRefusedError('db')", "cannot import 'odd_app': ConnectionRefusedError"),
+        ("import json\njson.loads('')", "odd_app.py, line 2)"),
         ("import odd_driver", "cannot import 'odd_app': No module named 'odd_driver'"),
         ("raise SystemExit(2)", "the application called sys.exit(2)"),
     ],
 )
-async def test_an_application_that_fails_to_load_is_one_line_and_may_be_restarted(
+async def test_an_application_that_fails_to_load_is_explained_and_may_be_restarted(
     tmp_path: Path, text: str, said: str
 ) -> None:
     (tmp_path / "odd_app.py").write_text(text)
     ended = await run(None, "worker", "odd_app:app", PYTHONPATH=f"{ROOT}:{tmp_path}")
-    assert (ended.code, ended.err.count("\n")) == (1, 1)
-    assert said in ended.err
+    *trace, message = ended.err.splitlines()
+    assert ended.code == 1
+    assert said in message
+    assert "SystemExit" in text or f'  File "{tmp_path}/odd_app.py"' in "".join(trace[:2])
 
 
 @pytest.mark.parametrize(

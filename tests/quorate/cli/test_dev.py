@@ -288,3 +288,50 @@ def test_a_forbidden_port_is_not_reported_as_busy() -> None:
         pytest.raises(UsageError, match=r"80 cannot be used \(Permission denied\); choose another"),
     ):
         dev_cluster.http_ports(80, 1)
+
+
+DEBUGGED = """
+from quorate import Scheduler
+
+app = Scheduler(name="shop")
+
+@app.task(kind=KIND)
+def half(number: int) -> int:
+    breakpoint()
+    return number // 2
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.slow
+@pytest.mark.real
+@pytest.mark.parametrize(
+    ("kind", "source"), [("thread", "terminal"), ("process", "pipe"), ("thread", "nothing")]
+)
+async def test_a_breakpoint_prompts_where_dev_runs(tmp_path: Path, kind: str, source: str) -> None:
+    (tmp_path / "shop.py").write_text(DEBUGGED.replace("KIND", repr(kind)))
+    keyboard, stdin = os.openpty() if source == "terminal" else os.pipe()[::-1]
+    os.write(keyboard, b"number = 84\ncontinue\n")
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "quorate", "dev", "shop:app", "--nodes", "1", "--workers", "1"),
+        *("--http-base", str(free_range(1)), "--raft-base", str(free_range(1))),
+        *("--first-job", "half=2"),
+        stdin=DEVNULL if source == "nothing" else stdin,
+        stdout=PIPE,
+        stderr=STDOUT,
+        env={**os.environ, "PYTHONPATH": str(ROOT)},
+        cwd=tmp_path,
+    )
+    assert process.stdout is not None
+    try:
+        async with asyncio.timeout(100):
+            seen = (await process.stdout.readuntil(b"in a browser")).decode()
+        if source == "terminal":
+            assert b"(Pdb) " in os.read(keyboard, 10_000)
+    finally:
+        process.terminate()
+        await process.communicate()
+        os.close(keyboard)
+        os.close(stdin)
+    assert f"half, completed: {1 if source == 'nothing' else 42}\n" in seen
+    assert ("breakpoint() is skipped" in seen) == (source == "nothing")
