@@ -28,6 +28,7 @@ from ..clients.job_request_builder import (
     SubmitOptions,
     Successor,
     cache_seconds,
+    hint_for,
     job_request,
 )
 from ..clients.payloads import with_items
@@ -228,6 +229,7 @@ class Scheduler:
         batch: Batch | None = None,
         cache: Duration | None = None,
         clean_up: bool = True,
+        **unknown: Any,
     ) -> Any:
         """Returns a decorator that declares a function as a task.
 
@@ -256,6 +258,8 @@ class Scheduler:
             raise TaskDefinitionError(
                 "the decorator was not called: write @app.task() with parentheses"
             )
+        if unknown:
+            raise _unknown_option(min(unknown))
         options = {
             option: value
             for option, value in [*locals().items()]
@@ -600,3 +604,8 @@ class Scheduler:
         """
         await self.client.close()
         self.use_nodes(self.nodes)
+
+
+def _unknown_option(name: str) -> TypeError:
+    hint = ": pass it to submit" if name in SubmitOptions.__annotations__ else hint_for(name)
+    return TypeError(f"task() got an unexpected keyword argument {name!r}{hint}")

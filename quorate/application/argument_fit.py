@@ -86,9 +86,9 @@ def _with_name(task: Task[Any], payload: bytes, contract: Contract) -> bytes:
         return payload
     (name,) = contract.names
     signature = task.signature()
-    if name not in signature.names:
+    if name not in signature.names and not signature.extra:
         raise PayloadInvalid(f"the function has no parameter `{name}`")
-    if name == signature.names[0] and {*signature.needed} <= {name}:
+    if (name,) == signature.names[:1] and {*signature.needed} <= {name}:
         return payload
     return with_argument_mark(json.encode({name: Raw(payload)}), NAMED_ARGUMENTS)
 

@@ -21,6 +21,7 @@ from ..clients.values import type_structure as types
 from ..errors import PayloadInvalid
 from ..utils.lazy_annotations import header_of
 from ..wire.contracts import CONTRACT_CHARACTERS_MAX, Contract
+from .extra_keywords import is_unpacked, mapping_type
 from .json_schemas import schema_of
 from .parameter_fields import declared_parameters
 from .sender_shapes import shapes_text
@@ -82,6 +83,11 @@ def contract_of(task: Task[Any]) -> TaskContract:
     signature = task.signature()
     declared = declared_parameters(task.function, task.app._mode)
     parameters = [declared[name] for name in signature.names]
+    if signature.extra:  # Callers do not see its name.
+        extra = declared[signature.extra]
+        kind = mapping_type(extra.annotation) if is_unpacked(extra.annotation) else extra.annotation
+        name = extra.name if "kwargs" in signature.names else "kwargs"
+        parameters.append(extra.replace(name=name, annotation=kind))
     if task.batch is not None:  # A job holds one item of the list.
         item = types.item_type(types.members_of(parameters[0].annotation)[0], 0)
         parameters = [parameters[0].replace(annotation=item)]

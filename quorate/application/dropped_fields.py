@@ -26,6 +26,8 @@ def dropped_fields(
 def _in_value(
     sent: Any, received: Any, kind: Any, contract: Contract, shapes: list[Shape], path: str
 ) -> Iterator[str]:
+    if isinstance(sent, dict) and markers.INPUT in sent:
+        sent = sent.get(markers.VALUE)
     if not isinstance(sent, dict | list) or isinstance(received, EndedJob):
         return
     if types.is_root_model(type(received)):

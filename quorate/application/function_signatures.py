@@ -12,6 +12,7 @@ import logging
 import typing
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial
+from inspect import Parameter
 from types import NoneType
 from typing import Any
 
@@ -37,6 +38,7 @@ from ..wire.parsing.encoded_attributes import (
     with_argument_mark,
 )
 from .context import Context
+from .extra_keywords import KeywordCodec, mapping_type, with_extra_keywords
 from .item_results import StreamAddress, streamed_type
 from .parameter_fields import declared_parameters, with_field_defaults
 from .payload_binding import ArgumentDecoder, build_binding, is_ended_job, union_members
@@ -76,6 +78,7 @@ class Signature(msgspec.Struct, frozen=True):
         read_all: See `PayloadBinding`.
         read_one: See `PayloadBinding`.
         streams: For each `Results` parameter, the decoder of one result.
+        extra: The `**` parameter, or "". It is not among `names`.
     """
 
     context: str | None
@@ -96,11 +99,14 @@ class Signature(msgspec.Struct, frozen=True):
     arguments: Codec = Codec(Any)
     result: Codec = Codec(Any)
     streams: dict[str, payloads.Decoder] = {}
+    extra: str = ""
 
     def marked(self, payload: bytes) -> bytes:
         """Marks the payload as one argument or as named arguments, for workers of other
         releases."""
-        if not self.names:  # The payload is empty, and old workers recognise that only as `{}`.
+        if not (
+            self.names or self.extra
+        ):  # The payload is empty, and old workers recognise that only as `{}`.
             return payload
         return with_argument_mark(payload, NAMED_ARGUMENTS if self.is_named else SINGLE_ARGUMENT)
 
@@ -114,6 +120,8 @@ class Signature(msgspec.Struct, frozen=True):
             return args[0], options  # most submissions
         if "payload" in given and "payload" not in self.names:
             return self._split_explicit_payload(args, given, owner)
+        if self.extra:
+            keywords += self._extra_keywords(given, owner)
         if not args and not keywords:
             return UNSET, options
         if len(args) == 1 and self._is_whole_payload(args[0], keywords, owner):
@@ -139,6 +147,16 @@ class Signature(msgspec.Struct, frozen=True):
         if self.is_ambiguous_alone and self.might_be_all(args):
             _warn_of_ambiguous_mapping(owner, self.names[0])
         return arguments, options
+
+    def _extra_keywords(self, given: Mapping[str, Any], owner: str) -> list[str]:
+        keywords = [name for name in given if name not in self.names]
+        for name in filter(SubmitOptions.__annotations__.__contains__, keywords):
+            raise TypeError(
+                f"{owner}: {name} could be an option of the job or belong to **{self.extra}: give "
+                f"the option as with_options({name}=...), and the argument in "
+                f"payload={{{name!r}: ...}}"
+            )
+        return keywords
 
     def _split_explicit_payload(
         self, args: Sequence[Any], kwargs: Mapping[str, Any], owner: str
@@ -221,10 +239,10 @@ def parameters_of(function: Callable[..., Any], name: str) -> list[inspect.Param
     """Returns the parameters. Raises TaskDefinitionError if one cannot be passed by name."""
     parameters = list(header_of(function).parameters.values())
     for parameter in parameters:
-        if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
+        if parameter.kind in (parameter.POSITIONAL_ONLY, parameter.VAR_POSITIONAL):
             raise TaskDefinitionError(
                 f"task {name}: parameter {parameter} cannot be filled from a payload, because "
-                "arguments are passed by name: avoid *args, **kwargs and positional-only parameters"
+                "arguments are passed by name: avoid *args and positional-only parameters"
             )
     return parameters
 
@@ -233,6 +251,9 @@ def read_signature(function: Callable[..., Any], name: str, mode: Mode) -> Signa
     hints = _hints_of(function, name)
     declared = declared_parameters(function, mode)
     parameters = [declared[p.name] for p in parameters_of(function, name)]
+    extra = (
+        parameters.pop() if parameters and parameters[-1].kind is Parameter.VAR_KEYWORD else None
+    )
     context = next((p.name for p in parameters if is_context(p.name, hints)), None)
     payload_parameters = [p for p in parameters if p.name != context]
     streams = {
@@ -260,7 +281,7 @@ def read_signature(function: Callable[..., Any], name: str, mode: Mode) -> Signa
         early_binding = build_binding(early_parameters, hints, f"task {name}")
     caller_parameters = [p for p in payload_parameters if p not in ended_jobs]
     required = tuple(p.name for p in caller_parameters if p.default is p.empty)
-    is_named = len(payload_parameters) > 1 or bool(ended_jobs)
+    is_named = len(payload_parameters) > 1 or bool(ended_jobs) or extra is not None
     takes_any = any(p.name == "job" for p in payload_parameters) or (
         binding.takes_object and not is_named
     )
@@ -275,7 +296,7 @@ def read_signature(function: Callable[..., Any], name: str, mode: Mode) -> Signa
     if any(kinds[each] is not hints[each] for each in kinds if each in hints):
         payload = validated(payload)
     positional = sum(p.kind is p.POSITIONAL_OR_KEYWORD for p in payload_parameters)
-    return Signature(
+    signature = Signature(
         context,
         with_field_defaults(binding.read, ruled, mode),
         binding.check,
@@ -294,6 +315,28 @@ def read_signature(function: Callable[..., Any], name: str, mode: Mode) -> Signa
         streams=streams,
         arguments=Codec(payload, is_validated=True),
         result=result,
+    )
+    if extra is None:
+        return signature
+    kind = mapping_type(hints.get(extra.name, Any))
+    if not _validates_itself(function):
+        what = f"the parameter **{extra.name} of task {name}"
+        kind = _parameter_type(kind, mapping_type(extra.annotation), mode, what)
+
+    def with_extras(bind: ArgumentDecoder) -> ArgumentDecoder:
+        return with_extra_keywords(bind, signature.names, context, kind, f"task {name}")
+
+    return msgspec.structs.replace(
+        signature,
+        extra=extra.name,
+        bind=with_extras(signature.bind),
+        check=with_extras(binding.read),
+        check_early=with_extras(early_binding.read),
+        read_all=None,
+        read_one=None,
+        arguments=KeywordCodec(
+            signature.arguments, signature.names, Codec(kind, is_validated=True)
+        ),
     )
 
 
@@ -331,7 +374,7 @@ def _is_constraint(metadata: Any) -> bool:
 def read_batch_signature(function: Callable[..., Any], name: str, mode: Mode) -> Signature:
     """Returns the signature with which a batch task is submitted: one item of its list."""
     signature = read_signature(function, name, mode)
-    if signature.context is not None or len(signature.names) != 1:
+    if signature.context is not None or len(signature.names) != 1 or signature.extra:
         raise TaskDefinitionError(f"the batch task {name} has the wrong parameters: {BATCH_RULE}")
     hints = typing.get_type_hints(function)
     (parameter,) = header_of(function).parameters.values()

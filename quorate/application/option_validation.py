@@ -30,6 +30,7 @@ from ..wire.parsing.name_validation import is_label
 from ..wire.parsing.stored_secret_references import MARK as SECRET_MARK
 from ..wire.schedule_logical_time import SAMPLE_TIME
 from .computed_limit_keys import COMPUTED, require_mapping
+from .extra_keywords import mapping_type
 from .function_signatures import BATCH_RULE, is_context, parameters_of
 
 if TYPE_CHECKING:
@@ -89,7 +90,7 @@ def _undecodable_types(
     with suppress(Exception):  # an unfinished type may raise anything
         hints = typing.get_type_hints(function)
         kinds = [
-            hints[each.name]
+            mapping_type(hints[each.name]) if each.kind is each.VAR_KEYWORD else hints[each.name]
             for each in parameters
             if each.name in hints and not is_context(each.name, hints)
         ]

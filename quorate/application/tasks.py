@@ -37,6 +37,7 @@ from ..clients.values.comparison import SCALARS
 from ..errors import PayloadInvalid, QuorateError, ValidationError
 from ..utils.lazy_annotations import header_of
 from ..wire.compatibility import ONE_KEY_FOR_MANY
+from ..wire.fork_safety import late_import
 from ..wire.parsing.encoded_attributes import NO_PAYLOAD, mark_explicit_null
 from ..wire.parsing.fast_byte_search import any_contains
 from .compensation import Undoable
@@ -170,6 +171,18 @@ class Task(Undoable, Generic[R]):
 
     def __repr__(self) -> str:
         return f"<Task {self.name} ({self.kind})>"
+
+    def __copy__(self) -> Self:
+        duplicate = object.__new__(type(self))
+        vars(duplicate).update(vars(self))
+        return duplicate
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickles the task by name, like a function, as `pool.map(task, items)` needs."""
+        with late_import():
+            from .task_pickling import reduce_task
+
+        return reduce_task(self)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Calls the function directly, without a cluster. A missing context is filled in."""
@@ -497,7 +510,7 @@ class Task(Undoable, Generic[R]):
         if codec.is_safe(value):
             return text
         what = f"the result of {self._title}"
-        return codec.checked(value, text, what, self.app._mode)
+        return codec.checked_result(value, text, what, self.app._mode)
 
     def _encode_result(self, value: Any) -> bytes:
         return self._checked_result(value, payloads.encode_result(value))

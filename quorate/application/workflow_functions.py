@@ -579,9 +579,11 @@ class Flow:
     def _payload_for(self, step: TaskStep, payload: Any) -> Any:
         """Builds a step's payload from its function's parameters: the run's input, or references to
         an item or to the results of earlier steps. UNSET selects the server's default payload."""
-        if not step.task.signature().names:
+        signature = step.task.signature()
+        is_root = not step.fields["after"] and step.fields["each"] is None
+        if not signature.names and not (signature.extra and is_root):
             return None
-        if step.fields["after"] or step.fields["each"] is not None:
+        if not is_root:
             return bound_payload(self, step)
         return payload.of(step.task) if isinstance(payload, RunInput) else payload
 

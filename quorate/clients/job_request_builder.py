@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from ..errors import PayloadInvalid, ValidationError
 from ..wire.bulk_operations import COMMON_BYTES_MAX, COMPACT_BATCH_BYTES_MAX, COMPACT_BATCH_PREFIX
+from ..wire.fork_safety import late_import
 from ..wire.parsing.app_release_label import ANY, RELEASE_LABEL, SAME
 from . import payloads, secret_reference
 from .app_release import resolve_release
@@ -349,8 +350,16 @@ def option_fields(options: Mapping[str, Any]) -> dict[str, Any]:
         elif name == "retry":
             fields["retry"] = {"strategy": value} if isinstance(value, str) else value
         else:
-            raise TypeError(f"unknown job option {name!r}{_HINTS.get(name, '')}")
+            raise TypeError(f"unknown job option {name!r}{_HINTS.get(name) or hint_for(name)}")
     return fields
+
+
+def hint_for(option: str) -> str:
+    """Returns the end of the message about an unknown option."""
+    with late_import():
+        from .option_hints import option_hint
+
+    return option_hint(option, SubmitOptions.__annotations__)
 
 
 def _dependency_ids(value: Any) -> list[str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 from typing import Annotated, Any, Generic, TypeVar, dataclass_transform
 
-from msgspec import Meta, Struct, field
+from msgspec import Meta, Struct, field, json
 
 T = TypeVar("T")
 
@@ -26,6 +26,12 @@ def choice(*texts: str) -> Meta:
 class Answer(Struct, frozen=True):
     """The base class of responses. Unknown fields are ignored, so an older client can read a newer
     server. Every field except the id has a default, so the reverse works too."""
+
+    @property
+    def __dict__(self) -> dict[str, Any]:  # type: ignore[override]
+        """The fields as the API shows them. FastAPI encodes an unknown object with `vars`."""
+        fields: dict[str, Any] = json.decode(json.encode(self))
+        return fields
 
 
 class Request(Struct, forbid_unknown_fields=True, omit_defaults=True):

@@ -21,8 +21,11 @@ from ..strict_mode import warn_once, warn_or_raise
 from . import markers
 from .comparison import SCALARS, Comparison, Difference, is_plain
 from .type_structure import contents_of, is_record, is_typed_dict, members_of, origin_of, parts_of
+from .validator_inputs import mark_inputs, may_see_input
 
-_EXACT, _IGNORING_UNSET = Comparison(checks_unset=True), Comparison(checks_unset=False)
+EXACT = Comparison(checks_unset=True)
+_IGNORING_UNSET = Comparison(checks_unset=False)
+_IGNORING_UNTYPED = Comparison(checks_unset=True, checks_untyped=False)
 
 
 class Unusable(NamedTuple):
@@ -139,7 +142,7 @@ class Codec:
         return self.has_overlap or not is_plain(value)
 
     def difference(
-        self, value: Any, text: bytes, comparison: Comparison = _EXACT
+        self, value: Any, text: bytes, comparison: Comparison = EXACT
     ) -> Difference | None:
         """Returns how the value that is decoded from `text` differs from `value`."""
         from .conversions import find_unlisted
@@ -162,6 +165,19 @@ class Codec:
     def preserve(self, value: Any, text: bytes, mode: Mode) -> tuple[bytes, Difference | None]:
         """Returns the JSON that preserves the value best, and what is lost. `text` is the JSON
         from `encode_payload`."""
+        text, lost = self._with_markers(value, text, mode)
+        if self._is_validated and PARAMETER_CONSTRAINTS.applies_to(mode) and self._sees_input:
+            marked, misread = mark_inputs(value, self.kind, text)
+            if marked != text:
+                text, lost = marked, self.difference(value, marked)
+            lost = lost or misread
+        return text, lost
+
+    @cached_property
+    def _sees_input(self) -> bool:
+        return may_see_input(self.kind)
+
+    def _with_markers(self, value: Any, text: bytes, mode: Mode) -> tuple[bytes, Difference | None]:
         strict = CHANGED_VALUES.applies_to(mode)
         is_private = strict or not self._is_public
         if (shown := payloads.with_items(value, mode)) is not value:
@@ -191,6 +207,21 @@ class Codec:
             self.report(value, text, lost, what, mode=mode, place=place)
         return text
 
+    def checked_result(self, value: Any, text: bytes, what: str, mode: Mode) -> bytes:
+        """Like `checked`, for the result of a task. Its work is done, so a part for which the
+        annotation names no type arrives as its JSON, with one warning."""
+        text, lost = self.preserve(value, text, mode)
+        if lost is None:
+            return text
+        if CHANGED_VALUES.applies_to(mode):
+            is_untyped = self.kind is Any
+            typed_loss = None if is_untyped else self.difference(value, text, _IGNORING_UNTYPED)
+            if typed_loss is None:
+                warn_once(_message(what, lost, lost.fix), once_per=(what, lost.fix))
+                return text
+        self.report(value, text, lost, what, mode=mode)
+        return text
+
     def report(
         self,
         value: Any,
@@ -209,7 +240,7 @@ class Codec:
         fix = f"That is because {self.unusable}" if self.unusable else shown.fix
         if self._ignored:
             fix = f"Its return annotation is ignored, because {self._ignored}. Change that"
-        message = f"{what}{f' at `${shown.path}`' if shown.path else ''} {shown.problem}. {fix}"
+        message = _message(what, shown, fix)
         once_per = place or what, fix
         if lost.is_unlisted and not UNLISTED_CONVERSIONS.applies_to(mode):
             warn_once(f"{message} (Scheduler(name=...) makes this an error)", once_per=once_per)
@@ -217,6 +248,10 @@ class Codec:
             warn_or_raise(strict, PayloadInvalid(message), once_per=once_per)
         else:
             warn_once(f"{message}, or use Scheduler(strict=True)", once_per=once_per)
+
+
+def _message(what: str, lost: Difference, fix: str) -> str:
+    return f"{what}{f' at `${lost.path}`' if lost.path else ''} {lost.problem}. {fix}"
 
 
 def _has_overlap(kind: Any, seen: tuple[Any, ...] = ()) -> bool:

@@ -93,10 +93,12 @@ def _is_data(value: Any) -> bool:
 
 
 class Comparison:
-    """Compares values. With `checks_unset`, it matters which fields of a model are set."""
+    """Compares values. With `checks_unset`, it matters which fields of a model are set.
+    Without `checks_untyped`, a part whose annotation is `Any` may arrive as anything."""
 
-    def __init__(self, *, checks_unset: bool) -> None:
+    def __init__(self, *, checks_unset: bool, checks_untyped: bool = True) -> None:
         self._checks_unset = checks_unset
+        self._checks_untyped = checks_untyped
 
     def difference(
         self, sent: Any, got: Any, kind: Any, checks_plain: bool = False
@@ -106,6 +108,8 @@ class Comparison:
         if is_plain(sent) and (
             not checks_plain or type(sent) is Raw or (sent == got and is_plain(got))
         ):
+            return None
+        if not self._checks_untyped and Any in members_of(kind):
             return None
         member = member_for(kind, got)
         if type(sent) is not type(got) and not _is_conversion(sent, got, kind, member):
@@ -142,6 +146,9 @@ class Comparison:
 
     def _of_records(self, sent: Any, got: Any, member: Any) -> Difference | None:
         cls: Any = type(sent)
+        if not self._checks_untyped and getattr(sent, "__pydantic_private__", None):
+            # Private attributes have no annotation here, and no JSON either.
+            return Comparison(checks_unset=self._checks_unset)._of_records(sent, got, member)
         if not is_record(type(got)):  # The annotation asks for a dict.
             fields = {each.key: getattr(sent, each.name, UNSET) for each in fields_of(cls).values()}
             shared = [key for key in fields if isinstance(got, dict) and key in got]
@@ -175,7 +182,7 @@ class Comparison:
         for before, after in zip(sent, got, strict=True):
             keys = key_type(member)
             if type(before) not in (Secret, type(after)) and (
-                keys is Any or _names(keys, type(before))
+                (keys is Any and self._checks_untyped) or _names(keys, type(before))
             ):
                 name = type(before).__name__
                 return Difference(

@@ -11,10 +11,14 @@ import inspect
 import typing
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
 from functools import partial
 from importlib.util import find_spec
+from pathlib import Path
 from types import NoneType, UnionType
 from typing import Any
+from uuid import UUID
 
 import msgspec
 from msgspec import Raw, ValidationError
@@ -33,12 +37,19 @@ from ..custom_codecs import (
     ungrouped,
 )
 from . import type_structure as types
+from .comparison import is_plain
 
 PREFIX = b'"$quorate_'
 _DOLLAR = ord("$")
 TYPE = "$quorate_type"
 UNSET_FIELDS = "$quorate_unset"
 VALUE = "$quorate_value"
+INPUT = "$quorate_input"
+# The types that a validator can get although its annotation does not name them.
+_INPUT_TYPES: dict[str, type] = {
+    each.__name__: each
+    for each in (Decimal, UUID, datetime, date, time, timedelta, bytes, tuple, set, frozenset, Path)
+}
 _UNIONS = (typing.Union, UnionType)
 _JSON_SCALARS = (str, int, float, bool, NoneType)
 _CONTAINERS = (list, tuple, set, frozenset, dict)
@@ -137,7 +148,30 @@ def needs_markers(kind: Any) -> bool:
 
 @cached
 def _may_have_markers(kind: Any) -> bool:
-    return types.has_record(kind) or _has_text_choice(kind)
+    has_input_rules = any(map(is_input_rule, types.contents_of(kind)))
+    return types.has_record(kind) or _has_text_choice(kind) or has_input_rules
+
+
+def is_input_rule(metadata: Any) -> bool:
+    """Returns whether this metadata of `Annotated` may see a value before pydantic parses it."""
+    is_validator = hasattr(type(metadata), "__get_pydantic_core_schema__")
+    return is_validator and type(metadata).__name__ != "AfterValidator"
+
+
+@cached
+def has_input_rule(kind: Any) -> bool:
+    """Returns whether such a rule applies to the value as a whole."""
+    origin, arguments = typing.get_origin(kind), typing.get_args(kind)
+    if origin is typing.Annotated:
+        return any(map(is_input_rule, arguments[1:])) or has_input_rule(arguments[0])
+    return any(map(has_input_rule, arguments if origin in _UNIONS else types.alias_targets(kind)))
+
+
+def with_input_type(value: Any, raw: Raw) -> bytes:
+    """Marks JSON that a validator must get as `value`: see validator_inputs.py."""
+    names = (name for name, cls in _INPUT_TYPES.items() if isinstance(value, cls))
+    is_container = isinstance(value, _CONTAINERS) and not is_plain([*value])
+    return _join({INPUT: "" if is_container else next(names, ""), VALUE: raw})
 
 
 def _has_text_choice(kind: Any) -> bool:
@@ -252,6 +286,8 @@ class _Reader(msgspec.Struct, frozen=True):
         raw, decode = bytes(text).lstrip(), self._decoder(kind)
         if decode is not None and not (PREFIX in raw and _may_have_markers(kind)):
             return decode(raw)
+        if raw[:1] == b"{" and has_input_rule(kind) and INPUT in (fields := split_object(raw)):
+            return self._read_input(kind, fields)
         if typing.get_origin(kind) is typing.Annotated:
             return self._read_annotated(kind, raw)
         members = types.members_of(kind)
@@ -269,6 +305,11 @@ class _Reader(msgspec.Struct, frozen=True):
         if decode is not None:
             return decode(raw)
         return self.read(list if types.origin_of(kind) in types.ARRAYS else dict, raw)  # It raises.
+
+    def _read_input(self, kind: Any, fields: dict[str, Raw]) -> Any:
+        sent_type = _INPUT_TYPES.get(msgspec.json.decode(fields[INPUT], type=str), kind)
+        value = _READER.read(sent_type, fields.get(VALUE, b"null"))
+        return pydantic_reader(kind, from_json=False)(value) if self.validates else value
 
     def _read_annotated(self, kind: Any, raw: bytes) -> Any:
         inner, rules = self._split_rules(kind)

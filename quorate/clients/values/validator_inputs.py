@@ -1,0 +1,113 @@
+"""Makes a validator that runs before pydantic's parsing see the value that was sent.
+
+Such a validator gets the JSON, where `Decimal("12.50")` is a string. If that changes its result,
+the sender adds a marker from which the receiver restores the value. If no marker helps, the value
+counts as changed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from msgspec import Raw, json
+
+from ..custom_codecs import cached, is_pydantic_dataclass, is_pydantic_model, pydantic_reader
+from . import markers
+from . import type_structure as types
+from .comparison import Comparison, Difference, is_plain, step_to
+
+_COMPARISON = Comparison(checks_unset=False)
+_SCHEMAS_THAT_SEE_INPUT = ("function-before", "function-wrap", "function-plain")
+_MISREAD = Difference(
+    "would reach a validator as JSON, which changes the validator's result",
+    "Send it as the annotated type, or as JSON's own types",
+)
+
+
+@cached
+def may_see_input(kind: Any) -> bool:
+    """Returns whether the annotation has such a validator at any depth."""
+    parts = types.contents_of(kind)
+    return any(markers.is_input_rule(each) or _has_input_schema(each) for each in parts)
+
+
+def _has_input_schema(kind: Any) -> bool:
+    is_class = is_pydantic_model(kind) or is_pydantic_dataclass(kind)
+    pending = [getattr(kind, "__pydantic_core_schema__", None)] if is_class else []
+    while pending:
+        part = pending.pop()
+        if type(part) is dict:
+            if isinstance(part.get("type"), str) and part["type"] in _SCHEMAS_THAT_SEE_INPUT:
+                return True
+            pending += part.values()
+        elif type(part) in (list, tuple):
+            pending += part
+    return False
+
+
+def mark_inputs(value: Any, kind: Any, text: bytes) -> tuple[bytes, Difference | None]:
+    """Returns the JSON with the markers that validators need, and what is lost in spite of them."""
+    losses: list[Difference] = []
+    with suppress(ValueError):  # A custom serializer has given the JSON another shape.
+        text = bytes(_mark(value, kind, Raw(text), "", losses))
+    return text, next(iter(losses), None)
+
+
+def _mark(value: Any, kind: Any, raw: Raw, path: str, losses: list[Difference]) -> Raw:
+    if is_plain(value) or not may_see_input(kind):
+        return raw
+    builds_model = isinstance(value, Mapping) and any(
+        map(_has_input_schema, types.members_of(kind))
+    )
+    if markers.has_input_rule(kind) or builds_model:
+        fitting = _fitting_json(value, kind, raw)
+        if fitting is None:
+            losses.append(_MISREAD._replace(path=path))
+        return raw if fitting is None else fitting
+
+    def part(item: Any, container: Any, key: Any, text: Raw) -> Raw:
+        return _mark(item, types.item_type(container, key), text, path + step_to(key), losses)
+
+    objects, arrays, _ = markers.by_json_type(kind)
+    if isinstance(value, list | tuple | set | frozenset) and len(arrays) == 1:
+        items = enumerate(zip(value, markers.split_array(raw), strict=True))
+        return Raw(json.encode([part(item, arrays[0], i, text) for i, (item, text) in items]))
+    if isinstance(value, Mapping) and len(objects) == 1:
+        pairs = zip(value.values(), markers.split_object(raw).items(), strict=True)
+        return Raw(json.encode({k: part(item, objects[0], k, text) for item, (k, text) in pairs}))
+    record = types.member_for(kind, value)
+    if types.is_record(record) and types.is_record(type(value)) and not _has_input_schema(record):
+        fields = markers.split_object(raw)
+        for name, key, _ in types.fields_of(record).values():
+            if key in fields:
+                fields[key] = part(getattr(value, name, None), record, name, fields[key])
+        return Raw(json.encode(fields))
+    return raw
+
+
+def _fitting_json(value: Any, kind: Any, raw: Raw) -> Raw | None:
+    """Returns the JSON that gives what the value itself gives, or None if there is none."""
+    try:
+        validate = partial(pydantic_reader(kind, from_json=False), value)
+        decode = markers.decoder(markers.validated(kind))
+        expected = validate()
+    except Exception:  # If the validator takes only the JSON, there is nothing to compare with.
+        return raw
+    if _gives(expected, partial(decode, bytes(raw))):
+        return raw
+    if markers.has_input_rule(kind):
+        marked = markers.with_input_type(value, raw)
+        if _gives(value, partial(markers.decoder(kind), marked)):
+            return Raw(marked)
+    is_repeatable = _gives(expected, validate)  # A default may be the current time.
+    return None if is_repeatable else raw
+
+
+def _gives(expected: Any, read: Callable[[], Any]) -> bool:
+    try:
+        return _COMPARISON.difference(expected, read(), Any, checks_plain=True) is None
+    except Exception:  # A user's validator may raise anything.
+        return False

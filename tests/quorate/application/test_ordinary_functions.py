@@ -1,0 +1,288 @@
+"""Tests that a task takes and returns what the same function would without Quorate."""
+
+import copy
+import pickle
+from dataclasses import dataclass
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from enum import Enum
+from typing import Annotated, Any, Unpack
+
+import msgspec
+import pytest
+from typing_extensions import TypedDict
+
+from quorate import Context, JobFailed, PayloadInvalid, Scheduler, TaskDefinitionError
+from quorate.application.argument_fit import argument_problem, fit_of
+from quorate.testing import eager
+from quorate.wire.jobs import JobView, Progress
+
+pydantic = pytest.importorskip("pydantic")
+
+NOWHERE = "http://127.0.0.1:1"
+
+
+def task_of(function: Any) -> Any:
+    return Scheduler(NOWHERE, name="shop").task("task", max_retries=0)(function)
+
+
+def run(function: Any, *args: Any, **kwargs: Any) -> Any:
+    task = task_of(function)
+    with eager(task.app):
+        return task.submit_sync(*args, **kwargs).result()
+
+
+# -- **kwargs --------------------------------------------------------------------------------------
+
+
+class Style(TypedDict, total=False):
+    price: Decimal
+
+
+def notify(user, **fields):
+    return repr((user, fields))
+
+
+async def notify_async(user: dict, ctx: Context, level: int = 1, **fields: Decimal) -> str:
+    return repr((user, level, fields))
+
+
+def only_keywords(**fields: Annotated[int, pydantic.Field(gt=0)]) -> str:
+    return repr(fields)
+
+
+def styled(**style: Unpack[Style]) -> str:
+    return repr(style)
+
+
+@pytest.mark.parametrize(
+    ("function", "args", "kwargs"),
+    [
+        (notify, ("ann",), {}),
+        (notify, ({"user": 1},), {"fields": {"a": None}, "job": 5}),
+        (notify, (), {"colour": "red", "user": 7}),
+        (only_keywords, (), {}),
+        (only_keywords, (), {"b": 2, "a": 1}),
+        (styled, (), {"price": Decimal("1.50")}),
+    ],
+)
+def test_extra_keywords_arrive_as_in_a_call(function: Any, args: Any, kwargs: Any) -> None:
+    assert run(function, *args, **kwargs) == function(*args, **kwargs)
+
+
+def test_extra_keywords_get_their_annotated_type() -> None:
+    assert run(notify_async, {}, net=Decimal("1.50")) == "({}, 1, {'net': Decimal('1.50')})"
+
+
+@pytest.mark.parametrize(
+    ("function", "kwargs", "message"),
+    [
+        (notify, {"colour": "red"}, "user"),
+        (notify, {"user": 1, "size": (1, 2)}, r"`\$.size` is sent as tuple"),
+        (notify_async, {"user": {}, "ctx": 1}, "no argument `ctx`"),
+        (only_keywords, {"count": 0}, "greater than 0"),
+        (styled, {"colour": "red"}, "no argument `colour`"),
+    ],
+)
+def test_unfit_extra_keywords_are_refused(function: Any, kwargs: Any, message: str) -> None:
+    with pytest.raises(PayloadInvalid, match=message):
+        run(function, **kwargs)
+
+
+def test_an_option_is_never_mistaken_for_an_extra_keyword() -> None:
+    task = task_of(notify)
+    with pytest.raises(TypeError, match=r"with_options\(description="):
+        task.job("ann", description="text")
+    request = task.with_options(priority=1).job(payload={"user": 1, "priority": "high"})
+    assert request.priority == 1
+    assert task.signature().bind(bytes(request.payload)) == {"user": 1, "priority": "high"}
+
+
+def test_a_contract_follows_arguments_into_and_out_of_extra_keywords() -> None:
+    def one(user): ...
+    def renamed(user, **others): ...
+    def anything(**fields): ...
+
+    old = task_of(one).job("ann")
+    for function in (notify, anything):
+        task = task_of(function)
+        fit = fit_of(task, bytes(old.payload), old.contract)
+        assert (fit.problem, task.signature().bind(fit.payload)) == ("", {"user": "ann"})
+    new = task_of(notify).job("ann", colour="red")
+    assert new.contract == task_of(renamed).job("ann").contract
+    assert "colour" in argument_problem(task_of(one), bytes(new.payload), new.contract)
+
+
+def test_a_follow_up_gets_no_keyword_that_it_has_not_asked_for() -> None:
+    app, seen = Scheduler(NOWHERE, name="shop"), []
+    first = app.task("first")(lambda: None)
+    second = app.task("second")(lambda **fields: seen.append(fields))
+    with eager(app):
+        first.submit_sync(on_success=second.job(colour="red"))
+    assert seen == [{"colour": "red"}]
+
+
+def test_variable_positional_arguments_are_refused() -> None:
+    with pytest.raises(TaskDefinitionError, match=r"avoid \*args"):
+        task_of(lambda *items: None)
+
+
+# -- validators ------------------------------------------------------------------------------------
+
+
+def german(value: Any) -> Any:
+    return value.replace(".", "").replace(",", ".") if isinstance(value, str) else value
+
+
+class Size(Enum):
+    SMALL = "s"
+
+
+@dataclass
+class Point:
+    x: int
+
+
+def before(kind: Any, function: Any) -> Any:
+    return Annotated[kind, pydantic.BeforeValidator(function)]
+
+
+Price = before(Decimal, german)
+Wrapped = Annotated[Decimal, pydantic.WrapValidator(lambda value, parse: parse(german(value)))]
+TypeName = Annotated[Any, pydantic.PlainValidator(lambda value: type(value).__name__)]
+PRICE = Decimal("12.50")
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (Price, PRICE),
+        (Price, "1.250,5"),
+        (Price, "12.50"),
+        (Price | None, PRICE),
+        (list[Price], [PRICE, "12.50"]),
+        (dict[str, tuple[Price, int]], {"a": (PRICE, 1)}),
+        (Wrapped, PRICE),
+        (before(int, lambda v: int(v * 100) if isinstance(v, Decimal) else v), PRICE),
+        (before(date, lambda v: v.date()), datetime(2026, 1, 2, 3, tzinfo=UTC)),
+        (before(list[Decimal], lambda items: [*map(german, items)]), [PRICE]),
+        (before(Size, lambda v: v if isinstance(v, Size) else Size[v]), Size.SMALL),
+        (before(Point, lambda v: v if isinstance(v, Point) else Point(0)), Point(1)),
+        (TypeName, (1, 2)),
+        (TypeName, b"x"),
+    ],
+)
+def test_a_validator_sees_what_it_sees_under_validate_call(kind: Any, value: Any) -> None:
+    def alone(first: kind) -> str:
+        return repr(first)
+
+    async def named(other: int, first: kind) -> str:
+        return repr(first)
+
+    def extra(**fields: kind) -> str:
+        return repr(fields["first"])
+
+    expected = pydantic.validate_call(alone)(value)
+    assert run(alone, value) == run(named, 1, value) == run(extra, first=value) == expected
+    task = task_of(alone)
+    with eager(task.app):
+        assert [job.result() for job in task.submit_many_sync([value] * 2)] == [expected] * 2
+
+
+def test_a_validator_that_reads_the_json_alike_needs_no_marker() -> None:
+    def pay(price: before(Decimal, lambda v: v.strip() if isinstance(v, str) else v)) -> None: ...
+
+    assert bytes(task_of(pay).job(PRICE).payload) == b'"12.50"'
+
+
+def test_a_model_whose_validator_would_misread_the_json_is_refused() -> None:
+    class Order(pydantic.BaseModel):
+        price: Price
+
+    def pay(order: Order) -> str:
+        return str(order.price)
+
+    assert run(pay, {"price": "12,50"}) == "12.50"
+    for value in ({"price": PRICE}, Order(price=PRICE)):
+        with pytest.raises(PayloadInvalid):
+            run(pay, value)
+
+
+# -- results ---------------------------------------------------------------------------------------
+
+
+class Text(str):
+    __slots__ = ()
+
+
+@pytest.mark.parametrize("kind", [Any, dict, dict[str, Any]])
+@pytest.mark.parametrize(
+    ("value", "expected"),
+    [
+        ((True, 3), [True, 3]),
+        ({1: {2}}, {"1": [2]}),
+        (PRICE, "12.50"),
+        (Text("a"), "a"),
+        (Point(1), {"x": 1}),
+        (date(2026, 1, 2), "2026-01-02"),
+    ],
+)
+def test_a_result_without_a_type_arrives_as_its_json(kind: Any, value: Any, expected: Any) -> None:
+    def nested() -> kind:
+        return {"part": value}
+
+    assert run(lambda: value) == expected
+    assert run(nested) == {"part": expected}
+
+
+def test_a_result_fails_if_it_has_no_json_or_breaks_its_annotation() -> None:
+    @dataclass
+    class Pixel(Point):
+        colour: str
+
+    def annotated() -> Point:
+        return Pixel(1, "red")
+
+    for function in (annotated, lambda: object()):  # noqa: PLW0108
+        with pytest.raises(JobFailed) as failed:
+            run(function)
+        assert failed.value.error_type == "PayloadInvalid"
+
+
+def test_a_fastapi_route_can_return_a_job() -> None:
+    encoders = pytest.importorskip("fastapi.encoders")
+    job = JobView("7", created_at=datetime(2026, 1, 2, tzinfo=UTC), progress=Progress(0.5))
+    assert encoders.jsonable_encoder([job]) == msgspec.json.decode(msgspec.json.encode([job]))
+
+
+# -- the task object -------------------------------------------------------------------------------
+
+APP = Scheduler(NOWHERE, name="pickled")
+APP.task("unassigned")(notify)
+
+
+@APP.task()
+def double(number: int) -> int:
+    return 2 * number
+
+
+def test_a_task_is_pickled_by_name() -> None:
+    for task in (double, APP.tasks["unassigned"]):
+        assert pickle.loads(pickle.dumps(task)) is copy.deepcopy(task) is task
+    delayed = pickle.loads(pickle.dumps(double.with_options(delay=5)))
+    assert (delayed(2), delayed.job(1).delay_seconds, double.options) == (4, 5, {})
+
+
+@pytest.mark.parametrize(
+    ("option", "hint"),
+    [
+        ("retries", "write max_retries="),
+        ("job_timeout", "write timeout="),
+        ("_defer_by", "pass delay= to submit"),
+        ("timout", "did you mean timeout="),
+    ],
+)
+def test_an_unknown_option_gets_a_hint(option: str, hint: str) -> None:
+    for call in (APP.task, APP.workflow("flow").task, lambda **options: double.job(1, **options)):
+        with pytest.raises(TypeError, match=hint):
+            call(**{option: 3})(lambda: None)
