@@ -10,6 +10,7 @@ reads the names of the samples from their source.
 from __future__ import annotations
 
 import ast
+import json
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import cache
@@ -19,7 +20,7 @@ import pytest
 
 from chaos.live.processes import ROOT
 
-from .runs import PYTHON, WAYS, Run, run_module, running_servers
+from .runs import PACKAGE, PYTHON, WAYS, Environment, Run, run_module, running_servers, started
 
 pytestmark = [pytest.mark.real, pytest.mark.nightly, pytest.mark.timeout(900)]
 
@@ -38,12 +39,18 @@ def all_samples() -> list[tuple[str, str]]:
 
 
 @pytest.fixture(scope="module")
-def runs_of(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunsOf]:
-    """A function that runs a module in all ways, once for all its samples."""
+def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Environment]:
     if not PYTHON.exists():
         pytest.skip("RQ and the samples' libraries are missing: run `.ci/install rq`")
+    with running_servers(tmp_path_factory.mktemp("servers")) as environment:
+        yield environment
+
+
+@pytest.fixture(scope="module")
+def runs_of(servers: Environment, tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunsOf]:
+    """A function that runs a module in all ways, once for all its samples."""
     folder = tmp_path_factory.mktemp("same-as-rq")
-    with running_servers(folder) as servers, ThreadPoolExecutor(2) as threads:
+    with ThreadPoolExecutor(2) as threads:
 
         @cache
         def run(module: str) -> dict[str, Future[dict[str, Run]]]:
@@ -76,6 +83,17 @@ def test_a_sample_does_what_it_does_on_rq(module: str, name: str, runs_of: RunsO
             faults.append(f"{way}: the migration page does not say {on_rq.differs[way]!r}")
     if faults:
         pytest.fail("\n".join(faults), pytrace=False)
+
+
+def test_a_key_can_be_reused_like_a_job_id(servers: Environment, tmp_path: Path) -> None:
+    log = tmp_path / "job_ids.log"
+    with started([f"{PACKAGE}.job_ids"], tmp_path, log, servers) as program:
+        assert program.wait() == 0, log.read_text()
+    assert json.loads((tmp_path / "report.json").read_text()) == {
+        "rq": ["submitted anew", "repeated", "latest", "latest"],
+        "quorate": ["submitted anew", "repeated", "latest"],
+    }
+    assert 'key_ttl=0, on_conflict="replace"' in MIGRATION_PAGE.read_text(encoding="utf-8")
 
 
 def _differences(on_rq: Run, run: Run) -> list[str]:

@@ -27,6 +27,6 @@ def cache_on_disk(folder: str) -> list[int]:
     return [cached(folder, number) for number in (3, 4, 3)]
 
 
-@sample()
+@sample(differs={"threads": "joblib's `parallel_config`, does not apply"})
 def use_the_configuration_of_the_import(folder: str) -> int:
     return Parallel().n_jobs

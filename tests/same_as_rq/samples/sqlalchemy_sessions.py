@@ -43,7 +43,10 @@ def book_orders(folder: str, amounts: list[int]) -> int:
     return total
 
 
-@sample(overlaps=False, differs={"direct": "Direct calls share the session of their thread."})
+@sample(
+    overlaps=False,
+    differs=dict.fromkeys(("direct", "threads", "processes"), "keeps its uncommitted objects"),
+)
 def leave_an_order_uncommitted(folder: str) -> int:
     left_by_other_jobs = len(Session.new)
     Session.add(Order(customer="ann", cents=1))
