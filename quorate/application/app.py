@@ -557,9 +557,10 @@ class Scheduler:
             return task.request(payload, options)
         payload = with_items(payload, self._mode)
         request = job_request(name, payload, {**(task.options if task else {}), **options})
-        # An object is not validated here, so it may have fields that the contract does not cover.
-        if task is not None and request.payload is not UNSET and bytes(request.payload)[:1] != b"{":
-            request.contract = task._job_contract
+        if task is not None and task._job_contract:
+            # An object is not validated here, so it is read like the payload of an HTTP caller.
+            is_object = request.payload is not UNSET and bytes(request.payload)[:1] == b"{"
+            request.contract = task._contract.assigned if is_object else task._job_contract
         return request
 
     def handle(

@@ -13,7 +13,7 @@ from msgspec import Raw, json
 from ..clients.payloads import PayloadWithSecrets
 from ..clients.values.markers import split_array, split_object
 from ..errors import PayloadInvalid, RetryLater
-from ..wire.contracts import Contract
+from ..wire.contracts import Contract, assigned_text
 from ..wire.parsing.encoded_attributes import (
     ARGUMENT_MARKS,
     NAMED_ARGUMENTS,
@@ -32,6 +32,8 @@ if TYPE_CHECKING:
     from .function_signatures import Signature
     from .tasks import Task
 
+REBOUND = "the payload would be bound to other parameters than it was written for"
+
 
 class Fit(NamedTuple):
     """The payload in the form that the code reads correctly, and why it does not fit, or ""."""
@@ -47,14 +49,22 @@ def argument_problem(task: Task[Any], payload: bytes, contract: str, current: st
     fit = fit_of(task, payload, contract)
     if fit.problem or contract or not current:
         return fit.problem
-    return _rebinding_problem(task, payload, Contract.parse(current))
+    problem = _rebinding_problem(task, payload, Contract.parse(current))
+    return problem or fit_of(task, payload, assigned_text([current])).problem
 
 
 def fit_of(task: Task[Any], payload: bytes, contract_text: str) -> Fit:
-    contract = Contract.parse(contract_text)
+    """Code must fit each of a job's contracts."""
+    fits = [_fit(task, payload, each) for each in Contract.parse_all(contract_text)]
+    return next((each for each in fits if each.problem), fits[0])
+
+
+def _fit(task: Task[Any], payload: bytes, contract: Contract) -> Fit:
     bound = payload
     try:
         if task.framework_call is None:
+            if contract.is_assigned and not _binds_object_alike(task, payload, contract):
+                raise PayloadInvalid(REBOUND)
             bound = _with_name(task, payload, contract)
             bound = _with_classes(task, bound, contract)
             dropped = _dropped_by_function(task, bound, contract)
@@ -127,12 +137,11 @@ def _dropped_by_function(task: Task[Any], payload: bytes, contract: Contract) ->
     arguments = signature.bind(payload)
     if contract.digest == task._contract.declared.digest or not arguments:
         return []
-    if payload.startswith(NAMED_ARGUMENTS):
-        sent = json.decode(payload)
-    elif payload.startswith(SINGLE_ARGUMENT) or (contract.digest and _is_one_argument(payload)):
-        sent = {signature.names[0]: json.decode(payload)}
-    else:  # Other senders, such as webhooks, often have more fields than the task wants.
-        return []
+    if not payload or not (contract.digest or payload.startswith(ARGUMENT_MARKS)):
+        return []  # Without a contract, nobody knows which fields the sender wants to be read.
+    sent = json.decode(payload)
+    if not isinstance(sent, dict) or not _has_read_names(signature, payload, {*sent}, {*arguments}):
+        sent = {signature.names[0]: sent}
     kinds = task._contract.annotations
     return [
         path
@@ -141,13 +150,26 @@ def _dropped_by_function(task: Task[Any], payload: bytes, contract: Contract) ->
     ]
 
 
+def _has_read_names(signature: Signature, payload: bytes, keys: set[str], bound: set[str]) -> bool:
+    """Returns whether the function has read an object as named arguments."""
+    if payload.startswith(ARGUMENT_MARKS):
+        return payload.startswith(NAMED_ARGUMENTS)
+    if signature.is_named:
+        return keys - {"job"} <= bound
+    try:
+        signature.check(payload)
+    except Exception:  # A user's validator may raise anything.
+        return True
+    return False
+
+
 # -- tasks of other frameworks ---------------------------------------------------------------------
 
 
 def _bind_call(call: FrameworkCall, payload: bytes, contract: Contract) -> tuple[bytes, list[str]]:
     """Returns the payload for this function, and the fields that the function would drop."""
     fields = {} if payload[:1] != b"{" else split_object(payload)
-    if call._is_decorated and not contract.digest:
+    if call._is_decorated and (contract.is_assigned or not contract.digest):
         return payload, []
     args = split_array(fields.get("args", b"[]"))
     kwargs = split_object(fields.get("kwargs", b"{}"))
@@ -181,7 +203,7 @@ def _unmoved_arguments(call: FrameworkCall, contract: Contract, count: int) -> i
     return count
 
 
-# -- jobs without a contract -----------------------------------------------------------------------
+# -- payloads that the SDK has not written ---------------------------------------------------------
 
 
 def _rebinding_problem(task: Task[Any], payload: bytes, current: Contract) -> str:
@@ -194,15 +216,19 @@ def _rebinding_problem(task: Task[Any], payload: bytes, current: Contract) -> st
         return fit.problem or ("" if is_same else "its positional arguments would change places")
     if _is_one_argument(payload):
         is_same = current.names in ((), signature.names[:1])
-    elif payload[:1] != b"{" or payload.startswith(ARGUMENT_MARKS) or not signature.names:
-        is_same = True
     else:
-        is_same = _reads_object_alike(signature, payload, current)
-    return "" if is_same else "the payload would be bound to other parameters than it is now"
+        is_same = _binds_object_alike(task, payload, current)
+    return "" if is_same else REBOUND
 
 
-def _reads_object_alike(signature: Signature, payload: bytes, current: Contract) -> bool:
+def _binds_object_alike(task: Task[Any], payload: bytes, current: Contract) -> bool:
     """An unmarked object is either one argument or several, depending on the function."""
+    signature = task.signature()
+    if payload[:1] != b"{" or payload.startswith(ARGUMENT_MARKS) or not signature.names:
+        return True
+    if current.digest == task._contract.declared.digest or task.batch is not None:
+        return True
+    signature.bind(payload)  # An invalid payload has a better explanation.
     marked = with_argument_mark(payload, NAMED_ARGUMENTS)
     readings = [marked]
     if current.names:

@@ -66,4 +66,4 @@ class Undoable:
         options = require_fixed(self.undo_task.options, self.undo_task.name)
         # The undo may run long after the current release is gone.
         options = {**options, "release": ANY}
-        return job_request(self.undo_task.name, UNSET, options)
+        return job_request(self.undo_task.name, UNSET, options)._without_contract()

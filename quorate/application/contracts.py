@@ -20,11 +20,11 @@ from ..clients.payloads import encode_payload
 from ..clients.values import type_structure as types
 from ..errors import PayloadInvalid
 from ..utils.lazy_annotations import header_of
-from ..wire.contracts import CONTRACT_CHARACTERS_MAX, Contract
+from ..wire.contracts import CONTRACT_CHARACTERS_MAX, Contract, assigned_text
 from .extra_keywords import is_unpacked, mapping_type
 from .json_schemas import schema_of
 from .parameter_fields import declared_parameters
-from .sender_shapes import shapes_text
+from .sender_shapes import numbered_names, shapes_text
 
 if TYPE_CHECKING:
     from .tasks import Task
@@ -41,6 +41,7 @@ class DeclaredParameter(typing.NamedTuple):
     name: str
     schema: bytes
     is_optional: bool
+    type_digest: str  # It also covers the order of numbered members, which no schema has.
 
 
 class TaskContract:
@@ -51,26 +52,32 @@ class TaskContract:
         self.parameters = [*map(_declared, parameters)]
         names = tuple(names)
         digest = short_digest(_encode((self.parameters, names)))
-        self.declared = Contract(digest, names)
         self.annotations = {each.name: each.annotation for each in parameters}
         defaults = _default_digests(self.annotations.values())
-        self.text = Contract(digest, names, defaults, shapes_text(self.annotations)).text
-        if len(self.text) > CONTRACT_CHARACTERS_MAX:
-            self.text = Contract(digest, names, defaults).text
-        if len(self.text) > CONTRACT_CHARACTERS_MAX:
-            self.declared = Contract(digest)
-            self.text = digest
+        # The manifest's form has no defaults, because they may differ between processes.
+        self.declared = _within_limit(Contract(digest, names, (), shapes_text(self.annotations)))
+        self.text = _within_limit(self.declared._replace(defaults=defaults)).text
+        self.assigned = assigned_text([self.declared.text])
 
     @property
     def result(self) -> bytes:
         return _encode(schema_of(self._returns))
 
 
+def _within_limit(contract: Contract) -> Contract:
+    for shorter in (contract, contract._replace(shapes="")):
+        if len(shorter._replace(is_assigned=True).text) <= CONTRACT_CHARACTERS_MAX:
+            return shorter
+    return Contract(contract.digest)
+
+
 def _declared(parameter: Parameter) -> DeclaredParameter:
     stars = STARS.get(parameter.kind, "")
     is_optional = bool(stars) or parameter.default is not parameter.empty
     schema = _encode(schema_of(parameter.annotation))
-    return DeclaredParameter(stars + parameter.name, schema, is_optional)
+    orders = sorted(filter(None, map(numbered_names, _types_in([parameter.annotation]))))
+    type_digest = short_digest(schema + (_encode(orders) if orders else b""))
+    return DeclaredParameter(stars + parameter.name, schema, is_optional, type_digest)
 
 
 def short_digest(text: bytes, size: int = 6) -> str:
@@ -176,7 +183,7 @@ def field_digest(key: str, value: Any) -> str:
 
 def _default_digests(kinds: Iterable[Any]) -> tuple[str, ...]:
     by_key: dict[str, set[str]] = {}
-    for record in _records_in(kinds):
+    for record in filter(types.is_record, _types_in(kinds)):
         defaults = dict(_defaults_of(types.origin_of(record)))
         for field in types.fields_of(record).values():
             digest = ""
@@ -188,7 +195,7 @@ def _default_digests(kinds: Iterable[Any]) -> tuple[str, ...]:
     return tuple(filter(None, agreed))[-DEFAULTS_MAX:]  # New fields tend to come last.
 
 
-def _records_in(kinds: Iterable[Any]) -> list[Any]:
+def _types_in(kinds: Iterable[Any]) -> list[Any]:
     seen: list[Any] = []
     pending = [*kinds]
     while pending:
@@ -196,7 +203,7 @@ def _records_in(kinds: Iterable[Any]) -> list[Any]:
             if member not in seen:
                 seen.append(member)
                 pending += types.parts_of(member)
-    return [*filter(types.is_record, seen)]
+    return seen
 
 
 def _defaults_of(record: Any) -> Iterator[tuple[str, Any]]:

@@ -119,6 +119,6 @@ def _fields_by_key(sent: dict[str, Any], received: Any) -> Mapping[str, Any]:
 def _is_set(sent: dict[str, Any], key: str, contract: Contract) -> bool:
     if key in (markers.TYPE, markers.UNSET_FIELDS) or key in sent.get(markers.UNSET_FIELDS, ()):
         return False
-    if not contract.digest:  # The caller's defaults are unknown.
+    if contract.is_assigned or not contract.digest:  # The caller's defaults are unknown.
         return sent[key] is not None
     return field_digest(key, sent[key]) not in contract.defaults

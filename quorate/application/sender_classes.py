@@ -2,11 +2,13 @@
 
 A sender adds only the markers that its own annotation needs. If the receiver's union is wider, this
 module adds the missing markers. If the receiver's union has lost the class, the value does not fit.
+Nor does it fit if the receiver has given its number or position to another member of the class.
 """
 
 from __future__ import annotations
 
 from contextlib import suppress
+from enum import Enum
 from typing import Any
 
 from msgspec import Raw, ValidationError, json
@@ -22,6 +24,7 @@ from .sender_shapes import (
     class_digest,
     closest_classes,
     name_digest,
+    numbered_names,
     object_shapes,
     part_shapes,
 )
@@ -34,6 +37,7 @@ def with_sender_classes(text: Raw, kind: Any, shapes: list[Shape], path: str) ->
         return text
     if root := markers.root_model_in(kind):
         return with_sender_classes(text, types.item_type(root, "root"), shapes, path)
+    _require_same_order(raw, kind, shapes, path)
     if raw[:1] == b'"':
         return _in_string(text, kind, shapes)
     if raw[:1] == b"{" and not markers.is_marked_scalar(raw):
@@ -49,6 +53,23 @@ def with_sender_classes(text: Raw, kind: Any, shapes: list[Shape], path: str) ->
         for i, item in enumerate(items)
     ]
     return text if marked == items else Raw(json.encode(marked))
+
+
+def _require_same_order(raw: bytes, kind: Any, shapes: list[Shape], path: str) -> None:
+    """A member may get a new name. But no name may move to another number."""
+    for member in types.members_of(kind):
+        ours = [*map(name_digest, numbered_names(member))]
+        if not ours:
+            continue
+        if issubclass(types.origin_of(member), Enum):
+            used = [int(raw) - 1] if raw.isdigit() else []
+        else:
+            used = [*range(len(ours))] if raw[:1] == b"[" else []
+        namesakes = [each for each in shapes if each.name.endswith(class_digest(member))]
+        for theirs in (each.numbered for each in namesakes or shapes):
+            pairs = [(ours[at], theirs[at]) for at in used if 0 <= at < min(len(ours), len(theirs))]
+            if any(our != their and (our in theirs or their in ours) for our, their in pairs):
+                raise PayloadInvalid(f"the code has the members of `{path}` in another order")
 
 
 def _in_string(text: Raw, kind: Any, shapes: list[Shape]) -> Raw:

@@ -3,6 +3,8 @@
 Shapes are written as `name,key.1.2,key`, with spaces between them. Names and keys are digests. The
 numbers after a key are the positions of the shapes that its value may have. The first shape has the
 parameters. A value without shapes is unknown: it may have any class, and all of its fields count.
+
+If JSON identifies the members of a class by number, the keys with `@` list their names in order.
 """
 
 from __future__ import annotations
@@ -11,6 +13,7 @@ import typing
 from base64 import urlsafe_b64encode
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
+from enum import Enum
 from functools import lru_cache
 from hashlib import blake2b
 from types import NoneType
@@ -22,6 +25,7 @@ from ..clients.values import type_structure as types
 ARRAY, MAPPING, SCALAR = "[", "{", "="  # A name without one of these prefixes is a record's.
 ANY_KEY = "*"
 ALIAS = "~"
+NUMBERED = "@"
 SHAPES_MAX = 500  # A generic class can expand without end.
 
 
@@ -33,6 +37,10 @@ class Shape:
     @property
     def is_record(self) -> bool:
         return not self.name.startswith((ARRAY, MAPPING, SCALAR))
+
+    @property
+    def numbered(self) -> list[str]:
+        return [key.removeprefix(NUMBERED) for key in self.parts if key.startswith(NUMBERED)]
 
     def part(self, key: str | int) -> list[Shape] | None:
         """Returns the shapes of a field or item, or None if the sender ignores that field."""
@@ -48,6 +56,19 @@ def name_digest(name: str) -> str:
 
 def class_digest(kind: Any) -> str:
     return name_digest(markers.name_of(kind))
+
+
+def numbered_names(kind: Any) -> list[str]:
+    """Returns the members of a class in order, if JSON has only their numbers or positions."""
+    origin = types.origin_of(kind)
+    if not isinstance(origin, type):
+        return []
+    if issubclass(origin, Enum):
+        is_counted = all(each.value == number for number, each in enumerate(origin, 1))
+        return [each.name for each in origin] if is_counted else []
+    is_named_tuple = issubclass(origin, tuple) and hasattr(origin, "_fields")
+    is_array = getattr(getattr(origin, "__struct_config__", None), "array_like", False)
+    return [*types.fields_of(kind)] if is_named_tuple or is_array else []
 
 
 def aliases_of(model_field: Any) -> Iterator[str]:
@@ -74,6 +95,7 @@ def shapes_text(parameters: Mapping[str, Any]) -> str:
         if len(found) > SHAPES_MAX:
             return ""
         name, parts = _describe(member)
+        parts |= {NUMBERED + name_digest(each): Any for each in numbered_names(member)}
         shapes.append(",".join([name, *(key + positions(kind) for key, kind in parts.items())]))
     is_plain = all(
         each in types.ARRAYS or each in types.MAPPINGS for each in map(types.origin_of, found)
@@ -89,7 +111,8 @@ def _described_members(kind: Any) -> list[Any]:
         return []
     if len(members) == 1 and isinstance(members[0], type):
         return [] if members[0] in (str, int, float, bool) else members
-    return sorted(filter(_has_parts, members), key=markers.name_of)
+    described = (each for each in members if _has_parts(each) or numbered_names(each))
+    return sorted(described, key=markers.name_of)
 
 
 def _has_parts(kind: Any) -> bool:
@@ -159,7 +182,7 @@ def closest_classes(records: list[Shape], keys: Collection[str]) -> set[str]:
     digests = {*map(name_digest, keys)}
 
     def distance(record: Shape) -> tuple[int, int]:
-        own = {key for key in record.parts if not key.startswith((ALIAS, ANY_KEY))}
+        own = {key for key in record.parts if not key.startswith((ALIAS, ANY_KEY, NUMBERED))}
         return sum(record.part(key) is None for key in keys), len(own - digests)
 
     least = min(map(distance, records))

@@ -75,7 +75,10 @@ def _load(args: Namespace) -> _Code:
     with redirect_stdout(sys.stderr):  # The code may print.
         app = load_app(args.app)
     if not VERSIONED_CODE.applies_to(app._mode):
-        raise UsageError(f'{args.app} has no name: create it with Scheduler(name="...")')
+        raise UsageError(
+            f'{args.app} has no name: create it with Scheduler(name="..."), '
+            'or with Celery(quorate_application="...")'
+        )
     return _Code(app, release, queues)
 
 

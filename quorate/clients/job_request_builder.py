@@ -155,9 +155,14 @@ class JobRequest(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         return uncached
 
     def _without_contract(self) -> JobRequest:
-        if self.contract is None:
+        if self.contract is None and self.on_success is None and self.on_failure is None:
             return self
-        request = replace(self, contract=None)
+        request = replace(
+            self,
+            contract=None,
+            on_success=_follow_up_without_contract(self.on_success),
+            on_failure=_follow_up_without_contract(self.on_failure),
+        )
         vars(request).update(vars(self))
         return request
 
@@ -171,6 +176,10 @@ class JobRequest(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
             self._uncached()._without_contract(), builtin_types=(msgspec.Raw,), enc_hook=to_plain
         )
         return fields
+
+
+def _follow_up_without_contract(request: Any) -> Any:
+    return request._without_contract() if isinstance(request, JobRequest) else request
 
 
 class HomogeneousBatch(Sequence[JobRequest]):
@@ -324,9 +333,10 @@ _HINTS = {
 }
 
 
-def option_fields(options: Mapping[str, Any]) -> dict[str, Any]:
+def option_fields(options: Mapping[str, Any], *, keeps_contracts: bool = False) -> dict[str, Any]:
     """Converts options to API fields. Raises TypeError for an unknown option. A release of "same"
-    or "any" is dropped, because only `job_request` knows the submitter's release."""
+    or "any" is dropped, because only `job_request` knows the submitter's release. Follow-up
+    jobs keep their contracts only in a submission, because a definition outlives its release."""
     fields: dict[str, Any] = {}
     for name, value in options.items():
         if value is None or (name == "release" and value in (ANY, SAME)):
@@ -346,7 +356,8 @@ def option_fields(options: Mapping[str, Any]) -> dict[str, Any]:
         elif name == "depends_on":
             fields["depends_on"] = _dependency_ids(value)
         elif name in ("on_success", "on_failure"):
-            fields[name] = _follow_up_request(name, value)
+            follow_up = _follow_up_request(name, value)
+            fields[name] = follow_up if keeps_contracts else follow_up._without_contract()
         elif name == "retry":
             fields["retry"] = {"strategy": value} if isinstance(value, str) else value
         else:
@@ -385,7 +396,9 @@ def _follow_up_request(name: str, value: Any) -> JobRequest:
         ) from None
     if not isinstance(request, JobRequest):
         raise TypeError(f"the option {name} takes a task, task.job(payload) or the name of a task")
-    return _with_object_payload(name, request._uncached()._without_contract())
+    if request.payload is msgspec.UNSET:  # A job without arguments has no use for a contract.
+        request = replace(request, contract=None)
+    return _with_object_payload(name, request._uncached())
 
 
 def _with_object_payload(name: str, request: JobRequest) -> JobRequest:
@@ -417,7 +430,10 @@ def job_request(name: str, payload: Any, options: Mapping[str, Any]) -> JobReque
     if "release" in options:
         release = resolve_release(options["release"] or ANY, name)
         options = {option: value for option, value in options.items() if option != "release"}
-    request = JobRequest(name=name, **option_fields(options)) if options else JobRequest(name=name)
+    if options:
+        request = JobRequest(name=name, **option_fields(options, keeps_contracts=True))
+    else:
+        request = JobRequest(name=name)
     if release:
         request.requires = {**(request.requires or {}), RELEASE_LABEL: release}
     if payload is not msgspec.UNSET:

@@ -59,10 +59,10 @@ def is_new(job_id: str) -> bool:
 
 _NO_ID_OR_ERROR = "the node's response to a submission has neither an id nor an error for this job"
 _TRACE = re.compile(rb',"traceparent":"[0-9a-f-]*"}\Z')  # the last field of a request
-_CONTRACT = re.compile(rb',"contract":"[^"]*"(?=(?:,"traceparent":"[0-9a-f-]*")?}\Z)')
 # A JSON pointer: the job's index in a batch, then a field.
 _BATCH_POINTER = re.compile(r"/([0-9]{1,6})(/.*)?", re.DOTALL)
 _check_json_syntax = msgspec.json.Decoder(msgspec.Raw).decode
+_decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _decode_batch_response = decoders.decoder(BatchAnswer, strict=False).decode
 
 
@@ -82,7 +82,7 @@ async def post_batch(
             return ids, errors
         return await _repost_for_older_node(transport, jobs, (ids, errors), waited_seconds)
     except QuorateError as error:
-        if error.code == "feature_level" and any(map(_CONTRACT.search, jobs)):
+        if error.code == "feature_level" and any(_without_contract(job) != job for job in jobs):
             transport._omits_contracts_until = time.monotonic() + UPGRADE_SECONDS
             return await post_batch(transport, jobs, waited_seconds)
         if not isinstance(error, ValidationError):
@@ -152,7 +152,23 @@ def is_traceparent_error(error: QuorateError) -> bool:
 def _without_contracts(jobs: Sequence[bytes]) -> Sequence[bytes]:
     if isinstance(jobs, EncodedBatch):
         return jobs.without_contract()
-    return [_CONTRACT.sub(b"", job) for job in jobs]
+    return [*map(_without_contract, jobs)]
+
+
+def _without_contract(job: bytes) -> bytes:
+    """Removes the contracts of an encoded job and of its follow-up jobs."""
+    try:
+        fields = _decode_fields(job) if b'"contract":' in job else {}
+    except (msgspec.MsgspecError, RecursionError):  # The node explains what is wrong.
+        return job
+    kept = {name: text for name, text in fields.items() if name != "contract"}
+    for name in kept.keys() & {"on_success", "on_failure"}:
+        kept[name] = msgspec.Raw(_without_contract(bytes(kept[name])))
+    return job if kept == fields else msgspec.json.encode(kept)
+
+
+def _without_trace(job: bytes) -> bytes:
+    return _TRACE.sub(b"}", job)
 
 
 async def _repost_for_older_node(
@@ -161,14 +177,14 @@ async def _repost_for_older_node(
     """Sends the jobs whose `contract` or `traceparent` an older node has rejected again, without
     that field."""
     ids, errors = posted
-    for pointer, field, rest in (("/contract", _CONTRACT, b""), ("/traceparent", _TRACE, b"}")):
+    for pointer, without in (("/contract", _without_contract), ("/traceparent", _without_trace)):
         pointers = {index: getattr(error, "pointer", None) or "" for index, error in errors.items()}
         indexes = sorted(index for index in errors if pointers[index].endswith(pointer))
         if not indexes:
             continue
-        if field is _CONTRACT:
+        if without is _without_contract:
             transport._omits_contracts_until = time.monotonic() + UPGRADE_SECONDS
-        jobs = [field.sub(rest, job) for job in jobs]
+        jobs = [*map(without, jobs)]
         refused = [jobs[index] for index in indexes]
         new_ids, new_errors = await _post(transport, refused, waited_seconds)
         for n, index in enumerate(indexes):

@@ -6,18 +6,18 @@ the cluster may never have seen its caller's version, or may have forgotten it.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Annotated, NamedTuple
 
 from msgspec import Meta, Struct
 
 # The error type of an attempt that a worker has refused before the function started.
 ARGUMENTS_DO_NOT_FIT = "ArgumentsDoNotFit"
-# Ends the message of a refusal if the worker could run the job by dropping a field.
-READ_ELSEWHERE = "which another release reads"
-ANY_KEYS = "*"  # In the path of a field, this stands for any number of keys.
 CONTRACT_CHARACTERS_MAX = 1_000
 # In a schema, this keyword names each class of a union that has several classes.
 CLASS_KEYWORD = "x-class"
+ASSIGNED = "assigned"
+SEPARATOR = "|"  # between the contracts of a step whose inputs come from several versions
 
 ContractText = Annotated[
     str,
@@ -29,43 +29,63 @@ ContractText = Annotated[
 
 
 class Contract(NamedTuple):
-    """A contract, which is written as `digest;names;defaults;shapes`.
+    """A contract, which is written as `digest;names;defaults;shapes;assigned`.
 
     Attributes:
         digest: The digest of the parameters and their schemas.
         names: The names of the arguments that the payload holds without a name.
         defaults: A digest for each field of a model that has a default, with that default.
         shapes: The classes of the arguments and their fields: see application/sender_shapes.py.
+        is_assigned: The cluster has taken the contract from a manifest, because the job came
+            without one. Nothing has validated the payload, and the defaults are unknown.
     """
 
     digest: str = ""
     names: tuple[str, ...] = ()
     defaults: tuple[str, ...] = ()
     shapes: str = ""
+    is_assigned: bool = False
 
     @classmethod
     def parse(cls, text: str) -> Contract:
-        digest, names, defaults, shapes, *_ = f"{text};;;".split(";")
-        return cls(digest, tuple(names.split()), tuple(defaults.split()), shapes)
+        """Returns the first contract in the text."""
+        first = text.partition(SEPARATOR)[0]
+        digest, names, defaults, shapes, origin, *_ = f"{first};;;;".split(";")
+        is_assigned = origin == ASSIGNED
+        return cls(digest, tuple(names.split()), tuple(defaults.split()), shapes, is_assigned)
+
+    @classmethod
+    def parse_all(cls, text: str) -> list[Contract]:
+        return [*map(cls.parse, text.split(SEPARATOR))]
 
     @property
     def text(self) -> str:
-        parts = self.digest, " ".join(self.names), " ".join(self.defaults), self.shapes
+        origin = ASSIGNED if self.is_assigned else ""
+        parts = self.digest, " ".join(self.names), " ".join(self.defaults), self.shapes, origin
         return ";".join(parts).rstrip(";")
+
+
+def assigned_text(declared: Iterable[str]) -> str:
+    """Returns what a job records if the cluster assigns it these contracts from manifests."""
+    by_digest = {each.digest: each for each in map(Contract.parse, filter(None, declared))}
+    return SEPARATOR.join(each._replace(is_assigned=True).text for each in by_digest.values())
+
+
+def for_another_payload(text: str) -> str:
+    """Returns the contract of a job whose payload an operator replaces. The new payload may keep
+    fields of the old one, but it need not have the old one's form."""
+    return SEPARATOR.join(
+        each._replace(is_assigned=False).text for each in Contract.parse_all(text)
+    )
 
 
 class FitCheck(Struct, frozen=True, omit_defaults=True, gc=False):
     """Tells a worker how to check a job's arguments. With `is_changed`, the job may have been
     written for other parameters, and `contract` is the job's own, if it has one. With `may_refuse`,
     the worker refuses a job that does not fit. Otherwise no other worker will run the job. With
-    `is_accepted`, a deploy has accepted that, so the job must not wait for newer workers.
-
-    For a job without a contract, `fields` has the paths that only other releases read. A worker
-    that would drop one refuses the job if `needs_fields` is set, and otherwise logs a warning."""
+    `is_accepted`, a deploy has accepted that, so the job must not wait for newer workers."""
 
     may_refuse: bool = False
     is_changed: bool = False
     contract: str = ""
     is_accepted: bool = False
-    fields: tuple[str, ...] = ()
-    needs_fields: bool = False

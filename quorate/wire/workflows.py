@@ -7,7 +7,6 @@ from typing import Annotated, Any, ClassVar, Literal, get_args
 from msgspec import UNSET, Meta, Raw, UnsetType, json
 
 from .base import Answer, JsonValue, Request, Time, choice
-from .contracts import ContractText
 from .cross_field_rules import (
     ABSENT,
     NULL,
@@ -273,7 +272,6 @@ class StepRequest(_WorkflowJob, forbid_unknown_fields=True, gc=False, kw_only=Tr
             "before it have ended, also after a cancellation."
         ),
     ] = None
-    contract: ContractText | None = None
 
 
 class WorkflowRequest(Request):

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from ..application.argument_fit import fit_of
 from ..application.attempts.exception_reports import is_retry_later, type_name
-from ..application.unread_fields import unread_field_problem
 from ..errors import PayloadInvalid, RetryLater
 from .running_attempt import RunningAttempt
 
@@ -33,11 +32,6 @@ def fitted_payload(run: RunningAttempt, payload: bytes) -> tuple[bytes, str]:
             task.signature().bind(fit.payload)
         except RetryLater:
             raise PayloadInvalid(fit.problem) from None
-    if check.fields and not fit.problem:
-        problem = unread_field_problem(task, fit.payload, check.fields)
-        if problem and check.needs_fields:
-            raise ArgumentsDoNotFit(problem)
-        return fit.payload, problem
     return fit
 
 

@@ -4,9 +4,6 @@ Only the code can tell whether arguments fit. A worker refuses such a job before
 starts, and the job then avoids that version, as a stopped function does. When no other live version
 is left, the job of a deployed application waits if some release can be expected to fit it. Any
 other job goes to a worker that may not refuse it, where it runs with a warning or fails.
-
-A job without a contract may have fields that nobody wants. A worker misses only those that the
-current release, or a release for which the job may have been written, declares: see `job_senders`.
 """
 
 from __future__ import annotations
@@ -17,9 +14,8 @@ from functools import partial
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.actors.applications.job_senders import may_be_written_for
 from cluster.actors.applications.live_versions import active_workers
-from cluster.actors.applications.task_differences import TaskDifference, TaskDifferences
+from cluster.actors.applications.task_differences import TaskDifferences
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, DataKeys
 from cluster.machine.applications.standing import (
     Standing,
@@ -29,38 +25,26 @@ from cluster.machine.applications.standing import (
     standing_of,
 )
 from cluster.machine.applications.tables import Version, WorkerVersions
-from cluster.machine.shared_value_types import Attempt, JobSpec
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workers.capability_labels import version_label
 from cluster.machine.workers.job_requirements import Wants, meets_requirements, release_of
 from quorate.wire.applications import VERSION_LABEL
-from quorate.wire.contracts import ARGUMENTS_DO_NOT_FIT, READ_ELSEWHERE, Contract, FitCheck
+from quorate.wire.contracts import ARGUMENTS_DO_NOT_FIT, Contract, FitCheck
 
 CHECKS_CACHED = 4_096
 # The reason is not repeated here, because it may quote the payload.
 UNFIT = "its arguments do not fit the code, as the job's timeline explains"
 
 
-def refusing_versions(state: State, job: Job) -> set[str]:
+def refusing_versions(state: State, job: Job | None) -> set[str]:
     """Return the names of the versions that have refused a job's arguments."""
-    return {*_last_refusals(state, job)}
-
-
-def _last_refusals(state: State, job: Job | None) -> dict[str, Attempt]:
     if job is None or job.extra is None or not job.extra.attempts:
-        return {}
+        return set()
     refusals = (each for each in job.extra.attempts if each.error_type == ARGUMENTS_DO_NOT_FIT)
     workers = state.tables[WorkerVersions]
-    return {worker.version: each for each in refusals if (worker := workers.find(each.worker_id))}
-
-
-class _Reader(Struct, frozen=True):
-    """Another version, and the fields that only it reads."""
-
-    version: Version
-    fields: frozenset[str]
-    is_awaited: bool  # Jobs wait for this version while it has no worker.
+    return {worker.version for each in refusals if (worker := workers.find(each.worker_id))}
 
 
 class _TaskFacts(Struct, frozen=True):
@@ -71,7 +55,6 @@ class _TaskFacts(Struct, frozen=True):
     must_wait: bool = False
     others: frozenset[str] = frozenset()  # the other versions that have the task
     awaited: frozenset[str] = frozenset()  # releases that must try the job before it may fail
-    readers: tuple[_Reader, ...] = ()
 
 
 class ArgumentChecks:
@@ -79,7 +62,6 @@ class ArgumentChecks:
 
     def __init__(self, state: Callable[[], State], data_keys: DataKeys) -> None:
         self._state = state
-        self._data_keys = data_keys
         self._differences = TaskDifferences(data_keys)
         self._basis: object = None
         self._by_version: dict[str, Callable[[JobSpec, Job | None], FitCheck | None]] = {}
@@ -116,38 +98,21 @@ class ArgumentChecks:
         facts, state = known[key], self._state()
         if facts.must_wait or facts.refusing is None:
             return facts.refusing
-        if facts.readers and (fields := _needed_fields(state, facts.readers, spec, job)):
-            return replace(facts.refusing, fields=fields, needs_fields=True)
         live = state.tables.workers.active.by_label.get(VERSION_LABEL, ())
         if not facts.awaited and facts.others.isdisjoint(live):  # Only this version can try.
             return facts.last_resort
-        unable = self._unable_versions(job)
+        unable = refusing_versions(state, job)
         if _awaits(state, facts.awaited, unable):
             return facts.refusing
         may_pass_on = _may_try(state, facts.others - unable, spec, job)
         return facts.refusing if may_pass_on else facts.last_resort
-
-    def _unable_versions(self, job: Job | None) -> set[str]:
-        """Return the versions that have refused a job for more than an unread field."""
-        refusals = _last_refusals(self._state(), job)
-        return {name for name, each in refusals.items() if not self._is_for_unread_field(each)}
-
-    def _is_for_unread_field(self, refusal: Attempt) -> bool:
-        keys, message = self._data_keys, refusal.error_message
-        try:
-            message = keys.decrypt_text(message) if keys.is_on else message
-        except DataKeyMissing:  # The job cannot be sent either.
-            return False
-        return message.endswith(READ_ELSEWHERE)
 
     def keeps_away(self, version: Version, job: Job) -> bool:
         """Return whether a job must go on avoiding a version because of its arguments."""
         if version.name not in refusing_versions(self._state(), job):
             return False
         check = self.of(self._state(), version.name)(job.spec_row.spec, job)
-        if check is None or not check.may_refuse:
-            return False
-        return check.needs_fields or version.name in self._unable_versions(job)
+        return check is not None and check.may_refuse
 
     def lasting_labels(self, job: Job) -> set[str]:
         """Return the labels that a job avoids even while no worker has them. A retired release gets
@@ -174,10 +139,11 @@ def _derive_facts(
         for each in state.tables.versions.of(application)
         if each is not version and spec.name in each.outline.tasks
     )
+    digest = _digest(version, spec)
     if spec.contract:
-        is_changed = Contract.parse(spec.contract).digest != _digest(version, spec)
+        is_changed = any(each.digest != digest for each in Contract.parse_all(spec.contract))
     else:
-        is_changed = any(each.outline.tasks[spec.name].contract != code.contract for each in others)
+        is_changed = any(_digest(each, spec) != digest for each in others)
     # A finding is about the code that was deployed, so no other release may use its acceptance.
     is_current = version_name in current_versions(state, application)
     is_accepted = is_current and has_accepted(state, application, f"arguments:{spec.name}")
@@ -189,45 +155,18 @@ def _derive_facts(
         return _TaskFacts(refusing, last_resort, may_wait, names)
     rivals = [each for each in others if each.release_name != version.release_name]
     leading = [each for each in rivals if _is_current_or_newer(state, each)]
-    if not is_changed:
+    if not may_wait:
+        awaited = []
+    elif spec.contract and not Contract.parse(spec.contract).is_assigned:
         # The payload is invalid, unless newer code with the same schemas has validated it.
-        senders = (each for each in leading if _digest(each, spec) == _digest(version, spec))
-        awaited = _releases(senders if may_wait and spec.contract else ())
-        return _TaskFacts(FitCheck(may_refuse=True), others=names, awaited=awaited)
-
-    def difference(other: Version) -> TaskDifference:
-        return differences.between(version, other, spec.name)
-
-    earlier = [each for each in rivals if _standing(state, each) is Standing.EARLIER]
-    wider = (each for each in leading + earlier if difference(each).takes_other_calls)
-    readers = tuple(
-        _Reader(each, difference(each).fields, may_wait and standing is Standing.CURRENT)
-        for each in rivals
-        if (standing := _standing(state, each)) is not Standing.UNDEPLOYED
-        if difference(each).fields
-    )
-    fields = tuple(sorted({name for each in leading for name in difference(each).fields}))
-    return _TaskFacts(
-        replace(refusing, fields=fields),
-        replace(last_resort, fields=fields),
-        others=names,
-        awaited=_releases(wider if may_wait else ()),
-        readers=readers,
-    )
-
-
-def _needed_fields(
-    state: State, readers: Iterable[_Reader], spec: JobSpec, job: Job | None
-) -> tuple[str, ...]:
-    """Return the fields for which a worker must leave the job to another version."""
-    refusing, fields = {*_last_refusals(state, job)}, set[str]()
-    for reader in readers:
-        version = reader.version
-        is_awaited = reader.is_awaited and _awaits(state, _releases([version]), refusing)
-        may_run = is_awaited or _may_try(state, frozenset({version.name} - refusing), spec, job)
-        if may_run and (job is None or may_be_written_for(state, version, job)):
-            fields |= reader.fields
-    return tuple(sorted(fields))
+        awaited = [each for each in leading if _digest(each, spec) == digest]
+    else:  # The caller may have written the payload for another release.
+        earlier = [each for each in rivals if _standing(state, each) is Standing.EARLIER]
+        takes_other_calls = partial(differences.takes_other_calls, version, task=spec.name)
+        awaited = [*filter(takes_other_calls, leading + earlier)]
+    if is_changed:
+        return _TaskFacts(refusing, last_resort, others=names, awaited=_releases(awaited))
+    return _TaskFacts(FitCheck(may_refuse=True), others=names, awaited=_releases(awaited))
 
 
 def _digest(version: Version, spec: JobSpec) -> str:

@@ -34,7 +34,6 @@ PART_BYTES_MAX = 256 << 10  # The payloads that are read at a time for one worke
 LARGE_PAYLOAD_BYTES = 4_000
 
 # Returns how the worker checks a job's arguments. The job may be None for a first attempt.
-# If that check has `needs_fields`, each job needs its own check.
 FitChecks = Callable[[JobSpec, "Job | None"], FitCheck | None]
 
 _payload_of = attrgetter("payload")
@@ -125,8 +124,6 @@ class AssignedJobs:
             special = [job for job in jobs if self._needs_own_row(job)]
             jobs = [job for job in jobs if not self._needs_own_row(job)]
         homogeneous, ungrouped = _by_spec(jobs)
-        if any(self._checks_each_job(spec_row) for spec_row, _ in homogeneous):
-            return [], self.rows()
         rows = [_row(job, self._checks, bytes(job.payload)) for job in ungrouped]
         columns = [_columns(spec_row, jobs, self._checks) for spec_row, jobs in homogeneous]
         if self._data_keys is not None:
@@ -136,10 +133,6 @@ class AssignedJobs:
                 for each in columns
             ]
         return columns, [*map(self._row, special), *rows]
-
-    def _checks_each_job(self, spec_row: SpecRow) -> bool:
-        check = None if self._checks is None else self._checks(spec_row.spec, None)
-        return check is not None and check.needs_fields
 
     def _may_need_own_rows(self) -> bool:
         """Return whether any job may have data, such as a checkpoint or saved steps, that prevents
@@ -211,8 +204,6 @@ class AssignedColumns(AssignedJobs):
         groups, ungrouped = self._started.columns(HOMOGENEOUS_MIN)
         homogeneous = []
         for spec_row, ids, attempts, payloads in groups:
-            if self._checks_each_job(spec_row):
-                return [], self.rows()
             spec = spec_row.spec
             header = spec.name, spec.queue, spec.timeout_ms, spec.max_retries
             fit = None if self._checks is None else self._checks(spec, None)

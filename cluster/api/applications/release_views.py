@@ -19,6 +19,8 @@ from cluster.machine.jobs.links.commands import Callback
 from cluster.machine.state import State
 from cluster.machine.workers.capability_labels import VALUE, version_label
 from cluster.machine.workers.job_requirements import Wants, meets_requirements, release_of
+from cluster.machine.workflows.commands import StepPlan
+from cluster.machine.workflows.step_contracts import spec_of_step, writers_of_inputs
 from cluster.machine.workflows.table import Workflow
 from quorate.wire.applications import VERSION_LABEL, AppReleaseView
 from quorate.wire.contracts import Contract
@@ -52,9 +54,22 @@ def bound_runs(services: Services, row: Application, version: Version) -> int:
         row.name in fit.owners_of(run)
         and bool(fit.run_problem(current, run))
         and not fit.run_problem(version, run)
+        and not _lacks_a_lane(services.raft.state, version, run)
         and not _has_refused_a_step(services.raft.state, version, run)
         for run in runs[:RUNS_COMPARED_MAX]
     )
+
+
+def _lacks_a_lane(state: State, version: Version, run: Workflow) -> bool:
+    """Returns whether only other releases have the task and the queue of an unfinished step."""
+    versions = state.tables.versions.of(version.application)
+    for plan, step in zip(run.plans, run.steps, strict=True):
+        if plan.has_job and not step.is_over:
+            lane = plan.spec.queue, plan.spec.name
+            able = {each.release_name for each in versions if each.has_lane(*lane)}
+            if able and version.release_name not in able:
+                return True
+    return False
 
 
 def _has_refused_a_step(state: State, version: Version, run: Workflow) -> bool:
@@ -121,21 +136,25 @@ class _Survey:
 
     def _count_jobs_with_requirements(self) -> Yielding[None]:
         tables = self._state.tables
-        groups = Counter[tuple[Lane, Wants, bool]]()
+        groups = Counter[Call]()
         for job_id in [*tables.job_keys.jobs] if tables.job_keys.sets_with_requirements else ():
             wants = tables.job_keys.wants(job_id)
             if wants is not None and (job := tables.jobs.get(job_id)) is not None:
-                has_other_contract = bool(self._written_for(call_of(job.spec_row.spec)))
-                groups[job.spec_row.lane, wants, has_other_contract] += 1
+                groups[call_of(job.spec_row.spec, wants)] += 1
             yield
-        for (lane, wants, has_other_contract), jobs in groups.items():
+        for call, jobs in groups.items():
+            lane, wants = call.lane, call.wants or NO_WANTS
+            written_for = self._written_for(call)
             able = [each for each in self._others if each.has_lane(*lane)]
             refusing = {each.release_name for each in able if _avoids(wants, each)}
             self._refused.update({(name, lane): jobs for name in refusing})
+            # `_count_other_contracts` counts all jobs of a contract, including the refused ones.
+            unable = [each for each in written_for if each.release_name in refusing]
+            self._add(unable, -jobs, _other_contract_text(lane[1]))
             if release := release_of(wants):
                 if any(each.release == release for each in able):
                     self._needs[release]["job", f"of {lane[1]} submitted for this release"] += jobs
-            elif not has_other_contract and any(_avoids(wants, each) for each in self._current):
+            elif not written_for and any(_avoids(wants, each) for each in self._current):
                 able = [each for each in able if each.release_name not in refusing]
                 self._add(able, jobs, f"of {lane[1]} that the current release cannot run")
             elif self._current_serves(lane) and not self._current_serves(lane, wants):
@@ -148,7 +167,7 @@ class _Survey:
     def _count_other_contracts(self) -> Yielding[None]:
         """A job that is not due yet has met no worker that could refuse its arguments."""
         for row in [*self._state.tables.specs.values()]:
-            text = f"of {row.spec.name} whose arguments may not fit the current release"
+            text = _other_contract_text(row.spec.name)
             self._add(self._written_for(call_of(row.spec)), row.jobs, text)
             yield
 
@@ -156,13 +175,14 @@ class _Survey:
         """Returns the versions with a job's contract, if the current release has changed it."""
         if not call.contract:
             return []
-        digest, lane = Contract.parse(call.contract).digest, call.lane
+        lane = call.lane
+        digests = {each.digest for each in Contract.parse_all(call.contract)}
         current = [each.outline.tasks[lane[1]] for each in self._current if each.has_lane(*lane)]
         return [
             each
             for each in self._others
             if current and each.has_lane(*lane)
-            if Contract.parse((task := each.outline.tasks[lane[1]]).contract).digest == digest
+            if Contract.parse((task := each.outline.tasks[lane[1]]).contract).digest in digests
             if not _only_adds_optional_parameters(task, current[0])
         ]
 
@@ -193,12 +213,26 @@ class _Survey:
                 calls.update(_follow_ups(plan.undo))
                 if not step.is_over and not step.job_id:
                     calls.update(_follow_ups(plan.on_success, plan.on_failure))
+                if (
+                    plan.has_job
+                    and not step.is_over
+                    and (step.unstarted_items or not step.started_ms)
+                ):
+                    self._count_later_step(run, plan)
             yield
         for call, jobs in calls.items():
             need = "follow-up job", f"of {call.lane[1]} that may not run on the current release"
             for name in {each.release_name for each in self._others if self._is_needed(each, call)}:
                 self._needs[name][need] += jobs
             yield
+
+    def _count_later_step(self, run: Workflow, plan: StepPlan) -> None:
+        """The step's input may have been written by a release that is no longer current."""
+        if writers_of_inputs(run, plan):
+            written_for = self._written_for(call_of(spec_of_step(self._state, run, plan)))
+            need = "later step", f"of {plan.spec.name} whose input may not fit the current release"
+            for name in {each.release_name for each in written_for}:
+                self._needs[name][need] += 1
 
     def _find_callers(self) -> Yielding[None]:
         recent = self._services.registry.recent_calls
@@ -275,6 +309,10 @@ def _follow_ups(*callbacks: Callback | None) -> Iterator[Call]:
         keys = None if each.needs is None else each.needs.keys
         yield call_of(each.spec, None if keys is None else keys.wants)
         yield from _follow_ups(each.on_success, each.on_failure)
+
+
+def _other_contract_text(task: str) -> str:
+    return f"of {task} whose arguments may not fit the current release"
 
 
 def _only_adds_optional_parameters(old: TaskCode, new: TaskCode) -> bool:

@@ -104,7 +104,7 @@ def spec_of(request: LaterRequest, settings: Settings) -> JobSpec:
     """Returns the `JobSpec` that jobs with these options share. Options that a caller repeats are
     validated once. Raises ProblemError."""
     principal = PRINCIPAL.get()
-    contract = getattr(request, "contract", None) or ""  # Only jobs and steps have one.
+    contract = getattr(request, "contract", None) or ""  # A schedule has none.
     return _validated_spec(
         (request.name, request.command is not None, contract, *(request.tags or ())),
         _spec_values(request),

@@ -17,6 +17,7 @@ from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
 from quorate.wire.compatibility import Mode
 
 if TYPE_CHECKING:
+    from cluster.machine.applications.assigned_contracts import LaneOwner
     from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
 IDLE_VERSIONS_MAX = 10  # per application, not counting current, pinned and live versions
@@ -180,6 +181,9 @@ class Applications(NamedTable[Application]):
         self.owners: dict[tuple[str, str], tuple[str, Owned]] = {}  # by kind and stored name
         self.writes = 0
         self.private_writes = 0
+        # A cache of `lane_owner`, which is valid while `Versions.writes` equals the basis.
+        self.lane_owners: dict[tuple[str, str], LaneOwner] = {}
+        self.lane_owners_basis = 0
 
     def put(self, row: Application) -> None:
         old = self.find(row.name) or Application(row.name)
@@ -194,6 +198,7 @@ class Applications(NamedTable[Application]):
 
     def _disown(self, name: str) -> None:
         self.writes += 1
+        self.lane_owners.clear()
         for each in (self.find(name) or Application(name)).owned:
             del self.owners[each.kind, each.stored_as]
 
@@ -241,6 +246,7 @@ class Versions(NamedTable[Version]):
 
     def drop(self, name: str) -> None:
         self.bytes.add(prefix_owner(name), -self._rows[name].size)
+        self.writes += 1
         super().drop(name)
 
     def count_crash(self, name: str, lost_attempts: int) -> None:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 
 from msgspec.structs import replace
 
+from cluster.machine.applications.assigned_contracts import group_with_contract
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import PerJobCodes, Rejected, Result, Submitted, SubmittedEach
@@ -59,7 +61,10 @@ def submit_jobs(state: State, command: SubmitJobs, effects: Effects) -> Result |
     if len(command.groups) != 1 or command.groups[0].unique_keys is not None:
         return _submit_in_steps(state, command, effects)
     first_id = state.next_job_id
-    create_group(state, command.groups[0], effects)
+    group = command.groups[0]
+    if not group.spec.contract:
+        group = group_with_contract(state, group)
+    create_group(state, group, effects)
     return _record_submission(state, command, first_id, None)
 
 
@@ -76,9 +81,10 @@ def _record_submission(
 def _submit_in_steps(state: State, command: SubmitJobs, effects: Effects) -> Yielding[Result]:
     first_id = state.next_job_id
     ids: list[int] | None = None
-    for count, group in enumerate(command.groups, 1):
+    for count, given in enumerate(command.groups, 1):
         if count % CREATIONS_PER_YIELD == 0:
             yield
+        group = given if given.spec.contract else group_with_contract(state, given)
         if group.unique_keys is None:
             created = create_group(state, group, effects)
             if len(created) > ROWS_PER_YIELD and isinstance(group, MixedGroup):
@@ -102,6 +108,12 @@ def submit_mixed(state: State, command: SubmitMixed, effects: Effects) -> Result
 def submit_each(state: State, command: SubmitEach, effects: Effects) -> Yielding[Result]:
     """Create the job of each request, and assign the new jobs in the order of the requests."""
     state.new_jobs, state.submitted = NO_JOBS, None
+    for each in command.options:
+        if not each.spec.contract and state.tables.applications.by_name:
+            command = replace(
+                command, options=[*map(partial(group_with_contract, state), command.options)]
+            )
+            break
     options, places = command.options, command.places
     results: list[Submitted | Rejected] = []
     if len(places) < RUN_JOBS_MIN:

@@ -55,7 +55,8 @@ def note_changed_schedule(state: State, row: ScheduleRow, old: ScheduleRow | Non
             job = tables.jobs.get(run_id)
             is_custom = False
             if job is not None and old is not None:
-                is_custom = job.spec_row.spec != old.spec or bytes(job.payload) != old.payload
+                spec = replace(job.spec_row.spec, contract=old.spec.contract)
+                is_custom = spec != old.spec or bytes(job.payload) != old.payload
             tables.outdated_runs.put(OutdatedRun(run_id, row.id, is_custom))
 
 
@@ -163,7 +164,10 @@ def _redefine_job(state: State, run: OutdatedRun, effects: Effects) -> Yielding[
     links = tables.schedule_links.find(row.id)
     spec, payload, needs = row.spec, row.payload, links.needs or Needs()
     if run.is_custom or has_progress(state, job.id):
-        spec, payload = replace(job.spec_row.spec, name=spec.name, queue=spec.queue), None
+        own = job.spec_row.spec
+        contract = own.contract if own.name == spec.name else ""
+        spec = replace(own, name=spec.name, queue=spec.queue, contract=contract)
+        payload = None
     remade = Remade(job.id, job_version(state, job), 0, payload, needs.keys, notes=needs.notes)
     yield from remake_jobs(state, RemakeJobs([remade], [spec]), effects)
     if (callbacks := tables.callbacks.find(job.id)) is not None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from cluster.machine.applications.assigned_contracts import with_current_contract
 from cluster.machine.base.feature_levels import LEVEL_14
 from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.base.yielding_generators import run_to_end
@@ -180,6 +181,9 @@ def _create_job(
     if changes is not UNCHANGED:
         spec = changed_spec(spec, changes)
         payload = changes.payload if changes.payload is not None else payload
+    applications = state.tables.applications
+    if applications.by_name and ("schedule", row.id) not in applications.owners:
+        spec = with_current_contract(state, spec)  # An owned run follows its definition instead.
     job = create_schedule_run(state, spec, payload, row.id, logical.nominal_ms, effects)
     job_id = job.id
     if logical.start_ms:  # The commands of older feature levels have no data intervals.

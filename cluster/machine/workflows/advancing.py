@@ -59,6 +59,7 @@ from cluster.machine.workflows.compensation import (
 )
 from cluster.machine.workflows.item_results import STEP_BYTES_MAX, read_block
 from cluster.machine.workflows.job_tags import with_workflow_tags
+from cluster.machine.workflows.step_contracts import note_writer, spec_of_step, writers_of_inputs
 from cluster.machine.workflows.step_ending import (
     REASON_CHARACTERS_MAX,
     TIMEOUT_REASON,
@@ -302,6 +303,7 @@ def _start_step(
         if state.level >= LEVEL_7:
             check_nesting_depth(plan, [payload])
         if plan.is_whole:
+            step.writers = writers_of_inputs(flow, plan)
             end_nested_workflow(state, flow, step_index, payload)
             return len(payload)
     except StepStartError as error:
@@ -357,7 +359,7 @@ def _create_jobs(
 ) -> range:
     now_ms, queue_timeout_ms = state.now_ms, plan.queue_timeout_ms
     options = JobGroup(
-        with_workflow_tags(plan.spec, flow, plan),
+        with_workflow_tags(spec_of_step(state, flow, plan), flow, plan),
         [],
         expires_at_ms=now_ms + queue_timeout_ms if queue_timeout_ms else 0,
         deadline_ms=_deadline_ms(state, flow, plan),
@@ -387,6 +389,8 @@ def job_ended(
     if flow.undoes:
         return  # The job was retried after its workflow was undone.
     step = flow.steps[step_index]
+    if job.state == COMPLETED and state.tables.applications.by_name:
+        note_writer(state, step, job.worker_id)
     if flow.plans[step_index].is_group:
         yield from _item_ended(state, flow, step_index, finished, effects)
         if step.state == RUNNING and step.completed not in flow.plans[step_index].awaited_counts:

@@ -121,8 +121,11 @@ class StepPlan(Struct, array_like=True, frozen=True, gc=False):
 
     def sources(self) -> list[int]:
         """Return the indexes of the steps whose outcomes this step reads."""
+        return [*self.data_sources(), *(e.step for e in self.after if e.when is not None)]
+
+    def data_sources(self) -> list[int]:
+        """Return the indexes of the steps whose results are in this step's payloads."""
         input_steps = [parse_ref(ref)[0] for ref in self.inputs if ref != MAP_ITEM_REF]
-        input_steps += [edge.step for edge in self.after if edge.when is not None]
         return input_steps if self.each is None else [*input_steps, self.each]
 
     def item_sources(self) -> list[int]:

@@ -113,6 +113,7 @@ class Step(Struct, array_like=True, gc=False):
     # From level 14 on: the items whose undo has completed, and those whose failed undo was purged.
     completed_undos: int = 0
     purged_undos: int = 0
+    writers: tuple[str, ...] = ()  # from level 15 on; see `step_contracts`
 
     @property
     def is_over(self) -> bool:

@@ -245,12 +245,16 @@ def _beat(args: Any, spec: str, app: Celery) -> int:
 
     configure_logging(args.loglevel.upper(), is_json=False)
     scheduler = equip(app, "")
-    scheduler.name = spec
     set_up_logging()
-    client, thread = scheduler.sync_parts()
-    stored = thread.run(scheduler.sync_schedules(client))
-    text = "%d schedules are stored. No process is needed for them: %s"
-    logging.getLogger("quorate.celery").info(text, len(stored), AT_ONCE)
+    logger = logging.getLogger("quorate.celery")
+    if app.quorate_application is None:
+        scheduler.name = spec
+        client, thread = scheduler.sync_parts()
+        stored = thread.run(scheduler.sync_schedules(client))
+        text = "%d schedules are stored. No process is needed for them: %s"
+        logger.info(text, len(stored), AT_ONCE)
+    else:
+        logger.info("Deploys store the schedules. No process is needed for them: %s", AT_ONCE)
     beat = Beat(app)
     for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(signum, lambda signum, frame: beat.stop())

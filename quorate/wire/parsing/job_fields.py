@@ -11,6 +11,7 @@ from typing import Annotated, Any, Literal
 
 from msgspec import UNSET, Meta, Raw, Struct, UnsetType
 
+from ..contracts import ContractText
 from ..cross_field_rules import ABSENT, GIVEN, NULL, FieldRule, FieldRules, RuleViolation, is_given
 from .encoded_attributes import TRACEPARENT_PATTERN
 from .size_limits import AMOUNT_MAX, COUNT_MAX, KEYS_MAX, LOCKS_MAX, WANTS_MAX
@@ -254,6 +255,7 @@ class CallbackRequest(LaterRequest, forbid_unknown_fields=True, gc=False, kw_onl
 
     on_success: CallbackRequest | None = None
     on_failure: CallbackRequest | None = None
+    contract: ContractText | UnsetType | None = UNSET  # Older nodes cannot read a stored null.
 
 
 class TaskOptions(CommonOptions, omit_defaults=True):

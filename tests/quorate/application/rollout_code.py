@@ -23,7 +23,7 @@ KINDS = ("int", "int", "float", "str", "Color", "Box", "Box", "dict")
 DEFAULTS = {"int": -1, "float": -1.5, "str": "default"}  # The other kinds default to None.
 STEPS = ("dedupe", "publish", "report")  # that may follow `fetch` in the workflow
 EVENTS = ("deleted", "banned")
-POOLS = {"ship": "web", "fetch": "web", "bill": "billing"}  # by role
+POOLS = {"ship": "web", "fetch": "web", "bill": "billing", "store": "web"}  # by role
 
 
 class Parameter(NamedTuple):
@@ -58,6 +58,10 @@ class Release:
     revision: str = "first"
     event: str | None = EVENTS[0]
 
+    @property
+    def model(self) -> Any:
+        return _model(self.library, self.fields)
+
     def takes(self, role: str, caller: Release, passed: Arguments) -> bool:
         """Returns whether this code has a place for every value of a call, and needs no other."""
         ours, theirs = self.tasks[role], caller.tasks[role]
@@ -87,7 +91,7 @@ class Release:
 
     def value(self, rng: Random, kind: str) -> Any:
         if kind == "Box":
-            return _model(self.library, self.fields)(**self.arguments(rng, self.fields))
+            return self.model(**self.arguments(rng, self.fields))
         if kind == "Color":
             return _enum(self.colors)(rng.choice(self.colors))
         number = rng.randrange(1, 10_000)
@@ -98,7 +102,7 @@ class Release:
         """Returns the function of a task. It passes its arguments to `record`."""
         parameters = ", ".join(map(repr, self.tasks[role].parameters))
         source = f"async def {role}({parameters}) -> None: await record(locals())"
-        types = {"Box": _model(self.library, self.fields), "Color": _enum(self.colors)}
+        types = {"Box": self.model, "Color": _enum(self.colors)}
         names = {"__name__": __name__, "record": record, **types}
         exec(compile(source, "shop.py", "exec", dont_inherit=True), names)
         return names[role]
@@ -136,6 +140,7 @@ def first_release(rng: Random) -> Release:
         role: TaskCode(role, rng.choice(["default", role]), parameters(count, KINDS))
         for role, count in counts.items()
     }
+    tasks["store"] = TaskCode("store", "default", (Parameter("box", "Box", False),))
     library = rng.choice(["dataclasses", "msgspec", "pydantic"])
     return Release("v1", tasks, library, parameters(2, ("int",)))
 
@@ -147,7 +152,7 @@ def changed_release(rng: Random, release: Release, name: str) -> Release:
 
 
 def _change(rng: Random, old: Release, name: str) -> dict[str, Any]:
-    role = rng.choice([*old.tasks])
+    role = rng.choice(["ship", "bill", "fetch"])  # `store` changes with the model `Box`.
     task = old.tasks[role]
     parameters = _edited(rng, task.parameters, KINDS)
     if role == "fetch" and (not parameters or sum(not e.is_optional for e in parameters) > 1):

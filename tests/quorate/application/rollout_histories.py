@@ -2,6 +2,7 @@
 
 1. Releases are deployed, tried and rolled back, while old and new callers submit work. Workers
    restart and crash, stray workers come and go, and the leader changes.
+   Jobs come from the SDK, from HTTP callers, and from a workflow's earlier step.
 2. All other releases are retired, and drain under the traffic of the current release's callers.
 3. The callers ask why their unfinished work waits.
 4. Every release gets workers again, so that all work can end.
@@ -21,6 +22,8 @@ from functools import partial
 from itertools import takewhile
 from random import Random
 from typing import Any, NamedTuple
+
+from msgspec import UNSET
 
 from quorate import Client, Scheduler, current
 from quorate.application.manifest import manifest_of
@@ -120,6 +123,10 @@ class Rollout:
         self._pools = self._rng.choice([(WHOLE,), (WHOLE,), ("web", "billing")])
         self._key: str | None = None
         self._stack = AsyncExitStack()
+        self._deploying = asyncio.Lock()
+        self._flows: dict[Scheduler, Flow] = {}
+        self._made: dict[str, tuple[Release, Arguments]] = {}  # by the job that has returned it
+        self._later: list[Call] = []
         self._code: dict[tuple[Release, str], tuple[Scheduler, Flow | None]] = {}
         self._callers: list[Release] = []
         self.lives: list[Life] = []
@@ -155,6 +162,8 @@ class Rollout:
                 self._declare_triggers(app, release)
             flow = None if pool == "billing" else self._declare_flow(app, release)
             self._code[release, pool] = app, flow
+            if pool != "billing":
+                self._declare_packing(app, release)
         return self._code[release, pool][0]
 
     def _declare_triggers(self, app: Scheduler, release: Release) -> None:
@@ -183,6 +192,19 @@ class Rollout:
         for step in release.steps:
             last = flow.add(load, step, after=last, payload=step)
         return flow
+
+    def _declare_packing(self, app: Scheduler, release: Release) -> None:
+        """The release that runs the first step is the caller of the second."""
+
+        async def pack() -> Any:
+            box = release.value(self._traffic_rng, "Box")
+            self._made[current().job_id] = release, plain({"box": box})
+            return box
+
+        pack.__annotations__["return"] = release.model
+        flow = self._flows[app] = app.workflow("packing")
+        packed = flow.add(app.task(max_retries=RETRIES)(pack), "pack")
+        flow.add(app.tasks["store"], "store", after=packed)
 
     async def _record(self, role: str, received: Arguments) -> None:
         context = current()
@@ -264,8 +286,9 @@ class Rollout:
             accepted = [each.id for each in plan.findings]
         self._tell(f"deploy {'the canary ' * is_canary}{release}, accepting {accepted}")
         request = DeployRequest(manifest_of(app, release.name), [], is_canary, accepted)
-        asked_s = self.now_s
-        await self.client.apps._deploy(NAME, request)
+        async with self._deploying:
+            asked_s = self.now_s
+            await self.client.apps._deploy(NAME, request)
         last = (self.decisions or [Decision(0, 0, release, (), frozenset(), [])])[-1]
         admitted = tuple(dict.fromkeys([*last.admitted, release]))
         last = last._replace(asked_s=asked_s, answered_s=self.now_s, admitted=admitted)
@@ -333,11 +356,17 @@ class Rollout:
     async def _use(self) -> None:
         rng = self._traffic_rng
         while self._callers:
-            role = rng.choice(["ship", "ship", "bill", "bill", "fetch", "event"])
+            role = rng.choice(["ship", "ship", "bill", "bill", "fetch", "event", "http", "store"])
             if role == "event":
                 name, sent_s = rng.choice([EVENTS[0], *EVENTS]), self.now_s
                 await self.client.events.send(name, len(self.events))
                 self.events.append(Event(name, sent_s, self.now_s))
+            elif role == "http":
+                await self._call_over_http(rng.choice(["ship", "bill"]))
+            elif role == "store":
+                caller, at_s = rng.choice(self._callers), self.now_s
+                run = await self._flows[self._app(caller)].submit()
+                self._later.append(Call(run.id, role, caller, {}, at_s))
             else:
                 await self._call(rng.choice(self._callers), role)
             await asyncio.sleep(rng.uniform(0, 1))
@@ -358,6 +387,25 @@ class Rollout:
             work = await task.submit(*positional, **keywords, delay=rng.choice([None, 1, DELAY_S]))
         self.calls.append(Call(work.id, role, caller, plain(passed), at_s))
         self._tell(f"{caller.name} submits job {work.id}: {role} {plain(passed)}")
+
+    async def _call_over_http(self, role: str) -> None:
+        """A caller without the SDK writes its payload for the current release."""
+        async with self._deploying:
+            caller, at_s = self.decisions[-1].current, self.now_s
+            code = caller.tasks[role]
+            passed = plain(caller.arguments(self._traffic_rng, code.parameters))
+            payload = passed if len(code.parameters) > 1 else next(iter(passed.values()), UNSET)
+            delay = self._traffic_rng.choice([None, 1, DELAY_S])
+            job = await self.client.submit(code.name, payload, queue=code.queue, delay=delay)
+        self.calls.append(Call(job.id, role, caller, passed, at_s))
+        self._tell(f"an HTTP caller of {caller.name} submits job {job.id}: {role} {payload}")
+
+    async def _add_later_steps(self) -> None:
+        for call in self._later:
+            first, second = (await self.client.workflows.get(call.id)).steps
+            assert first.job_id and second.job_id, f"run {call.id} has not begun"
+            caller, passed = self._made[first.job_id]
+            self.calls.append(Call(second.job_id, call.role, caller, passed, call.at_s))
 
     async def _outcomes(self) -> dict[str, Outcome]:
         found = dict[str, Outcome]()
@@ -410,6 +458,7 @@ class Rollout:
 
     async def _finish(self) -> None:
         await self._settle()
+        await self._add_later_steps()
         self.asked_s, asked = self.now_s, await self._outcomes()
         self.stranded = (await self.client.apps.get(NAME)).stranded
         final = asked

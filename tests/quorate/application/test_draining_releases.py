@@ -11,6 +11,7 @@ import pytest
 from quorate import Scheduler
 from quorate.errors import ResultTimeout
 from quorate.testing import simulated
+from quorate.testing.deploy_plan import plan_deploy
 from quorate.testing.deploying import deploy
 from tests.quorate.application.application_site import Site, site
 
@@ -155,3 +156,36 @@ async def test_a_rule_that_outlasts_a_fallback_does_not_run_on_older_code(site: 
     await site.start(new, release="2")
     await asyncio.sleep(5)
     assert site.ran == ["new"]
+
+
+def with_flow(site: Site, queue: str, last_step: str, kind: Any = int) -> tuple[Scheduler, Any]:
+    app = site.app()
+
+    async def fetch(value: Any) -> None: ...
+
+    fetch.__annotations__["value"] = kind
+    flow = app.workflow("sales")
+    first = flow.add(app.task(queue=queue)(fetch), "fetch")
+    flow.add(site.task(app, "load", "load"), last_step, after=first, payload=1)
+    return app, flow
+
+
+@pytest.mark.parametrize(("queue", "last_step"), [("other", "publish"), ("default", "report")])
+async def test_a_run_needs_only_the_release_that_can_run_it(
+    site: Site, queue: str, last_step: str
+) -> None:
+    """Release 2 has the run's graph but not its queue, or its parameters but not its graph."""
+    caller, flow = with_flow(site, queue, last_step)
+    bystander, _ = with_flow(site, "default", "publish")
+    current, _ = with_flow(site, "default", "archive", str)
+    for release, app in zip("123", (caller, bystander, current), strict=True):
+        plan = await plan_deploy(app, site.client, release=release)
+        await deploy(app, site.client, release=release, accept=[e.id for e in plan.findings])
+    await deploy(current, site.client, release="4")
+    await site.start(bystander, release="2")
+    await site.start(current, release="4")
+    await flow.submit(5)
+    await asyncio.sleep(5)
+    releases = {each.name: each for each in (await site.client.apps.retire("shop")).releases}
+    assert not releases["2"].needed_by
+    assert releases["1"].needed_by

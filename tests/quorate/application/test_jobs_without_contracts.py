@@ -1,4 +1,4 @@
-"""A job without a contract keeps its fields during a deploy, and an invalid job fails."""
+"""A job that comes without a contract gets one, and keeps its arguments during a deploy."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ import pytest
 from pydantic import AfterValidator
 
 from quorate import JobFailed, Task, Worker
+from quorate.clients.job_request_builder import job_request
 from quorate.testing import local_node
+from quorate.testing.deploy_plan import plan_deploy
 from tests.quorate.application.application_site import Site, site
 from tests.quorate.application.contract_tasks import (
     PartialRefund,
@@ -57,9 +59,9 @@ async def test_a_job_that_the_cluster_starts_keeps_a_field(
         app = site.app()
         flow = app.workflow("refund")
 
-        @flow.task()
+        @flow.task(queue="first")
         async def body() -> Any:
-            return BODY
+            return BODY if kind is PartialRefund else {"order": 1}
 
         async def step(body: Any) -> None:
             seen.append(body)
@@ -77,7 +79,8 @@ async def test_a_job_that_the_cluster_starts_keeps_a_field(
     old, *_ = await release("v1", Refund)
     new, flow, first, follower = await release("v2", PartialRefund)
     if not is_removed:
-        await site.start(old, release="v1")
+        await site.start(old, release="v1", queues=["default"])
+    await site.start(new, release="v2", queues=["first"])
     if sender == "step":
         await flow.submit()
     elif sender == "rule":
@@ -132,13 +135,117 @@ async def test_a_field_that_no_release_reads_is_ignored(site: Site) -> None:
     assert await job.result(10) == {"order": 1}
 
 
-async def test_a_webhook_still_runs_after_a_finished_rollback(
-    site: Site, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_a_webhook_still_runs_after_a_finished_rollback(site: Site) -> None:
     old, _ = await refunds(site, "v1", "v2", "v1")
     await site.start(old.app, release="v1")
     assert await (await site.client.submit("work", BODY)).result(10) == {"order": 1}
-    assert "value.cents" in caplog.text
+
+
+@pytest.mark.parametrize("sender", ["one", "batch", "key", "follow-up", "object by name"])
+async def test_a_stored_job_waits_for_the_release_that_reads_its_field(
+    site: Site, sender: str
+) -> None:
+    old, new = await refunds(site, "v2")
+    outside = site.app(None)
+    if sender == "follow-up":
+        follow_up = job_request("work", BODY, {})
+        first = await outside.submit("command", {}, delay=60, on_failure=follow_up)
+    elif sender == "batch":
+        await outside.submit_many([("work", BODY)] * 20)
+    elif sender == "object by name":
+        await new.app.submit_many([("work", BODY)])
+    else:
+        await outside.submit("work", BODY, **({"key": "a"} if sender == "key" else {}))
+    plan = await plan_deploy(old.app, site.client, release="v3")
+    assert "cents" in next(each.text for each in plan.findings if each.severity == "error")
+    await deploy(old, "v3")
+    await site.start(old.app, release="v3")
+    if sender == "follow-up":
+        await first.cancel()
+    await asyncio.sleep(5)
+    assert not (await site.client.jobs.list(status="completed")).items
+    shop = await site.client.apps.get("shop")
+    assert shop.stranded
+    assert not next(each for each in shop.releases if each.name == "v2").can_stop
+    await site.start(new.app, release="v2")
+    await asyncio.sleep(3)
+    done = (await site.client.jobs.list(status="completed")).items
+    assert len(done) == (20 if sender == "batch" else 1)
+    assert await site.client.handle(done[0].job_id).result(1) == BODY
+
+
+async def test_a_follow_up_of_an_old_caller_keeps_its_field(site: Site) -> None:
+    old, new = await refunds(site, "v2", "v3")
+    await deploy(old, "v4")
+    await site.start(old.app, release="v4")
+    first = await new.submit(PartialRefund(2), on_success=new.job(PartialRefund(1, 5)))
+    await first.result(10)
+    await asyncio.sleep(3)
+    (waiting,) = (await site.client.jobs.list(status="pending")).items
+    await site.start(new.app, release="v2")
+    assert await site.client.handle(waiting.job_id).result(10) == BODY
+
+
+async def test_a_positional_argument_from_http_keeps_its_name(site: Site) -> None:
+    await deploy(declare(site.app(), by_days), "v1")
+    job = await site.client.submit("work", 365)
+    await deploy(new := declare(site.app(), by_batch), "v2")
+    await site.start(new.app, release="v2")
+    assert await job.result(10) == by_batch(days=365)
+
+
+async def test_an_object_is_not_read_as_other_parameters_until_it_is_changed(site: Site) -> None:
+    def report(filters: dict[str, int] | None = None) -> Any:
+        return {"filters": filters}
+
+    def limited(filters: dict[str, int] | None = None, limit: int = 10) -> Any:
+        return {"filters": filters, "limit": limit}
+
+    await deploy(declare(site.app(), report), "v1")
+    job = await site.client.submit("work", {"limit": 500})
+    await deploy(new := declare(site.app(), limited), "v2")
+    await site.start(new.app, release="v2")
+    await asyncio.sleep(5)
+    assert await job.status() == "pending"
+    await site.client.jobs.change(job.id, payload={"filters": {"limit": 500}, "limit": 3})
+    assert await job.result(10) == {"filters": {"limit": 500}, "limit": 3}
+
+
+async def test_a_step_needs_every_release_that_has_written_its_input(site: Site) -> None:
+    seen = []
+
+    async def release(name: str, field: str) -> tuple[Any, Any]:
+        app, kind = site.app(), make_dataclass("Row", [(field, int | None, None)])
+        flow = app.workflow("rows")
+
+        async def make(item: int) -> Any:
+            await asyncio.sleep(1)
+            return kind(item)
+
+        async def total(rows: Any) -> None:
+            seen.append(rows)
+
+        make.__annotations__["return"] = kind
+        total.__annotations__["rows"] = list[kind]
+        make_task = app.task("make", queue="items")(make)
+        made = flow.add(make_task, "make", each=[1, 2], max_parallel=1)
+        flow.add(app.task("total")(total), "total", after=made)
+        await deploy(declare(app, by_days), name)
+        return app, flow
+
+    old, flow = await release("v1", "cents")
+    run = await flow.submit()
+    worker = await site.start(old, release="v1", queues=["items"])
+    await asyncio.sleep(0.5)
+    await site.stop(worker)
+    new, _ = await release("v2", "euros")
+    await site.start(new, release="v2", queues=["items", "default"])
+    await site.start(old, release="v1", queues=["default"])
+    await asyncio.sleep(10)
+    assert not seen
+    await deploy(new.tasks["work"], "v2", "arguments:total")
+    await run.wait(10)
+    assert [row.euros for row in seen[0]] == [None, 2]
 
 
 @pytest.mark.parametrize("has_old_worker", [False, True])
@@ -191,7 +298,7 @@ async def test_a_call_by_name_of_a_declared_task_keeps_its_argument(site: Site) 
 
 
 @pytest.mark.parametrize("rolls_back", [False, True])
-async def test_an_encrypted_job_waits_for_its_reader_until_a_rollback(rolls_back: bool) -> None:
+async def test_an_encrypted_job_waits_for_its_reader(rolls_back: bool) -> None:
     async with (
         local_node(encryption_key=f"{'ab' * 32} red={'cd' * 32}") as url,
         AsyncExitStack() as stack,
@@ -208,8 +315,7 @@ async def test_an_encrypted_job_waits_for_its_reader_until_a_rollback(rolls_back
             await asyncio.sleep(3)
             if rolls_back:
                 await deploy(old, "v1")
-                assert await job.result(30) == {"order": 1}
-                return
+                await asyncio.sleep(3)
             async with Worker(new.app, release="v2"):
                 assert await job.result(10) == BODY
                 await deploy(old, "v1")

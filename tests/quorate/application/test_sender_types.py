@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import make_dataclass
 from datetime import date
-from typing import Annotated, Any, Generic, Literal, TypeVar
+from enum import Enum
+from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
 
 import msgspec
 import pytest
@@ -219,3 +220,36 @@ async def test_a_refund_never_runs_as_a_charge(
     old = await start(before, "v1")
     await start(after, "v2")
     assert await (await old.submit(Refund(cents=5))).result(10) == [release, "Refund"]
+
+
+def in_order(kind: str, *names: str) -> tuple[Any, Any]:
+    """Returns a class whose members JSON identifies by number, and a value of it."""
+    if kind == "enum":
+        made: Any = Enum("Thing", names)
+        return made, made(2)
+    fields = [(name, int) for name in names]
+    if kind == "tuple":
+        made = NamedTuple("Thing", fields)
+    else:
+        made = msgspec.defstruct("Thing", fields, array_like=True)
+    return made, made(*range(len(names)))
+
+
+@pytest.mark.parametrize("form", ["enum", "tuple", "struct"])
+@pytest.mark.parametrize(
+    ("names", "fits"), [("abc", True), ("axc", True), ("bac", False), ("acd", False)]
+)
+@every_container
+def test_a_number_keeps_its_meaning(
+    form: str, names: str, fits: bool, kind: Any, value: Any
+) -> None:
+    old, sent = in_order(form, *"abc")
+    new, _ = in_order(form, *names)
+    problem = problem_of(kind(old), kind(new), value(sent))
+    assert problem == "" if fits else "another order" in problem
+
+
+def test_a_member_that_has_kept_its_number_fits() -> None:
+    old, sent = in_order("enum", *"abc")
+    for names in ("cba", "abcd"):
+        assert received(old, in_order("enum", *names)[0], sent).name == "b"

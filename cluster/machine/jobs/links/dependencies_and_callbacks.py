@@ -11,6 +11,7 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
+from cluster.machine.applications.assigned_contracts import callback_with_contracts
 from cluster.machine.base.cold_values import ColdBytes
 from cluster.machine.base.feature_levels import LEVEL_10
 from cluster.machine.base.reducer_registry import reduces
@@ -138,8 +139,9 @@ def _link(state: State, group: LinkedGroup, ids: range, effects: Effects) -> Non
     if isinstance(group, DatedGroup) and group.logical is not None:
         attach_logical_time(state, ids, group.logical)
     if group.on_success or group.on_failure:
-        row = Callbacks(first, count, count, group.on_success, group.on_failure)
-        state.tables.callbacks.put(row)
+        on_success = callback_with_contracts(state, group.on_success)
+        on_failure = callback_with_contracts(state, group.on_failure)
+        state.tables.callbacks.put(Callbacks(first, count, count, on_success, on_failure))
     for job_id in ids if group.locks else ():
         state.tables.lock_queues.add(job_id, group.locks)
     if not (group.depends_on or group.locks):
@@ -310,8 +312,8 @@ def start_outcome_callback(
 ) -> None:
     """Create the success or failure callback for a finished job, if it has one."""
     has_completed = finished.job.state == lifecycle.COMPLETED
-    callback = callbacks.on_success if has_completed else callbacks.on_failure
-    if callback is None:
+    declared = callbacks.on_success if has_completed else callbacks.on_failure
+    if (callback := callback_with_contracts(state, declared)) is None:
         return
     start_callback(state, callback, outcome_json(finished), effects, logical_time_of(finished.job))
 

@@ -45,7 +45,10 @@ INSTEAD = {
 
 
 class Celery:
-    """A Celery application: its tasks and settings. QUORATE_NODES names its cluster."""
+    """A Celery application: its tasks and settings. QUORATE_NODES names its cluster.
+
+    `quorate_application` is the name under which it is deployed, as in `Scheduler(name=...)`.
+    """
 
     task_cls: Any = BaseTask
 
@@ -61,9 +64,11 @@ class Celery:
         task_cls: Any = None,
         set_as_current: bool = True,
         changes: Mapping[str, Any] | None = None,
+        quorate_application: str | None = None,
         **settings: Any,
     ) -> None:
         self.main = main
+        self.quorate_application = quorate_application
         self.on_after_configure = Signal("app.on_after_configure")
         self.on_after_finalize = Signal("app.on_after_finalize")
         arguments = {"broker_url": broker, "result_backend": backend, "include": include}

@@ -1,0 +1,67 @@
+"""Gives the job of a step the contract of the code that has written its input.
+
+A step records which versions have produced its result. A later step that reads the result gets its
+own task's contract in each of those versions, so no other release can drop one of the values.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from cluster.machine.applications.assigned_contracts import lane_owner
+from cluster.machine.applications.tables import WorkerVersions
+from cluster.machine.base.feature_levels import LEVEL_15
+from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.state import State
+from cluster.machine.workflows.commands import StepPlan
+from cluster.machine.workflows.table import Step, Workflow
+from quorate.wire.contracts import assigned_text
+
+WRITERS_MAX = 12  # of one step; the latest ones are kept
+
+
+def note_writer(state: State, step: Step, worker_id: int) -> None:
+    """Record the version of a worker that has completed one of the step's jobs."""
+    worker = state.tables[WorkerVersions].find(worker_id)
+    if worker is not None and state.level >= LEVEL_15 and worker.version not in step.writers:
+        step.writers = (*step.writers, worker.version)[-WRITERS_MAX:]
+
+
+def writers_of_inputs(flow: Workflow, plan: StepPlan) -> tuple[str, ...]:
+    names = (name for source in plan.data_sources() for name in flow.steps[source].writers)
+    return tuple(dict.fromkeys(names))[-WRITERS_MAX:]
+
+
+def spec_of_step(state: State, flow: Workflow, plan: StepPlan) -> JobSpec:
+    spec = plan.spec
+    if spec.contract or not state.tables.applications.by_name:
+        return spec
+    contract = _contract_in(state, writers_of_inputs(flow, plan), spec.name)
+    contract = contract or _current_contract(state, flow, plan)
+    return replace(spec, contract=contract) if contract else spec
+
+
+def _contract_in(state: State, version_names: Iterable[str], task: str) -> str:
+    return assigned_text([_declared_contract(state, name, task) for name in version_names])
+
+
+def _declared_contract(state: State, version_name: str, task: str) -> str:
+    """The task may belong to another pool of the version's release."""
+    if (version := state.tables.versions.find(version_name)) is None:
+        return ""
+    if task in version.outline.tasks:
+        return version.outline.tasks[task].contract
+    for each in state.tables.versions.of(version.application):
+        if each.release_name == version.release_name and task in each.outline.tasks:
+            return each.outline.tasks[task].contract
+    return ""
+
+
+def _current_contract(state: State, flow: Workflow, plan: StepPlan) -> str:
+    """A payload that the code fixes needs no contract, because it is part of the graph."""
+    owner = lane_owner(state, plan.spec)
+    version = state.tables.versions.find(owner.version)
+    code = None if version is None else version.outline.graphs.get(flow.name, {}).get(plan.id)
+    return "" if code is not None and code.payload else owner.contract
