@@ -14,7 +14,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from cluster.machine.base.schedule_timing_types import Count, Ms
-from quorate.wire.contracts import for_another_payload
+from quorate.wire.contracts import ASSIGNED, for_another_payload
 from quorate.wire.parsing.encoded_attributes import creator_tags, split_creator
 
 PRIORITY_MIN, PRIORITY_MAX, PRIORITY_DEFAULT = 1, 10, 5
@@ -74,7 +74,7 @@ def changed_spec(spec: JobSpec, changes: Struct) -> JobSpec:
         for name in changes.__struct_fields__
         if name in JobSpec.__struct_fields__ and (value := getattr(changes, name)) is not None
     }
-    if spec.contract and getattr(changes, "payload", None) is not None:
+    if spec.contract.endswith(ASSIGNED) and getattr(changes, "payload", None) is not None:
         overrides["contract"] = for_another_payload(spec.contract)
     return replace(spec, **overrides) if overrides else spec
 

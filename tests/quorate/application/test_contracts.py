@@ -235,9 +235,11 @@ async def test_a_cluster_at_level_14_gets_no_contracts() -> None:
                 app = Site(url, stack).app()
                 task = declare(app, by_days)
                 async with Worker(app):
-                    for job in await task.submit_many([7] * count):
+                    for job in await task.submit_many([7] * count, on_failure=task.job(8)):
                         assert await job.result(10) == by_days(7)
                         assert (await job.job()).contract is None
+                    first = await app.client.submit("work", 7, on_success=task.job(8))
+                    assert await first.result(10) == by_days(7)
                     run = await app.chain(task.job(7)).submit()
                     assert await run.result(10) == by_days(7)
                     assert (await app.client.apps.get("shop")).workers == 1

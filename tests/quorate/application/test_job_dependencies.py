@@ -32,7 +32,8 @@ def test_a_task_names_what_follows_its_jobs() -> None:
         "name": "charge", "payload": 7, "depends_on": ["17", "18"],
         "contract": charge.job(7).contract,
         "on_success": {"name": "thank"},
-        "on_failure": {"name": "refund", "payload": {"order": 7}, "queue": "money"},
+        "on_failure": {"name": "refund", "payload": {"order": 7}, "queue": "money",
+                       "contract": refund.job(7).contract},
     }  # fmt: skip
     assert wire(refund.job(7)) == wire(refund.job({"order": 7}))
 
