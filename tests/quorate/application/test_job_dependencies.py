@@ -45,7 +45,7 @@ def test_a_task_names_what_follows_its_jobs() -> None:
     }  # fmt: skip
     app.every(5, payload=7)(charge)
     fields = msgspec.json.decode(msgspec.json.encode(app.schedules[0].body()))
-    assert fields["on_failure"] == wire(charge.job(7))["on_failure"]
+    assert fields["on_failure"] == {"name": "refund", "payload": {"order": 7}, "queue": "money"}
 
 
 async def test_a_successor_that_could_not_run_is_refused_at_once() -> None:
