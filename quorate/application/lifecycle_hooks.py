@@ -8,13 +8,14 @@ from __future__ import annotations
 import inspect
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, closing
+from contextlib import closing
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from ..errors import QuorateError, TaskDefinitionError
 from ..utils import django_connections
 from .context import WAIT_FOR_RESULT, Context, current
+from .job_scopes import JobScope
 from .telemetry_observers import WATCHERS, with_watchers
 
 if TYPE_CHECKING:
@@ -94,36 +95,24 @@ class Hooks:
         self._around.append(hook)
         return hook
 
-    def job_scope(self, make: F) -> F:
+    def job_scope(self, make: F, *, steps_commit: bool = False) -> F:
         """Runs each job inside a new context manager, which `make()` returns.
 
         Use it to give each job its own database session, as in
         `app.hooks.job_scope(flask_app.app_context)`. A plain context manager applies to all tasks,
         and an async one only to async tasks.
+
+        If a durable function has saved a step and is interrupted between steps, the context manager
+        exits without an exception, so that it commits. It cannot commit after a crash or an
+        exception, and the worker warns of that.
+
+        Args:
+            make: A function without parameters that returns the context manager.
+            steps_commit: Declares that no step leaves uncommitted rows in this scope. The context
+                manager then gets every exception, and the worker does not warn.
         """
-        is_plain = False  # Whether `make` has returned a plain context manager in a thread.
-
-        def around_plain(context: Context, call: Call) -> Any:
-            nonlocal is_plain
-            scope = make()
-            if not isinstance(scope, AbstractContextManager):
-                _require_async_scope(make, scope)
-                return call()
-            is_plain = True
-            with scope:
-                return call()
-
-        async def around_async(context: Context, call: Call) -> Any:
-            if is_plain and WAIT_FOR_RESULT.get(None) is not None:
-                return await call()  # The job's thread has entered the scope.
-            scope = make()
-            if isinstance(scope, AbstractContextManager):
-                with scope:
-                    return await call()
-            async with _require_async_scope(make, scope):
-                return await call()
-
-        self._around += [around_plain, around_async]
+        scope = JobScope(make, _name(make), steps_commit=steps_commit)
+        self._around += [scope.around_plain, scope.around_async]
         return make
 
     # -- for workers -----------------------------------------------------------------------------
@@ -254,15 +243,6 @@ class Hooks:
                         logger.exception("the lifecycle hook %s failed", _name(after_hook))
 
         return run_async if is_async else run
-
-
-def _require_async_scope(make: Call, scope: object) -> AbstractAsyncContextManager[Any]:
-    if not isinstance(scope, AbstractAsyncContextManager):
-        raise TypeError(
-            f"the job scope {_name(make)} must return a context manager, not "
-            f"{type(scope).__name__}: decorate a generator with @contextlib.contextmanager"
-        )
-    return scope
 
 
 def _is_async(hook: Callable[..., Any]) -> bool:

@@ -111,6 +111,7 @@ class Function:
         "sequencer",
         "sleeps",
         "steps",
+        "stopped_in",
         "store",
         "unacknowledged",
         "undos",
@@ -129,6 +130,7 @@ class Function:
         self.background: dict[bytes, asyncio.Task[None]] = {}
         self.final_errors: list[BaseException] = []  # Errors that a retry cannot cure.
         self.halted: BaseException | None = None  # See `halt`.
+        self.stopped_in = ""  # "step" if a stop has cut a step off, or else "call" if in a call.
         self.is_live = False  # The function has gone beyond its saved work.
         self.is_finishing = False  # The function has returned or raised.
         self.is_replayed = True  # False if an extension uses `StepRecords` instead.
@@ -527,6 +529,9 @@ class Function:
         """Frees the call's name, and records the cancellation if the function's code caused it."""
         key = call.key
         self.used.discard(key)
+        if self.stopped_in != "step" and (self.is_refused or self.context.cancelled):
+            is_cut_off = call.kind == "step" and call.state == "running" and call.result is None
+            self.stopped_in = "step" if is_cut_off else "call"
         if call.result is not None and call.kind != "sleep":
             self.journal.saved[key] = call.result  # For the next call with this name.
         if key in self.unacknowledged:

@@ -42,6 +42,7 @@ class StepRunner:
         self._threads: set[StepThreads] = set()  # of cancelled steps
         self._cancelled_steps: set[bytes] = set()  # They may have sent stream chunks.
         self._capacity_checked_at = -math.inf
+        self.has_saved = False  # A step's result was sent to the store.
 
     async def run(  # noqa: PLR0912, PLR0915  (a helper would cost every step a call)
         self, step: OpenCall, call: Call, options: Options, record: StepView | None
@@ -98,6 +99,7 @@ class StepRunner:
                     move = DurableRequest("completed", key, Raw(text), began, tries.seconds)
                     if options.is_undo:  # Only the HTTP route tells an undo from other steps.
                         move = replace(move, is_shown=True)
+                    self.has_saved = True
                     await function.send_move(move, step)
                     if not self._context.has_saved_step:
                         self._context.has_saved_step = not self._context.is_stopped
