@@ -8,6 +8,7 @@ rollback. Django has no signals for transactions, so a watcher wraps methods of 
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from functools import partial
@@ -118,7 +119,9 @@ def open_transactions() -> list[str]:
 
 def _is_leaving_block_normally() -> bool:
     """Whether the caller is the exit of an atomic block that no exception has ended."""
-    for frame, _ in walk_stack(None):
+    for frame, _ in walk_stack(sys._getframe()):
+        if frame.f_code is transaction.savepoint_rollback.__code__:
+            return False
         if frame.f_code is transaction.Atomic.__exit__.__code__:
             return frame.f_locals["exc_type"] is None
     return False
@@ -155,13 +158,13 @@ class ConnectionWatcher:
         self._connection.on_commit(partial(self._hook, held))
 
     def _savepoint(self, savepoint: Callable[[], str]) -> str:
-        name = savepoint()
-        self._savepoints[name] = len(self._waiting)
-        return name
+        sid = savepoint()
+        self._savepoints[sid] = len(self._waiting)
+        return sid
 
-    def _savepoint_rollback(self, savepoint_rollback: Callable[[str], None], name: str) -> None:
-        savepoint_rollback(name)
-        self._discard_from(self._savepoints.get(name, 0), self._loss_by_rollback())
+    def _savepoint_rollback(self, savepoint_rollback: Callable[[str], None], sid: str) -> None:
+        savepoint_rollback(sid)
+        self._discard_from(self._savepoints.get(sid, 0), self._loss_by_rollback())
 
     def _set_rollback(self, set_rollback: Callable[[bool], None], rollback: bool) -> None:
         set_rollback(rollback)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
@@ -93,7 +94,7 @@ class HeldJobs:
 
 
 def _submitting_line() -> str:
-    for frame, line in walk_stack(None):
+    for frame, line in walk_stack(sys._getframe()):
         if not frame.f_globals.get("__name__", "").startswith(SUBMITTING_PACKAGES):
             return f"{frame.f_code.co_filename}:{line}"
     return "an unknown line"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import dataclass
 from traceback import walk_stack
 from typing import TYPE_CHECKING, Any
@@ -113,7 +114,7 @@ def _is_rolling_back(session: Session) -> bool:
     No event says so, because SQLAlchemy announces the rollback after a failed flush, and then
     treats `rollback()` and `close()` alike.
     """
-    for frame, _ in walk_stack(None):
+    for frame, _ in walk_stack(sys._getframe()):
         name = frame.f_code.co_name
         if name == "rollback" or (name == "__exit__" and frame.f_locals.get("type_")):
             transaction = frame.f_locals.get("self")
@@ -152,7 +153,10 @@ class SessionWatcher:
 
     def add(self, session: Session, held: HeldJobs, is_async: bool) -> None:
         held.hold()
-        self.waiting.append(Waiting(held, _innermost(session), is_async))
+        transaction: Any = _innermost(session)
+        self.waiting.append(Waiting(held, transaction, is_async))
+        if transaction._state.name == "COMMITTED":  # A new watcher has missed the event.
+            self._committed = transaction
 
     def mark_undone(self) -> None:
         for each in self.waiting:

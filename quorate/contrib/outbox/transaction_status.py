@@ -25,7 +25,7 @@ def is_open(link: Any) -> bool:
 
 
 def has_autocommit(vendor: str, link: Any) -> bool:
-    if vendor == "sqlite" and link.isolation_level is None:
+    if vendor == "sqlite" and getattr(link, "isolation_level", "") is None:
         return True
     if hasattr(link, "get_autocommit"):
         return bool(link.get_autocommit())

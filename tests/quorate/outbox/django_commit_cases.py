@@ -105,6 +105,20 @@ def test_an_explicit_rollback_reports_nothing(ledger: Any) -> None:
     assert ledger() == ([], 0)
 
 
+def test_a_rollback_inside_a_commit_hook_is_explicit(ledger: Any) -> None:
+    @transaction.atomic
+    def hook() -> None:
+        savepoint = transaction.savepoint()
+        later.submit_sync(0)
+        transaction.savepoint_rollback(savepoint)
+        later.submit_sync(2)
+
+    with transaction.atomic():
+        later.submit_sync(1)
+        transaction.on_commit(hook)
+    assert ledger() == ([1, 2], 0)
+
+
 def test_a_rollback_after_a_caught_error_is_reported(
     ledger: Any, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -19,7 +19,7 @@ pytest.importorskip("sqlalchemy")
 from sqlalchemy import Column, Engine, Integer, create_engine, event, func, make_url, select, text
 from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from sqlalchemy.orm import DeclarativeBase, Session
+from sqlalchemy.orm import DeclarativeBase, Session, sessionmaker
 
 from quorate import Scheduler
 from quorate.errors import AccessDenied, BatchRefused, Unavailable
@@ -182,6 +182,17 @@ def test_an_explicit_rollback_reports_nothing(
     session.commit()
     gc.collect(1)
     assert (jobs, errors(caplog)) == ([], [])
+
+
+@pytest.mark.parametrize("name", ["before_flush", "before_commit", "after_commit"])
+def test_a_listener_of_the_session_can_submit(
+    jobs: SubmittedJobs, engine: Engine, name: str
+) -> None:
+    make = sessionmaker(engine)
+    event.listen(make, name, lambda session, *_: confirm.after_commit(session).submit_sync(1))
+    with make.begin() as session:
+        session.add(Order(id=1))
+    assert payloads(jobs) == [1]
 
 
 def test_a_failed_flush_that_the_program_ignores_is_reported(
