@@ -10,7 +10,7 @@ import inspect
 import re
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, Unpack, cast, overload
 from weakref import WeakSet, WeakValueDictionary
 
 from msgspec import UNSET
@@ -229,6 +229,7 @@ class Scheduler:
         batch: Batch | None = None,
         cache: Duration | None = None,
         clean_up: bool = True,
+        on_error: Literal["fail", "stop"] = "fail",
         **unknown: Any,
     ) -> Any:
         """Returns a decorator that declares a function as a task.
@@ -250,6 +251,8 @@ class Scheduler:
                 returns that job instead of running the function again. Failures are not cached.
             clean_up: If False, a cancellation or `total_timeout` ends a durable function at once,
                 and the steps in its `except` and `finally` blocks do not run.
+            on_error: With "stop", an unexpected exception outside steps stops a durable function
+                until new code or an operator continues it. No undo runs, and no retry is used.
 
         Raises:
             TaskDefinitionError: The function or an option is invalid, or the name is taken.
@@ -292,6 +295,11 @@ class Scheduler:
                     f"task {task.name}: clean_up must be True or False, not {clean_up!r}"
                 )
             task.clean_up = bool(clean_up)
+            if on_error not in ("fail", "stop"):
+                raise TaskDefinitionError(
+                    f'task {task.name}: on_error must be "fail" or "stop", not {on_error!r}'
+                )
+            task.on_error = on_error
             try:
                 task.cache = cache_seconds(cache)
             except (TypeError, ValueError) as error:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-    from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
+    from typing import Any, Concatenate, Generic, Literal, ParamSpec, Protocol, TypeVar, overload
 
     from ..clients.durations import Duration
     from ..clients.handle import Handle
@@ -158,6 +158,7 @@ if TYPE_CHECKING:
         metadata: Mapping[str, str] | None
         locks: Sequence[str] | None
         clean_up: bool
+        on_error: Literal["fail", "stop"]
         non_retryable: type[BaseException] | Iterable[type[BaseException]]
         on_success: Successor | None
         on_failure: Successor | None

@@ -158,6 +158,7 @@ class Task(Undoable, Generic[R]):
         self.outbox: Any = None  # set by `with_options` and `after_commit`
         self.cache = 0.0  # How long a successful result is reused, in seconds.
         self.clean_up = True  # A durable function is resumed for a cancellation or deadline.
+        self.on_error = "fail"  # With "stop", a bug stops a durable function.
         self.repeats: Collection[str] = INTERRUPTIONS
         self.fallback_timeout = 0.0  # In seconds, for jobs that have NO_TIMEOUT_SECONDS.
         self.framework_call: FrameworkCall | None = None

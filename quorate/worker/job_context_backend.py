@@ -186,7 +186,9 @@ class JobPort:
         context = run.context()
         error = context.refusal or error
         if not context.has_steps:
-            return error
+            task = None if error is None else run.definition.executor.task
+            if task is None or task.on_error != "stop":
+                return error
         error = await context.function().finish(error, gives_up=lambda: run.is_reported)
         if context.is_cleaning_up and (error is None or isinstance(error, BeginAgain)):
             return asyncio.CancelledError()

@@ -42,8 +42,12 @@ def next_try_ms(state: State, job: Job) -> int:
     """Return when all versions may try a stopped job again, or 0 for any other job."""
     if job.id not in state.tables.functions.declarations.diverged:
         return 0
-    stops = stopped_attempts(job)
-    return stops[0].ended_ms + delay_ms(len(stops) - 1) if stops else 0
+    if not (stops := stopped_attempts(job)):
+        return 0
+    cancellation = state.tables.functions.by_job[job.id].cancellation()
+    if cancellation is not None and cancellation.at_ms > stops[0].ended_ms:
+        return cancellation.at_ms  # The same code may be able to clean up.
+    return stops[0].ended_ms + delay_ms(len(stops) - 1)
 
 
 def avoiding_its_version(state: State, job: Job) -> ChangeJob | None:

@@ -181,7 +181,7 @@ def describe_stop(services: Services, view: JobView) -> tuple[str, int]:
     next_ms = view.run_at_ms if view.state == lifecycle.RETRYING else next_try_ms(state, job)
     versions = (version_of_attempt(services, each.worker_id) for each in stops)
     refusing = ", ".join(dict.fromkeys(filter(None, versions)))
-    text = f"it has stopped, because its code does not match its saved steps ({message}). "
+    text = f"it has stopped, because its code cannot continue its saved steps ({message}). "
     if refusing:
         text += f"It cannot run on {refusing}, and waits for a worker of another version. "
     text += (

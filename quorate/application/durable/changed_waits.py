@@ -42,7 +42,7 @@ class ChangedWaits:
         if record is None or record.kind in ("step", "sleep") or record.status == "missed":
             return
         had, wants = _kind_of(record), _wanted_kind(wanted)
-        if had != wants and ("job" in (had, wants) or not self._is_unconsumed(record)):
+        if had != wants and ("job" in (had, wants) or not self._journal.is_unconsumed(record)):
             await function.stop(names.other_kind(call.key, had, wants))
         if had == wants and not self._is_outdated(call.key, record, wanted):
             return
@@ -58,7 +58,7 @@ class ChangedWaits:
             change = self._wanted_deadline(key, record, wanted.seconds) - actual
             # A question that is asked again gets another link, so it is kept if possible.
             return (change if wanted.question else abs(change)) > TOLERANCE_SECONDS
-        if not (wanted.events and self._is_unconsumed(record)):
+        if not (wanted.events and self._journal.is_unconsumed(record)):
             return False
         if record.event not in wanted.events:
             return True
@@ -71,13 +71,6 @@ class ChangedWaits:
         # Below feature level 14, the cluster does not say which events the wait was open for.
         may_be_new = len(wanted.events) > 1 and not self._is_of_this_release(record)
         return may_be_new and self._function.rule.covers_all_releases
-
-    def _is_unconsumed(self, record: StepView) -> bool:
-        """Whether no attempt can have acted on the end of this wait."""
-        journal = self._journal
-        if record.status == "waiting":
-            return True
-        return record.number > max(journal.last_began, journal.seen_if_interrupted)
 
     def _is_of_this_release(self, record: StepView) -> bool:
         since = self._journal.release_since
@@ -154,7 +147,7 @@ class ChangedWaits:
             record
             for entry in self._function.expected.after(self._journal.last_began)
             if (record := entry.record) is not None and record.status != "missed"
-            if _kind_of(record) in (*CONSUMERS, "question") and self._is_unconsumed(record)
+            if _kind_of(record) in (*CONSUMERS, "question") and self._journal.is_unconsumed(record)
             if not rule.must_reach(entry)
         ]
 

@@ -95,7 +95,7 @@ async def call(function: Function, name: Name, asked: PreparedCall) -> Any:
     assert record is not None, "a call has no timeout"
     outcome = decoders.decode(record.result, type=CallOutcome)
     if outcome.status != "completed":
-        function.fail_for_good(_error_of(outcome))
+        function.fail_for_good(_error_of(outcome), key)
     output = bytes(outcome.output)
     if MARK in output:
         value = msgspec.json.decode(output)

@@ -159,7 +159,7 @@ class ExpectedWork:
             f"An earlier attempt began {name_text(last.of)!r} in the handler of an error from "
             "outside steps, and was interrupted. The error did not recur, and the job does not "
             "continue, because that step may have undone earlier ones. Check its effect, and use "
-            "`quorate jobs retry ID --from STEP`."
+            "`quorate jobs retry ID --from STEP`, or `--accept-changes` for a stopped job."
         )
 
     def unfinished_handler(self) -> str:

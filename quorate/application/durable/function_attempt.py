@@ -96,6 +96,7 @@ class Function:
         "decisions",
         "expected",
         "expects_past",
+        "failed_calls",
         "final_errors",
         "halted",
         "has_read_journal",
@@ -105,6 +106,7 @@ class Function:
         "journal",
         "meaning",
         "open",
+        "passed",
         "promise",
         "rule",
         "scope",
@@ -129,6 +131,8 @@ class Function:
         # Work that continues for cancelled calls: a running thread, or a request in flight.
         self.background: dict[bytes, asyncio.Task[None]] = {}
         self.final_errors: list[BaseException] = []  # Errors that a retry cannot cure.
+        self.failed_calls: list[bytes] = []  # The steps and child jobs that have raised them.
+        self.passed = (0.0, 0.0)  # The places of the last result and wait that were not added.
         self.halted: BaseException | None = None  # See `halt`.
         self.stopped_in = ""  # "step" if a stop has cut a step off, or else "call" if in a call.
         self.is_live = False  # The function has gone beyond its saved work.
@@ -274,6 +278,8 @@ class Function:
             journal.promised = None  # The store has promised clean-up all the same.
         if journal.may_be_of_0_3 or journal.has_outside_error:
             self.meaning.load()
+        if journal.accepted and self.rule.stops_on_error:
+            journal.in_handler = None  # The operator has seen what the handler did.
         if journal.seen or journal.opened:
             self.expected.load()
             self.scope.has_saved_timers = bool(journal.timers)
@@ -410,7 +416,7 @@ class Function:
             await self.refuse()
         if not self.has_read_journal:
             await self.read_journal(call)
-        if self.journal.cancellation or self.expected.entries:
+        if self.journal.cancellation or self.expected.entries or self.journal.later_names:
             self.journal.find_renamed(call.key)
             self.sequencer.wake()
         while self.journal.decisions.get(call.key):
@@ -469,6 +475,9 @@ class Function:
         context = self.context
         if context.unawaited is not None and context.unawaited.unchecked:
             context.unawaited.check_dropped()
+        is_handler = call.handled is not None or context.is_cleaning_up
+        if is_handler and (problem := self.rule.missing_undo()):
+            await self.stop(problem)
         if self.expected.entries or self.journal.undoing or not self.is_alone:
             if self.meaning.is_unknown:
                 await self.meaning.require_known_retry()
@@ -510,7 +519,7 @@ class Function:
         for old_key in () if key.endswith(UNDO_END) else self.journal.earlier_names(key):
             if self.journal.later_names.get(old_key) != key:
                 self.journal.later_names[old_key] = key
-                self.decisions.add(RENAMED, key).source = msgspec.json.decode(old_key)
+                self.decisions.add_start(RENAMED, key).source = msgspec.json.decode(old_key)
 
     def close(self, call: OpenCall, error: BaseException | None = None) -> None:
         del self.open[call]
@@ -647,7 +656,7 @@ class Function:
 
     # -- the calls of `Context` ------------------------------------------------------------------
 
-    async def run(self, name: Name, call: Call, returns: Any, options: Options = NO_OPTIONS) -> Any:
+    async def run(self, name: Name, call: Call, returns: Any, options: Options = NO_OPTIONS) -> Any:  # noqa: PLR0912  (a helper would cost every step a call)
         """Runs `call` as a step, or returns the result that an earlier attempt has saved."""
         if (enclosing_step := STEP.get()) is not None:
             if options.undo is not None:
@@ -676,12 +685,16 @@ class Function:
             else:
                 await self.sequencer.turn(step, record.number)
                 if record.status == "failed":
-                    self.fail_for_good(saved_errors.restore_error(record.result))
+                    self.fail_for_good(saved_errors.restore_error(record.result), step.key)
                 text = bytes(record.result)
+                if self.journal.with_undo and not step.has_undo:
+                    self.rule.note_replayed_without_undo(step.key, record)
         except BaseException as error:
             self.close(step, error)
             raise
         self.close(step)
+        if self.rule.added and text != b"null" and step.kind == "step":
+            self.rule.has_new_outcome |= self.rule.is_added(step)
         try:
             return decode_step_result(decode, text, step.key)
         except StepRefused as error:
@@ -758,10 +771,22 @@ class Function:
         key, scope = names.key_of(kind), self.scope
         counter = self._name_counters.setdefault(key, names.Counter())
         path, saved = scope.current.path if scope.current else 0, self.journal.numbers.get(key, {})
+        parts = kind if isinstance(kind, tuple) else (kind,)
+        while self.journal.saved and self._is_passed((*parts, counter.lowest)):
+            counter.skip()
         count, number = counter.next(path, saved, (branch.path for branch in scope.branches))
         if scope.has_concurrent_io and len(scope.branches) > 1 and (path, count) not in saved:
             self.decisions.add(NUMBERED, key).slot = [path, count, number]
-        return *(kind if isinstance(kind, tuple) else (kind,)), number
+        return *parts, number
+
+    def _is_passed(self, name: Name) -> bool:
+        """Whether this numbered record belongs to a call at an earlier point of the code."""
+        if (record := self.journal.saved.get(names.key_of(name))) is None:
+            return False
+        last_result, last_wait = self.passed
+        if self.rule.is_removed(record):
+            return record.number <= last_result
+        return record.number <= last_wait and len(self.scope.branches) < 2
 
     def has_saved(self, name: Name) -> bool:
         """Returns whether an earlier attempt has saved this step, and the replay has not reached
@@ -806,10 +831,19 @@ class Function:
             value = sent[0].payload
         return await self.store.send_move(DurableRequest("again", value=value))
 
-    def fail_for_good(self, error: BaseException) -> NoReturn:
-        """Raises an error that every later attempt would raise too, and marks it as final."""
+    def fail_for_good(self, error: BaseException, key: bytes | None = None) -> NoReturn:
+        """Raises an error that every later attempt would raise too, and marks it as final. `key`
+        is the call that has failed."""
+        if key is not None:
+            self.note_failed(key)
         self.final_errors.append(error)
         raise error
+
+    def note_failed(self, key: bytes) -> None:
+        """If a retry has repeated the call, its failure may end the job before later work."""
+        self.failed_calls.append(key)
+        if key in self.journal.repeated:
+            self.journal.unchecked.append((0, self.journal.seen))
 
     def has_raised(self, error: BaseException) -> bool:
         """Returns whether this is the final error of a step, so that retrying the job cannot
@@ -840,7 +874,10 @@ class Function:
             if self.is_interrupted and self.calls:
                 is_kept = isinstance(error, asyncio.CancelledError)
                 return error if is_kept else asyncio.CancelledError()
+            if self.halted is None and not context.cancelled and (problem := self.rule.bug(error)):
+                error = await self._stop_for_bug(problem, error)
             if isinstance(self.halted, ReplayDiverged):
+                await self.rule.repeat_failed_additions()
                 return self.halted
             if gives_up():
                 return error
@@ -866,7 +903,7 @@ class Function:
         if self.expected.entries and not self.journal.undoing:
             is_over = has_returned and not self.scope.branches
             if is_over and (problem := self.expected.skipped_handler()):
-                self.halted = NonRetryable(problem)
+                self.halted = self.rule.handler_error(problem)
             elif problem := self.rule.early_end(error):
                 if self.rule.is_enforced or not has_returned:
                     self.halted = ReplayDiverged(problem)
@@ -877,6 +914,16 @@ class Function:
                 await self.changed_waits.abandon_unreached()
         if has_returned and self.journal.cancellation and self.halted is None:
             self.context.begin_clean_up()
+
+    async def _stop_for_bug(self, problem: str, error: BaseException | None) -> BaseException:
+        """Stops the job, unless it is cancelled. Returns the error with which the attempt ends."""
+        await self.read_journal()  # The cluster stops only a function that has declared itself.
+        if self.journal.cancellation:
+            self.context.begin_clean_up()
+            return asyncio.CancelledError()
+        self.halted = ReplayDiverged(problem)
+        self.halted.__cause__ = error
+        return self.halted
 
     def _has_ended_before_calls(self) -> bool:
         """Whether a plain function is the reason why the journal is unread."""

@@ -70,6 +70,7 @@ class SavedInterruption(FunctionDecision, msgspec.Struct, omit_defaults=True):
     raised_after: int = 0  # For IN_HANDLER: the last result before the handler's first call.
     slot: list[int] = []  # For NUMBERED: the branch, its own count, and the number that it got.
     key: KeyParts | None = None  # For KEY_USED.
+    key_name: Any = None  # For KEY_USED, HAS_UNDO and RENAMED: the name in the idempotency key.
     timers: list[int] = []
     outer_timers: list[int] = []
     is_late: bool = False
@@ -138,6 +139,12 @@ class Decisions:
         decision = SavedInterruption(kind, msgspec.json.decode(key), after=self.received)
         self._unsaved.append(decision)
         self.are_unsaved = True
+        return decision
+
+    def add_start(self, kind: str, key: bytes) -> SavedInterruption:
+        """Adds a decision that precedes a call, and so can record the name in its key."""
+        decision = self.add(kind, key)
+        decision.key_name = msgspec.json.decode(self._function.journal.key_name(key))
         return decision
 
     def add_timer(self, key: bytes, timer: TimerId) -> None:

@@ -17,9 +17,10 @@ from heapq import heappop, heappush
 from typing import TYPE_CHECKING, NamedTuple
 
 from ...clients.strict_mode import warn_or_raise
-from ...errors import NonRetryable, ReplayDiverged
+from ...errors import ReplayDiverged
 from ...wire.compatibility import REMOVED_PATCHES
 from .asyncio_hooks import LoopHooks, hooks_of
+from .open_call import WAITS
 from .stalled_replay import REACH_SECONDS, THREAD_SECONDS, StalledReplay
 from .task_scope import TIMERS_MAX, Timer
 from .unknown_meaning import REMOVED_PATCH, explain
@@ -257,6 +258,10 @@ class Sequencer:
     def _deliver(self, turn: Turn) -> bool:
         if turn.place < self._expected.end:
             self._expected.position, self._last_replayed = turn.place, turn.call
+        function = self._function
+        if function.journal.saved and not function.rule.is_added(turn.call):
+            last_wait = turn.place if turn.call.kind in WAITS else function.passed[1]
+            function.passed = turn.place, last_wait
         self.decisions.note_input(turn.place)
         if self._stall is not None:
             self._stall.note_result()
@@ -331,7 +336,7 @@ class Sequencer:
             error = function.undos.interrupted_failure()
             if problem:
                 is_final = problem == self._expected.skipped_handler()
-                error = NonRetryable(problem) if is_final else ReplayDiverged(problem)
+                error = rule.handler_error(problem) if is_final else ReplayDiverged(problem)
             if error is not None:
                 function.halt(error)
                 return True

@@ -15,13 +15,17 @@ from collections.abc import Iterator
 from types import CodeType
 from typing import TYPE_CHECKING
 
-from ...errors import BeginAgain, NonRetryable
+import msgspec
+
+from ...errors import BeginAgain, NonRetryable, ReplayDiverged
 from ...wire.compatibility import SKIPPED_STEPS, UNDECLARED_CHANGES
-from ...wire.durable import UNDO, StepView, name_text
+from ...wire.durable import REPLAY_DIVERGED, UNDO, StepView, name_text
 from ...wire.durable_values import ADDED, NO_PARAMETER, SKIPPED
 from ..attempts.exception_reports import exception_message, is_retry_later, type_name
 from ..task_kind_validation import ENGINE_KINDS
 from . import step_names as names
+from .recorded_cancels_and_timeouts import SavedInterruption
+from .step_journal import undo_key
 from .task_scope import START
 
 if TYPE_CHECKING:
@@ -45,6 +49,8 @@ class ReplayRule:
         self._journal, self._expected = function.journal, function.expected
         self.added: list[bytes] = []
         self.removed: list[bytes] = []
+        self.has_new_outcome = False  # The code has received a value from an added call.
+        self._without_undo: list[tuple[bytes, StepView]] = []  # The code lacks their saved undos.
 
     # -- what must be reached --------------------------------------------------------------------
 
@@ -183,20 +189,40 @@ class ReplayRule:
 
     def early_end(self, error: BaseException | None) -> str:
         """Judges a function that has returned or raised."""
-        function, branches = self._function, self._function.scope.branches
+        function = self._function
         if error is None or isinstance(error, BeginAgain):
-            may_go_on = any(each.is_durable or not self.covers_all_releases for each in branches)
-            return "" if may_go_on else self.skipped_work("return")
-        if not self._is_own_error(error):
-            return ""
+            if not self.covers_all_releases:
+                return "" if function.scope.branches else self.skipped_work("return")
+            only_waits = all(map(self._journal.is_unused_wait, self.unreached()))
+            return "" if self.has_new_outcome and only_waits else self.skipped_work("return")
+        record = None
         if self.covers_all_releases:
-            record = next(self.unreached(), None)
-            return "" if record is None else _raised(error, record)
-        has_undos = self._journal.with_undo or self._journal.has_calls
-        if not (has_undos and self._is_accident(error) and function.undos.is_final(error)):
-            return ""
-        record = self.next_record()
+            if isinstance(error, Exception) and not _is_postponed(function, error):
+                record = next(self.unreached(), None)
+        elif self._is_accident(error) and function.undos.is_final(error):
+            has_undos = self._journal.with_undo or self._journal.has_calls
+            record = self.next_record() if has_undos else None
         return "" if record is None else _raised(error, record)
+
+    def bug(self, error: BaseException | None) -> str:
+        """Judges an error of a task with `on_error="stop"`."""
+        if not (self.stops_on_error and isinstance(error, Exception)) or self._journal.undoing:
+            return ""
+        function = self._function
+        if _is_postponed(function, error) or function.undos.is_deliberate(error):
+            return ""
+        if type_name(error) == REPLAY_DIVERGED:  # A pool process has judged it.
+            return ""
+        return f'The function raises {_described(error)}, and its task has on_error="stop".'
+
+    def handler_error(self, problem: str) -> Exception:
+        """Returns the error for a replay that has left out the handler of an earlier attempt."""
+        return ReplayDiverged(problem) if self.stops_on_error else NonRetryable(problem)
+
+    @property
+    def stops_on_error(self) -> bool:
+        task = self._function.context._task
+        return task is not None and task.on_error == "stop"
 
     def early_wait(self) -> str:
         """Judges a function that only waits."""
@@ -213,17 +239,35 @@ class ReplayRule:
     def skipped_undo(self) -> str:
         """Judges a job that has to run its undos."""
         for entry in self._expected.steps_with_undo():
-            record = entry.record
-            assert record is not None
-            is_given_up = names.read(record.name) in self._journal.skipped
-            if is_given_up or self.is_removed(record) or self._journal.is_accepted(record):
-                continue
-            return (
-                f"The job must undo the step {name_text(record.name)!r}, but its replay ended "
-                "before that step. It is tried again until a replay reaches the step. To give the "
-                "undo up, declare the step with ctx.removed."
-            )
+            assert entry.record is not None
+            if not self._is_undo_given_up(entry.record):
+                return (
+                    f"The job must undo the step {name_text(entry.record.name)!r}, but its replay "
+                    "ended before that step. It is tried again until a replay reaches the step. To "
+                    "give the undo up, declare the step with ctx.removed."
+                )
+        return self.missing_undo()
+
+    def missing_undo(self) -> str:
+        """Judges a job that may have to run its undos, by the steps that the replay has passed."""
+        for key, record in self._without_undo:
+            if not (self._is_undo_given_up(record) or undo_key(key) in self.removed):
+                name = names.format_key(key)
+                return (
+                    f"The step {name!r} has completed with an undo, which this code lacks. To give "
+                    f"the undo up, declare that with ctx.removed(({name!r}, {UNDO!r}))."
+                )
         return ""
+
+    def note_replayed_without_undo(self, key: bytes, record: StepView) -> None:
+        journal = self._journal
+        had_undo = not journal.with_undo.isdisjoint((key, names.read(record.name)))
+        if had_undo and record.status == "completed":
+            self._without_undo.append((key, record))
+
+    def _is_undo_given_up(self, record: StepView) -> bool:
+        is_skipped = names.read(record.name) in self._journal.skipped
+        return is_skipped or self.is_removed(record) or self._journal.is_accepted(record)
 
     def next_record(self) -> StepView | None:
         """Returns the saved work that should come next, unless the job has gone on without it."""
@@ -237,20 +281,17 @@ class ReplayRule:
                 return record
         return None
 
-    def _is_own_error(self, error: BaseException) -> bool:
-        """Whether this replay's code has caused the error, and no earlier attempt has acted on
-        it."""
+    def _is_accident(self, error: BaseException) -> bool:
+        """Whether this replay's code has caused the error by mistake, and no earlier attempt has
+        acted on it. Without a name, a program may give a job up at any point of a replay."""
         if not isinstance(error, Exception) or isinstance(error, BeginAgain):
             return False
         if is_retry_later(error) or self._function.has_raised(error):
             return False
-        return not (self._journal.undoing or self._journal.has_outside_error)
-
-    def _is_accident(self, error: BaseException) -> bool:
-        """Without a name, a program may give a job up at any point of a replay."""
         is_deliberate = isinstance(error, NonRetryable) and error.code == NonRetryable.code
         is_timeout = isinstance(error.__context__, asyncio.CancelledError)
-        return self._is_own_error(error) and not (is_deliberate or is_timeout)
+        has_acted = self._journal.undoing or self._journal.has_outside_error
+        return not (is_deliberate or is_timeout or has_acted)
 
     # -- records for later replays ---------------------------------------------------------------
 
@@ -261,6 +302,13 @@ class ReplayRule:
         if self.covers_all_releases and any(self.unreached()):
             self._journal.added.add(call.key)
             self._function.decisions.add(ADDED, call.key)
+
+    async def repeat_failed_additions(self) -> None:
+        """Makes the next replay of a stopped job repeat the added calls that have failed."""
+        for key in self._function.failed_calls:
+            if key in self._journal.added and names.begins_with(key, self.added):
+                move = SavedInterruption(ADDED, msgspec.json.decode(key)).as_move()
+                await self._function.send_move(move)
 
     def record_no_parameter(self) -> None:
         """Tells a function whose helpers get the context from a task that has lost its steps."""
@@ -295,10 +343,19 @@ def _names_in(code: CodeType) -> Iterator[str]:
         yield from _names_in(nested)
 
 
-def _raised(error: BaseException, record: StepView) -> str:
+def _is_postponed(function: Function, error: Exception) -> bool:
+    """Whether the error only ends the attempt, so that no undo and no retry follows."""
+    return is_retry_later(error) and not function.has_raised(error)
+
+
+def _described(error: BaseException) -> str:
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
+    return f"{type_name(error)}: {exception_message(error)}"
+
+
+def _raised(error: BaseException, record: StepView) -> str:
     return (
-        f"The replay raises {type_name(error)}: {exception_message(error)}. An earlier attempt has "
-        f"passed this point and went on to {name_text(record.name)!r}, so no handler or undo runs."
+        f"The replay raises {_described(error)}. An earlier attempt has passed this point and "
+        f"went on to {name_text(record.name)!r}, so no handler or undo runs."
     )

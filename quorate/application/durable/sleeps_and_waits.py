@@ -153,6 +153,7 @@ class SleepsAndWaits:
             else:
                 record = await self._open_wait(call, wanted, value)
             cancelled.note_returned(call.key)
+            function.rule.has_new_outcome |= function.rule.is_added(call)
             if self._journal.repeated and record is not None and record.status == "completed":
                 self._journal.note_completed(call.key)
         return None if record is None or record.status == "missed" else record

@@ -11,7 +11,7 @@ from datetime import datetime, timedelta
 from functools import cached_property
 from typing import Any
 
-from msgspec import Struct
+from msgspec import Raw, Struct
 from msgspec.structs import replace
 
 from ...wire.durable import (
@@ -47,6 +47,7 @@ from .step_store_interface import Store
 PATCHED = "patched"  # The part of a name that marks the record of `ctx.patched`.
 UNDO_END = b',"%b"]' % UNDO.encode()  # The end of the key of an undo.
 SLEEP_RESULT = b"true"  # The result of a sleep whose end was saved, because other calls were open.
+NO_TRIES = Raw(b'{"tries":0}')  # A `RetryState`.
 # A node rounds times to milliseconds, so work that follows a sleep may seem to end before it. This
 # must be less than `sleeps_and_waits.CLOCK_SECONDS`.
 ROUNDING = timedelta(milliseconds=2)
@@ -82,7 +83,7 @@ class StepJournal(Struct, eq=False, dict=True):
     seen_if_interrupted: int = 0  # The last record that an interrupted attempt may have seen.
     key_round: int | None = None  # See `StepsAnswer`, also for the next fields.
     unchecked: list[tuple[int, int]] = []
-    _accepted: tuple[int, int] | None = None
+    accepted: tuple[int, int] | None = None
     repeated: dict[bytes, tuple[int, int]] = {}
     _last_skip: int = 0  # The number of the last SKIPPED decision.
     unread: dict[str, str] = {}
@@ -95,6 +96,8 @@ class StepJournal(Struct, eq=False, dict=True):
     later_names: dict[bytes, bytes] = {}  # See `RENAMED`.
     times_undone: dict[bytes, int] = {}  # By the key of the undo.
     key_uses: dict[bytes, SavedInterruption] = {}  # The latest of each step; see `KEY_USED`.
+    key_names: dict[bytes, bytes] = {}  # The names in the keys of the steps that have begun.
+    begun: dict[bytes, SavedInterruption] = {}  # A try of these steps may have had an effect.
     has_calls: bool = False  # A child job has ended.
     cancellation: int = 0  # The number of the record that says that the job is cancelled.
     cancelled_by: str | None = None  # The error type, if a failure has caused that.
@@ -173,6 +176,8 @@ class StepJournal(Struct, eq=False, dict=True):
             later = (each for each in calls if each.began > last.number and each.kind != "sleep")
             if last.restarts != answer.restarts or any(each.name != last.of for each in later):
                 self.in_handler = None
+        if self.begun or self.later_names:
+            self._add_begun_steps()
         if answer.restarts:
             self._drop_undone_steps()
         self.restarts, self.holds = answer.restarts, answer.holds
@@ -181,7 +186,7 @@ class StepJournal(Struct, eq=False, dict=True):
     def _note_history(self, answer: StepsAnswer) -> None:
         if answer.unchecked is not None:
             self.unchecked.append(answer.unchecked)
-            self._accepted = answer.unchecked if answer.is_accepted else None
+            self.accepted = answer.unchecked if answer.is_accepted else None
         for each in answer.repeated:
             self.repeated[key := self.key_of(each.name)] = each.after, each.until
             record = self.saved.get(key)
@@ -193,6 +198,22 @@ class StepJournal(Struct, eq=False, dict=True):
             ends, at = zip(self._numbers, self._end_times, strict=True), answer.interrupted_at
             unseen = (number for number, ended_at in ends if at is not None and ended_at > at)
             self.seen_if_interrupted = max(min(unseen, default=self.seen + 1) - 1, self.last_began)
+
+    def _add_begun_steps(self) -> None:
+        """Makes a step without a result saved work, if it may have had its effect. A renamed step
+        counts only under the name of its latest record."""
+        for key, start in [*self.begun.items()]:
+            if not (start.kind == KEY_USED or self.was_interrupted or key in self.key_uses):
+                del self.begun[key]
+            elif key not in self.saved:
+                self.saved[key] = StepView(
+                    start.of, "step", "retrying", start.number, start.after, NO_TRIES
+                )
+        for old_key, new_key in self.later_names.items():
+            if old_key in self.saved and new_key in self.saved:
+                earlier = min(old_key, new_key, key=lambda key: self.saved[key].number)
+                if self.saved[earlier].status == "retrying":
+                    del self.saved[earlier]
 
     def _drop_undone_steps(self) -> None:
         """Makes a retried job repeat the steps that were undone, unless it continues its undos."""
@@ -223,7 +244,16 @@ class StepJournal(Struct, eq=False, dict=True):
         return any(_is_between(record, *numbers) for numbers in self.unchecked)
 
     def is_accepted(self, record: StepView) -> bool:
-        return self._accepted is not None and _is_between(record, *self._accepted)
+        return self.accepted is not None and _is_between(record, *self.accepted)
+
+    def is_unused_wait(self, record: StepView) -> bool:
+        """Returns whether this is a wait without effects, on whose end no attempt has acted."""
+        return record.kind not in ("step", "job") and self.is_unconsumed(record)
+
+    def is_unconsumed(self, record: StepView) -> bool:
+        """Returns whether no attempt can have acted on the end of this wait."""
+        is_last = record.number > max(self.last_began, self.seen_if_interrupted)
+        return record.status == "waiting" or is_last
 
     def note_abandoned(self, decision: SavedInterruption) -> None:
         """Sets aside what the wait has received, for whichever wait takes it over."""
@@ -267,6 +297,8 @@ class StepJournal(Struct, eq=False, dict=True):
             self.skipped.update(key for key in handler if key not in self.with_undo)
 
     def _add_decision(self, decision: SavedInterruption, item: StepView) -> None:  # noqa: PLR0912
+        if decision.kind in (HAS_UNDO, KEY_USED, RENAMED):
+            self._note_start(decision)
         if decision.kind == IN_HANDLER:
             self.in_handler = decision
         if decision.kind == HAS_UNDO:
@@ -289,6 +321,9 @@ class StepJournal(Struct, eq=False, dict=True):
             self._last_skip = item.number
         elif decision.kind == ADDED:
             self.added.add(names.read(decision.of))
+            key = self.key_of(decision.of)
+            if key in self.saved and self.saved[key].status == "failed":  # It begins again.
+                del self.saved[key]
         elif decision.kind == NO_PARAMETER:
             self.has_no_parameter = True
         elif decision.kind == KEY_USED:
@@ -302,6 +337,20 @@ class StepJournal(Struct, eq=False, dict=True):
             taken_over = replace(event, number=item.number, began=item.began)
             self.saved[self.key_of(decision.of)] = taken_over
             self.origins[item.number] = self.origins.get(event.number, event.number)
+
+    def _note_start(self, decision: SavedInterruption) -> None:
+        """Earlier releases saved no `key_name`, and used the previous name of a renamed step."""
+        key = self.key_of(decision.of)
+        if decision.kind != RENAMED:
+            self.begun[key] = decision
+        if (
+            name := decision.source if decision.key_name is None else decision.key_name
+        ) is not None:
+            self._note_key_name(key, names.read(name))
+
+    def _note_key_name(self, key: bytes, name: bytes) -> None:
+        self.key_names.setdefault(key, name)
+        self.key_names.setdefault(undo_key(key), undo_key(name))
 
     def note_saved(self, number: int) -> bool:
         """Notes that this attempt has saved record `number`. Returns whether there are earlier
@@ -362,12 +411,17 @@ class StepJournal(Struct, eq=False, dict=True):
         """Makes records that were saved under the old name available under the new name."""
         self.first_names[new_key] = old_key
         self.first_names[decision_name(new_key, UNDO)] = decision_name(old_key, UNDO)
-        self._move(old_key, new_key)
+        latest = self._renamed.get(new_key, new_key)  # The declarations may come in any order.
+        self._move(old_key, new_key if latest == old_key else latest)
 
     def find_renamed(self, key: bytes) -> None:
-        """After a rollback, makes records that have a newer name available under this one."""
-        if key in self.later_names and key not in self._renamed:
-            self._move(self.later_names.pop(key), key)
+        """Makes the records that the call has saved under other names available under this one,
+        as after a rollback, or after the release that had declared the rename."""
+        latest = self.later_names.get(key, key)
+        others = [latest, *(old for old, new in self.later_names.items() if new == latest)]
+        for other in () if key in self._renamed else others:
+            if other != key and other not in self._renamed:
+                self._move(other, key)
 
     def _move(self, source: bytes, target: bytes) -> None:
         tables: list[dict[bytes, Any]] = [
@@ -375,16 +429,20 @@ class StepJournal(Struct, eq=False, dict=True):
             self.opened,
             self.decisions,
             self.abandoned,
-            self.times_undone,
             self.key_uses,
+            self.key_names,
+            self.begun,
             self.repeated,
         ]
         undos = decision_name(source, UNDO), decision_name(target, UNDO)
         for old_key, new_key in ((source, target), undos):
-            self._renamed[old_key] = new_key
+            earlier = [key for key, later in self._renamed.items() if later == old_key]
+            self._renamed.update(dict.fromkeys((old_key, *earlier), new_key))
             for table in tables:
                 if old_key in table and new_key not in table:
                     table[new_key] = table.pop(old_key)
+        if times := self.times_undone.pop(undos[0], 0):
+            self.times_undone[undos[1]] = self.times_undone.get(undos[1], 0) + times
         if source in self.refused:
             self.refused.add(target)
 
@@ -399,9 +457,13 @@ class StepJournal(Struct, eq=False, dict=True):
             names.append(earlier_key)
         return names[1:]
 
-    def first_name(self, key: bytes) -> bytes:
-        """Returns the key that this step had before `ctx.renamed`, or the key itself."""
-        return self.first_names.get(key, key)
+    def key_name(self, key: bytes) -> bytes:
+        """Returns the name in a step's idempotency key: the one with which the step has begun, or
+        else the first one that `ctx.renamed` gives for it."""
+        if key not in self.first_names:
+            return self.key_names.get(key, key)
+        first = (key, *self.earlier_names(key))[-1]
+        return self.key_names.get(key, self.first_names.get(first, first))
 
 
 def undo_key(key: bytes) -> bytes:

@@ -26,7 +26,7 @@ def idempotency_key(journal: StepJournal, job_id: str, key: bytes) -> str:
     restore."""
     parts = _parts_of(journal, key)
     job = journal.key_seed or f"{job_id} {journal.created_at}"
-    identity = f"{job} {parts.key_round} ".encode() + journal.first_name(key)
+    identity = f"{job} {parts.key_round} ".encode() + journal.key_name(key)
     identity += b" undone" * parts.times_undone
     return blake2b(identity, digest_size=16).hexdigest()
 
@@ -47,5 +47,6 @@ def note_use(journal: StepJournal, key: bytes, began: int) -> DurableRequest | N
         return None
     use = SavedInterruption(KEY_USED, msgspec.json.decode(key), after=began)
     use.restarts, use.key = journal.restarts, _parts_of(journal, key)
+    use.key_name = msgspec.json.decode(journal.key_name(key))
     journal.key_uses[key] = use
     return use.as_move()

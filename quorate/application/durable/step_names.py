@@ -46,7 +46,15 @@ class Counter:
     def __init__(self) -> None:
         self._counts: dict[int, int] = {}  # by branch
         self._taken: set[int] = set()
-        self._lowest = 1
+        self.lowest = 1  # The lowest number that is not taken.
+
+    def skip(self) -> None:
+        self._take(self.lowest)
+
+    def _take(self, number: int) -> None:
+        self._taken.add(number)
+        while self.lowest in self._taken:
+            self.lowest += 1
 
     def next(
         self, branch: int, saved: Mapping[tuple[int, int], int], alive: Iterable[int]
@@ -58,12 +66,10 @@ class Counter:
         if number is None or number in self._taken:
             branches = {*alive} if saved else ()
             reserved = {each for (owner, _), each in saved.items() if owner in branches}
-            while self._lowest in self._taken:
-                self._lowest += 1
-            number = self._lowest
+            number = self.lowest
             while number in self._taken or number in reserved:
                 number += 1
-        self._taken.add(number)
+        self._take(number)
         return count, number
 
 

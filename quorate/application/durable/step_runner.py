@@ -78,6 +78,9 @@ class StepRunner:
                     await threads.stop()  # Its time is up, but its thread may still run.
                     if (use := self._key_use(threads, began)) is not None:
                         await function.send_move(use)
+                    step.is_shielded |= (
+                        step.has_undo and threads.has_read_key
+                    )  # See `Undos.declare`.
                     await self._save_failure(step, move, error)
                     known = function.known
                     continue
@@ -149,6 +152,7 @@ class StepRunner:
             assert isinstance(move.value, Raw)
             restored = saved_errors.restore_error(move.value)
             self._function.final_errors.append(restored)
+            self._function.note_failed(step.key)
             raise restored.with_traceback(error.__traceback__) from restored.__cause__
         stream_chunks.invalidate_chunks(self._context, step.key)
         await self._wait_before_retry(step, self._store.time() + answer.seconds)

@@ -55,7 +55,7 @@ class Undos:
         journal.find_renamed(step.key)
         if (record := journal.saved.get(step.key)) and record.status == "completed":
             self.note_result(step.key, record.number, bytes(record.result))
-        elif journal.was_interrupted and step.key in journal.with_undo and record is None:
+        elif record is not None and record.status == "retrying" and step.key in journal.begun:
             # It may have had its effect, and only a result is undone.
             step.is_shielded = step.is_shielded or not journal.decisions.get(step.key)
 
@@ -78,7 +78,7 @@ class Undos:
         """Records what a replay must know about this call even if it does not reach it."""
         function, error = self._function, call.handled
         if call.has_undo and call.key not in function.journal.with_undo:
-            function.decisions.add(HAS_UNDO, call.key)
+            function.decisions.add_start(HAS_UNDO, call.key)
         if not isinstance(error, Exception) or call.kind in ("sleep", "value") or not call.is_brief:
             return
         if not (self._refuses_retries and self.may_compensate(call)):
@@ -171,6 +171,13 @@ class Undos:
             return False
         is_last = context.failures >= context.max_retries or context.is_stopped
         return is_last or isinstance(error, (NonRetryable, *context.non_retryable))
+
+    def is_deliberate(self, error: BaseException) -> bool:
+        """Whether the error is that of a call, or one with which code ends its job on purpose."""
+        if isinstance(error, BaseExceptionGroup):
+            return any(map(self.is_deliberate, error.exceptions))
+        kinds = NonRetryable, BeginAgain, *self._function.context.non_retryable
+        return self._function.has_raised(error) or isinstance(error, kinds)
 
     async def _save_error(self, name: str, error: BaseException) -> None:
         saved, function = saved_errors.encode_error(error, name), self._function

@@ -1,0 +1,317 @@
+"""No deploy, rollback or bug runs the undos of a job that has not failed, or loses one."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from typing import Any
+
+import pytest
+from shop_releases import Shop, open_shop
+
+from quorate import Context, NonRetryable, Scheduler, SyncContext
+from quorate.errors import TaskDefinitionError
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+async def shop() -> AsyncIterator[Shop]:
+    async with open_shop("shop") as found:
+        found.options = {"max_retries": 0}
+        yield found
+
+
+async def is_stopped(shop: Shop) -> bool:
+    return "it has stopped" in await shop.why()
+
+
+def shipping(shop: Shop, *, undo: str | None = "refund", before_wait: Any = None) -> Any:
+    async def order(ctx: Context) -> Any:
+        await shop.step("charge", undo)
+        await shop.step("ship")
+        if before_wait is not None and (outcome := await before_wait(ctx)):
+            return outcome
+        await shop.wait()
+        return "done"
+
+    return order
+
+
+# -- replays that end before their saved work ------------------------------------------------------
+
+
+async def test_an_added_step_that_fails_stops_the_job_until_it_works(shop: Shop) -> None:
+    async def fail() -> None:
+        raise KeyError("old jobs lack this field")
+
+    def audit_with(body: Any) -> Any:
+        async def audit(ctx: Context) -> None:
+            ctx.added("audit")
+            await ctx.run("audit", body)
+
+        return shipping(shop, before_wait=audit)
+
+    await shop.begin(shipping(shop))
+    await shop.deploy(audit_with(fail))
+    assert shop.done == ["charge", "ship"] and await is_stopped(shop)
+    await shop.deploy(audit_with(lambda: shop.effect("audit")))
+    await shop.send()
+    assert await shop.job.result() == "done"
+    assert shop.done == ["charge", "ship", "audit"]
+
+
+async def test_a_saved_error_that_is_no_longer_caught_stops_the_job(shop: Shop) -> None:
+    async def fail() -> None:
+        raise KeyError("no coupon")
+
+    def catching(caught: type[Exception]) -> Any:
+        async def order(ctx: Context) -> None:
+            await shop.step("charge", "refund")
+            with suppress(caught):
+                await ctx.run("coupon", fail)
+            await shop.step("ship")
+            await shop.wait()
+
+        return order
+
+    await shop.begin(catching(KeyError))
+    assert (await shop.check(catching(ValueError))).verdict == "stops"
+    await shop.deploy(catching(ValueError))
+    assert shop.done == ["charge", "ship"] and await is_stopped(shop)
+
+
+async def test_a_listener_does_not_excuse_an_early_return(shop: Shop) -> None:
+    def returning(is_early: bool) -> Any:
+        async def order(ctx: Context) -> None:
+            listener = asyncio.create_task(shop.wait("listen", topic="news"))
+            await shop.step("look up")
+            if not is_early:
+                await shop.step("hold")
+                await shop.wait()
+            listener.cancel()
+
+        return order
+
+    await shop.begin(returning(False))
+    await shop.deploy(returning(True))
+    assert await is_stopped(shop)
+
+
+async def test_an_added_approval_may_end_the_job(shop: Shop) -> None:
+    async def approve(ctx: Context) -> str | None:
+        ctx.added("approval")
+        return None if await ctx.confirm("Go on?", timeout="1d", name="approval") else "refused"
+
+    await shop.begin(shipping(shop))
+    await shop.deploy(shipping(shop, before_wait=approve))
+    (question,) = await shop.site.client.questions.list()
+    await shop.site.client.questions.answer(question.id, False)
+    assert await shop.job.result(timeout=5) == "refused"
+    assert shop.done == ["charge", "ship"]
+
+
+@pytest.mark.parametrize("skipped", ["a step", "a wait"])
+async def test_added_work_excuses_no_other_early_return(shop: Shop, skipped: str) -> None:
+    async def order(ctx: Context) -> None:
+        ctx.added("check")
+        await shop.step("charge", "refund")
+        if skipped == "a step":
+            await shop.step("check")
+        else:
+            await shop.step("ship")
+            await ctx.run("check", asyncio.sleep, 0)
+
+    await shop.begin(shipping(shop))
+    await shop.deploy(order)
+    assert await is_stopped(shop)
+
+
+# -- replays that lack a saved undo ----------------------------------------------------------------
+
+
+@pytest.mark.parametrize("end", ["cancelled", "failed"])
+async def test_a_job_waits_for_the_version_that_has_its_undo(shop: Shop, end: str) -> None:
+    def with_undo(undo: str | None) -> Any:
+        async def order(ctx: Context) -> None:
+            await shop.step("charge", undo)
+            try:
+                await shop.wait()
+                raise NonRetryable("sold out")
+            finally:
+                await shop.step("release")
+
+        return order
+
+    await shop.begin(with_undo("refund"))
+    assert (await shop.check(with_undo(None))).verdict == "stops"
+    await shop.deploy(with_undo(None))
+    await (shop.job.cancel() if end == "cancelled" else shop.send())
+    await asyncio.sleep(2)
+    assert shop.done == ["charge"] and await is_stopped(shop)
+    await shop.deploy(with_undo("refund"))
+    assert (shop.done, await shop.job.status()) == (["charge", "release", "refund"], end)
+
+
+@pytest.mark.parametrize("how", ["declared", "accepted"])
+async def test_an_undo_can_be_given_up(shop: Shop, how: str) -> None:
+    async def order(ctx: Context) -> None:
+        if how == "declared":
+            ctx.removed(("charge", "(undo)"))
+        await shipping(shop, undo=None)(ctx)
+
+    await shop.begin(shipping(shop))
+    await shop.deploy(order)
+    await shop.job.cancel()
+    await asyncio.sleep(2)
+    if how == "accepted":
+        await shop.retry(accept_changes=True)
+    assert (shop.done, await shop.job.status()) == (["charge", "ship"], "cancelled")
+
+
+# -- numbered calls --------------------------------------------------------------------------------
+
+
+async def test_a_publish_after_a_wait_takes_no_earlier_record(shop: Shop) -> None:
+    def publishing(is_removed: bool) -> Any:
+        async def order(ctx: Context) -> None:
+            if is_removed:
+                ctx.removed(("publish", "status"))
+            else:
+                await ctx.publish("status", "new")
+            await ctx.publish("status", "active")
+            await shop.wait()
+            await ctx.publish("status", "cancelled")
+            await shop.wait("end")
+
+        return order
+
+    await shop.begin(publishing(False))
+    await shop.deploy(publishing(True))
+    await shop.send()
+    await shop.send()
+    assert await shop.job.status() == "completed"
+    assert await shop.job.state("status") == "cancelled"
+
+
+@pytest.mark.parametrize("between", ["step", "wait"])
+async def test_a_later_value_is_not_that_of_a_removed_call(shop: Shop, between: str) -> None:
+    seen: dict[str, set[Any]] = {"first": set(), "second": set()}
+
+    def drawing(is_removed: bool) -> Any:
+        async def order(ctx: Context) -> None:
+            if is_removed:
+                ctx.removed("uuid")
+            else:
+                seen["first"].add(await ctx.uuid())
+            await (shop.step("charge") if between == "step" else shop.wait("first"))
+            seen["second"].add(await ctx.uuid())
+            await shop.wait()
+
+        return order
+
+    await shop.begin(drawing(False))
+    await shop.deploy(drawing(True))
+    await shop.send()
+    await shop.send() if between == "wait" else None
+    assert await shop.job.status() == "completed"
+    assert len(seen["second"]) == 1 and seen["second"] != seen["first"]
+
+
+# -- on_error="stop" -------------------------------------------------------------------------------
+
+
+def failing(shop: Shop, error: BaseException | None, *, is_plain: bool = False) -> Any:
+    async def order(ctx: Context) -> None:
+        await shop.step("charge", "refund")
+        if error is not None:
+            raise error
+        await shop.step("ship")
+
+    def plain(ctx: SyncContext) -> None:
+        ctx.with_options(undo=lambda _: shop.effect("refund")).run("charge", shop.effect, "charge")
+        if error is not None:
+            raise error
+        ctx.run("ship", shop.effect, "ship")
+
+    return plain if is_plain else order
+
+
+@pytest.mark.parametrize("is_plain", [False, True])
+async def test_a_bug_stops_the_function_until_it_is_fixed(shop: Shop, is_plain: bool) -> None:
+    shop.options["on_error"] = "stop"
+    await shop.begin(failing(shop, KeyError("typo"), is_plain=is_plain))
+    assert shop.done == ["charge"] and "KeyError: 'typo'" in await shop.why()
+    await shop.deploy(failing(shop, None, is_plain=is_plain))
+    assert (shop.done, await shop.job.status()) == (["charge", "ship"], "completed")
+
+
+async def test_an_operator_continues_a_function_that_a_bug_has_stopped(shop: Shop) -> None:
+    settings: dict[str, int] = {}
+
+    async def order(ctx: Context) -> int:
+        return settings["limit"]
+
+    shop.options["on_error"] = "stop"
+    await shop.begin(order)
+    assert await is_stopped(shop)
+    settings["limit"] = 3
+    await shop.retry()
+    assert await shop.job.result(timeout=1) == 3
+
+
+async def test_a_function_that_a_bug_has_stopped_can_be_cancelled(shop: Shop) -> None:
+    shop.options["on_error"] = "stop"
+    await shop.begin(failing(shop, KeyError("typo")))
+    await shop.job.cancel()
+    await asyncio.sleep(2)
+    assert (shop.done, await shop.job.status()) == (["charge", "refund"], "cancelled")
+
+
+async def test_a_step_in_the_handler_of_a_bug_needs_an_operator(shop: Shop) -> None:
+    def with_bug(has_bug: bool) -> Any:
+        async def order(ctx: Context) -> None:
+            await shop.step("charge", "refund")
+            try:
+                assert not has_bug
+            except AssertionError:
+                await shop.step("alert")
+                raise
+            await shop.step("ship")
+
+        return order
+
+    shop.options["on_error"] = "stop"
+    await shop.begin(with_bug(True))
+    await shop.deploy(with_bug(False))
+    assert shop.done == ["charge", "alert"] and await is_stopped(shop)
+    await shop.retry(accept_changes=True)
+    assert (shop.done, await shop.job.status()) == (["charge", "alert", "ship"], "completed")
+
+
+@pytest.mark.parametrize("cause", ["NonRetryable", "non_retryable", "step", "task group"])
+async def test_deliberate_failures_still_run_the_undos(shop: Shop, cause: str) -> None:
+    async def fail() -> None:
+        raise KeyError("no such address")
+
+    async def give_up() -> None:
+        raise NonRetryable("sold out")
+
+    async def order(ctx: Context) -> None:
+        await shop.step("charge", "refund")
+        if cause == "step":
+            await ctx.run("ship", fail)
+        if cause == "task group":
+            async with asyncio.TaskGroup() as group:
+                group.create_task(give_up())
+        raise LookupError if cause == "non_retryable" else NonRetryable("sold out")
+
+    shop.options.update(on_error="stop", non_retryable=LookupError)
+    await shop.begin(order)
+    assert (shop.done, await shop.job.status()) == (["charge", "refund"], "failed")
+
+
+def test_on_error_is_checked() -> None:
+    with pytest.raises(TaskDefinitionError, match='on_error must be "fail" or "stop"'):
+        Scheduler(name="shop").task(on_error="pause")(lambda: None)  # type: ignore[call-overload]
