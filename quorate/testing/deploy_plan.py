@@ -29,7 +29,7 @@ from ..wire.parsing.app_release_label import RELEASE_LABEL
 from ..wire.parsing.encoded_attributes import EXPLICIT_NULL, NO_PAYLOAD
 from ..wire.parsing.stored_secret_references import MARK as SECRET_MARK
 from ..wire.schedule_logical_time import SAMPLE_TIME
-from .replay_check import replay_these
+from .replay_check import dead_letters_of, replay_these
 
 if TYPE_CHECKING:
     from ..application.app import Scheduler
@@ -40,7 +40,7 @@ PAGE_JOBS = 500
 PROBLEMS_PER_TASK_MAX = 5  # A message may quote a value, and then differs for each job.
 OTHER_ARGUMENTS = "their arguments do not fit, for other reasons"
 UNREADABLE = "the parameters have changed, and their arguments could not be read to check them"
-NOUNS = {"jobs": "job", "function": "sleeping function", "run": "run"}
+NOUNS = {"jobs": "job", "function": "sleeping function", "dead_letter": "dead letter", "run": "run"}
 IDS_SHOWN_MAX = 5
 NOT_DUE = ("scheduled", "retrying", "dependencies", "waiting")  # reasons of pending jobs
 STORED_MARK = b'"$stored"'
@@ -117,7 +117,26 @@ async def plan_deploy(
                 group = changing if replay.verdict == "changes" else found
                 key = "function", replay.name, replay.detail, "function"
                 group.setdefault(key, []).append(replay.job_id)
+    served = {*queues, *(queue for queue, _ in lanes)}
+    found |= await _stopping_dead_letters(app, client, served, timeout) if sees_payloads else {}
     return _with_findings(app, plan, found, changing)
+
+
+async def _stopping_dead_letters(
+    app: Scheduler, client: Client, queues: set[str], timeout: Duration
+) -> Found:
+    """Returns the dead letters whose retry the new code would stop."""
+    found: Found = {}
+    queues = queues | {task.options.get("queue") or "default" for task in app.tasks.values()}
+    for task in app.tasks.values():
+        letters = [
+            each for each in await dead_letters_of(task, client, None) if each.queue in queues
+        ]
+        for replay in await replay_these(app, client, letters, timeout):
+            if replay.verdict != "resumes":
+                key = "dead_letter", replay.name, replay.detail, "function"
+                found.setdefault(key, []).append(replay.job_id)
+    return found
 
 
 def _with_findings(

@@ -23,8 +23,16 @@ from ..clients.response_types import read
 from ..errors import AccessDenied, BeginAgain, NotFound, QuorateError, ReplayDiverged, Unavailable
 from ..wire import decoders
 from ..wire.compatibility import REMOVED_PATCHES
-from ..wire.durable import REPLAY_DIVERGED, MoveAnswer, StepsAnswer, StepView, name_text
-from ..wire.durable_values import ABANDONED
+from ..wire.durable import (
+    REPLAY_DIVERGED,
+    UNDO,
+    UNDOING,
+    MoveAnswer,
+    StepsAnswer,
+    StepView,
+    name_text,
+)
+from ..wire.durable_values import ABANDONED, DECISIONS
 from ..wire.jobs import JobView
 from ..wire.schedule_logical_time import LogicalTime
 from .memory_step_store import MemoryStepStore
@@ -41,6 +49,7 @@ JOBS_AT_ONCE = 16
 WATCH_SECONDS = 0.05
 PAGE_JOBS = 500
 NAMES_SHOWN_MAX = 3
+RAISES = "raises"
 ABANDONED_END = b'"%b"]' % ABANDONED.encode()
 
 Verdict = Literal["resumes", "changes", "stops", "unknown"]
@@ -138,7 +147,7 @@ class JournalCopy(MemoryStepStore):
         if isinstance(error, ReplayDiverged):
             self.decide("stops", exception_message(error))
         elif isinstance(error, Exception) and not isinstance(error, BeginAgain):
-            self.decide("stops", f"raises {type_name(error)}: {exception_message(error)}")
+            self.decide("stops", f"{RAISES} {type_name(error)}: {exception_message(error)}")
         self._conclude("ends")
 
     def is_value(self, key: bytes) -> bool:
@@ -201,7 +210,8 @@ async def replay_jobs(
     name: str | None = None,
     timeout: Duration = 30,
 ) -> list[Replay]:
-    """Replays the unfinished durable functions of a cluster against the code of `app`.
+    """Replays the unfinished durable functions of a cluster against the code of `app`. A dead
+    letter is replayed as its retry would be.
 
     No step runs, but the code between steps does. Jobs that this code submits through `app` are
     discarded, and references to secrets are not resolved.
@@ -218,6 +228,9 @@ async def replay_jobs(
     """
     client = client or app.client
     jobs = [job async for job in _started_jobs(client, queue, name)]
+    for task in app.tasks.values():
+        if name in (None, task.name):
+            jobs += await dead_letters_of(task, client, queue)
     return await replay_these(app, client, jobs, timeout)
 
 
@@ -254,6 +267,34 @@ async def _started_jobs(
                 )  # It is read again, as it is stored.
 
 
+async def dead_letters_of(task: Task[Any], client: Client, queue: str | None) -> list[JobView]:
+    """Returns the dead letters of a task that takes a context, without their payloads."""
+    letters, cursor = list[JobView](), None
+    while task.kind not in ENGINE_KINDS and task.signature().context is not None:
+        page = await client.dlq.list(queue=queue, name=task.name, limit=PAGE_JOBS, cursor=cursor)
+        letters += [replace(each, payload=None, status="failed") for each in page.items]
+        if (cursor := page.next_cursor) is None:
+            break
+    return letters
+
+
+def _as_retried(journal: StepsAnswer) -> StepsAnswer:
+    """Returns the journal of a dead letter without the failures that have ended it."""
+    calls = (each for each in journal.items if each.status == "completed")
+    followed = max((each.began for each in calls if not _is_reserved(each)), default=0)
+    items = [
+        each
+        for each in journal.items
+        if each.status != "failed" or (each.number <= followed and each.name != UNDOING)
+        if each.kind != "cancellation" or not each.event
+    ]
+    return replace(journal, items=items, restarts=journal.restarts + 1, key_round=0)
+
+
+def _is_reserved(record: StepView) -> bool:
+    return isinstance(record.name, list) and record.name[-1] in (UNDO, *DECISIONS)
+
+
 async def _check(app: Scheduler, client: Client, job: JobView, seconds: float) -> Replay | None:
     """Replays one job. Returns None if it is no durable function, or is gone."""
     task = app.tasks.get(job.name)
@@ -274,7 +315,12 @@ async def _check(app: Scheduler, client: Client, job: JobView, seconds: float) -
         if isinstance(error, NotFound) and error.code == "unknown_job":
             return None
         return Replay(job.job_id, job.name, "unknown", exception_message(error))
-    return Replay(job.job_id, job.name, *await _replay(task, job, payload, journal, seconds))
+    if job.status != "failed":
+        return Replay(job.job_id, job.name, *await _replay(task, job, payload, journal, seconds))
+    verdict, detail = await _replay(task, job, payload, _as_retried(journal), seconds)
+    if verdict == "changes" or detail.startswith(RAISES):  # It may fail again, as it has before.
+        return Replay(job.job_id, job.name, "resumes")
+    return Replay(job.job_id, job.name, verdict, detail)
 
 
 async def _read_journal(client: Client, job_id: str) -> StepsAnswer:

@@ -219,7 +219,9 @@ class PlannedChangeView(Answer):
 class AffectedWorkView(Answer):
     """Stored work that a deploy would stop or fail, the reason, and the id of that `finding`."""
 
-    kind: Annotated[str, choice("jobs", "run", "function", "schedule", "rule", "hook")]
+    kind: Annotated[
+        str, choice("jobs", "run", "function", "dead_letter", "schedule", "rule", "hook")
+    ]
     name: str = ""
     problem: str = ""
     ids: list[str] = []

@@ -17,7 +17,7 @@ from .cross_field_rules import (
     nested_rules,
     not_both,
 )
-from .jobs import FailedSteps, JobChangesRequest, JobId
+from .jobs import FailedSteps, JobChangesRequest, JobId, KeepSteps
 from .parsing.job_fields import Instant, Label, WantedMetadata, WantedWords
 
 ErrorText = Annotated[
@@ -86,6 +86,7 @@ class ReplayRequest(JobChangesRequest):
     failed_steps: FailedSteps = "refuse"
     undo: PreviousUndoId = None
     cursor: FurtherOn = None
+    keep_steps: KeepSteps = False
 
 
 class PurgeRequest(Request):
@@ -102,13 +103,16 @@ class PurgeRequest(Request):
 
 class DeadAnswer(Answer):
     """The result of a replay or purge of `count` jobs. If `more` is true, send the request again
-    with `next_cursor`. `POST /v1/undo/{undo}` reverts the operation within an hour."""
+    with `next_cursor`. `POST /v1/undo/{undo}` reverts the operation within an hour.
+    `repeating` counts the durable functions whose completed steps run again, with their old
+    idempotency keys, because their payload has changed."""
 
     count: int = 0
     more: bool = False
     items: list[ItemResult] = []
     undo: str | None = None
     next_cursor: str | None = None
+    repeating: int = 0
 
 
 class FailureGroup(Answer):

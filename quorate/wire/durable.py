@@ -8,7 +8,7 @@ from typing import Annotated, Any, ClassVar, Literal
 from msgspec import UNSET, Meta, Raw, UnsetType, field
 
 from .base import Answer, JsonValue, Request, Time, choice
-from .durable_values import CallOutcome, FunctionDecision, RetryState, SavedError
+from .durable_values import CallOutcome, FunctionDecision, RepeatState, RetryState, SavedError
 from .jobs import AttemptNumber, JobId, JobRequest
 from .parsing.job_fields import YEAR_SECONDS, Label, LaterRequest
 from .parsing.size_limits import COUNT_MAX
@@ -22,6 +22,7 @@ JOB_BYTES_MAX = 64 << 20  # For all step results of a job.
 MOVES_MAX = 1_000
 WAIT_SECONDS_MAX = 10 * YEAR_SECONDS
 RELEASE_CHARACTERS_MAX = 200
+UNKNOWN_RELEASE = "worker "  # A worker without a release declares this, and a random text.
 REPLAY_DIVERGED = "ReplayDiverged"  # the error type of an attempt that left its journal
 CLEAN_UP_NAME = b'"(has clean-up)"'
 CANCELLATION_NAME = b'"(cancelled)"'
@@ -135,7 +136,15 @@ class CallRequest(Request):
 
 
 # The types inside `Move.value` and `StepView.result`, for the OpenAPI document.
-VALUE_TYPES = (FunctionStart, CallRequest, CallOutcome, SavedError, RetryState, FunctionDecision)
+VALUE_TYPES = (
+    FunctionStart,
+    CallRequest,
+    CallOutcome,
+    SavedError,
+    RetryState,
+    RepeatState,
+    FunctionDecision,
+)
 
 Name = str | int | tuple["Name", ...]  # The name of a step, as code gives it.
 
@@ -270,7 +279,11 @@ class StepsAnswer(Answer):
     Until the function is next suspended, a replay need not reach the work between the two record
     numbers in `unchecked`. `is_accepted` is true if an operator has asked for that. `unread` has
     the id of the oldest unread message of each topic. `awaited` has the events that recently ended
-    waits were open for, by `event_number`. Only the last page has `awaited`.
+    waits were open for, by `event_number`. Only the last page has `awaited`, and
+    `answer_schemas`, which has the JSON Schema of each open question by the number of its wait.
+
+    If a changed payload is the reason for `unchecked`, `payload_release` is the release that has
+    saved that work. Code that is known to be of another release must reach the work all the same.
 
     `may_be_of_0_3` is present if the cluster has run at feature level 13, so that a worker of
     release 0.3.0 may have saved the steps. `has_known_origin` is then true unless the job is a step
@@ -301,3 +314,5 @@ class StepsAnswer(Answer):
     awaited: dict[str, list[str]] = {}
     may_be_of_0_3: bool | UnsetType = UNSET
     has_known_origin: bool | UnsetType = UNSET
+    payload_release: str | None = None
+    answer_schemas: dict[str, JsonValue] = {}

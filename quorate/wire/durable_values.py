@@ -29,6 +29,8 @@ REFUSED = "(refused)"  # The call's result did not fit its type, and the code go
 ADDED = "(added)"  # The call begins before saved work, so a replay need not reach it.
 NO_PARAMETER = "(no parameter)"  # Only helpers of the function get its context.
 KEY_USED = "(key used)"  # A try of the step has read its idempotency key, and got no result.
+# The name under which ADDED records the bound arguments, because older workers can read that.
+ARGUMENTS = "(arguments)"
 # Only earlier releases save these two, in place of TIMERS.
 TIMED_OUT = "(still waiting)"  # A timer expired, but the call went on.
 BEGAN_AFTER_TIMER = "(began after a timer)"  # An unknown timer or I/O has caused the call.
@@ -66,6 +68,13 @@ class RetryState(msgspec.Struct):
     tries: int
     type: str = ""
     message: str = ""
+
+
+class RepeatState(RetryState):
+    """The `RetryState` that a retry by hand leaves in place of a step's result. The step's
+    idempotency key is based on `key_round`, instead of the job's."""
+
+    key_round: int | None = None
 
 
 class CallOutcome(msgspec.Struct):

@@ -204,6 +204,15 @@ FailedSteps = Annotated[
 ]
 
 
+KeepSteps = Annotated[
+    bool,
+    Meta(
+        description="With a new payload, a durable function keeps the results of its completed "
+        "steps. Otherwise they run again, with their old idempotency keys."
+    ),
+]
+
+
 CleanUp = Annotated[
     bool,
     Meta(description="If false, a durable function ends at once and runs no clean-up steps."),
@@ -217,13 +226,14 @@ class JobCancelRequest(Request):
 
 
 class JobRetryRequest(RepeatRequest):
-    """Retries a dead letter. `failed_steps` has no effect with `from_step` or a new payload.
+    """Retries a dead letter. `failed_steps` has no effect with `from_step`.
 
     It also resumes a durable function whose replay has stopped. With `accept_changes`, that
     function goes on although its code leaves out saved work or adds steps before it."""
 
     failed_steps: FailedSteps = "refuse"
     accept_changes: bool = False
+    keep_steps: KeepSteps = False
 
 
 class JobPatchRequest(JobChangesRequest):

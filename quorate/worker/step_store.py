@@ -35,6 +35,7 @@ from ..wire.durable import (
     CLEAN_UP_NAME,
     MOVES_MAX,
     RELEASE_CHARACTERS_MAX,
+    UNKNOWN_RELEASE,
     FunctionStart,
     Move,
     MoveAnswer,
@@ -213,7 +214,7 @@ class StepLink:
         people can see. Other step results are not masked. `keep` stores large outputs."""
         self.keep = keep
         # Without a release, only this worker is known to have the same code.
-        self.release = f"worker {secrets.token_hex(8)}"
+        self.release = UNKNOWN_RELEASE + secrets.token_hex(8)
         self.declares_from = 0.0  # Until this time, the cluster is assumed to refuse `begin`.
         self.outbox = StepOutbox(asyncio.Event()) if reports is None else reports
         self.outbox.link = self

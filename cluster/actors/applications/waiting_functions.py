@@ -1,7 +1,9 @@
 """Replays the waiting durable functions of an application on its current release.
 
-Only a replay shows whether the new code waits for other events or has another timeout. While
+Only a replay shows whether the new code still has a sleep, a call or a wait in that form. While
 workers of an earlier release remain, they may open further waits, so the search repeats.
+
+Replays start no faster than workers take them, so that no other job has a long line before it.
 """
 
 from __future__ import annotations
@@ -15,14 +17,16 @@ from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine.applications.reducers import workers_of
 from cluster.machine.applications.standing import Standing, current_versions
 from cluster.machine.applications.tables import Application, Version, WorkerVersions
-from cluster.machine.durable.wakeups import may_replay_early
+from cluster.machine.durable.wakeups import may_expire, may_replay_early
 from cluster.machine.jobs.commands import ChangeJob
+from cluster.machine.jobs.edit_pending_jobs import SHORT_DELAY_MS
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workers.capability_labels import VALUE, version_label
 from cluster.machine.workers.release_restrictions import Code
 
 REPLAYS_PER_ROUND = 50
+SPARE_REPLAYS = 2  # So many may wait for a slot, so that a busy cluster gets to them too.
 SEARCH_INTERVAL_MS = 30_000
 
 
@@ -35,6 +39,7 @@ class WaitingFunctions:
         self._searches: dict[str, tuple[tuple[int, list[str]], int]] = {}
         self._due: deque[int] = deque()
         self._attempts: dict[int, int] = {}  # The suspended attempt of each job in `_due`.
+        self._queued: dict[int, tuple[int, int]] = {}  # The attempt and workers of each replay.
 
     async def find(self, state: State, slicer: TimeSlicer) -> None:
         """Add the functions whose waits an earlier release has opened."""
@@ -45,7 +50,7 @@ class WaitingFunctions:
                 job = state.tables.jobs.get(function.job_id)
                 if (
                     job is not None
-                    and function.waits
+                    and (function.waits or function.away == job.attempt)
                     and any(_may_run(state, *offer, job) for offer in offers)
                     and (function.left_ms <= row.deploys[-1].at_ms or _ran_on_old_code(state, job))
                 ):
@@ -70,11 +75,18 @@ class WaitingFunctions:
 
     def commands(self, state: State) -> Iterator[ChangeJob]:
         """Yield the commands for the next replays. A replay that would overflow to an earlier
-        release waits for a later round."""
-        pools, started = self._pools, Counter[int]()
+        release, or that could expire, waits for a free slot."""
+        pools, jobs = self._pools, state.tables.jobs
+        self._queued = {
+            job_id: (attempt, workers)
+            for job_id, (attempt, workers) in self._queued.items()
+            if (job := jobs.get(job_id)) is not None and job.attempt == attempt
+            if job.run_at_ms <= state.now_ms + SHORT_DELAY_MS
+        }
+        started = Counter(workers for _, workers in self._queued.values())
         for _ in range(min(len(self._due), REPLAYS_PER_ROUND)):
             job_id = self._due.popleft()
-            job, attempt = state.tables.jobs.get(job_id), self._attempts.pop(job_id)
+            job, attempt = jobs.get(job_id), self._attempts.pop(job_id)
             if job is None or job.attempt != attempt or not may_replay_early(state, job):
                 continue
             wants = state.tables.job_keys.wants(job_id)
@@ -82,11 +94,13 @@ class WaitingFunctions:
             free = islice(
                 pools.sessions(workers & pools.free & ~pools.superseded), REPLAYS_PER_ROUND
             )
-            if workers & pools.superseded and sum(each.credit for each in free) <= started[workers]:
+            spare = 0 if workers & pools.superseded or may_expire(job) else SPARE_REPLAYS
+            if sum(each.credit for each in free) + spare <= started[workers]:
                 self._due.append(job_id)
                 self._attempts[job_id] = attempt
                 continue
             started[workers] += 1
+            self._queued[job_id] = attempt, workers
             yield ChangeJob(job_id, run_at_ms=0)
 
 

@@ -42,7 +42,7 @@ from cluster.api.jobs.step_journal_queries import (
 )
 from cluster.api.jobs.worker_mailbox_operations import MAILBOX_KINDS, mailbox_operation
 from cluster.api.jobs.write_route_helpers import CAPACITY_ERRORS, propose
-from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13, LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13, LEVEL_14, LEVEL_15
 from cluster.machine.command_results import PerJobCodes, Rejected
 from cluster.machine.durable import step_journal as records
 from cluster.machine.durable.step_journal import (
@@ -59,7 +59,7 @@ from cluster.machine.durable.step_journal import (
     Save,
     Wait,
 )
-from cluster.machine.durable.steps_kept_on_retry import is_completed_undo, is_key_use
+from cluster.machine.durable.steps_kept_on_retry import is_completed_undo, is_key_use, is_lasting
 from cluster.machine.feature_level_support import LEVEL_10
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.jobs.create_cancel_expire import logical_time_of
@@ -70,7 +70,7 @@ from cluster.machine.views import JobView
 from cluster.policy.retry_backoff import retry_delay_ms
 from quorate.wire import decoders
 from quorate.wire import durable as wire
-from quorate.wire.durable_values import DECISIONS, KEY_USED
+from quorate.wire.durable_values import ADDED, ARGUMENTS, DECISIONS, KEY_USED, RENAMED
 from quorate.wire.parsing.encoded_attributes import NO_PAYLOAD
 
 routes = Routes("jobs")
@@ -317,15 +317,17 @@ def _operation_of(
         pause_ms = _pause_ms(retry, move.known) if move.pause is None else to_ms(move.pause)
     record = Record(name, KINDS[move.kind], value, move.began, now_ms + pause_ms, took_ms)
     if services.raft.feature_level >= LEVEL_14:
-        record = replace(record, event_number=mark_of(name))
+        record = replace(record, event_number=mark_of(name, services.raft.feature_level))
     return Save(*move_identity, record), pause_ms
 
 
-def mark_of(name: bytes) -> int:
+def mark_of(name: bytes, level: int) -> int:
     if b')"' not in name:  # Every reserved name is in parentheses.
         return 0
     parts = decode_step_name(name)
     last = parts[-1] if isinstance(parts, list) and parts else parts
+    if level >= LEVEL_15 and (last == RENAMED or parts == [ARGUMENTS, ADDED]):
+        return records.LASTING_MARK
     return MARKS.get(last, 0) if isinstance(last, str) else 0
 
 
@@ -396,7 +398,9 @@ def _steps_answer(
     steps = [
         _record_view(each, number, now_ms, is_over=is_finished)
         for number, each in enumerate(page, query.after + 1)
-        if not (query.from_step and (is_completed_undo(each) or is_key_use(each)))
+        if not (
+            query.from_step and (is_completed_undo(each) or is_key_use(each) or is_lasting(each))
+        )
     ]
     last, repair = query.after + len(page), row.repair or Repair()
     interruption = last_interruption(view, row)
@@ -440,6 +444,12 @@ def _steps_answer(
         },
         may_be_of_0_3=state.has_strict_defaults or UNSET,
         has_known_origin=has_known_origin(state, view.id) if state.has_strict_defaults else UNSET,
+        payload_release=repair.payload_release,
+        answer_schemas={
+            str(wait.number): Raw(question.schema)
+            for wait in (row.waits if is_last and not query.news else ())
+            if (question := tables.functions.questions.find(wait.question)) is not None
+        },
     )
 
 

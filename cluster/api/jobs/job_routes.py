@@ -35,6 +35,7 @@ from cluster.api.jobs.description_and_metadata import (
     extras_of_clone,
     keys_and_notes_of,
 )
+from cluster.api.jobs.durable_step_routes import last_interruption
 from cluster.api.jobs.finished_job_peer_lookup import (
     AppliedButNotLocalError,
     ForgottenJob,
@@ -64,6 +65,7 @@ from cluster.api.jobs.lookup_and_listing import (
     public_id_of,
     require_visible,
 )
+from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import check_payload, payload_of, single_job_group
 from cluster.api.jobs.retry_refusals import explain_refusal
 from cluster.api.jobs.step_journal_queries import (
@@ -96,7 +98,7 @@ from cluster.api.undo.begin_undoable_operation import (
 )
 from cluster.history import HistoryError
 from cluster.machine import views
-from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13, LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13, LEVEL_14, LEVEL_15
 from cluster.machine.command_results import PerJobCodes, Rejected, Submitted
 from cluster.machine.commands import CancelJobs, JobGroup, RetryJobs
 from cluster.machine.durable.step_journal import AcceptChanges
@@ -405,8 +407,13 @@ async def retry_job(call: ApiRequest[JobRetryRequest, Query]) -> web.Response:
     if call.body.accept_changes:
         detail = "Only a durable function whose replay has stopped has changes to accept."
         raise ProblemError("not_retryable", detail)
+    if call.body.keep_steps and step is not None:
+        raise validation_error(
+            "/keep_steps", "from_step says which steps are kept: omit keep_steps"
+        )
     command = retry_command(call.services, [job_id], call.body)
     command = with_failed_steps(call.services, command, call.body.failed_steps)
+    command = with_kept_steps(call.services, command, keeps_steps=call.body.keep_steps)
     if step is not None:
         view = await find_job(call.services, job_id)
         row = call.services.raft.state.tables.functions.find(job_id)
@@ -417,6 +424,8 @@ async def retry_job(call: ApiRequest[JobRetryRequest, Query]) -> web.Response:
         if row is not None and call.services.raft.feature_level >= LEVEL_14:
             new_keys = records_with_new_keys(call.services, row, step, keep_count)
             command = RetryFunctions(**{**asdict(command), "new_keys": new_keys})
+            if call.services.raft.feature_level >= LEVEL_15 and last_interruption(view, row):
+                command = replace(command, keeps_round=True)  # An unknown step keeps its key.
     async with reserve_job_quota(call.services, 1):
         undo = await open_undo_if_requested(call, "retry jobs")
         result = await propose(call.services, replace(command, undo_id=undo.id))
@@ -451,6 +460,14 @@ def with_failed_steps(services: Services, command: RetryJobs, choice: str) -> Re
     if choice == "refuse" or level < LEVEL_12:
         return command
     return RetryFunctions(**asdict(command), failed_steps=KEEP if choice == "keep" else REPEAT)
+
+
+def with_kept_steps(services: Services, command: RetryJobs, *, keeps_steps: bool) -> RetryJobs:
+    """Applies the `keep_steps` option to a retry command. Raises ProblemError."""
+    if not keeps_steps:
+        return command
+    require_level(services.raft.feature_level, LEVEL_15, "keeping completed steps needs")
+    return RetryFunctions(**{**asdict(command), "keeps_steps": True})
 
 
 def retry_command(

@@ -11,6 +11,7 @@ from cluster.actors.services_for_api import Services
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.jobs.step_journal_queries import decode_step_name
 from cluster.machine.durable.step_journal import JOB_UNSUCCESSFUL, Function, Repair
+from cluster.machine.durable.steps_kept_on_retry import is_key_use
 from quorate.wire.durable import name_text
 from quorate.wire.durable_values import KEY_USED
 
@@ -26,19 +27,23 @@ def records_with_new_keys(
     records, last_indexes, candidates = row.records, dict[str, int](), list[tuple[int, str]]()
     for index, record in enumerate(records):
         name = decode_step_name(decrypt_payload(services, record.name))
-        is_key_use = isinstance(name, list) and name[-1:] == [KEY_USED]
-        text = name_text(name[:-1] if is_key_use else name)
+        is_note = isinstance(name, list) and name[-1:] == [KEY_USED]
+        text = name_text(name[:-1] if is_note else name)
         last_indexes[text] = index
-        if is_key_use or (record.kind == JOB_UNSUCCESSFUL and index >= keep_count):
+        if (
+            is_note
+            or is_key_use(record)
+            or (record.kind == JOB_UNSUCCESSFUL and index >= keep_count)
+        ):
             candidates.append((index, text))
     kept_before = (row.repair or Repair()).kept_count
 
     def keeps_key(text: str) -> bool:
         index = last_indexes[text]
         last = records[index]
-        if text == name_text(from_step) or last.is_result:
+        if text == name_text(from_step) or (last.is_result and index >= keep_count):
             return False
-        if index < (kept_before if last.is_note else keep_count):
+        if index < (kept_before if last.is_note or is_key_use(last) else keep_count):
             return True
         return not any(each.is_result and each.began > last.began for each in records[index:])
 

@@ -54,6 +54,13 @@ MESSAGES: dict[Cause, str] = {
         "retry {job} --from STEP`. If STEP precedes the call, that makes the call again with new "
         "keys."
     ),
+    "old_keys": (
+        "Job {job} ran further steps after {name!r} had failed, which may have compensated earlier "
+        "work. With another payload its steps run again with their old idempotency keys, so other "
+        "systems would not repeat that work. Look at `quorate jobs steps {job}`. If nothing was "
+        "compensated, add `--failed-steps repeat` (`failed_steps` in the API). To start afresh "
+        "with new keys, use `quorate jobs clone {job} --payload JSON`."
+    ),
     "compensated": (
         "The called job {job} ran further steps after {name!r} had failed, which may have "
         "compensated earlier work. Look at `quorate jobs steps {job}`. If they did not, first use "

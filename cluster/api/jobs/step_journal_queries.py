@@ -37,6 +37,7 @@ from cluster.machine.durable.step_journal import (
     Function,
     Record,
 )
+from cluster.machine.durable.steps_kept_on_retry import is_key_use
 from cluster.machine.jobs import lifecycle
 from cluster.machine.mailboxes.delivery import is_receive
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
@@ -103,6 +104,7 @@ def records_before_step(services: Services, row: Function | None, wanted: Any) -
     texts = [name_text(name) for name in names]
     matches = [n for n, name in enumerate(names) if name == wanted and type(name) is type(wanted)]
     matches = matches or [n for n, text in enumerate(texts) if text == wanted]
+    matches = [n for n in matches if not is_key_use(records[n])] or matches[-1:]
     if matches:
         return min(len(records), *(records[n].began for n in matches))
     detail = "the job has saved no steps"

@@ -90,6 +90,7 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     "a durable function without clean-up is cancelled at once, as below level 13",
     LEVEL_15: "a tenant's key also encrypts the work that its jobs create outside the tenant; "
     "a submitted run that has not started can take the current graph; "
+    "a durable function keeps its keys, and optionally its steps, when its payload changes; "
     "an application records its deployed releases, its pools and its crashes; "
     "an application lists its workers' private queues once, instead of with each task",
 }

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from cluster.machine.applications.tables import WorkerVersions
 from cluster.machine.base.cold_values import ColdBytes
-from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14, LEVEL_15
 from cluster.machine.base.yielding_generators import Yielding, as_yielding, run_to_end
 from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.durable.child_call_table import (
@@ -30,6 +30,7 @@ from cluster.machine.durable.child_call_table import (
     with_payload_digest,
 )
 from cluster.machine.durable.cleanup_on_cancel import ask_to_stop, begin_clean_up
+from cluster.machine.durable.key_seeds import remember_call
 from cluster.machine.durable.resumed_calls import outcome_of, resume_call
 from cluster.machine.durable.step_journal import (
     ENDED,
@@ -190,6 +191,10 @@ def _save_outcome(state: State, row: Caller, job: Job, outcome: bytes, effects: 
     function = durable_functions(state).find(row.job_id)
     if function is None:
         return
+    if kind == ENDED and called.is_own and state.level >= LEVEL_15:
+        ended = (each for child, each in reversed(effects.functions_ended) if child.id == job.id)
+        if (child_function := next(ended, None)) is not None:
+            remember_call(function, called.wait, job, child_function)
     waits = [wait for wait in function.waits if wait.awaited_job == job.id]
     for wait in waits:
         end_wait(state, function, wait, kind, outcome, effects)

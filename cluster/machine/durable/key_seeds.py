@@ -1,8 +1,8 @@
 """Derives the idempotency keys of a function's steps from the origin of its job.
 
 A failover between regions may lose a job. Its caller, workflow or schedule then creates it again
-with another id, so the keys must not depend on that id. Every other repetition of the job gets
-another seed.
+with another id, so the keys must not depend on that id. A completed call keeps its seed when a new
+payload makes its caller repeat it. Every other repetition of the job gets another seed.
 
 Workers of earlier releases ignore the seed. So only the jobs of a named application get one, and
 only if no earlier release can have begun their first step.
@@ -10,13 +10,14 @@ only if no earlier release can have begun their first step.
 
 from __future__ import annotations
 
+from datetime import UTC, datetime, timedelta
 from hashlib import blake2b
 
 from msgspec import msgpack
 
 from cluster.machine.applications.tables import WorkerVersions, application_of
 from cluster.machine.durable.child_call_table import CALLS
-from cluster.machine.durable.step_journal import Repair
+from cluster.machine.durable.step_journal import Function, Repair, Wait
 from cluster.machine.jobs.links.notify_dependents_of_job_end import JobWatcher
 from cluster.machine.schedules.ledger import TRIGGERED
 from cluster.machine.state import State
@@ -24,14 +25,36 @@ from cluster.machine.tables import Job
 from cluster.machine.workflows.table import WORKFLOWS
 
 Origin = tuple[object, ...]
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def key_seed_of(state: State, job: Job, watchers: list[JobWatcher]) -> str:
     """Return the seed for a running job that has no journal yet, or "" if its id has to do."""
+    if seed := _seed_of_repeated_call(state, job, watchers):
+        return seed
     if not _is_of_named_application(state, job):
         return ""
     origin = _origin_of(state, job, watchers)
     return "" if origin is None else blake2b(msgpack.encode(origin), digest_size=16).hexdigest()
+
+
+def remember_call(caller: Function, wait: Wait, job: Job, function: Function) -> None:
+    """Keep the seed of a completed call, which a new payload would make the caller repeat. For a
+    function without a seed, that is the text which its worker has used instead."""
+    created_at = EPOCH + timedelta(milliseconds=job.created_ms)
+    seed = function.key_seed or f"{job.id} {created_at.isoformat()}"
+    caller.call_seeds = caller.call_seeds or {}
+    caller.call_seeds[wait.stable_name] = wait.name, seed
+
+
+def _seed_of_repeated_call(state: State, job: Job, watchers: list[JobWatcher]) -> str:
+    for watcher in watchers:
+        caller = state.tables.functions.find(watcher.id) if watcher.kind == CALLS else None
+        if caller is not None and caller.call_seeds:
+            called = state.tables.callers.get(watcher.id).calls[job.id]
+            if called.is_own and (known := caller.call_seeds.pop(called.wait.stable_name, None)):
+                return known[1]
+    return ""
 
 
 def _origin_of(state: State, job: Job, watchers: list[JobWatcher]) -> Origin | None:

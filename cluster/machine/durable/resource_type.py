@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12, LEVEL_13, LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12, LEVEL_13, LEVEL_14, LEVEL_15
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
 from cluster.machine.durable.child_call_table import Callers
@@ -50,6 +50,12 @@ RESOURCE_TYPE = ResourceType(
             "Function.awaited",
             "Wait.name_digest",
             "Wait.payload_digest",
+        ),
+        LEVEL_15: (
+            "Function.call_seeds",
+            "Repair.earlier_rounds",
+            "Repair.payload_release",
+            "Repair.keeps_steps",
         ),
     },
     counts_as="steps",

@@ -21,7 +21,7 @@ from cluster.machine.durable.retry_obstacles import (
     would_repeat_effects,
 )
 from cluster.machine.durable.step_journal import ENDED, JOB_UNSUCCESSFUL, Call, Function, Wait
-from cluster.machine.durable.steps_kept_on_retry import REFUSE, REPEAT, has_unfinished_undo
+from cluster.machine.durable.steps_kept_on_retry import REPEAT, has_unfinished_undo
 from cluster.machine.durable.wakeups import durable_functions, end_wait
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs.dead_letters import (
@@ -35,7 +35,7 @@ from cluster.machine.jobs.ending.outcome_json_for_dependents import (
     encode_outcome,
     outcome_json,
 )
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.shared_value_types import JobChanges, JobSpec
 from cluster.machine.state import State
 
 OTHER_ARGUMENTS = (
@@ -69,15 +69,26 @@ def resume_call(state: State, row: Function, move: Call, spec: JobSpec, effects:
     ):
         tables.callers.remove(caller, job_id)
         return False
-    is_other_task = letter is not None and letter.spec_row.spec.name != spec.name
-    if is_other_task or (called.has_new_inputs and not is_same):
+    is_other_work = letter is not None and letter.spec_row.spec.name != spec.name
+    keeps_steps = None if is_same or row.repair is None else row.repair.keeps_steps
+    command = RetryFunctions([job_id], release="")
+    if letter is not None and keeps_steps is not None:  # The caller has got a new payload too.
+        changes = JobChanges(move.groups[0].payloads[0])
+        command = replace(command, changes=changes, keeps_steps=keeps_steps)
+    elif called.has_new_inputs and not is_same:
+        is_other_work = True
+    if is_other_work:
         caller.calls[job_id] = replace(called, wait=replace(called.wait, name=move.wait.name))
         _fail(state, row, move, job_id, OTHER_ARGUMENTS.format(id=job_id), effects)
         return True
     wait = replace(move.wait, awaited_job=job_id, opened_ms=state.now_ms)
     durable_functions(state).open(row, wait)
     called = caller.calls[job_id] = replace(called, wait=wait, has_new_inputs=False)
-    if letter is not None and child is not None and not _retry(state, letter, child, spec, effects):
+    if (
+        letter is not None
+        and child is not None
+        and not _retry(state, letter, command, spec, effects)
+    ):
         end_wait(state, row, wait, JOB_UNSUCCESSFUL, outcome_of(letter), effects)
         return True
     caller.calls[job_id] = replace(called, has_failed=False)
@@ -114,12 +125,17 @@ def _is_same_work(letter: DeadJob | None, called: Called, move: Call) -> bool:
     return is_same_task and digest == move.wait.payload_digest
 
 
-def _retry(state: State, letter: DeadJob, child: Function, spec: JobSpec, effects: Effects) -> bool:
+def _retry(
+    state: State, letter: DeadJob, command: RetryFunctions, spec: JobSpec, effects: Effects
+) -> bool:
     """Retry the job of a call, or return False if that is not possible or not safe. The retry of
     the caller was accepted, so undone steps may be repeated."""
+    child = state.tables.functions.by_job[letter.job.id]
     if obstacle_of_child(state, child) or own_replay_refusal(state, letter) is not None:
         return False
-    failed_steps = REFUSE if has_unfinished_undo(child) else REPEAT
-    command = RetryFunctions([child.job_id], release="", failed_steps=failed_steps)
+    if has_unfinished_undo(child):
+        command = RetryFunctions(command.job_ids, release="")
+    else:
+        command = replace(command, failed_steps=REPEAT)
     revive_dead_letter(state, letter, command, effects, spec)
     return True

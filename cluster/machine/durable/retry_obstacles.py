@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14, LEVEL_15
 from cluster.machine.durable.step_journal import (
     CANCELLED,
     COMPLETED,
@@ -37,7 +37,14 @@ if TYPE_CHECKING:
     from cluster.machine.state import State
 
 Cause = Literal[
-    "unfinished_undo", "failed_undo", "half_done", "followed", "undone", "repaired", "compensated"
+    "unfinished_undo",
+    "failed_undo",
+    "half_done",
+    "followed",
+    "undone",
+    "repaired",
+    "compensated",
+    "old_keys",
 ]
 
 
@@ -101,6 +108,20 @@ def _obstacle_to_repeating(
         return obstacle
     for call, child in _functions_to_continue(state, row, REPEAT):
         if obstacle := _unfinished_undo(child) or _failed_undo_obstacle(state, child):
+            return obstacle._replace(call=call.name)
+    return None
+
+
+def obstacle_to_old_keys(state: State, job_id: int, failed_steps: int) -> RetryObstacle | None:
+    """Return why a new payload cannot simply repeat all steps with their old keys. Another system
+    would ignore a step that other steps have compensated for."""
+    row = state.tables.functions.find(job_id)
+    if row is None or state.level < LEVEL_15:
+        return None
+    if failed_steps == REFUSE and (obstacle := _possible_compensation(row)):
+        return obstacle._replace(cause="old_keys")
+    for call, child in _functions_to_continue(state, row, REPEAT):
+        if obstacle := obstacle_of_child(state, child):
             return obstacle._replace(call=call.name)
     return None
 

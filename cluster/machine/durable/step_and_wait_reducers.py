@@ -27,8 +27,7 @@ from cluster.machine.durable.questions import (
 from cluster.machine.durable.step_journal import (
     ANSWER,
     CLEAN_UP,
-    ENDING_MARK,
-    KEY_MARK,
+    NOTE_MARKS,
     RECEIVED,
     SELF_SAVED_KINDS,
     UNDO_MARK,
@@ -123,6 +122,7 @@ def continue_as_new(
     row.restarts, row.away = row.restarts + 1, 0
     if state.level >= LEVEL_14:
         row.repair, row.awaited = Repair(row.restarts), None
+        row.call_seeds = None
     job.payload, job.failures = payload, 0
     suspend_attempt(state, job, state.now_ms, effects)
 
@@ -177,7 +177,7 @@ def accept_changes(state: State, command: AcceptChanges, effects: Effects) -> Re
     if command.job_id not in table.declarations.diverged:
         return Rejected.NOT_READY
     row = table.by_job[command.job_id]
-    row.note_repair(unchecked=(0, len(row.records)), is_accepted=True)
+    row.note_repair(unchecked=(0, len(row.records)), is_accepted=True, payload_release=None)
     return DONE
 
 
@@ -327,7 +327,7 @@ def _save(state: State, table: Functions, job: Job, row: Function, move: Save) -
 
 def _fits_reserve(table: Functions, row: Function, record: Record, level: int) -> bool:
     """Return whether a record may exceed the limits of its job, so that the undos can run."""
-    if level < LEVEL_14 or record.event_number not in (UNDO_MARK, ENDING_MARK, KEY_MARK):
+    if level < LEVEL_14 or record.event_number not in (UNDO_MARK, *NOTE_MARKS):
         return False
     fits = len(row.records) < RECORDS_MAX and row.size + record.size <= 2 * JOB_BYTES_MAX
     return fits and table.has_room(row, record.size, level)
@@ -347,7 +347,7 @@ def _apply_control_move(
             row.times_away += 1
             row.awaited = None
             if row.repair is not None:  # The worker has recorded what its replay has left out.
-                row.note_repair(unchecked=None, is_accepted=False)
+                row.note_repair(unchecked=None, is_accepted=False, payload_release=None)
         else:
             table.drop(job.id)  # It waits for room for its first step, and has not begun.
         suspend_attempt(state, job, move.run_at_ms, effects)

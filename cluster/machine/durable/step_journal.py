@@ -52,8 +52,11 @@ SELF_SAVED_KINDS = frozenset(
 # From feature level 14 on, the `event_number` of a step's record may have one of these marks. Such
 # records may exceed the limits of a job. UNDO_MARK: the step is an undo. ENDING_MARK: the record is
 # a decision or an error, which may have to be saved before the undos. KEY_MARK: the record says
-# that a step has used its idempotency key, and got no result.
-UNDO_MARK, ENDING_MARK, KEY_MARK = 3, 4, 5
+# that a step has used its idempotency key, and got no result. From level 15 on, it also marks the
+# TRIED record that a retry leaves in place of a result, and LASTING_MARK a decision that every
+# retry keeps.
+UNDO_MARK, ENDING_MARK, KEY_MARK, LASTING_MARK = 3, 4, 5, 6
+NOTE_MARKS = (ENDING_MARK, KEY_MARK, LASTING_MARK)
 EVENTS_MAX = 20  # event names per wait
 LARGE_VALUE_BYTES = 256  # From this length on, a node keeps the value of a record on disk.
 ROW_BYTES = 200  # overhead of a record or wait, in addition to its texts
@@ -95,7 +98,7 @@ class Record(Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def is_note(self) -> bool:
-        return self.kind == COMPLETED and self.event_number in (ENDING_MARK, KEY_MARK)
+        return self.kind == COMPLETED and self.event_number in NOTE_MARKS
 
 
 class Wait(Struct, array_like=True, frozen=True, gc=False):
@@ -169,6 +172,13 @@ class Repair(Struct, array_like=True, frozen=True, gc=False):
     * `half_done`: the cancelled calls whose effects may remain.
     * `cancelled_by`: the caller that has this function in `half_done`.
     * `call_undos`: the undos of calls that are not known to have completed.
+
+    From feature level 15 on:
+
+    * `earlier_rounds`: each earlier `key_round`, after the last attempt that has used it.
+    * `payload_release`: if a new payload is the reason for `unchecked`, the release of that work.
+    * `keeps_steps`: after a new payload, whether the completed steps were kept. A failed call that
+      now has another payload is retried in the same way.
     """
 
     key_round: int | None = None
@@ -181,6 +191,9 @@ class Repair(Struct, array_like=True, frozen=True, gc=False):
     half_done: tuple[CancelledCall, ...] = ()
     cancelled_by: int = 0
     call_undos: tuple[CallUndo, ...] = ()
+    earlier_rounds: tuple[tuple[int, int], ...] = ()
+    payload_release: str | None = None
+    keeps_steps: bool | None = None
 
     def times_cancelled(self, name: bytes) -> int:
         return self.cancelled_calls.get(crc32(name), 0)
@@ -198,6 +211,8 @@ class Function(Struct, array_like=True, gc=False):
     * `key_seed`: replaces the job's id in the idempotency keys of its steps; see `key_seeds.py`.
     * `awaited`: by the number of each event that has arrived since the function was last suspended,
       the events that its wait was open for.
+    * `call_seeds`: from level 15 on, by `Wait.stable_name`, the name and the key seed of each
+      function that it has called, and that has completed.
     """
 
     job_id: int
@@ -215,6 +230,7 @@ class Function(Struct, array_like=True, gc=False):
     repair: Repair | None = None  # This and the next fields are set from feature level 14 on.
     key_seed: str = ""
     awaited: dict[int, tuple[str, ...]] | None = None
+    call_seeds: dict[bytes, tuple[bytes, str]] | None = None
 
     def note_repair(self, **changes: Any) -> None:
         self.repair = replace(self.repair or Repair(), **changes)

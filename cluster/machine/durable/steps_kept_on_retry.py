@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Container, Iterator, Sequence
 from itertools import accumulate, compress
 from typing import TYPE_CHECKING
 
+from msgspec import json
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14, LEVEL_15
 from cluster.machine.durable.step_journal import (
     CANCELLED,
     COMPLETED,
@@ -16,6 +17,7 @@ from cluster.machine.durable.step_journal import (
     FAILED,
     JOB_UNSUCCESSFUL,
     KEY_MARK,
+    LASTING_MARK,
     TRIED,
     UNDO_MARK,
     Function,
@@ -24,6 +26,7 @@ from cluster.machine.durable.step_journal import (
     Repeated,
 )
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
+from quorate.wire.durable_values import RepeatState
 
 if TYPE_CHECKING:
     from cluster.machine.state import State
@@ -46,6 +49,8 @@ def has_begun(state: State, job_id: int) -> bool:
     row = state.tables.functions.find(job_id)
     if row is None or state.level < LEVEL_12:
         return False
+    if row.records and all(map(is_lasting, row.records)):
+        return job_id in state.tables.functions.declarations.by_job  # Any job may save arguments.
     return bool(row.records or row.waits or row.attempt)
 
 
@@ -57,7 +62,11 @@ def records_before_last_step(row: Function) -> int:
 
 
 def is_key_use(record: Record) -> bool:
-    return record.kind == COMPLETED and record.event_number == KEY_MARK
+    return record.kind in (COMPLETED, TRIED) and record.event_number == KEY_MARK
+
+
+def is_lasting(record: Record) -> bool:
+    return record.kind == COMPLETED and record.event_number == LASTING_MARK
 
 
 def mark_undone(state: State, job_id: int, names: Container[bytes]) -> None:
@@ -111,72 +120,153 @@ def trim_for_retry(
     job_id: int,
     keep_count: int | None = None,
     *,
-    drop_all: bool = False,
+    has_new_payload: bool = False,
+    keeps_steps: bool = False,
     failed_steps: int = REPEAT,
     new_keys: Sequence[int] | None = None,
+    keeps_round: bool = False,
 ) -> bool:
     """Trim a function's records for a retry. Return whether the job has a function.
 
-    With `keep_count`, keep that many records. Otherwise keep all records except failures, or none
-    if `drop_all` is true. With KEEP, failures that other steps have followed stay too. Calls that
-    were undone stay only together with a cancellation. With REFUSE, a function with an unfinished
-    undo loses only the failures of its undos, so that the retry finishes them.
+    With `keep_count`, keep that many records. Otherwise keep all records except failures. With
+    KEEP, failures that other steps have followed stay too. Calls that were undone stay only
+    together with a cancellation. With REFUSE, a function with an unfinished undo loses only the
+    failures of its undos, so that the retry finishes them. A new payload drops the results too,
+    unless `keeps_steps`. From feature level 15 on, their steps keep their keys.
 
     With `keep_count`, `new_keys` has the indexes of the key uses and failed calls that start
-    afresh. None means all of them.
+    afresh. None means all of them. With `keeps_round`, only steps that lose a record get new keys.
     """
     table = state.tables.functions
     row = table.find(job_id)
     if row is None:
         return False
     table.close_all(job_id)
-    if drop_all:
-        state.tables.callers.forget_failed(job_id)
+    drop_all = has_new_payload and not keeps_steps
     is_plain = keep_count is None and not drop_all
+    has_lasting_keys = state.level >= LEVEL_15
+    reruns = has_lasting_keys and drop_all and keep_count is None
+    if drop_all and not has_lasting_keys:
+        state.tables.callers.forget_failed(job_id)
+        new_keys = None
+    _forget_call_seeds(row, len(row.records) if keep_count is None else keep_count)
+    if reruns:
+        table.put_records(row, tuple(_without_results(row)))
     finishes_undos = is_plain and failed_steps == REFUSE and has_unfinished_undo(row)
     if finishes_undos:
         keep_mask = [each.kind == COMPLETED or not is_undo(each) for each in row.records]
-    elif keep_count is not None:  # Earlier failures stay: they decided the function's path.
-        keep_mask = [
-            (n < keep_count and each.kind != TRIED) or is_completed_undo(each)
-            for n, each in enumerate(row.records)
-        ]
+    elif is_plain:
+        keep_mask = _without_failures(row, failed_steps)
     else:
-        handled_records = records_before_last_step(row) if failed_steps == KEEP else 0
-        keep_mask = [
-            not drop_all
-            and (each.kind not in FAILURE_KINDS or (n < handled_records and each.kind != TRIED))
-            for n, each in enumerate(row.records)
-        ]
-    if is_plain and not finishes_undos and failed_steps != KEEP:
-        _drop_clean_up(row, keep_mask)
+        keep_mask = _first_records(row, 0 if reruns else keep_count)
     kept = compress(row.records, keep_mask)
     only_cleans_up = finishes_undos or any(each.kind == CANCELLED for each in kept)
     if not only_cleans_up:
         keep_mask = [keep_mask[n] and not is_undone(each) for n, each in enumerate(row.records)]
     if state.level >= LEVEL_14:
-        renewed = set() if is_plain else _renewed(row, keep_mask, None if drop_all else new_keys)
+        renewed = set() if is_plain or reruns else _renewed(row, keep_mask, new_keys)
+        if keeps_round:
+            table.put_records(row, tuple(_with_new_keys(row, keep_mask)))
         keep_mask = [
-            n not in renewed and (keep_mask[n] or is_key_use(each))
+            n not in renewed and (keep_mask[n] or is_key_use(each) or is_lasting(each))
             for n, each in enumerate(row.records)
         ]
         repeated = {each.name for n, each in enumerate(row.records) if n in renewed}
-        _forget_calls(state, row, repeated, drop_all=drop_all)
+        _forget_calls(state, row, repeated, drop_all=drop_all and not has_lasting_keys)
         if not only_cleans_up:
             _note_new_inputs(state, row, keep_mask)
         old = row.repair or Repair()
         row.repair = replace(
-            _repair_of(row, keep_mask, keeps_keys=is_plain),
+            _repair_of(row, keep_mask, keeps_keys=is_plain or reruns or keeps_round, reruns=reruns),
             kept_count=old.kept_count if finishes_undos else sum(keep_mask),
             half_done=old.half_done if is_plain else (),
             call_undos=tuple(each for each in old.call_undos if each.job_id in state.tables.jobs),
         )
+        if has_lasting_keys:
+            _note_key_rounds(row, old)
+            row.note_repair(keeps_steps=not reruns if has_new_payload else old.keeps_steps)
+            if has_new_payload or (
+                keeps_round and any(each.kind == TRIED for each in compress(row.records, keep_mask))
+            ):
+                _allow_another_path(state, row, sum(keep_mask))
     row.event_positions = _rewound_positions(row, keep_mask)
     state.tables.mailboxes.rewind(job_id, row.records, keep_mask)
     table.put_records(row, _filter_records(row.records, keep_mask))
     table.declarations.restart(row)
     row.restarts, row.away = row.restarts + 1, 0
     return True
+
+
+def _without_failures(row: Function, failed_steps: int) -> list[bool]:
+    handled_records = records_before_last_step(row) if failed_steps == KEEP else 0
+    keep_mask = [
+        each.kind not in FAILURE_KINDS or (n < handled_records and each.kind != TRIED)
+        for n, each in enumerate(row.records)
+    ]
+    if failed_steps != KEEP:
+        _drop_clean_up(row, keep_mask)
+    return keep_mask
+
+
+def _first_records(row: Function, count: int | None) -> list[bool]:
+    """Earlier failures stay, because they have decided the path. None keeps nothing at all."""
+    return [
+        count is not None and ((n < count and each.kind != TRIED) or is_completed_undo(each))
+        for n, each in enumerate(row.records)
+    ]
+
+
+def _key_round(row: Function, repair: Repair) -> int:
+    return row.restarts if repair.key_round is None else repair.key_round
+
+
+def _note_key_rounds(row: Function, old: Repair) -> None:
+    rounds = old.earlier_rounds
+    if _key_round(row, old) != _key_round(row, row.repair or old):
+        rounds += ((row.attempt, _key_round(row, old)),)
+    row.note_repair(earlier_rounds=rounds)
+
+
+def _to_repeat(record: Record, key_round: int) -> Record:
+    """Return the record that makes a step run again, with a key of this round."""
+    value = json.encode(RepeatState(0, key_round=key_round))
+    return replace(record, kind=TRIED, value=value, took_ms=0, event_number=KEY_MARK)
+
+
+def _without_results(row: Function) -> Iterator[Record]:
+    """Yield the records, but make the completed steps run again with the keys that they had."""
+    repair = row.repair or Repair()
+    for record in row.records:
+        rounds = (each for attempt, each in repair.earlier_rounds if record.attempt <= attempt)
+        is_step = record.kind == COMPLETED and record.is_result
+        yield _to_repeat(record, next(rounds, _key_round(row, repair))) if is_step else record
+
+
+def _with_new_keys(row: Function, keep_mask: Sequence[bool]) -> Iterator[Record]:
+    """Yield the records, but make the steps whose outcome is dropped run again with new keys."""
+    for record, is_kept in zip(row.records, keep_mask, strict=True):
+        is_step = record.kind in (COMPLETED, FAILED) and not record.event_number
+        yield _to_repeat(record, row.restarts + 1) if is_step and not is_kept else record
+
+
+def _allow_another_path(state: State, row: Function, count: int) -> None:
+    """Let the code that has saved the first `count` records leave them out."""
+    repair = row.repair or Repair()
+    release = repair.payload_release
+    if repair.unchecked is None:
+        declaration = state.tables.functions.declarations.by_job.get(row.job_id)
+        release = "" if declaration is None else declaration.release
+    row.note_repair(unchecked=(0, count), payload_release=release)
+
+
+def _forget_call_seeds(row: Function, keep_count: int) -> None:
+    """A call gets new keys if it was undone, or if a retry from a step drops its result."""
+    records = enumerate(row.records)
+    renewed = {each.name for n, each in records if n >= keep_count or is_undone(each)}
+    seeds = (row.call_seeds or {}).items()
+    row.call_seeds = {
+        key: (name, seed) for key, (name, seed) in seeds if name not in renewed
+    } or None
 
 
 def _drop_clean_up(row: Function, keep_mask: list[bool]) -> None:
@@ -233,13 +323,14 @@ def _forget_calls(
             callers.remove(caller, job_id)
 
 
-def _repair_of(row: Function, keep_mask: Sequence[bool], *, keeps_keys: bool) -> Repair:
+def _repair_of(
+    row: Function, keep_mask: Sequence[bool], *, keeps_keys: bool, reruns: bool
+) -> Repair:
     """Return what a retry means for the keys of steps, and for the check of its replays. A step
     that runs again may end differently, so the code may leave out what had followed it."""
     old, kept_before = row.repair or Repair(), [*accumulate(keep_mask, initial=0)]
     until = kept_before[-1]
-    key_round = row.restarts if old.key_round is None else old.key_round
-    repair = Repair(key_round if keeps_keys else row.restarts + 1)
+    repair = Repair(_key_round(row, old) if keeps_keys else row.restarts + 1)
 
     def renumbered(number: int) -> int:
         return kept_before[min(number, len(keep_mask))]
@@ -252,8 +343,12 @@ def _repair_of(row: Function, keep_mask: Sequence[bool], *, keeps_keys: bool) ->
     for number, record in enumerate(row.records):
         if keep_mask[number] or record.kind == TRIED or is_undo(record) or is_key_use(record):
             continue
-        if (after := kept_before[number]) < until:
-            repeated.append(Repeated(record.name, after, after if is_undone(record) else until))
+        if (after := kept_before[number]) < until and not (reruns and record.is_note):
+            is_neutral = is_undone(record) or (reruns and not is_failure(record))
+            repeated.append(Repeated(record.name, after, after if is_neutral else until))
+    if old.payload_release is not None and len(repeated) <= REPEATED_MAX:
+        repair = replace(repair, unchecked=(0, until), payload_release=old.payload_release)
+        return replace(repair, repeated=(*repeated,))
     if old.unchecked is None and len(repeated) <= REPEATED_MAX:
         return replace(repair, repeated=(*repeated,) if until else ())
     starts = [*(each.after for each in repeated), *map(renumbered, (old.unchecked or ())[:1])]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cluster.machine.base.cold_values import ColdBytes
-from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12, LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12, LEVEL_14, LEVEL_15
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.durable import event_retention as retention
 from cluster.machine.durable.step_journal import RECEIVED, Function, Record, Wait
@@ -54,16 +54,20 @@ def end_wait(
 
 
 def may_replay_early(state: State, job: Job) -> bool:
-    """Return whether a suspended function has a wait that a new release may have changed. A job
-    with a queue timeout could expire while it waits for that replay."""
+    """Return whether a function is suspended in a wait that a new release may have changed."""
     table = durable_functions(state)
     if job.state != lifecycle.RETRYING or not table.is_suspended(job.id, job.attempt):
         return False
-    if job.run_at_ms == lifecycle.BLOCKED_DUE_MS or (
-        job.extra is not None and job.extra.expires_at_ms
-    ):
+    if job.run_at_ms == lifecycle.BLOCKED_DUE_MS:
         return False
-    return any(not wait.awaited_job for wait in table.by_job[job.id].waits)
+    if state.level >= LEVEL_15:
+        return True
+    return not may_expire(job) and any(not wait.awaited_job for wait in table.by_job[job.id].waits)
+
+
+def may_expire(job: Job) -> bool:
+    """Return whether a queue timeout could end the job while it waits for a replay."""
+    return job.extra is not None and bool(job.extra.expires_at_ms)
 
 
 def deliver_event(state: State, event: Event, ttl_ms: int, effects: Effects) -> Yielding[int]:

@@ -16,13 +16,17 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.machine.base.cold_values import ColdBytes, ColdText
-from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_13, LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_13, LEVEL_14, LEVEL_15
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.schedule_timing_types import Count, Id, Ms
 from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
 from cluster.machine.base.yielding_generators import as_yielding
 from cluster.machine.command_results import PerJobCodes, Rejected, Result
-from cluster.machine.durable.retry_obstacles import RetryObstacle, find_obstacle
+from cluster.machine.durable.retry_obstacles import (
+    RetryObstacle,
+    find_obstacle,
+    obstacle_to_old_keys,
+)
 from cluster.machine.durable.steps_kept_on_retry import REFUSE, trim_for_retry
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.checkpoints import Checkpoint
@@ -126,10 +130,12 @@ class RetryJobs(Struct, array_like=True, frozen=True, gc=False, tag=7):
 
 class RetryFunctions(RetryJobs, array_like=True, frozen=True, gc=False, tag=246):
     """A `RetryJobs` that also says how to treat a failed step after which other steps ran. For the
-    values, and for `new_keys`, see `durable/steps_kept_on_retry.py`."""
+    values, and for the other fields, see `durable/steps_kept_on_retry.py`."""
 
     failed_steps: Count = REFUSE
     new_keys: tuple[Count, ...] | None = None
+    keeps_steps: bool = False
+    keeps_round: bool = False
 
 
 def failed_steps_of(command: RetryJobs) -> int:
@@ -271,8 +277,19 @@ def replay_refusal(state: State, dead: DeadJob, command: RetryJobs) -> Rejected 
 
 def obstacle_of(state: State, job_id: int, command: RetryJobs) -> RetryObstacle | None:
     """Return what in its steps keeps this command from retrying a durable function, or None."""
-    keep_count = command.keeps if command.changes.payload is None else 0
-    return find_obstacle(state, job_id, failed_steps_of(command), command.job_ids, keep_count)
+    failed_steps = failed_steps_of(command)
+    if not repeats_all_steps(command):
+        keep_count = (
+            command.keeps if command.changes.payload is None or state.level >= LEVEL_15 else 0
+        )
+        return find_obstacle(state, job_id, failed_steps, command.job_ids, keep_count)
+    obstacle = find_obstacle(state, job_id, failed_steps, command.job_ids, 0)
+    return obstacle or obstacle_to_old_keys(state, job_id, failed_steps)
+
+
+def repeats_all_steps(command: RetryJobs) -> bool:
+    keeps_steps = isinstance(command, RetryFunctions) and command.keeps_steps
+    return command.changes.payload is not None and command.keeps is None and not keeps_steps
 
 
 def own_replay_refusal(state: State, dead: DeadJob) -> Rejected | None:
@@ -318,13 +335,16 @@ def revive_dead_letter(
     if command.changes.payload is not None:
         job.payload = command.changes.payload
     if job.id in tables.functions.by_job:
+        options = command if isinstance(command, RetryFunctions) else RetryFunctions([])
         trim_for_retry(
             state,
             job.id,
             command.keeps,
-            drop_all=command.changes.payload is not None,
-            failed_steps=failed_steps_of(command),
-            new_keys=command.new_keys if isinstance(command, RetryFunctions) else None,
+            has_new_payload=command.changes.payload is not None,
+            keeps_steps=options.keeps_steps,
+            failed_steps=options.failed_steps,
+            new_keys=options.new_keys,
+            keeps_round=options.keeps_round,
         )
     if command.release is not None:
         pin_release(tables.job_keys, job.id, command.release)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import zlib
 from typing import TYPE_CHECKING, NamedTuple
 
-from cluster.machine.base.feature_levels import LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_14, LEVEL_15
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.command_results import DONE, PerJobCodes, Rejected, Result
@@ -19,6 +19,7 @@ from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.commands import ChangeJob, HoldJobs, Remade, RemakeJobs
 from cluster.machine.jobs.dead_letters import RetryJobs, replay_refusal, revive_dead_letter
+from cluster.machine.jobs.ending.failed_attempts import move_expiry
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import acquire_unique, drop_cache_key
 from cluster.machine.jobs.links.priority_inheritance import (
     PENDING,
@@ -83,7 +84,7 @@ def replace_payload(state: State, job: Job, payload: bytes, effects: Effects) ->
     drop_cache_key(state, job.extra, job.id)
     run_to_end(cancel_calls(state, job.id, "has got another payload", effects))
     is_suspended = state.tables.functions.is_suspended(job.id, job.attempt)
-    return trim_for_retry(state, job.id, drop_all=True) and is_suspended
+    return trim_for_retry(state, job.id, has_new_payload=True) and is_suspended
 
 
 def set_due_time(state: State, job: Job, run_at_ms: int) -> None:
@@ -121,7 +122,10 @@ def _change(state: State, job: Job, command: ChangeJob, effects: Effects) -> Non
     if command.notes is not None:
         tables.job_notes.put(job.id, command.notes)
     if run_at_ms is not None:
+        due_ms = job.run_at_ms
         set_due_time(state, job, run_at_ms)
+        if state.level >= LEVEL_15 and tables.functions.is_suspended(job.id, job.attempt):
+            move_expiry(state, job, job.run_at_ms - due_ms)
 
 
 # -- replace job definition ------------------------------------------------------------------------

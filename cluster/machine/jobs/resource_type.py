@@ -124,7 +124,11 @@ RESOURCE_TYPE = ResourceType(
         LEVEL_12: (SubmitDated, RetryFunctions, AssignSubmitted),
         LEVEL_13: (CancelWithoutCleanUp, SubmitEach),
         LEVEL_14: ("RetryFunctions.new_keys", "DeadColumns.checkpoints"),
-        LEVEL_15: ("JobSpec.contract",),
+        LEVEL_15: (
+            "RetryFunctions.keeps_steps",
+            "RetryFunctions.keeps_round",
+            "JobSpec.contract",
+        ),
     },
     counts_as="jobs",
     counted_apart={DeadLetters: "dead_letters", Relays: "keys"},

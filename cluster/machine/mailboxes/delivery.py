@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14, LEVEL_15
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.base.yielding_generators import run_to_end
@@ -23,7 +23,7 @@ from cluster.machine.durable.step_journal import (
     Reply,
     Wait,
 )
-from cluster.machine.durable.wakeups import end_wait, may_replay_early
+from cluster.machine.durable.wakeups import end_wait, may_expire, may_replay_early
 from cluster.machine.effects import Effects
 from cluster.machine.jobs.ending.failed_attempts import cancellation_reason, make_due_now
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
@@ -241,12 +241,20 @@ def send_message(state: State, command: SendMessage, effects: Effects) -> Result
 def _replay_for_new_topic(
     state: State, mailbox: Mailbox, message: Message, effects: Effects
 ) -> None:
-    """Wake a function for the first unread message of a topic, which a new release may want."""
+    """Wake a function for a message that a new release may want: the first unread one of its
+    topic, or any since a deploy."""
     job = state.tables.jobs.row(mailbox.job_id)
-    if job is None or not may_replay_early(state, job):
+    if job is None or not may_replay_early(state, job) or may_expire(job):
         return
-    if next(each for each in mailbox.unread.values() if each.topic == message.topic) is message:
+    first = next(each for each in mailbox.unread.values() if each.topic == message.topic)
+    if first is message or (state.level >= LEVEL_15 and _has_missed_deploy(state, job.id)):
         make_due_now(state, state.mutable_job(job.id) or job, effects)
+
+
+def _has_missed_deploy(state: State, job_id: int) -> bool:
+    left_ms = state.tables.functions.by_job[job_id].left_ms
+    applications = state.tables.applications.rows()
+    return any(row.deploys and row.deploys[-1].at_ms >= left_ms for row in applications)
 
 
 def recipient(state: State, group: JobGroup) -> int:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import LEVEL_11, LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_11, LEVEL_14, LEVEL_15
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.command_results import CreatedId, Rejected, Result, UndoResult
 from cluster.machine.durable.step_journal import JOB_UNSUCCESSFUL
@@ -314,7 +314,11 @@ def _restore_side_tables(state: State, job_id: int, side_data: UndoPageData) -> 
         function.waits = ()  # The next attempt reopens them.
         function.size = sum(record.size for record in function.records)
         tables.functions.load([function])
-        trim_for_retry(state, job_id, _records_to_keep(function, side_data.since_ms))
+        keep_count = _records_to_keep(function, side_data.since_ms)
+        if state.level >= LEVEL_15:
+            trim_for_retry(state, job_id, keep_count, new_keys=(), keeps_round=True)
+        else:
+            trim_for_retry(state, job_id, keep_count)
     if (caller := side_data.callers.get(job_id)) is not None:
         side_data.to_cancel.extend(state.tables.undo_log.compensation_ids(job_id))
         tables.callers.put(caller)

@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import asyncio
 import re
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from ...wire.durable_values import ABANDONED
+from ...wire.question_answer_validation import find_schema_violation
 from . import step_names as names
 from .sleeps_and_waits import SECONDS_MIN
 from .step_store_interface import DurableRequest
@@ -48,18 +49,23 @@ class ChangedWaits:
             return
         function.expected.reach(record)
         await function.admit(call)
-        await self._abandon(call.key, keeps_answer=had == wants)
+        await self._abandon(call.key, wanted)
 
     def _is_outdated(self, key: bytes, record: StepView, wanted: DurableRequest) -> bool:
         if record.status == "waiting":
+            schema = self._journal.answer_schemas.get(str(record.number))
+            if wanted.question and schema and _form(schema) != _form(_schema_of(wanted)):
+                return True
             if _split(record.event or "") != _split(", ".join(wanted.events)):
                 return True
             actual = self._deadline_of(record)
             change = self._wanted_deadline(key, record, wanted.seconds) - actual
             # A question that is asked again gets another link, so it is kept if possible.
             return (change if wanted.question else abs(change)) > TOLERANCE_SECONDS
-        if not (wanted.events and self._journal.is_unconsumed(record)):
+        if not self._journal.is_unconsumed(record):
             return False
+        if not wanted.events:
+            return wanted.question is not None and not _is_answer_to(wanted, record)
         if record.event not in wanted.events:
             return True
         if record.message_id:
@@ -153,16 +159,16 @@ class ChangedWaits:
 
     # -- abandoning ------------------------------------------------------------------------------
 
-    async def _abandon(self, key: bytes, *, keeps_answer: bool = False) -> None:
+    async def _abandon(self, key: bytes, wanted: DurableRequest | None = None) -> None:
         """The work is in the background, so that a call of this name waits for it."""
         function = self._function
         if key not in function.background:
-            function.keep_in_background(key, self._close(key, keeps_answer))
+            function.keep_in_background(key, self._close(key, wanted))
         closing = function.background[key]
         await asyncio.wait((closing,))
         closing.result()
 
-    async def _close(self, key: bytes, keeps_answer: bool) -> None:
+    async def _close(self, key: bytes, wanted: DurableRequest | None) -> None:
         function, journal = self._function, self._journal
         deadline = seconds = 0.0
         if (opened := journal.opened.pop(key, None)) is not None:
@@ -171,7 +177,7 @@ class ChangedWaits:
             await function.send_move(DurableRequest("close", key, wait=opened.number))
             await function.poll()  # The wait may have ended first.
         if (record := journal.saved.get(key)) is not None:
-            if keeps_answer and _kind_of(record) == "question":
+            if wanted is not None and _is_answer_to(wanted, record):
                 return
             function.expected.reach(record)
         elif opened is None:
@@ -194,6 +200,24 @@ def _wanted_kind(wanted: DurableRequest) -> str:
     if wanted.question is not None:
         return "question"
     return {"call": "job", "receive": "message"}.get(wanted.kind, "event")
+
+
+def _schema_of(wanted: DurableRequest) -> Any:
+    return wanted.question and msgspec.json.decode(wanted.question.schema)
+
+
+def _form(schema: Any) -> Any:
+    """Returns a JSON Schema without the texts that only explain it."""
+    if not isinstance(schema, dict):
+        return [*map(_form, schema)] if isinstance(schema, list) else schema
+    is_text = {key: isinstance(schema.get(key), str) for key in ("title", "description")}
+    return {key: _form(value) for key, value in schema.items() if not is_text.get(key)}
+
+
+def _is_answer_to(wanted: DurableRequest, record: StepView) -> bool:
+    if wanted.question is None or _kind_of(record) != "question":
+        return False
+    return not find_schema_violation(_schema_of(wanted), msgspec.json.decode(record.result))
 
 
 def _split(events: str) -> set[str]:

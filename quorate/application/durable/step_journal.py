@@ -14,11 +14,13 @@ from typing import Any
 from msgspec import Raw, Struct
 from msgspec.structs import replace
 
+from ...wire import decoders
 from ...wire.durable import (
     ERROR_OUTSIDE_STEPS,
     UNCLAIMED_EVENT,
     UNDO,
     UNDOING,
+    UNKNOWN_RELEASE,
     StepsAnswer,
     StepView,
     decision_name,
@@ -39,9 +41,10 @@ from ...wire.durable_values import (
     SKIPPED,
     TIMERS,
     TOOK_OVER,
+    RepeatState,
 )
 from . import step_names as names
-from .recorded_cancels_and_timeouts import SavedInterruption, interruption_of
+from .recorded_cancels_and_timeouts import KeyParts, SavedInterruption, interruption_of
 from .step_store_interface import Store
 
 PATCHED = "patched"  # The part of a name that marks the record of `ctx.patched`.
@@ -88,6 +91,8 @@ class StepJournal(Struct, eq=False, dict=True):
     _last_skip: int = 0  # The number of the last SKIPPED decision.
     unread: dict[str, str] = {}
     awaited: dict[str, list[str]] = {}
+    has_new_payload: bool = False
+    answer_schemas: dict[str, Any] = {}
     skipped: set[bytes] = set()  # See `SKIPPED`.
     added: set[bytes] = set()  # See `ADDED`.
     has_no_parameter: bool = False  # See `NO_PARAMETER`.
@@ -184,7 +189,9 @@ class StepJournal(Struct, eq=False, dict=True):
         self.room_pause_seconds = answer.room_pause_seconds
 
     def _note_history(self, answer: StepsAnswer) -> None:
-        if answer.unchecked is not None:
+        self.has_new_payload = answer.payload_release is not None
+        self.answer_schemas = answer.answer_schemas
+        if answer.unchecked is not None and not _has_other_code(answer):
             self.unchecked.append(answer.unchecked)
             self.accepted = answer.unchecked if answer.is_accepted else None
         for each in answer.repeated:
@@ -263,7 +270,7 @@ class StepJournal(Struct, eq=False, dict=True):
             self.saved[holder] = record
             self.unclaimed.append(holder)
 
-    def _add_record(self, key: bytes, item: StepView) -> None:
+    def _add_record(self, key: bytes, item: StepView) -> None:  # noqa: PLR0912
         if item.name == UNDOING:
             self.undoing = item
         elif item.name == ERROR_OUTSIDE_STEPS:
@@ -278,6 +285,8 @@ class StepJournal(Struct, eq=False, dict=True):
                     self.patches.append(item)
                 elif item.status == "completed" and key.endswith(UNDO_END):
                     self.times_undone[key] = self.times_undone.get(key, 0) + 1
+                elif item.status == "retrying":
+                    self._note_try(key, item)
             elif item.kind == "job":
                 self.has_calls = True
             elif isinstance(item.name, list) and item.name[:1] == [OLDER_MESSAGE]:
@@ -289,6 +298,18 @@ class StepJournal(Struct, eq=False, dict=True):
             if decision.kind == CLEANED_UP:
                 self._skip_handler(self.key_of(decision.of))
             self._add_decision(decision, item)
+
+    def _note_try(self, key: bytes, item: StepView) -> None:
+        """If a retry has dropped the step's result, the step keeps the key that it had."""
+        key_round = decoders.decode(item.result, type=RepeatState).key_round
+        if key_round is None:
+            return
+        self.repeated.setdefault(key, (0, 0))
+        self._note_key_name(key, names.read(item.name))
+        parts = KeyParts(key_round, self.times_undone.get(undo_key(key), 0))
+        known = getattr(self.key_uses.get(key), "key", None)
+        if known is None or known.times_undone != parts.times_undone:
+            self.key_uses[key] = SavedInterruption(KEY_USED, item.name, restarts=-1, key=parts)
 
     def _skip_handler(self, first_key: bytes) -> None:
         """Lets a replay leave out the steps of a handler, because its error need not recur."""
@@ -469,6 +490,13 @@ class StepJournal(Struct, eq=False, dict=True):
 def undo_key(key: bytes) -> bytes:
     """Returns the key of a step's undo. For an undo, that is its own key."""
     return key if key.endswith(UNDO_END) else decision_name(key, UNDO)
+
+
+def _has_other_code(answer: StepsAnswer) -> bool:
+    """Returns whether the release has certainly changed together with the payload."""
+    releases = answer.payload_release, answer.release
+    is_known = all(each and not each.startswith(UNKNOWN_RELEASE) for each in releases)
+    return is_known and answer.payload_release != answer.release
 
 
 def _is_between(record: StepView, after: int, until: int) -> bool:

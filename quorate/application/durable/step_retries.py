@@ -12,7 +12,7 @@ from msgspec import Raw
 
 from ...errors import NonRetryable
 from ...wire import decoders
-from ...wire.durable_values import RetryState
+from ...wire.durable_values import RepeatState, RetryState
 from ..attempts.exception_reports import (
     exception_message,
     is_retry_later,
@@ -53,9 +53,11 @@ class StepRetries(msgspec.Struct):
     _began_at: float = 0.0
     _cancellations: int = 0  # that its task had received before the latest try began
 
-    def resume_from(self, saved: Raw) -> None:
+    def resume_from(self, saved: Raw) -> RepeatState:
         """Restores the number of tries that earlier attempts have saved."""
-        self._count = decoders.decode(saved, type=RetryState).tries
+        state = decoders.decode(saved, type=RepeatState)
+        self._count = state.tries
+        return state
 
     @property
     def seconds(self) -> float:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import sys
 from argparse import Namespace
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from ...clients.client import Client
 
 MERGE = """fields to change in each payload, as JSON: '{"card": "visa"}'"""
+KEEP_STEPS = "with --merge: durable functions keep their completed steps instead of repeating them"
 GROUP_COLUMNS = ("group", "count", "name", "error_type", "message", "last_at")
 COLUMNS = ("job_id", "name", "queue", "attempt", "error_type", "error_message", "finished_at")
 
@@ -70,6 +72,7 @@ def add(verbs: Subparsers) -> None:
         )
         if verb == "replay":
             option(parser, "--merge", scope="dlq", help=MERGE)
+            parser.add_argument("--keep-steps", action="store_true", help=KEEP_STEPS)
             add_failed_steps_option(parser)
 
 
@@ -100,6 +103,8 @@ async def run_groups(client: Client, args: Namespace) -> Printer:
 def run_replay(args: argparse.Namespace) -> int:
     """Runs `quorate dlq replay`."""
     changes = {} if args.merge is None else {"payload_merge": parse_json_arg(args.merge)}
+    if args.keep_steps:
+        changes["keep_steps"] = True
     return _post(args, "replay", "replayed", changes | failed_steps_of(args))
 
 
@@ -133,6 +138,12 @@ def _post(
         f"{bulk_undo_hint(args, response.get('undo'))}"
     )
     print_done(args, summary, response)
+    if repeating := response.get("repeating"):
+        print(
+            f"The completed steps of {format_count(repeating, 'durable function')} run again, "
+            "with their old idempotency keys. --keep-steps keeps their results instead.",
+            file=sys.stderr,
+        )
     if verb == "replay" and not args.ids:
         print_not_retried(response["items"])
     failed = [each for each in response["items"] if not each["ok"]] if args.ids else []

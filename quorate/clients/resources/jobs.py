@@ -176,6 +176,7 @@ class Jobs(Resource[JobView]):
         from_step: Name | None = None,
         failed_steps: FailedSteps = "refuse",
         accept_changes: bool = False,
+        keep_steps: bool = False,
         payload: Any = None,
         **changes: Unpack[SubmitOptions],
     ) -> JobView:
@@ -186,6 +187,8 @@ class Jobs(Resource[JobView]):
             failed_steps: Whether to "repeat" or "keep" a failed step. This is required if the
                 function ran further steps after it.
             accept_changes: Let a function whose replay has stopped go on with the code as it is.
+            keep_steps: With a `payload`, keep the completed steps of a durable function. Otherwise
+                they run again, with their old idempotency keys.
 
         Raises:
             Conflict: The job is not in the dead-letter queue.
@@ -193,6 +196,8 @@ class Jobs(Resource[JobView]):
         body = (_changes(payload, changes, from_step) or {}) | _failed_steps(failed_steps)
         if accept_changes:
             body["accept_changes"] = True
+        if keep_steps:
+            body["keep_steps"] = True
         return await self._request(
             JobView, "POST", self._item_path(job_id, "retry"), body or None, replayable=False
         )
@@ -402,14 +407,17 @@ class DeadLetters(Resource[JobView]):
         *,
         payload: Any = None,
         failed_steps: FailedSteps = "refuse",
+        keep_steps: bool = False,
         **changes: Any,
     ) -> dict[str, Any]:
         """Runs dead letters again, optionally changed. Without `ids`, replays all of them. For
-        `failed_steps`, see `Jobs.retry`."""
+        `failed_steps` and `keep_steps`, see `Jobs.retry`."""
         id_list = None if ids is None else list(ids)
         selection = {"all": True} if id_list is None else {"ids": id_list}
         payload = self._with_items(payload)
         body = {**selection, **(_changes(payload, changes) or {}), **_failed_steps(failed_steps)}
+        if keep_steps:
+            body["keep_steps"] = True
         response = await self._transport.json(
             "POST",
             "/v1/dlq/replay",

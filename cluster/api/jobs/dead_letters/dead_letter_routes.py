@@ -17,7 +17,7 @@ from cluster.api.job_rendering import time_field
 from cluster.api.jobs.admission import reserve_job_quota
 from cluster.api.jobs.dead_letters import grouping_by_cause as failures
 from cluster.api.jobs.dead_letters.grouping_by_cause import DeadLettersQuery, dead_letter_filter
-from cluster.api.jobs.job_routes import retry_command, with_failed_steps
+from cluster.api.jobs.job_routes import retry_command, with_failed_steps, with_kept_steps
 from cluster.api.jobs.lookup_and_listing import (
     PageBuilder,
     count_fitting_page,
@@ -163,6 +163,11 @@ async def replay(call: ApiRequest[ReplayRequest, Query]) -> DeadAnswer:
     job_ids = selection.valid_ids()
     command = retry_command(services, job_ids, request)
     command = with_failed_steps(services, command, request.failed_steps)
+    command = with_kept_steps(services, command, keeps_steps=request.keep_steps)
+    has_new_payload = request.payload_merge or command.changes.payload is not None
+    repeating = (
+        _with_results(services, job_ids) if has_new_payload and not request.keep_steps else set()
+    )
     async with reserve_job_quota(services, len(job_ids)):
         undo = await open_undo(services, "replay dead letters", len(job_ids), request.undo)
         command = replace(command, undo_id=undo.id)
@@ -172,7 +177,17 @@ async def replay(call: ApiRequest[ReplayRequest, Query]) -> DeadAnswer:
             codes = await propose_in_parts(
                 services, lambda part: replace(command, job_ids=part), job_ids
             )
-    return await _bulk_answer(services, selection, codes, "pending", undo, command)
+    if request.payload_merge:  # A refusal is explained as that of any new payload.
+        command = replace(command, changes=replace(command.changes, payload=b"{}"))
+    answer = await _bulk_answer(services, selection, codes, "pending", undo, command)
+    replayed = {job_id for job_id, code in zip(job_ids, codes, strict=True) if not code}
+    return replace(answer, repeating=len(repeating & replayed))
+
+
+def _with_results(services: Services, job_ids: list[int]) -> set[int]:
+    """Returns the durable functions among these jobs that have completed a step or call."""
+    rows = filter(None, map(services.raft.state.tables.functions.find, job_ids))
+    return {row.job_id for row in rows if any(each.is_result for each in row.records)}
 
 
 @routes.add(

@@ -14,7 +14,7 @@ from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import NONE_REFUSED, Result, Settled
 from cluster.machine.commands import FailByOutage, FailJobs, JobFailure, PostponeJobs, ReleaseJobs
-from cluster.machine.durable.step_journal import COMPLETED, ENDING_MARK
+from cluster.machine.durable.step_journal import COMPLETED, ENDING_MARK, LASTING_MARK
 from cluster.machine.effects import Effects, Finished, note_returning
 from cluster.machine.feature_level_support import LEVEL_5, LEVEL_7, LEVEL_10
 from cluster.machine.jobs import lifecycle
@@ -175,7 +175,8 @@ def _has_saved_step(state: State, job: Job) -> bool:
     own = takewhile(
         lambda each: each.attempt == job.attempt, reversed(table.by_job[job.id].records)
     )
-    return any(each.kind == COMPLETED and each.event_number != ENDING_MARK for each in own)
+    marks = ENDING_MARK, LASTING_MARK
+    return any(each.kind == COMPLETED and each.event_number not in marks for each in own)
 
 
 def clean_up_before(state: State, job: Job, error_type: str, message: str) -> bool:
@@ -287,13 +288,18 @@ def suspend_attempt(state: State, job: Job, run_at_ms: int, effects: Effects) ->
 def make_due_now(state: State, job: Job, effects: Effects) -> None:
     """Make a suspended or retrying job ready before its due time."""
     state.timers.release(job)
+    move_expiry(state, job, state.now_ms - job.run_at_ms)
+    job.run_at_ms = state.now_ms
+    state.make_ready(job, DUE_NOW[job.state], effects)
+
+
+def move_expiry(state: State, job: Job, by_ms: int) -> None:
+    """Let a job's queue timeout follow a change of its due time."""
     extra = job.extra
     if extra is not None and extra.expire_timer is not None:
         state.timers.drop(extra.expire_timer)
-        extra.expires_at_ms += state.now_ms - job.run_at_ms
+        extra.expires_at_ms += by_ms
         extra.expire_timer = state.timers.add(extra.expires_at_ms, EXPIRE, [job.id])
-    job.run_at_ms = state.now_ms
-    state.make_ready(job, DUE_NOW[job.state], effects)
 
 
 @reduces(PostponeJobs)

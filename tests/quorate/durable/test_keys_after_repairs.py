@@ -1,0 +1,294 @@
+"""Only an undo or an explicit request changes the idempotency key of a step."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+from shop_releases import Shop, open_shop
+
+from quorate import Context, NonRetryable, Retry, Scheduler, Worker
+from quorate.application.durable.step_runner import StepRunner
+from quorate.cli.command_line import run
+from quorate.errors import Conflict, QuorateError
+from quorate.testing import local_node
+from quorate.testing.deploy_plan import plan_deploy
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+async def shop() -> AsyncIterator[Shop]:
+    async with open_shop("shop") as found:
+        found.options = {"max_retries": 0}
+        yield found
+
+
+def charges(shop: Shop) -> int:
+    """Returns how often a provider that deduplicates by key has charged."""
+    return len({*shop.keys["charge"]})
+
+
+def paying(shop: Shop, *lines: str, timeouts: int = 0, undo: str | None = None) -> Any:
+    """Returns a function whose steps all charge. Its first tries time out after their effect."""
+
+    async def charge() -> None:
+        await shop.effect("charge")
+        if len(shop.keys["charge"]) <= timeouts:
+            raise TimeoutError
+
+    async def order(ctx: Context) -> None:
+        options: Any = {"undo": lambda _: shop.effect(undo)} if undo else {}
+        for verb, *words in map(str.split, lines):
+            if verb == "renamed":
+                ctx.renamed(*words)
+            elif verb == "patched":
+                await ctx.run(words[await ctx.patched("provider")], charge)
+            else:
+                await ctx.with_options(**options).run(verb, charge)
+
+    return order
+
+
+# -- a step that has begun -------------------------------------------------------------------------
+
+ONCE = ("renamed charge pay", "pay")
+TWICE = ("renamed charge pay", "renamed pay bill", "bill")
+
+
+@pytest.mark.parametrize(
+    "releases",
+    [
+        [("charge",), ("patched charge pay",)],
+        [("charge",), ONCE],
+        [("charge",), TWICE],
+        [("charge",), ("renamed pay bill", "renamed charge pay", "bill")],
+        [ONCE, ("pay",)],
+        [ONCE, TWICE],
+        [("pay",), ONCE],
+        [("charge",), ONCE, ("pay",)],
+        [("charge",), ONCE, ("renamed pay bill", "bill")],
+        [("charge",), TWICE, ONCE, ("charge",)],
+    ],
+)
+async def test_a_begun_step_keeps_its_key(shop: Shop, releases: list[tuple[str, ...]]) -> None:
+    first, *later = (paying(shop, *each, timeouts=len(releases) - 1) for each in releases)
+    await shop.begin(first)
+    for function in later:
+        assert (await shop.check(function)).verdict == "resumes"
+        await shop.deploy(function)
+        await shop.retry()
+    assert (await shop.job.status(), charges(shop)) == ("completed", 1)
+
+
+async def test_an_undeclared_rename_of_a_begun_step_stops_the_job(shop: Shop) -> None:
+    await shop.begin(paying(shop, "charge", timeouts=1))
+    renamed = paying(shop, "pay")
+    assert (await shop.check(renamed)).verdict == "stops"
+    plan = await plan_deploy(shop.app(renamed), shop.site.client)
+    assert [(each.kind, each.ids) for each in plan.affected] == [("dead_letter", [shop.job.id])]
+    await shop.deploy(renamed)
+    await shop.retry()
+    assert shop.done == ["charge"] and "it has stopped" in await shop.why()
+
+
+async def test_a_cancellation_waits_for_the_outcome_of_a_step_with_an_undo(shop: Shop) -> None:
+    shop.options = {"max_retries": 1, "retry": Retry(strategy="fixed", base_seconds=60)}
+    await shop.begin(paying(shop, "charge", timeouts=1, undo="refund"))
+    await shop.job.cancel()
+    await asyncio.sleep(120)
+    assert (shop.done, charges(shop)) == (["charge", "charge", "refund"], 1)
+    assert await shop.job.status() == "cancelled"
+
+
+# -- a changed payload -----------------------------------------------------------------------------
+
+
+def shipping(shop: Shop, *, undo: str | None = None, name: str = "charge") -> Any:
+    async def ship(address: str) -> None:
+        if address.startswith("bad"):
+            raise NonRetryable("no such address")
+        await shop.effect(address)
+
+    async def order(address: str, ctx: Context, gift: bool = False) -> None:
+        if gift:
+            await shop.step("wrap")
+        options: Any = {"undo": lambda _: shop.effect(undo)} if undo else {}
+        await ctx.with_options(**options).run(name, shop.effect, "charge")
+        await ctx.sleep("settle", 0.1)
+        await ctx.run("ship", ship, address)
+
+    return order
+
+
+async def merge(shop: Shop, fields: dict[str, Any], **options: Any) -> dict[str, Any]:
+    body = {"ids": [shop.job.id], "payload_merge": fields, **options}
+    answer: dict[str, Any] = await shop.site.client.transport.json("POST", "/v1/dlq/replay", body)
+    await asyncio.sleep(2)
+    return answer
+
+
+async def test_a_changed_payload_repeats_steps_with_their_keys(shop: Shop) -> None:
+    await shop.begin(shipping(shop), payload={"address": "bad"})
+    assert (await merge(shop, {"address": "bad too"}))["repeating"] == 1
+    await shop.retry()
+    await shop.retry(payload={"address": "home"})
+    assert (shop.done, charges(shop)) == (["charge", "charge", "charge", "home"], 1)
+    assert "old idempotency keys" in str(await shop.jobs.logs(shop.job.id))
+
+
+@pytest.mark.parametrize("route", ["merge", "retry", "replay"])
+async def test_keep_steps_repeats_nothing(shop: Shop, route: str) -> None:
+    await shop.begin(shipping(shop), payload={"address": "bad"})
+    if route == "merge":
+        assert not (await merge(shop, {"address": "home"}, keep_steps=True))["repeating"]
+    elif route == "retry":
+        await shop.retry(payload={"address": "home"}, keep_steps=True)
+    else:
+        await shop.site.client.dlq.replay(payload={"address": "home"}, keep_steps=True)
+    await shop.job.result(timeout=5)
+    assert shop.done == ["charge", "home"]
+
+
+async def test_keep_steps_does_not_go_with_from_step(shop: Shop) -> None:
+    await shop.begin(shipping(shop), payload={"address": "bad"})
+    with pytest.raises(QuorateError, match="keep_steps"):
+        await shop.retry(from_step="ship", keep_steps=True)
+
+
+@pytest.mark.parametrize("keep_steps", [False, True])
+@pytest.mark.parametrize("gift", [False, True])
+async def test_a_changed_payload_may_take_another_path(
+    shop: Shop, gift: bool, keep_steps: bool
+) -> None:
+    await shop.begin(shipping(shop), payload={"address": "bad", "gift": gift})
+    await merge(shop, {"address": "home", "gift": not gift}, keep_steps=keep_steps)
+    assert (await shop.job.status(), charges(shop)) == ("completed", 1)
+
+
+@pytest.mark.parametrize("keep_steps", [False, True])
+async def test_a_changed_payload_does_not_excuse_changed_code(shop: Shop, keep_steps: bool) -> None:
+    await shop.begin(shipping(shop), payload={"address": "bad"})
+    await shop.deploy(shipping(shop, name="pay"))
+    await merge(shop, {"address": "home"}, keep_steps=keep_steps)
+    assert shop.done == ["charge"] and "it has stopped" in await shop.why()
+    await shop.deploy(shipping(shop))
+    assert (await shop.job.status(), charges(shop)) == ("completed", 1)
+
+
+@pytest.mark.parametrize("options", [{}, {"keep_steps": True, "failed_steps": "repeat"}])
+async def test_an_undone_step_gets_a_new_key(shop: Shop, options: dict[str, Any]) -> None:
+    await shop.begin(shipping(shop, undo="refund"), payload={"address": "bad"})
+    await merge(shop, {"address": "bad too"}, **options)
+    await merge(shop, {"address": "home"}, **options)
+    assert shop.done == ["charge", "refund", "charge", "refund", "charge", "home"]
+    assert charges(shop) == 3 and len({*shop.keys["refund"]}) == 2
+
+
+@pytest.mark.parametrize(("step", "count"), [("ship", 1), ("charge", 2)])
+async def test_only_the_steps_that_a_retry_names_get_new_keys(
+    shop: Shop, step: str, count: int
+) -> None:
+    await shop.begin(shipping(shop), payload={"address": "bad"})
+    for address in ("bad too", "home"):
+        await shop.retry(from_step=step if address == "bad too" else "ship")
+        await merge(shop, {"address": address})
+    assert (await shop.job.status(), charges(shop)) == ("completed", count)
+
+
+async def test_an_interrupted_step_keeps_its_key_after_a_retry_from_a_step(shop: Shop) -> None:
+    async def charge() -> None:
+        await shop.effect("charge")
+        await asyncio.sleep(0 if shop.done.count("reserve") > 1 else 1_000)
+
+    async def order(ctx: Context) -> None:
+        await shop.step("reserve")
+        await ctx.run("charge", charge)
+
+    shop.options["timeout"] = 5
+    with patch.object(StepRunner, "_key_use", return_value=None):  # As if the worker had died.
+        await shop.begin(order)
+        await asyncio.sleep(60)
+    await shop.retry(from_step="reserve")
+    assert (await shop.job.status(), charges(shop)) == ("completed", 1)
+    assert len({*shop.keys["reserve"]}) == 2
+
+
+async def test_a_step_that_may_have_compensated_needs_a_choice(shop: Shop) -> None:
+    async def order(address: str, ctx: Context, gift: bool = False) -> None:
+        try:
+            await shipping(shop)(address, ctx)
+        except NonRetryable:
+            await shop.step("alert")
+            raise
+
+    await shop.begin(order, payload={"address": "bad"})
+    with pytest.raises(Conflict, match="jobs clone"):
+        await shop.retry(payload={"address": "home"})
+    await shop.retry(payload={"address": "home"}, failed_steps="repeat")
+    assert (await shop.job.status(), charges(shop)) == ("completed", 1)
+
+
+@pytest.mark.parametrize("keep_steps", [False, True])
+@pytest.mark.parametrize("failing", ["caller", "child"])
+async def test_called_functions_keep_their_keys(shop: Shop, failing: str, keep_steps: bool) -> None:
+    async def order(address: str, ctx: Context, note: str = "") -> None:
+        await ctx.call("pay", pay, address if failing == "child" else "depot")
+        assert address == "home"
+
+    app = shop.app(order)
+    pay = app.task(name="pay", max_retries=0)(shipping(shop))
+    await shop.site.start(app, release="1")
+    shop.job = await app.submit("order", payload={"address": "bad"})
+    await asyncio.sleep(5)
+    for address in ("bad too", "home"):
+        await merge(shop, {"address": address}, keep_steps=keep_steps)
+        await asyncio.sleep(5)
+    assert (await shop.job.status(), charges(shop)) == ("completed", 1)
+    assert (shop.done.count("charge") == 1) is keep_steps
+    assert failing == "caller" or "home" in shop.done
+
+
+async def test_taking_a_cancellation_back_keeps_the_keys(shop: Shop) -> None:
+    shop.options = {
+        "max_retries": 1,
+        "retry": Retry(strategy="fixed", base_seconds=60),
+        "clean_up": False,
+    }
+    await shop.begin(paying(shop, "charge", timeouts=1))
+    client = shop.site.client
+    answer = await client.transport.json("POST", "/v1/jobs/cancel", {"filter": {"name": "order"}})
+    await client.transport.json("POST", f"/v1/undo/{answer['undo']}")
+    await shop.job.result(timeout=200)
+    assert charges(shop) == 1
+
+
+@pytest.mark.real
+async def test_the_command_line_says_that_steps_run_again(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    charged: list[str] = []
+
+    async def order(address: str, ctx: Context, gift: bool = False) -> None:
+        await ctx.run("charge", charged.append, address)
+        assert address == "home"
+
+    async def replay(address: str, *flags: str) -> str:
+        words = ["dlq", "replay", job.id, "--merge", f'{{"address": "{address}"}}', *flags]
+        assert await asyncio.to_thread(run, [*words, "--nodes", url]) == 0
+        await asyncio.gather(job.result(timeout=30), return_exceptions=True)
+        return "".join(capsys.readouterr())
+
+    async with local_node() as url:
+        app = Scheduler(url, name="shop")
+        task = app.task(max_retries=0)(order)
+        async with Worker(app=app):
+            job = await task.submit("bad")
+            await asyncio.gather(job.result(timeout=30), return_exceptions=True)
+            assert "--keep-steps" in await replay("bad too")
+            assert "--keep-steps" not in await replay("home", "--keep-steps")
+        await app.close()
+    assert charged == ["bad", "bad too"]
