@@ -688,7 +688,7 @@ class SyncJobs:
     def cancel(self, job_id: str, *, clean_up: bool=True) -> JobView:
         """Cancels a job. Raises Conflict if it has already finished."""
         ...
-    def retry(self, job_id: str, *, from_step: Name | None=None, failed_steps: FailedSteps='refuse', accept_changes: bool=False, payload: Any=None, **changes: Unpack[SubmitOptions]) -> JobView:
+    def retry(self, job_id: str, *, from_step: Name | None=None, failed_steps: FailedSteps='refuse', accept_changes: bool=False, keep_steps: bool=False, payload: Any=None, **changes: Unpack[SubmitOptions]) -> JobView:
         """Runs a failed job again, optionally with another payload or other options."""
         ...
     def change(self, job_id: str, *, payload: Any=None, **changes: Unpack[SubmitOptions]) -> JobView:
@@ -775,8 +775,8 @@ class SyncDeadLetters:
     def get(self, job_id: str, *, consistency: Consistency | None=None) -> JobView:
         """Returns the dead letter with this job id."""
         ...
-    def replay(self, ids: Iterable[str] | None=None, *, payload: Any=None, failed_steps: FailedSteps='refuse', **changes: Any) -> dict[str, Any]:
-        """Runs dead letters again, optionally changed. Without `ids`, replays all of them. For `failed_steps`, see `Jobs.retry`."""
+    def replay(self, ids: Iterable[str] | None=None, *, payload: Any=None, failed_steps: FailedSteps='refuse', keep_steps: bool=False, **changes: Any) -> dict[str, Any]:
+        """Runs dead letters again, optionally changed. Without `ids`, replays all of them. For `failed_steps` and `keep_steps`, see `Jobs.retry`."""
         ...
     def purge(self, ids: Iterable[str] | None=None) -> int:
         """Deletes dead letters and returns their number. Without `ids`, deletes all of them."""
