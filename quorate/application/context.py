@@ -120,6 +120,7 @@ class Context(DurableMethods):
         "_port",
         "_scope",
         "_store",
+        "_unsaved_arguments",
         "_waiters",
         "attempt",
         "failures",
@@ -182,6 +183,7 @@ class Context(DurableMethods):
         self._earlier_checkpoint = checkpoint
         self._checkpoint_state: AttemptCheckpoint | None = None
         self._function: Function | None = None
+        self._unsaved_arguments: Callable[[], object] | None = None  # See `ArgumentFixer`.
         self._store: Store | None = None
         self._scope: TaskScope | None = None
         self.shields = 0  # How many blocks of `uninterrupted` are open.

@@ -66,13 +66,13 @@ def with_field_defaults(
         arguments = bind(raw)
         for parameter in with_fields:
             if parameter.name not in arguments:
-                arguments[parameter.name] = _default_value(parameter, arguments, mode)
+                arguments[parameter.name] = default_value(parameter, arguments, mode)
         return arguments
 
     return bind_with_defaults
 
 
-def _default_value(parameter: Parameter, arguments: dict[str, Any], mode: Mode) -> Any:
+def default_value(parameter: Parameter, arguments: dict[str, Any], mode: Mode) -> Any:
     field = parameter.default
     value = field.get_default(call_default_factory=True, validated_data=arguments)
     if not (field.validate_default and PARAMETER_CONSTRAINTS.applies_to(mode)):

@@ -45,10 +45,11 @@ from .computed_limit_keys import COMPUTED, compute_keys, is_computed
 from .contracts import FrameworkCall, TaskContract, contract_of
 from .durable.calls_from_sync_functions import called_directly
 from .durable.sync_context import SyncContext
+from .fixed_arguments import ArgumentFixer
 from .function_signatures import Signature, read_batch_signature, read_signature
 from .item_results import with_streams
 from .payload_binding import ArgumentDecoder
-from .task_kind_validation import Kind
+from .task_kind_validation import ENGINE_KINDS, Kind
 
 if TYPE_CHECKING:
     from ..clients.client import Client
@@ -158,6 +159,7 @@ class Task(Undoable, Generic[R]):
         self.outbox: Any = None  # set by `with_options` and `after_commit`
         self.cache = 0.0  # How long a successful result is reused, in seconds.
         self.clean_up = True  # A durable function is resumed for a cancellation or deadline.
+        self._fixer: ArgumentFixer | None = None  # It is set together with the signature.
         self.on_error = "fail"  # With "stop", a bug stops a durable function.
         self.repeats: Collection[str] = INTERRUPTIONS
         self.fallback_timeout = 0.0  # In seconds, for jobs that have NO_TIMEOUT_SECONDS.
@@ -207,6 +209,11 @@ class Task(Undoable, Generic[R]):
             if signature.streams:
                 bind = with_streams(signature.bind, signature.streams, self.app)
                 signature = msgspec.structs.replace(signature, bind=bind)
+            elif self.framework_call is None and self.kind not in ENGINE_KINDS:
+                fixer = ArgumentFixer(self, signature)
+                if fixer.may_be_durable or fixer.has_factories:
+                    self._fixer = fixer
+                    signature = msgspec.structs.replace(signature, bind=fixer.bind)
             self._signature = signature
         return self._signature
 

@@ -229,6 +229,14 @@ def _argument_problem(
     payload = bytes(job.payload)
     if task is None:
         return ""
+    task.signature()
+    if (
+        job.reason == "waiting"
+        and sees_payloads
+        and task._fixer
+        and not task._fixer.is_valid(payload)
+    ):
+        return ""  # A function that has begun is not validated again, so its replay decides.
     if not sees_payloads or SECRET_MARK in payload or STORED_MARK in payload:
         return UNREADABLE if lane.may_not_fit else ""
     problem = ""

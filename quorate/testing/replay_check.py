@@ -17,6 +17,7 @@ from ..application.attempts.exception_reports import exception_message, type_nam
 from ..application.durable import step_names as names
 from ..application.durable.saved_errors import restore_error
 from ..application.durable.step_store_interface import DurableRequest
+from ..application.saved_arguments import fixed_payload, read_past
 from ..application.task_kind_validation import ENGINE_KINDS
 from ..clients.durations import Duration, to_seconds
 from ..clients.response_types import read
@@ -352,6 +353,9 @@ async def _replay(
         await stub.function().prepare_replay(reads_journal=True)
     except ReplayDiverged as error:
         return "stops", exception_message(error)
+    task.signature()
+    if task._fixer is not None:
+        payload = await fixed_payload(task._fixer, payload, await read_past(store), lambda: store)
     attempt = asyncio.create_task(run_attempt(task, payload, stub))
     attempt.add_done_callback(
         lambda _: store.on_end(None if attempt.cancelled() else attempt.exception())

@@ -15,11 +15,14 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import closing
 from contextvars import Context as Variables
 from contextvars import copy_context
+from functools import partial
 from typing import Any, cast
 
 from ..application.attempts import forked_child_exit
 from ..application.context import CURRENT, GetContext
 from ..application.durable.asyncio_hooks import observed
+from ..application.fixed_arguments import ArgumentFixer
+from ..application.saved_arguments import Past, fixed_payload, past_of, read_past
 from ..application.telemetry_observers import WATCHERS
 from ..clients import payloads
 from ..executors.async_function import AsyncFunction
@@ -240,20 +243,48 @@ class AttemptTasks(JobPort):
 
     async def _prepare(self, run: RunningAttempt) -> bytes:
         """Fetches what the job needs before it starts, and returns its payload."""
-        payload = run.payload
+        payload, task = run.payload, run.definition.executor.task
+        fixer = None if task is None else task._fixer
         try:
-            if run.has_steps:
-                # The timers of an async function must not run while its steps are fetched.
-                is_async = isinstance(run.definition.executor, AsyncFunction)
-                await run.context().function().prepare_replay(reads_journal=is_async)
+            past = await self._prepare_replay(run, fixer) if run.has_steps else Past()
             if run.definition.has_references:
                 payload, run.origin = split_traceparent(payload)
                 if self.resolve_references is not None:
                     payload = await self.resolve_references(run.key, payload)
+            self.admit(run.key)
+            has_secrets = isinstance(payload, payloads.PayloadWithSecrets)
+            if fixer is None or not (
+                run.has_steps or fixer.has_factories or past.saved or has_secrets
+            ):
+                return self._fitted(run, payload)
+            fit = partial(self._fitted, run)
+            return await fixed_payload(
+                fixer, payload, past, lambda: run.context().step_store(), fit
+            )
         except asyncio.CancelledError:
             self.admit(run.key)
             raise
-        self.admit(run.key)
+
+    async def _prepare_replay(self, run: RunningAttempt, fixer: ArgumentFixer | None) -> Past:
+        """Reads what earlier attempts have saved, which may be only the job's arguments."""
+        is_async = isinstance(run.definition.executor, AsyncFunction)
+        past = Past(is_durable=True)
+        if fixer is not None and (fixer.has_factories or (fixer.may_change and not is_async)):
+            run.has_steps = False
+            past = await read_past(run.context().step_store())
+            if not past.is_durable:
+                return past
+            run.has_steps = True
+        function = run.context().function()
+        function.expects_past = True
+        # The timers of an async function must not run while its steps are fetched.
+        await function.prepare_replay(reads_journal=is_async)
+        if not function.has_read_journal:
+            return past
+        journal = function.journal
+        return past_of(journal.arguments, is_durable=True, has_new_payload=journal.has_new_payload)
+
+    def _fitted(self, run: RunningAttempt, payload: bytes) -> bytes:
         payload, problem = fitted_payload(run, payload)
         if problem:
             self._outcomes.warn_of_misfit(run, problem)

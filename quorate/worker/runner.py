@@ -179,6 +179,8 @@ class Runner(AttemptTasks):
         if 0 < stop_at < self._next_stop_at:
             self._next_stop_at = stop_at
         self.extend_deadline(stop_at or math.inf)
+        fixer = None if executor.task is None else executor.task._fixer
+        has_factories = fixer is not None and fixer.has_factories
         definition = JobDefinition(
             options.name,
             options.queue,
@@ -190,7 +192,7 @@ class Runner(AttemptTasks):
             logical,
             self.public_ids,
             options.fit,
-            has_references or (options.fit is not None and options.fit.is_changed),
+            has_references or has_factories or (options.fit is not None and options.fit.is_changed),
         )
         running, unacknowledged = self._running, self._reports.held
         launch = self._run_in_own_task if executor.waits else self._queue.append

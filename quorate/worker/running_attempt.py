@@ -47,7 +47,7 @@ class JobDefinition(msgspec.Struct):
     logical: LogicalTime | None = None
     public_ids: PublicIds | None = None
     fit: FitCheck | None = None
-    needs_preparation: bool = False  # Payloads have references, or may have another contract.
+    needs_preparation: bool = False  # There are references, factories or another contract.
 
 
 class RunningAttempt(msgspec.Struct, eq=False):

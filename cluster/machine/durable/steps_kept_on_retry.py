@@ -252,7 +252,7 @@ def _with_new_keys(row: Function, keep_mask: Sequence[bool]) -> Iterator[Record]
 def _allow_another_path(state: State, row: Function, count: int) -> None:
     """Let the code that has saved the first `count` records leave them out."""
     repair = row.repair or Repair()
-    release = repair.payload_release
+    release = repair.payload_release or ""
     if repair.unchecked is None:
         declaration = state.tables.functions.declarations.by_job.get(row.job_id)
         release = "" if declaration is None else declaration.release

@@ -23,7 +23,16 @@ from ...clients.values.codec import StrictOnly
 from ...errors import BeginAgain, NonRetryable, QuorateError, ReplayDiverged
 from ...wire.compatibility import UNDECLARED_CHANGES, UNUSABLE_RESULT_TYPES
 from ...wire.durable import MoveAnswer, StepView
-from ...wire.durable_values import CUT_OFF, NO_PARAMETER, NOT_PATCHED, NUMBERED, REFUSED, RENAMED
+from ...wire.durable_values import (
+    ADDED,
+    ARGUMENTS,
+    CUT_OFF,
+    NO_PARAMETER,
+    NOT_PATCHED,
+    NUMBERED,
+    REFUSED,
+    RENAMED,
+)
 from ...wire.parsing.encoded_attributes import mark_explicit_null
 from . import saved_errors
 from . import step_names as names
@@ -488,6 +497,7 @@ class Function:
                 self.rule.record_added(call)
         if not self.is_live:
             self.rule.record_no_parameter()
+            self._record_arguments()
             if self.meaning.is_unsaved:
                 self.meaning.record()
         if self.promise.is_outdated:
@@ -513,6 +523,13 @@ class Function:
             self.cancelled_waits.report_unclaimed()
         if not self.is_live:
             self.go_live()
+
+    def _record_arguments(self) -> None:
+        get_unsaved, self.context._unsaved_arguments = self.context._unsaved_arguments, None
+        if get_unsaved is not None and not self.store.is_alone and (unsaved := get_unsaved()):
+            decision = self.decisions.add(ADDED, names.read(ARGUMENTS))
+            decision.source = unsaved
+            decision.after = 0
 
     def _record_rename(self, key: bytes) -> None:
         """Lets a release that has the old name find the call."""

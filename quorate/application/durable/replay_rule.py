@@ -10,9 +10,7 @@ Each method that judges a replay returns the reason to stop it, or "".
 from __future__ import annotations
 
 import asyncio
-import inspect
 from collections.abc import Iterator
-from types import CodeType
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -22,6 +20,7 @@ from ...wire.compatibility import SKIPPED_STEPS, UNDECLARED_CHANGES
 from ...wire.durable import REPLAY_DIVERGED, UNDO, StepView, name_text
 from ...wire.durable_values import ADDED, NO_PARAMETER, SKIPPED
 from ..attempts.exception_reports import exception_message, is_retry_later, type_name
+from ..current_in_code import names_current
 from ..task_kind_validation import ENGINE_KINDS
 from . import step_names as names
 from .recorded_cancels_and_timeouts import SavedInterruption
@@ -89,8 +88,7 @@ class ReplayRule:
             return False
         if not UNDECLARED_CHANGES.applies_to(task.app._mode) or task.signature().context:
             return False
-        code = getattr(inspect.unwrap(task.function), "__code__", None)
-        return code is None or "current" not in _names_in(code)
+        return not names_current(task.function)
 
     def is_added(self, call: OpenCall) -> bool:
         """A step that a retry repeats may start before saved work too."""
@@ -333,14 +331,6 @@ class ReplayRule:
             self._function.decisions.add(SKIPPED, START).source = left_out
             journal.skipped.update(map(names.read, left_out))
             journal.unchecked = []
-
-
-def _names_in(code: CodeType) -> Iterator[str]:
-    """Yields the names that the code and the functions inside it take from outside."""
-    yield from code.co_names
-    yield from code.co_freevars
-    for nested in filter(inspect.iscode, code.co_consts):
-        yield from _names_in(nested)
 
 
 def _is_postponed(function: Function, error: Exception) -> bool:

@@ -28,6 +28,7 @@ from ...wire.durable import (
 from ...wire.durable_values import (
     ABANDONED,
     ADDED,
+    ARGUMENTS,
     CLEANED_UP,
     HAS_UNDO,
     IN_HANDLER,
@@ -78,7 +79,8 @@ class StepJournal(Struct, eq=False, dict=True):
     undoing: StepView | None = None  # See `UNDOING`.
     has_outside_error: bool = False  # See `ERROR_OUTSIDE_STEPS`.
     unclaimed: list[bytes] = []  # See `OLDER_MESSAGE` and `UNCLAIMED_EVENT`.
-    inherited: int = 0  # So many records are events from before `BeginAgain`.
+    inherited: int = 0  # So many records are arguments, or events from before `BeginAgain`.
+    arguments: SavedInterruption | None = None  # See `ARGUMENTS`.
     origins: dict[int, int] = {}  # For an event that was taken over: its first number.
     last_began: int = 0  # How many records existed when an earlier attempt last began a call.
     release_since: int | None = None  # See `StepsAnswer`, also for the next field.
@@ -340,6 +342,9 @@ class StepJournal(Struct, eq=False, dict=True):
         elif decision.kind == SKIPPED:
             self.skipped.update(map(names.read, decision.source))
             self._last_skip = item.number
+        elif decision.kind == ADDED and decision.of == ARGUMENTS:
+            self.arguments = decision
+            self.inherited += 1
         elif decision.kind == ADDED:
             self.added.add(names.read(decision.of))
             key = self.key_of(decision.of)

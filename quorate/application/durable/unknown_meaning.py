@@ -62,7 +62,7 @@ class Meaning:
         mode = self._function.context._mode
         if journal.may_be_of_0_3 and mode == UNCHANGED:
             # `BeginAgain` counts as a restart, and drops all records.
-            has_begun = bool(journal.seen or journal.opened or journal.restarts)
+            has_begun = bool(journal.seen > journal.inherited or journal.opened or journal.restarts)
             self.is_unsaved = journal.has_known_origin and not has_begun
             self.is_unknown = not self.is_unsaved and RELEASE_0_3 not in journal.not_patched
             self._loop = asyncio.get_running_loop() if self.is_unknown else None

@@ -1,0 +1,185 @@
+"""Compares values with their JSON, and restores them from it without validating them again.
+
+All JSON here is decoded: it consists of dicts, lists and scalars.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator
+from contextlib import suppress
+from copy import copy
+from datetime import date, datetime
+from typing import Any, NamedTuple
+
+import msgspec
+from msgspec import UNSET
+
+from ..clients import payloads
+from ..clients.custom_codecs import STARS, is_pydantic_model, to_plain
+from ..clients.values import type_structure as types
+from ..clients.values.markers import TYPE, name_of
+from ..errors import PayloadInvalid
+
+MASKED = msgspec.json.decode(STARS)
+# pydantic's types whose constraint depends on the time of day.
+TIMELESS = {
+    "FutureDate": date,
+    "PastDate": date,
+    "FutureDatetime": datetime,
+    "PastDatetime": datetime,
+}
+
+Path = tuple[str | int, ...]
+
+
+class Change(NamedTuple):
+    """A part of a value that its JSON lacks (`is_default`), or has in another form."""
+
+    path: Path
+    value: Any
+    is_default: bool
+
+
+def as_json(value: Any) -> Any:
+    """Returns the JSON of a value, or UNSET if it has none."""
+    try:
+        return msgspec.json.decode(msgspec.json.encode(value, enc_hook=_to_plain))
+    except Exception:  # A user's serializer may raise anything.
+        return UNSET
+
+
+def _to_plain(value: Any) -> Any:
+    if is_pydantic_model(type(value)):
+        return value.model_dump(mode="json", round_trip=True, by_alias=True, warnings=False)
+    return to_plain(value)
+
+
+def changes_of(sent: Any, bound: Any, path: Path = ()) -> Iterator[Change]:
+    """Yields what decoding has added to the JSON `sent`, or changed in it. `bound` is the JSON of
+    the decoded value, which hides secrets."""
+    if bound is UNSET or bound in (sent, MASKED):
+        return
+    if isinstance(sent, dict) and isinstance(bound, dict):
+        for key, value in bound.items():
+            yield from changes_of(sent.get(key, UNSET), value, (*path, key))
+    elif isinstance(sent, list) and isinstance(bound, list) and len(sent) == len(bound):
+        for index, value in enumerate(bound):
+            yield from changes_of(sent[index], value, (*path, index))
+    else:
+        yield Change(path, bound, sent is UNSET)
+
+
+def apply_change(sent: Any, change: Change) -> bool:
+    """Changes the JSON in place. Returns False if it has no place for the change."""
+    with suppress(LookupError, TypeError):
+        for key in change.path[:-1]:
+            sent = sent[key]
+        if not (change.is_default and change.path[-1] in sent):
+            sent[change.path[-1]] = change.value
+            return True
+    return False
+
+
+def restored(kind: Any, wanted: Any, value: Any = UNSET) -> Any:
+    """Returns a value of the annotation `kind` whose JSON is `wanted`. It keeps as much as possible
+    of `value`, which today's code has decoded. Raises PayloadInvalid if the types do not match."""
+    if value is UNSET:
+        value = _decoded(kind, wanted)
+    changes = () if value is UNSET else changes_of(wanted, as_json(value))
+    paths = [each.path for each in changes if not each.is_default]
+    if value is not UNSET and not paths:
+        return value
+    if (corrected := _corrected(kind, wanted, value, paths)) is not UNSET:
+        return corrected
+    if wanted is None:
+        return None
+    members = (type(value),) if kind is Any and value is not None else types.members_of(kind)
+    marked = wanted.get(TYPE) if isinstance(wanted, dict) else None
+    for member in sorted(members, key=lambda each: not _has_name(each, marked)):
+        with suppress(Exception):  # The constructor of a user's class may raise anything.
+            return _unvalidated(member, wanted)
+    if value is UNSET:
+        raise PayloadInvalid(f"a saved argument does not match its declared type {kind!r}")
+    return value
+
+
+def _has_name(kind: Any, name: str | None) -> bool:
+    return types.is_record(kind) and name_of(types.origin_of(kind)) == name
+
+
+def _decoded(kind: Any, wanted: Any) -> Any:
+    try:
+        return payloads.decoder_for(kind, "an argument")(msgspec.json.encode(wanted))
+    except Exception:  # A user's validator may raise anything.
+        return UNSET
+
+
+def _corrected(kind: Any, wanted: Any, value: Any, paths: list[Path]) -> Any:
+    """Returns a copy of a record or list in which the parts at `paths` are restored, or UNSET for
+    other values."""
+    member = types.member_for(kind, value)
+    if type(value) is list and isinstance(wanted, list) and len(value) == len(wanted):
+        pairs = enumerate(zip(wanted, value, strict=True))
+        return [restored(types.item_type(member, index), *pair) for index, pair in pairs]
+    if not (types.is_record(type(value)) and isinstance(wanted, dict)):
+        return UNSET
+    if types.is_root_model(type(value)):
+        return UNSET
+    record = copy(value)
+    wanted = {key: wanted[key] for key in wanted.keys() & {path[0] for path in paths if path}}
+    for name, field_kind, part in _fields(
+        member if types.is_record(member) else type(value), wanted
+    ):
+        _set_field(record, name, restored(field_kind, part, getattr(value, name, UNSET)))
+    return record
+
+
+def _unvalidated(kind: Any, wanted: Any) -> Any:
+    """Builds a value of one member of a union. Raises an exception if `wanted` is not of it."""
+    origin = types.origin_of(kind)
+    if types.is_root_model(origin):
+        return origin.model_construct(restored(types.item_type(kind, "root"), wanted))
+    if types.is_record(kind) and isinstance(wanted, dict):
+        values = {
+            name: restored(field_kind, part) for name, field_kind, part in _fields(kind, wanted)
+        }
+        return _record(origin, values)
+    if types.is_mapping(kind) and isinstance(wanted, dict):
+        keys = _decoded(dict.__class_getitem__((types.key_type(kind), Any)), wanted)
+        return {key: restored(types.item_type(kind, key), part) for key, part in keys.items()}
+    if origin in types.ARRAYS and isinstance(wanted, list):
+        items = (restored(types.item_type(kind, index), part) for index, part in enumerate(wanted))
+        return types.ARRAYS[origin](items)
+    kind = TIMELESS.get(getattr(kind, "__name__", ""), kind)
+    return payloads.decoder_for(kind, "an argument")(msgspec.json.encode(wanted))
+
+
+def _fields(kind: Any, wanted: dict[str, Any]) -> Iterator[tuple[str, Any, Any]]:
+    """Yields the name, the annotation and the JSON of each field of a record that `wanted` has."""
+    model_fields = getattr(types.origin_of(kind), "model_fields", {})
+    for name, key, field_kind in types.fields_of(kind).values():
+        alias = getattr(model_fields.get(name), "serialization_alias", None)
+        if (part := wanted.get(alias or key, UNSET)) is not UNSET:
+            yield name, field_kind, part
+
+
+def _record(cls: Any, values: dict[str, Any]) -> Any:
+    if is_pydantic_model(cls):
+        required = {name for name, field in cls.model_fields.items() if field.is_required()}
+        if missing := required - values.keys():
+            raise PayloadInvalid(f"the field `{min(missing)}` is missing")
+        return cls.model_construct(**values)
+    if not dataclasses.is_dataclass(cls) or len(values) < len(dataclasses.fields(cls)):
+        return cls(**values)
+    record = object.__new__(cls)  # type: ignore[arg-type]  # `__post_init__` may validate.
+    for name, value in values.items():
+        _set_field(record, name, value)
+    return record
+
+
+def _set_field(record: Any, name: str, value: Any) -> None:
+    if isinstance(record, msgspec.Struct):
+        msgspec.structs.force_setattr(record, name, value)
+    else:
+        object.__setattr__(record, name, value)

@@ -1,0 +1,73 @@
+"""Reads and writes the record in which a job saves its arguments; see `fixed_arguments.py`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+import msgspec
+
+from ..errors import PayloadInvalid
+from ..wire.durable import StepView
+from ..wire.durable_values import ADDED, ARGUMENTS
+from .durable.recorded_cancels_and_timeouts import SavedInterruption, interruption_of
+from .durable.step_store_interface import Store
+from .fixed_arguments import ArgumentFixer, SavedArguments, encode_fixed
+
+
+class Past(NamedTuple):
+    """What earlier attempts of a job have left."""
+
+    saved: SavedArguments | None = None
+    is_durable: bool = False
+    has_new_payload: bool = False
+
+
+def past_of(record: SavedInterruption | None, *, is_durable: bool, has_new_payload: bool) -> Past:
+    saved = None if record is None else msgspec.convert(record.source, SavedArguments)
+    return Past(saved, is_durable, has_new_payload)
+
+
+async def read_past(store: Store) -> Past:
+    """Reads the job's records without declaring it a durable function."""
+    records: list[StepView] = []
+    has_others = False
+    after: str | None = "0"
+    while after is not None:
+        page = await store.read(int(after))
+        records += [each for each in page.items if each.name == [ARGUMENTS, ADDED]]
+        has_others |= any(each.name != [ARGUMENTS, ADDED] for each in page.items)
+        after = page.next_cursor
+    return past_of(
+        interruption_of(records[-1]) if records else None,
+        is_durable=has_others or page.release is not None,
+        has_new_payload=page.payload_release is not None,
+    )
+
+
+async def fixed_payload(
+    fixer: ArgumentFixer,
+    payload: bytes,
+    past: Past,
+    store: Callable[[], Store],
+    fit: Callable[[bytes], bytes] = bytes,
+) -> bytes:
+    """Returns what to start the job's executor with. `fit` adapts a payload to the code, or refuses
+    it. A function that has begun is not refused for what its validators say today."""
+    is_valid = fixer.is_valid(payload)
+    if is_valid or not past.is_durable or past.has_new_payload:
+        payload = fit(payload)
+        if not (is_valid and (fixer.may_change or past.saved)):
+            return payload
+    try:
+        saved = past.saved
+        if saved is not None and past.has_new_payload:
+            saved = fixer.for_new_payload(payload, saved)
+        fixed = fixer.fix(payload, saved, is_valid=is_valid)
+    except (PayloadInvalid, msgspec.DecodeError):
+        return fit(payload)  # The executor reports the error.
+    if fixed.unsaved is not None and fixer.is_urgent(fixed.unsaved):
+        record = SavedInterruption(ADDED, ARGUMENTS, source=fixed.unsaved)
+        if not (await store().send_move(record.as_move())).code:
+            fixed.unsaved = None
+    return encode_fixed(fixed)

@@ -1,0 +1,231 @@
+"""A job's arguments are bound once: later attempts get the same values, unvalidated."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from typing import Annotated, Any
+from uuid import UUID, uuid4
+
+import msgspec
+import pytest
+from pydantic import AfterValidator, BaseModel, Field, FutureDatetime, SecretStr, field_validator
+from shop_releases import Shop, open_shop
+
+from quorate import Context, SyncContext
+from quorate.testing.deploy_plan import plan_deploy
+
+pytestmark = pytest.mark.slow
+
+RULES = {"is_open": True}
+
+
+class Payment(BaseModel):
+    cents: int
+    reference: UUID = Field(default_factory=uuid4, alias="Reference")
+    password: SecretStr = SecretStr("hunter2")
+
+    @field_validator("cents")
+    @classmethod
+    def in_cents(cls, euros: int) -> int:
+        return euros * 100
+
+
+@dataclass(frozen=True)
+class PlainPayment:
+    cents: int
+    reference: UUID = field(default_factory=uuid4)
+
+
+class StructPayment(msgspec.Struct, frozen=True):
+    cents: int
+    reference: UUID = msgspec.field(default_factory=uuid4)
+
+
+def while_open(text: str) -> str:
+    assert RULES["is_open"]
+    return text.upper()
+
+
+class Booking(BaseModel):
+    check_in: FutureDatetime
+    guests: list[Annotated[str, AfterValidator(while_open)]]
+
+
+@pytest.fixture(params=["shop", None])
+async def shop(request: pytest.FixtureRequest) -> AsyncIterator[Shop]:
+    RULES["is_open"] = True
+    async with open_shop(request.param) as found:
+        yield found
+
+
+async def begin_over_http(shop: Shop, function: Any, payload: Any) -> None:
+    await shop.add(function)
+    shop.job = await shop.site.client.submit("order", payload)
+    await asyncio.sleep(2)
+
+
+def taking(kind: Any, function: Any) -> Any:
+    function.__annotations__["payment"] = kind
+    return function
+
+
+@pytest.mark.parametrize("is_plain", [False, True])
+@pytest.mark.parametrize("kind", [Payment, PlainPayment, StructPayment])
+async def test_every_replay_gets_the_same_default(shop: Shop, kind: Any, is_plain: bool) -> None:
+    seen: list[Any] = []
+
+    async def order(payment: Any, ctx: Context) -> None:
+        seen.append(payment)
+        await shop.wait()
+
+    def plain(payment: Any, ctx: SyncContext) -> None:
+        seen.append(payment)
+        ctx.receive("go", timeout="1d")
+
+    await begin_over_http(shop, taking(list[kind], plain if is_plain else order), [{"cents": 9}])
+    await shop.send()
+    assert await shop.job.status() == "completed"
+    assert len(seen) > 1 and all(each == seen[0] for each in seen)
+    if kind is Payment:
+        (payment,) = seen[-1]
+        assert (payment.cents, payment.model_fields_set) == (900, {"cents"})
+        assert payment.password.get_secret_value() == "hunter2"
+        assert "hunter2" not in str(await shop.jobs.steps(shop.job.id))
+
+
+@pytest.mark.parametrize("is_plain", [False, True])
+async def test_every_attempt_of_an_ordinary_job_gets_the_same_default(
+    shop: Shop, is_plain: bool
+) -> None:
+    tokens: list[UUID] = []
+
+    def plain(order: int, token: UUID = Field(default_factory=uuid4)) -> None:  # noqa: B008
+        tokens.append(token)
+        print("attempt", len(tokens))
+        assert len(tokens) == 4
+
+    async def order(order: int, token: UUID = Field(default_factory=uuid4)) -> None:  # noqa: B008
+        plain(order, token)
+
+    shop.options = {"max_retries": 2}
+    await shop.begin(plain if is_plain else order, payload={"order": 7})
+    await asyncio.sleep(100)
+    await shop.retry(payload={"order": 8})
+    assert await shop.job.status() == "completed"
+    assert len(tokens) == 4 and len({*tokens}) == 1
+
+
+async def test_a_job_that_passes_its_arguments_saves_none(shop: Shop) -> None:
+    async def order(payment: PlainPayment, ctx: Context) -> None:
+        await shop.step("charge")
+
+    await shop.begin(order, payload=PlainPayment(9))
+    assert [each.name for each in await shop.jobs.steps(shop.job.id)] == ["charge"]
+
+
+async def test_a_changed_default_applies_only_to_new_jobs(shop: Shop) -> None:
+    def pricing(price: int) -> Any:
+        async def order(item: str, ctx: Context, cents: int = price, tool: Any = print) -> int:
+            await shop.wait()
+            assert tool is print
+            return cents
+
+        return order
+
+    await shop.begin(pricing(900), payload={"item": "tea"})
+    await shop.deploy(pricing(1200))
+    await shop.send()
+    assert await shop.job.result(timeout=1) == 900
+
+
+async def test_the_default_of_an_added_parameter_is_fixed_too(shop: Shop) -> None:
+    async def old(item: str, ctx: Context) -> None:
+        await shop.wait("first")
+
+    async def new(item: str, ctx: Context, token: UUID = Field(default_factory=uuid4)) -> None:  # noqa: B008
+        tokens.append(token)
+        await shop.wait("first")
+        await shop.wait("second")
+
+    tokens: list[UUID] = []
+    await shop.begin(old, payload="tea")
+    await shop.deploy(new)
+    await shop.send()
+    await shop.send()
+    assert await shop.job.status() == "completed" and len({*tokens}) == 1
+
+
+async def test_arguments_are_not_validated_again(shop: Shop) -> None:
+    async def order(booking: Booking, ctx: Context) -> list[str]:
+        await shop.wait()
+        assert isinstance(booking.check_in, datetime)
+        return booking.guests
+
+    check_in = datetime.now(UTC) + timedelta(days=1)
+    await begin_over_http(shop, order, {"check_in": check_in, "guests": ["ann"]})
+    RULES["is_open"] = False
+    assert (await shop.check(order)).verdict == "resumes"
+    await shop.send()
+    assert await shop.job.result(timeout=1) == ["ANN"]
+
+
+def test_a_time_that_has_passed_is_restored() -> None:
+    from quorate.application.restored_values import restored
+
+    booking = restored(Booking | None, {"check_in": "2001-01-01T00:00:00Z", "guests": ["ANN"]})
+    assert (booking.check_in, booking.guests) == (datetime(2001, 1, 1, tzinfo=UTC), ["ANN"])
+
+
+@pytest.mark.parametrize("payload", [{"item": "tea"}, {"item": "tea", "note": "hot"}])
+async def test_a_function_outlives_a_removed_parameter(shop: Shop, payload: Any) -> None:
+    async def old(item: str, ctx: Context, note: str = "", cups: int = 1) -> str:
+        await shop.wait()
+        return note
+
+    async def new(item: str, ctx: Context, cups: int = 1) -> str:
+        await shop.wait()
+        return item
+
+    await shop.begin(old, payload=payload)
+    if shop.name:
+        assert not (await plan_deploy(shop.app(new), shop.site.client)).affected
+    await shop.deploy(new)
+    await shop.send()
+    assert await shop.job.result(timeout=1) == "tea"
+
+
+@pytest.mark.parametrize("change", ["name", "type"])
+async def test_an_argument_that_cannot_be_passed_stops_the_job(shop: Shop, change: str) -> None:
+    async def old(item: str, ctx: Context, cents: int = 900) -> None:
+        await shop.wait()
+
+    async def renamed(item: str, ctx: Context, price: int = 900) -> None:
+        await shop.wait()
+
+    async def retyped(item: list[str], ctx: Context, cents: int = 900) -> None:
+        await shop.wait()
+
+    new = renamed if change == "name" else retyped
+    await shop.begin(old, payload={"item": "tea", "cents": 5})
+    assert (await shop.check(new)).verdict == "stops"
+    await shop.deploy(new)
+    await shop.send()
+    assert await shop.job.status() != "completed"
+
+
+async def test_a_new_payload_is_validated_and_keeps_the_defaults(shop: Shop) -> None:
+    seen: list[Payment] = []
+
+    async def order(payment: Payment, ctx: Context) -> None:
+        seen.append(payment)
+        await shop.step("charge")
+        assert payment.cents == 500
+
+    shop.options = {"max_retries": 0}
+    await begin_over_http(shop, order, {"cents": 9})
+    await shop.retry(payload={"cents": 5}, keep_steps=True)
+    assert await shop.job.status() == "completed"
+    assert [each.cents for each in seen] == [900, 500] and seen[0].reference == seen[1].reference
