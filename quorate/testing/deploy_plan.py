@@ -29,7 +29,7 @@ from ..wire.parsing.app_release_label import RELEASE_LABEL
 from ..wire.parsing.encoded_attributes import EXPLICIT_NULL, NO_PAYLOAD
 from ..wire.parsing.stored_secret_references import MARK as SECRET_MARK
 from ..wire.schedule_logical_time import SAMPLE_TIME
-from .replay_check import dead_letters_of, replay_these
+from .replay_check import Replay, dead_letters_of, replay_these
 
 if TYPE_CHECKING:
     from ..application.app import Scheduler
@@ -111,32 +111,28 @@ async def plan_deploy(
         problem = "this API key may not see payloads, so they could not be replayed"
         for each in functions:
             found.setdefault(("function", each.name, problem, "function"), []).append(each.job_id)
-    else:
-        for replay in await replay_these(app, client, functions, timeout):
-            if replay.verdict != "resumes":
-                group = changing if replay.verdict == "changes" else found
-                key = "function", replay.name, replay.detail, "function"
-                group.setdefault(key, []).append(replay.job_id)
-    served = {*queues, *(queue for queue, _ in lanes)}
-    found |= await _stopping_dead_letters(app, client, served, timeout) if sees_payloads else {}
+    elif sees_payloads:
+        letters = await _dead_letters(app, client, {*queues, *(queue for queue, _ in lanes)})
+        for kind, views in ("function", functions), ("dead_letter", letters):
+            _note_replays(found, changing, kind, await replay_these(app, client, views, timeout))
     return _with_findings(app, plan, found, changing)
 
 
-async def _stopping_dead_letters(
-    app: Scheduler, client: Client, queues: set[str], timeout: Duration
-) -> Found:
-    """Returns the dead letters whose retry the new code would stop."""
-    found: Found = {}
+async def _dead_letters(app: Scheduler, client: Client, queues: set[str]) -> list[JobView]:
+    """Returns the dead letters that may have steps, and whose retry this code would get."""
     queues = queues | {task.options.get("queue") or "default" for task in app.tasks.values()}
+    letters = list[JobView]()
     for task in app.tasks.values():
-        letters = [
-            each for each in await dead_letters_of(task, client, None) if each.queue in queues
-        ]
-        for replay in await replay_these(app, client, letters, timeout):
-            if replay.verdict != "resumes":
-                key = "dead_letter", replay.name, replay.detail, "function"
-                found.setdefault(key, []).append(replay.job_id)
-    return found
+        letters += await dead_letters_of(task, client, None)
+    return [each for each in letters if each.queue in queues]
+
+
+def _note_replays(found: Found, changing: Found, kind: str, replays: Sequence[Replay]) -> None:
+    for replay in replays:
+        if replay.verdict != "resumes":
+            group = changing if replay.verdict == "changes" else found
+            key = kind, replay.name, replay.detail, "function"
+            group.setdefault(key, []).append(replay.job_id)
 
 
 def _with_findings(

@@ -269,14 +269,27 @@ async def _started_jobs(
 
 
 async def dead_letters_of(task: Task[Any], client: Client, queue: str | None) -> list[JobView]:
-    """Returns the dead letters of a task that takes a context, without their payloads."""
+    """Returns the dead letters of a task without their payloads, if they may have steps. A task
+    without a context may have had one before, which its newest dead letters show."""
+    if task.kind in ENGINE_KINDS:
+        return []
+    if task.signature().context is None:
+        newest = await client.dlq.list(queue=queue, name=task.name, limit=JOBS_AT_ONCE)
+        if not any(await asyncio.gather(*(_has_steps(client, each) for each in newest.items))):
+            return []
     letters, cursor = list[JobView](), None
-    while task.kind not in ENGINE_KINDS and task.signature().context is not None:
+    while True:
         page = await client.dlq.list(queue=queue, name=task.name, limit=PAGE_JOBS, cursor=cursor)
         letters += [replace(each, payload=None, status="failed") for each in page.items]
         if (cursor := page.next_cursor) is None:
-            break
-    return letters
+            return letters
+
+
+async def _has_steps(client: Client, job: JobView) -> bool:
+    try:
+        return bool(await client.jobs.steps(job.job_id))
+    except NotFound:
+        return False
 
 
 def _as_retried(journal: StepsAnswer) -> StepsAnswer:
@@ -319,7 +332,7 @@ async def _check(app: Scheduler, client: Client, job: JobView, seconds: float) -
     if job.status != "failed":
         return Replay(job.job_id, job.name, *await _replay(task, job, payload, journal, seconds))
     verdict, detail = await _replay(task, job, payload, _as_retried(journal), seconds)
-    if verdict == "changes" or detail.startswith(RAISES):  # It may fail again, as it has before.
+    if detail.startswith(RAISES):  # It may fail again, as it has before.
         return Replay(job.job_id, job.name, "resumes")
     return Replay(job.job_id, job.name, verdict, detail)
 

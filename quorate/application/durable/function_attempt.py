@@ -857,9 +857,9 @@ class Function:
         raise error
 
     def note_failed(self, key: bytes) -> None:
-        """If a retry has repeated the call, its failure may end the job before later work."""
+        """If a retry has repeated a call that had completed, the code now takes another path."""
         self.failed_calls.append(key)
-        if key in self.journal.repeated:
+        if (followers := self.journal.repeated.get(key)) and followers[0] == followers[1]:
             self.journal.unchecked.append((0, self.journal.seen))
 
     def has_raised(self, error: BaseException) -> bool:

@@ -13,6 +13,7 @@ from ...wire.base import Page
 from ...wire.bulk_operations import BulkAnswer, BulkRequest, ItemResult, JobFilterRequest
 from ...wire.dead_letters import DeadAnswer, PurgeRequest
 from ...wire.durable import Name, SavedStep, name_text
+from ...wire.durable_values import ADDED, ARGUMENTS
 from ...wire.jobs import (
     FailedSteps,
     JobView,
@@ -262,7 +263,8 @@ class Jobs(Resource[JobView]):
                 Page[SavedStep], "GET", path, params={**params, "after": cursor}
             )
 
-        return _merge_sleep_records([step async for step in paginate(page_at)])
+        steps = [each async for each in paginate(page_at) if each.name != [ARGUMENTS, ADDED]]
+        return _merge_sleep_records(steps)
 
     async def logs(
         self, job_id: str, *, consistency: Consistency | None = None

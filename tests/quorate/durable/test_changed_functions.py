@@ -122,8 +122,8 @@ class World:
         unknown = {job_id for each in plan.unchecked for job_id in each.ids}
         for job, pair in enumerate(self.pairs):
             problem = problems.get(self.ids[job])
-            is_right = pair.pause == "failure" or bool(problem) == pair.stops
-            if pair.change == "added and rename" and pair.stops and pair.pause != "failure":
+            is_right = bool(problem) == pair.stops
+            if pair.change == "added and rename" and pair.stops:
                 is_right = self.ids[job] in unknown  # The plan lacks the added step's result.
             self.require(job, is_right, f"the plan says {problem}")
 
