@@ -191,11 +191,12 @@ def _save_outcome(state: State, row: Caller, job: Job, outcome: bytes, effects: 
     function = durable_functions(state).find(row.job_id)
     if function is None:
         return
-    if kind == ENDED and called.is_own and state.level >= LEVEL_15:
-        ended = (each for child, each in reversed(effects.functions_ended) if child.id == job.id)
-        if (child_function := next(ended, None)) is not None:
-            remember_call(function, called.wait, job, child_function)
     waits = [wait for wait in function.waits if wait.awaited_job == job.id]
+    if state.level >= LEVEL_15 and (kind == ENDED or (waits and called.is_named)):
+        ended = (each for child, each in reversed(effects.functions_ended) if child.id == job.id)
+        child_function = durable_functions(state).find(job.id) or next(ended, None)
+        if child_function is not None and called.is_own:
+            remember_call(function, called.wait, job, child_function)
     for wait in waits:
         end_wait(state, function, wait, kind, outcome, effects)
     if waits or kind != ENDED or not called.has_failed:

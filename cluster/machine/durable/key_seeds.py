@@ -1,8 +1,8 @@
 """Derives the idempotency keys of a function's steps from the origin of its job.
 
 A failover between regions may lose a job. Its caller, workflow or schedule then creates it again
-with another id, so the keys must not depend on that id. A completed call keeps its seed when a new
-payload makes its caller repeat it. Every other repetition of the job gets another seed.
+with another id, so the keys must not depend on that id. A call also keeps its seed when its
+caller repeats it, unless the call was undone or compensated for, or a user has asked for new keys.
 
 Workers of earlier releases ignore the seed. So only the jobs of a named application get one, and
 only if no earlier release can have begun their first step.
@@ -17,7 +17,17 @@ from msgspec import msgpack
 
 from cluster.machine.applications.tables import WorkerVersions, application_of
 from cluster.machine.durable.child_call_table import CALLS
-from cluster.machine.durable.step_journal import Function, Repair, Wait
+from cluster.machine.durable.step_journal import (
+    CANCELLED,
+    ENDED,
+    ENDING_MARK,
+    FAILED,
+    Function,
+    Repair,
+    Wait,
+)
+from cluster.machine.durable.steps_kept_on_retry import is_failure, is_undo
+from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.notify_dependents_of_job_end import JobWatcher
 from cluster.machine.schedules.ledger import TRIGGERED
 from cluster.machine.state import State
@@ -39,12 +49,27 @@ def key_seed_of(state: State, job: Job, watchers: list[JobWatcher]) -> str:
 
 
 def remember_call(caller: Function, wait: Wait, job: Job, function: Function) -> None:
-    """Keep the seed of a completed call, which a new payload would make the caller repeat. For a
-    function without a seed, that is the text which its worker has used instead."""
+    """Keep the seed of an ended call for a job that repeats it, unless the function may have
+    compensated for its work. Without a seed, its worker has used the job's id and creation time."""
+    caller.call_seeds = caller.call_seeds or {}
+    if job.state != lifecycle.COMPLETED and _may_have_compensated(function):
+        caller.call_seeds.pop(wait.stable_name, None)
+        return
     created_at = EPOCH + timedelta(milliseconds=job.created_ms)
     seed = function.key_seed or f"{job.id} {created_at.isoformat()}"
-    caller.call_seeds = caller.call_seeds or {}
     caller.call_seeds[wait.stable_name] = wait.name, seed
+
+
+def _may_have_compensated(function: Function) -> bool:
+    """Its own calls may be undone after its end, and any step after a failure may be a refund."""
+    has_failed = False
+    for record in function.records:
+        if record.kind == ENDED or is_undo(record) or (has_failed and record.is_result):
+            return True
+        has_failed = has_failed or is_failure(record) or record.kind == CANCELLED
+    return any(
+        each.kind == FAILED and each.event_number == ENDING_MARK for each in function.records
+    )
 
 
 def _seed_of_repeated_call(state: State, job: Job, watchers: list[JobWatcher]) -> str:

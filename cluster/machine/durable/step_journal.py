@@ -212,7 +212,7 @@ class Function(Struct, array_like=True, gc=False):
     * `awaited`: by the number of each event that has arrived since the function was last suspended,
       the events that its wait was open for.
     * `call_seeds`: from level 15 on, by `Wait.stable_name`, the name and the key seed of each
-      function that it has called, and that has completed.
+      function that it has called, and that has ended.
     """
 
     job_id: int

@@ -252,6 +252,34 @@ async def test_called_functions_keep_their_keys(shop: Shop, failing: str, keep_s
     assert failing == "caller" or "home" in shop.done
 
 
+@pytest.mark.parametrize("undo", [None, "refund"])
+@pytest.mark.parametrize("end", ["cancelled", "purged"])
+async def test_a_call_whose_job_is_gone_keeps_its_keys_unless_it_was_undone(
+    shop: Shop, end: str, undo: str | None
+) -> None:
+    ids: list[str] = []
+
+    async def pay(ctx: Context) -> None:
+        ids.append(ctx.job_id)
+        await shop.step("charge", undo)
+        if ctx.job_id == ids[0]:
+            await shop.wait(timeout=1 if end == "purged" else "1d")
+            raise NonRetryable("down")
+
+    async def order(ctx: Context) -> None:
+        await ctx.call("pay", "pay")
+
+    app = shop.app(order)
+    app.task(name="pay")(pay)
+    await shop.site.start(app, release="1")
+    shop.job = await app.submit("order")
+    await asyncio.sleep(5)
+    await (shop.site.client.dlq.purge(ids[:1]) if end == "purged" else shop.jobs.cancel(ids[0]))
+    await asyncio.sleep(2)
+    await shop.retry()
+    assert (await shop.job.status(), charges(shop)) == ("completed", 2 if undo else 1)
+
+
 async def test_taking_a_cancellation_back_keeps_the_keys(shop: Shop) -> None:
     shop.options = {
         "max_retries": 1,
