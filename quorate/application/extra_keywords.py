@@ -46,7 +46,7 @@ def with_extra_keywords(
     def bind_all(raw: bytes) -> dict[str, Any]:
         raw = b"{}" if raw in (b"", NO_PAYLOAD) else raw
         if raw[:1] != b"{" or raw.startswith(SINGLE_ARGUMENT):
-            return bind(raw) | decode(b"{}")
+            return {**bind(raw), **decode(b"{}")}
         fields = split(raw)
         if "job" in fields and "job" not in names:
             fields = split(_without_ended_job(raw) or raw)

@@ -24,6 +24,7 @@ from ..clients.job_request_builder import SubmitOptions
 from ..clients.values.codec import Codec, StrictOnly, warn_of_constraints
 from ..clients.values.markers import (
     has_pydantic_rules,
+    is_input_rule,
     needs_markers,
     validated,
     without_validation,
@@ -270,6 +271,8 @@ def read_signature(function: Callable[..., Any], name: str, mode: Mode) -> Signa
         plain = hints.get(parameter.name, Any)
         if (checked := _parameter_type(plain, parameter.annotation, mode, what)) is not plain:
             hints[parameter.name] = checked
+    later = _validated_later(function, payload_parameters, mode)
+    hints |= {name: kind for name, kind in later.items() if name not in streams}
     binding = early_binding = build_binding(payload_parameters, hints, f"task {name}")
     ended_jobs = [
         p for p in payload_parameters if is_ended_job(hints.get(p.name))
@@ -313,7 +316,7 @@ def read_signature(function: Callable[..., Any], name: str, mode: Mode) -> Signa
         read_all=binding.read_all,
         read_one=None if streams else binding.read_one,
         streams=streams,
-        arguments=Codec(payload, is_validated=True),
+        arguments=Codec(payload, is_validated=True, validates_later=bool(later)),
         result=result,
     )
     if extra is None:
@@ -322,6 +325,9 @@ def read_signature(function: Callable[..., Any], name: str, mode: Mode) -> Signa
     if not _validates_itself(function):
         what = f"the parameter **{extra.name} of task {name}"
         kind = _parameter_type(kind, mapping_type(extra.annotation), mode, what)
+    if later := _validated_later(function, [extra], mode):
+        kind = mapping_type(later[extra.name])
+    extras = Codec(kind, is_validated=True, validates_later=bool(later))
 
     def with_extras(bind: ArgumentDecoder) -> ArgumentDecoder:
         return with_extra_keywords(bind, signature.names, context, kind, f"task {name}")
@@ -334,9 +340,7 @@ def read_signature(function: Callable[..., Any], name: str, mode: Mode) -> Signa
         check_early=with_extras(early_binding.read),
         read_all=None,
         read_one=None,
-        arguments=KeywordCodec(
-            signature.arguments, signature.names, Codec(kind, is_validated=True)
-        ),
+        arguments=KeywordCodec(signature.arguments, signature.names, extras),
     )
 
 
@@ -351,6 +355,20 @@ def _validates_itself(function: Callable[..., Any]) -> bool:
     """Returns whether pydantic's `validate_call` wraps the function. It then applies the
     constraints, validators and defaults of fields."""
     return hasattr(function, "raw_function")
+
+
+def _validated_later(
+    function: Callable[..., Any], parameters: Sequence[Parameter], mode: Mode
+) -> dict[str, Any]:
+    """Returns the annotations in which the function's own `validate_call` has a validator that
+    must see the value as it was sent."""
+    if not (_validates_itself(function) and PARAMETER_CONSTRAINTS.applies_to(mode)):
+        return {}
+    return {
+        each.name: each.annotation
+        for each in parameters
+        if any(map(is_input_rule, contents_of(each.annotation)))
+    }
 
 
 def _parameter_type(plain: Any, extended: Any, mode: Mode, what: str) -> Any:

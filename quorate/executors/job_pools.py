@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
 if TYPE_CHECKING:
-    from .job_processes import Child
+    from multiprocessing.popen_fork import Popen as Forked
 
 
 class JobPool:
@@ -34,7 +34,7 @@ class JobPool:
         """Records a future, or a result of a `Pool`."""
         self._calls.add(call)
 
-    def processes(self) -> list[Child]:
+    def processes(self) -> list[Forked]:
         return [popen for each in [*self._workers] if (popen := getattr(each, "_popen", None))]
 
     def open_calls(self) -> list[Any]:

@@ -21,7 +21,7 @@ from ..strict_mode import warn_once, warn_or_raise
 from . import markers
 from .comparison import SCALARS, Comparison, Difference, is_plain
 from .type_structure import contents_of, is_record, is_typed_dict, members_of, origin_of, parts_of
-from .validator_inputs import mark_inputs, may_see_input
+from .validator_inputs import InputMarker, may_see_input
 
 EXACT = Comparison(checks_unset=True)
 _IGNORING_UNSET = Comparison(checks_unset=False)
@@ -71,9 +71,17 @@ class Codec:
         is_public: Programs without that annotation read the JSON too, as they do for results. Only
             a strict application then marks unset fields, or leaves out computed fields.
         is_validated: The caller decodes the JSON itself, as `submit` does.
+        validates_later: The receiver runs the validators of `kind` after it has decoded the JSON.
     """
 
-    def __init__(self, kind: Any, *, is_public: bool = False, is_validated: bool = False) -> None:
+    def __init__(
+        self,
+        kind: Any,
+        *,
+        is_public: bool = False,
+        is_validated: bool = False,
+        validates_later: bool = False,
+    ) -> None:
         self.annotation = kind
         self.unusable = kind.reason if isinstance(kind, Unusable) else ""
         self._ignored = kind.reason if isinstance(kind, StrictOnly) else ""
@@ -81,6 +89,7 @@ class Codec:
         self.kind = markers.without_validation(self._receiver_kind)
         self._is_public = is_public
         self._is_validated = is_validated
+        self._validates_later = validates_later
 
     @cached_property
     def decode(self) -> payloads.Decoder:
@@ -115,7 +124,7 @@ class Codec:
 
     @cached_property
     def _keeps_plain(self) -> bool:
-        return not (self.has_overlap or self.has_bytes)
+        return not (self.has_overlap or self.has_bytes or self._validates_later)
 
     @cached_property
     def _names_only_json(self) -> bool:
@@ -167,10 +176,11 @@ class Codec:
         from `encode_payload`."""
         text, lost = self._with_markers(value, text, mode)
         if self._is_validated and PARAMETER_CONSTRAINTS.applies_to(mode) and self._sees_input:
-            marked, misread = mark_inputs(value, self.kind, text)
+            marker = InputMarker(validates_later=self._validates_later)
+            marked = marker.marked(value, self.kind, text)
             if marked != text:
                 text, lost = marked, self.difference(value, marked)
-            lost = lost or misread
+            lost = lost or marker.lost
         return text, lost
 
     @cached_property

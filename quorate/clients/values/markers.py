@@ -45,6 +45,7 @@ TYPE = "$quorate_type"
 UNSET_FIELDS = "$quorate_unset"
 VALUE = "$quorate_value"
 INPUT = "$quorate_input"
+_PLAIN_INPUT = "JSON"
 # The types that a validator can get although its annotation does not name them.
 _INPUT_TYPES: dict[str, type] = {
     each.__name__: each
@@ -169,6 +170,8 @@ def has_input_rule(kind: Any) -> bool:
 
 def with_input_type(value: Any, raw: Raw) -> bytes:
     """Marks JSON that a validator must get as `value`: see validator_inputs.py."""
+    if is_plain(value):
+        return _join({INPUT: _PLAIN_INPUT, VALUE: raw})
     names = (name for name, cls in _INPUT_TYPES.items() if isinstance(value, cls))
     is_container = isinstance(value, _CONTAINERS) and not is_plain([*value])
     return _join({INPUT: "" if is_container else next(names, ""), VALUE: raw})
@@ -307,7 +310,8 @@ class _Reader(msgspec.Struct, frozen=True):
         return self.read(list if types.origin_of(kind) in types.ARRAYS else dict, raw)  # It raises.
 
     def _read_input(self, kind: Any, fields: dict[str, Raw]) -> Any:
-        sent_type = _INPUT_TYPES.get(msgspec.json.decode(fields[INPUT], type=str), kind)
+        name = msgspec.json.decode(fields[INPUT], type=str)
+        sent_type = Any if name == _PLAIN_INPUT else _INPUT_TYPES.get(name, kind)
         value = _READER.read(sent_type, fields.get(VALUE, b"null"))
         return pydantic_reader(kind, from_json=False)(value) if self.validates else value
 

@@ -36,7 +36,7 @@ def may_see_input(kind: Any) -> bool:
 
 def _has_input_schema(kind: Any) -> bool:
     is_class = is_pydantic_model(kind) or is_pydantic_dataclass(kind)
-    pending = [getattr(kind, "__pydantic_core_schema__", None)] if is_class else []
+    pending: list[Any] = [getattr(kind, "__pydantic_core_schema__", None)] if is_class else []
     while pending:
         part = pending.pop()
         if type(part) is dict:
@@ -48,62 +48,74 @@ def _has_input_schema(kind: Any) -> bool:
     return False
 
 
-def mark_inputs(value: Any, kind: Any, text: bytes) -> tuple[bytes, Difference | None]:
-    """Returns the JSON with the markers that validators need, and what is lost in spite of them."""
-    losses: list[Difference] = []
-    with suppress(ValueError):  # A custom serializer has given the JSON another shape.
-        text = bytes(_mark(value, kind, Raw(text), "", losses))
-    return text, next(iter(losses), None)
+class InputMarker:
+    """Marks the inputs of one value.
 
+    Args:
+        validates_later: The receiver decodes the value without its validators, and the function's
+            own `validate_call` runs them. They would then see even a string already converted.
+    """
 
-def _mark(value: Any, kind: Any, raw: Raw, path: str, losses: list[Difference]) -> Raw:
-    if is_plain(value) or not may_see_input(kind):
+    def __init__(self, *, validates_later: bool) -> None:
+        self._validates_later = validates_later
+        self.lost: Difference | None = None  # the first part that no marker helps
+
+    def marked(self, value: Any, kind: Any, text: bytes) -> bytes:
+        with suppress(ValueError):  # A custom serializer has given the JSON another shape.
+            return bytes(self._mark(value, kind, Raw(text), ""))
+        return text
+
+    def _mark(self, value: Any, kind: Any, raw: Raw, path: str) -> Raw:
+        if not may_see_input(kind) or (is_plain(value) and not self._validates_later):
+            return raw
+        has_model = any(map(_has_input_schema, types.members_of(kind)))
+        if markers.has_input_rule(kind) or (has_model and isinstance(value, Mapping)):
+            fitting = self._fitting_json(value, kind, raw)
+            if fitting is None:
+                self.lost = self.lost or _MISREAD._replace(path=path)
+            return raw if fitting is None else fitting
+
+        def part(item: Any, container: Any, key: Any, text: Raw) -> Raw:
+            return self._mark(item, types.item_type(container, key), text, path + step_to(key))
+
+        objects, arrays, _ = markers.by_json_type(kind)
+        if isinstance(value, list | tuple | set | frozenset) and len(arrays) == 1:
+            items = enumerate(zip(value, markers.split_array(raw), strict=True))
+            return Raw(json.encode([part(item, arrays[0], i, text) for i, (item, text) in items]))
+        if isinstance(value, Mapping) and len(objects) == 1:
+            pairs = zip(value.values(), markers.split_object(raw).items(), strict=True)
+            return Raw(
+                json.encode({k: part(item, objects[0], k, text) for item, (k, text) in pairs})
+            )
+        record = types.member_for(kind, value)
+        if types.is_record(record) and types.is_record(type(value)) and not has_model:
+            fields = markers.split_object(raw)
+            for name, key, _ in types.fields_of(record).values():
+                if key in fields:
+                    fields[key] = part(getattr(value, name, None), record, name, fields[key])
+            return Raw(json.encode(fields))
         return raw
-    builds_model = isinstance(value, Mapping) and any(
-        map(_has_input_schema, types.members_of(kind))
-    )
-    if markers.has_input_rule(kind) or builds_model:
-        fitting = _fitting_json(value, kind, raw)
-        if fitting is None:
-            losses.append(_MISREAD._replace(path=path))
-        return raw if fitting is None else fitting
 
-    def part(item: Any, container: Any, key: Any, text: Raw) -> Raw:
-        return _mark(item, types.item_type(container, key), text, path + step_to(key), losses)
+    def _fitting_json(self, value: Any, kind: Any, raw: Raw) -> Raw | None:
+        """Returns the JSON that gives what the value itself gives, or None if there is none."""
+        try:
+            validate = pydantic_reader(kind, from_json=False)
+            decode = markers.decoder(kind if self._validates_later else markers.validated(kind))
+            expected = validate(value)
+        except Exception:  # If the validator takes only the JSON, there is nothing to compare with.
+            return raw
 
-    objects, arrays, _ = markers.by_json_type(kind)
-    if isinstance(value, list | tuple | set | frozenset) and len(arrays) == 1:
-        items = enumerate(zip(value, markers.split_array(raw), strict=True))
-        return Raw(json.encode([part(item, arrays[0], i, text) for i, (item, text) in items]))
-    if isinstance(value, Mapping) and len(objects) == 1:
-        pairs = zip(value.values(), markers.split_object(raw).items(), strict=True)
-        return Raw(json.encode({k: part(item, objects[0], k, text) for item, (k, text) in pairs}))
-    record = types.member_for(kind, value)
-    if types.is_record(record) and types.is_record(type(value)) and not _has_input_schema(record):
-        fields = markers.split_object(raw)
-        for name, key, _ in types.fields_of(record).values():
-            if key in fields:
-                fields[key] = part(getattr(value, name, None), record, name, fields[key])
-        return Raw(json.encode(fields))
-    return raw
+        def received() -> Any:
+            return validate(decode(bytes(raw))) if self._validates_later else decode(bytes(raw))
 
-
-def _fitting_json(value: Any, kind: Any, raw: Raw) -> Raw | None:
-    """Returns the JSON that gives what the value itself gives, or None if there is none."""
-    try:
-        validate = partial(pydantic_reader(kind, from_json=False), value)
-        decode = markers.decoder(markers.validated(kind))
-        expected = validate()
-    except Exception:  # If the validator takes only the JSON, there is nothing to compare with.
-        return raw
-    if _gives(expected, partial(decode, bytes(raw))):
-        return raw
-    if markers.has_input_rule(kind):
-        marked = markers.with_input_type(value, raw)
-        if _gives(value, partial(markers.decoder(kind), marked)):
-            return Raw(marked)
-    is_repeatable = _gives(expected, validate)  # A default may be the current time.
-    return None if is_repeatable else raw
+        if _gives(expected, received):
+            return raw
+        if markers.has_input_rule(kind):
+            marked = markers.with_input_type(value, raw)
+            if _gives(value, lambda: markers.decoder(kind)(marked)):
+                return Raw(marked)
+        is_repeatable = _gives(expected, partial(validate, value))  # A default may be the time.
+        return None if is_repeatable else raw
 
 
 def _gives(expected: Any, read: Callable[[], Any]) -> bool:

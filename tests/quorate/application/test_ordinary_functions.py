@@ -184,6 +184,9 @@ def test_a_validator_sees_what_it_sees_under_validate_call(kind: Any, value: Any
 
     expected = pydantic.validate_call(alone)(value)
     assert run(alone, value) == run(named, 1, value) == run(extra, first=value) == expected
+    assert run(pydantic.validate_call(alone), value) == expected
+    assert run(pydantic.validate_call(named), 1, value) == expected
+    assert run(pydantic.validate_call(extra), first=value) == expected
     task = task_of(alone)
     with eager(task.app):
         assert [job.result() for job in task.submit_many_sync([value] * 2)] == [expected] * 2
