@@ -11,6 +11,7 @@ from ..errors import PayloadInvalid
 from ..wire.durable import StepView
 from ..wire.durable_values import ADDED, ARGUMENTS
 from .durable.recorded_cancels_and_timeouts import SavedInterruption, interruption_of
+from .durable.step_journal import has_new_payload
 from .durable.step_store_interface import Store
 from .fixed_arguments import ArgumentFixer, SavedArguments, encode_fixed
 
@@ -32,16 +33,18 @@ async def read_past(store: Store) -> Past:
     """Reads the job's records without declaring it a durable function."""
     records: list[StepView] = []
     has_others = False
+    last_number = 0
     after: str | None = "0"
     while after is not None:
         page = await store.read(int(after))
         records += [each for each in page.items if each.name == [ARGUMENTS, ADDED]]
         has_others |= any(each.name != [ARGUMENTS, ADDED] for each in page.items)
+        last_number = max([last_number, *(each.number for each in page.items)])
         after = page.next_cursor
     return past_of(
         interruption_of(records[-1]) if records else None,
         is_durable=has_others or page.release is not None,
-        has_new_payload=page.payload_release is not None,
+        has_new_payload=has_new_payload(page, last_number),
     )
 
 

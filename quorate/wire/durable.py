@@ -284,6 +284,7 @@ class StepsAnswer(Answer):
 
     If a changed payload is the reason for `unchecked`, `payload_release` is the release that has
     saved that work. Code that is known to be of another release must reach the work all the same.
+    So must any code, once the decision `(skipped)` has followed that work.
 
     `may_be_of_0_3` is present if the cluster has run at feature level 13, so that a worker of
     release 0.3.0 may have saved the steps. `has_known_origin` is then true unless the job is a step

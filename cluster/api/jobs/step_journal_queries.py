@@ -37,7 +37,7 @@ from cluster.machine.durable.step_journal import (
     Function,
     Record,
 )
-from cluster.machine.durable.steps_kept_on_retry import is_key_use
+from cluster.machine.durable.steps_kept_on_retry import is_completed_undo, is_key_use
 from cluster.machine.jobs import lifecycle
 from cluster.machine.mailboxes.delivery import is_receive
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
@@ -127,7 +127,9 @@ async def copy_steps_command(
     `step`. Raises ProblemError."""
     row = await find_step_journal(services, view)
     record_count = records_before_step(services, row, step)
-    copied_records = row.records[:record_count] if row is not None else ()
+    records = row.records if row is not None else ()
+    # An undone step runs again, even if it comes before `step`.
+    copied_records = (*records[:record_count], *filter(is_completed_undo, records[record_count:]))
     if sum(record.size for record in copied_records) > STEP_BYTES_MAX:
         detail = (
             f"the results before this step have more than {STEP_BYTES_MAX} bytes: clone the "
@@ -140,7 +142,8 @@ async def copy_steps_command(
             "saved steps cannot be copied to another tenant; choose a queue of the same tenant",
         )
     loaded = await load_records(services, view, copied_records)
-    return AdvanceFunctions(0, [Begin(0, 0, 0, tuple(loaded))])
+    taken_over = tuple(replace(each, attempt=0) for each in loaded)
+    return AdvanceFunctions(0, [Begin(0, 0, 0, taken_over)])
 
 
 def is_suspended_for_capacity(view: JobView) -> bool:

@@ -346,8 +346,9 @@ def _apply_control_move(
             row.away, row.left_ms = job.attempt, state.now_ms
             row.times_away += 1
             row.awaited = None
-            if row.repair is not None:  # The worker has recorded what its replay has left out.
-                row.note_repair(unchecked=None, is_accepted=False, payload_release=None)
+            if row.repair is not None and row.repair.payload_release is None:
+                # The worker has recorded what its replay has left out.
+                row.note_repair(unchecked=None, is_accepted=False)
         else:
             table.drop(job.id)  # It waits for room for its first step, and has not begun.
         suspend_attempt(state, job, move.run_at_ms, effects)

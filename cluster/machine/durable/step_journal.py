@@ -177,6 +177,7 @@ class Repair(Struct, array_like=True, frozen=True, gc=False):
 
     * `earlier_rounds`: each earlier `key_round`, after the last attempt that has used it.
     * `payload_release`: if a new payload is the reason for `unchecked`, the release of that work.
+      A suspension then does not end `unchecked`, because the function may be repeating a wait.
     * `keeps_steps`: after a new payload, whether the completed steps were kept. A failed call that
       now has another payload is retried in the same way.
     """

@@ -57,7 +57,9 @@ def has_begun(state: State, job_id: int) -> bool:
 def records_before_last_step(row: Function) -> int:
     """Return how many records had been saved when the last completed step or call began."""
     completed = (each for each in row.records if each.kind in (COMPLETED, ENDED))
-    steps = (each for each in completed if not (is_undone(each) or is_key_use(each)))
+    steps = (
+        each for each in completed if not (is_undone(each) or is_key_use(each) or is_lasting(each))
+    )
     return max((each.began for each in steps), default=0)
 
 
@@ -158,7 +160,7 @@ def trim_for_retry(
     elif is_plain:
         keep_mask = _without_failures(row, failed_steps)
     else:
-        keep_mask = _first_records(row, 0 if reruns else keep_count)
+        keep_mask = _first_records(row, _count_taken_over(row) if reruns else keep_count)
     kept = compress(row.records, keep_mask)
     only_cleans_up = finishes_undos or any(each.kind == CANCELLED for each in kept)
     if not only_cleans_up:
@@ -216,6 +218,11 @@ def _first_records(row: Function, count: int | None) -> list[bool]:
     ]
 
 
+def _count_taken_over(row: Function) -> int:
+    """A clone keeps the records of its original, whose keys it does not have."""
+    return next((n for n, each in enumerate(row.records) if each.attempt), len(row.records))
+
+
 def _key_round(row: Function, repair: Repair) -> int:
     return row.restarts if repair.key_round is None else repair.key_round
 
@@ -238,7 +245,7 @@ def _without_results(row: Function) -> Iterator[Record]:
     repair = row.repair or Repair()
     for record in row.records:
         rounds = (each for attempt, each in repair.earlier_rounds if record.attempt <= attempt)
-        is_step = record.kind == COMPLETED and record.is_result
+        is_step = record.kind == COMPLETED and record.is_result and record.attempt
         yield _to_repeat(record, next(rounds, _key_round(row, repair))) if is_step else record
 
 
@@ -252,8 +259,8 @@ def _with_new_keys(row: Function, keep_mask: Sequence[bool]) -> Iterator[Record]
 def _allow_another_path(state: State, row: Function, count: int) -> None:
     """Let the code that has saved the first `count` records leave them out."""
     repair = row.repair or Repair()
-    release = repair.payload_release or ""
-    if repair.unchecked is None:
+    release = ""
+    if repair.unchecked is None or repair.payload_release is not None:
         declaration = state.tables.functions.declarations.by_job.get(row.job_id)
         release = "" if declaration is None else declaration.release
     row.note_repair(unchecked=(0, count), payload_release=release)
@@ -346,8 +353,9 @@ def _repair_of(
         if (after := kept_before[number]) < until and not (reruns and record.is_note):
             is_neutral = is_undone(record) or (reruns and not is_failure(record))
             repeated.append(Repeated(record.name, after, after if is_neutral else until))
-    if old.payload_release is not None and len(repeated) <= REPEATED_MAX:
-        repair = replace(repair, unchecked=(0, until), payload_release=old.payload_release)
+    if old.unchecked and old.payload_release is not None and len(repeated) <= REPEATED_MAX:
+        unchecked = 0, renumbered(old.unchecked[1])
+        repair = replace(repair, unchecked=unchecked, payload_release=old.payload_release)
         return replace(repair, repeated=(*repeated,))
     if old.unchecked is None and len(repeated) <= REPEATED_MAX:
         return replace(repair, repeated=(*repeated,) if until else ())

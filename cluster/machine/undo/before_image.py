@@ -7,13 +7,15 @@ leave the state with the job.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
+from itertools import takewhile
+from operator import not_
 from typing import TYPE_CHECKING
 from zlib import crc32
 
 import msgspec
 from msgspec import Struct
 
-from cluster.machine.base.feature_levels import LEVEL_11
+from cluster.machine.base.feature_levels import LEVEL_11, LEVEL_15
 from cluster.machine.durable.child_call_table import CALLS, Caller
 from cluster.machine.durable.step_journal import Function
 from cluster.machine.jobs.checkpoints import Checkpoint
@@ -47,6 +49,7 @@ class BeforeImage(Struct, array_like=True, gc=False):
     * `marks`: the checksums of replayed jobs; see `job_checksum`.
     * `spent`: the budget spending of dead letters, from level 11 on.
     * `called`: the jobs that a function's call created, from level 11 on.
+    * `failed_calls`: from level 15 on, the calls between dead letters of which one is in the image.
     """
 
     letters: DeadColumns
@@ -60,6 +63,7 @@ class BeforeImage(Struct, array_like=True, gc=False):
     marks: dict[int, int] = {}
     spent: dict[int, SpentByJob] = {}
     called: list[int] = []
+    failed_calls: list[Caller] = []
 
     @property
     def has_more(self) -> bool:
@@ -73,9 +77,10 @@ class BeforeImage(Struct, array_like=True, gc=False):
         return list(decode_dead_letters(self.letters))
 
     def encoded(self) -> bytes:
-        """Encode the image. Empty `spent` and `called` are omitted, as in earlier releases."""
+        """Encode the image. Empty fields from `spent` on are omitted, as in earlier releases."""
         fields = msgspec.structs.astuple(self)
-        return encode_stable(fields if self.called else fields[: -1 if self.spent else -2])
+        empty = [*takewhile(not_, (self.failed_calls, self.called, self.spent))]
+        return encode_stable(fields[: len(fields) - len(empty)])
 
     def only(self, job_ids: Collection[int]) -> BeforeImage:
         """Return a copy that lists only these jobs."""
@@ -102,6 +107,11 @@ class BeforeImage(Struct, array_like=True, gc=False):
             marks={i: each for i, each in self.marks.items() if i in kept_ids},
             spent={i: each for i, each in self.spent.items() if i in kept_ids},
             called=[i for i in self.called if i in kept_ids],
+            failed_calls=[
+                each
+                for each in self.failed_calls
+                if not kept_ids.isdisjoint({each.job_id, *each.calls})
+            ],
         )
 
 
@@ -207,6 +217,8 @@ def _add_links(state: State, letters: Sequence[DeadJob], image: BeforeImage) -> 
             elif watcher.kind == CALLS and state.level >= LEVEL_11:
                 is_own = tables.callers.get(watcher.id).calls[job_id].is_own
                 image.called += [job_id] if is_own and job_id in tables.jobs else []
+        if state.level >= LEVEL_15 and job_id in tables.dead:
+            image.failed_calls += _failed_calls(state, job_id)
         caller = tables.callers.find(job_id)
         ended_calls = (
             {i: called for i, called in caller.calls.items() if called.outcome} if caller else {}
@@ -214,6 +226,19 @@ def _add_links(state: State, letters: Sequence[DeadJob], image: BeforeImage) -> 
         if ended_calls:
             image.callers.append(Caller(job_id, ended_calls))
     image.waits, image.callbacks = [*waits.values()], [*callbacks.values()]
+
+
+def _failed_calls(state: State, job_id: int) -> list[Caller]:
+    """Return the failed calls that this dead letter has made, and those that wait for its retry."""
+    callers = state.tables.callers
+    own = callers.find(job_id)
+    pairs = [(own, each) for each in own.calls] if own is not None else []
+    pairs += [(row, job_id) for row in callers.callers_of(job_id)]
+    return [
+        Caller(row.job_id, {child: row.calls[child]})
+        for row, child in pairs
+        if row.calls[child].is_resumable and child in state.tables.dead
+    ]
 
 
 def restored_due_ms(state: State, old_due_ms: int) -> int:

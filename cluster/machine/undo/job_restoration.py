@@ -350,6 +350,10 @@ def _restore_purged(
         tables.workflows.update_hold(tables.workflows.by_id[step[0]])
     _restore_side_tables(state, job_id, side_data)
     move_checkpoint_to_letter(state, job_id)
+    for call in side_data.failed_calls.get(job_id, ()):
+        ((child_id, called),) = call.calls.items()
+        if call.job_id in tables.dead and child_id in tables.dead:
+            tables.callers.add(call.job_id, child_id, called)
     return None
 
 
@@ -434,6 +438,7 @@ class UndoPageData(NamedTuple):
     to_cancel: list[int]  # follow-up jobs to cancel, because their cause is being undone
     started: list[int]  # follow-up jobs that have already started
     cancelled: set[int]  # replayed jobs that another undo brings back
+    failed_calls: dict[int, list[Caller]]  # by the id of the caller, and by that of the called job
 
     @classmethod
     def of(
@@ -447,12 +452,16 @@ class UndoPageData(NamedTuple):
         callbacks = {
             i: r for r in before_image.callbacks for i in range(r.first, r.first + r.count)
         }
+        failed_calls: dict[int, list[Caller]] = {}
+        for call in before_image.failed_calls:
+            for job_id in call.job_id, *call.calls:
+                failed_calls.setdefault(job_id, []).append(call)
         return cls(
             before_image, frozenset(completed), frozenset(before_image.called), since_ms, waits,
             callbacks,
             {each.job_id: each for each in before_image.checkpoints},
             {each.job_id: each for each in before_image.functions},
-            {each.job_id: each for each in before_image.callers}, [], [], set(),
+            {each.job_id: each for each in before_image.callers}, [], [], set(), failed_calls,
         )  # fmt: skip
 
     def dependency_row_of(self, state: State, job: Job) -> Dependents | None:

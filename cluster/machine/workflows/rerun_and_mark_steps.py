@@ -41,6 +41,13 @@ from cluster.machine.workflows.advancing import (
 )
 from cluster.machine.workflows.commands import MarkStep, RerunSteps, RerunWithGraph, StepPlan
 from cluster.machine.workflows.dag_index import Graph, graph_of
+from cluster.machine.workflows.failed_functions import (
+    FailedFunction,
+    failed_functions,
+    needs_choice,
+    put_back_and_retry,
+    take_out,
+)
 from cluster.machine.workflows.graph_replacement import (
     new_plans,
     replace_graph,
@@ -211,6 +218,7 @@ def rerun_steps(state: State, command: RerunSteps, effects: Effects) -> Yielding
     table = state.tables.workflows
     work: list[tuple[Workflow, list[int]]] = []
     changes: dict[int, GraphChange | None] = {}
+    functions: dict[int, list[FailedFunction]] = {}
     for workflow_id in dict.fromkeys(command.workflow_ids):
         flow = table.by_id.get(workflow_id)
         if flow is None:
@@ -220,6 +228,13 @@ def rerun_steps(state: State, command: RerunSteps, effects: Effects) -> Yielding
             if refusal_reason(state, flow, step_indexes):
                 return Rejected.CONFLICT
             work.append((flow, step_indexes))
+            change = changes[flow.id]
+            failed = {*step_indexes} if command.only_failed else ()
+            functions[flow.id] = failed_functions(
+                state, flow, failed, change.plans if change else flow.plans
+            )
+            if needs_choice(state, functions[flow.id]):
+                return Rejected.STEPS_FOLLOWED
         yield
     if not _have_room(state, [flow for flow, _ in work]):
         return Rejected.FULL
@@ -227,11 +242,13 @@ def rerun_steps(state: State, command: RerunSteps, effects: Effects) -> Yielding
         _reopen(state, flow, command.max_parallel)
     for flow, step_indexes in work:
         note_owed_teardowns(state, flow, {*step_indexes})
+        take_out(state, flow, functions[flow.id])
         yield from _clear(state, flow, step_indexes, effects)
         if change := changes[flow.id]:
             replace_graph(state, flow, *change)
         else:
             _note_old_inputs(state, flow, {*step_indexes})
+        put_back_and_retry(state, flow, functions[flow.id], effects)
     for flow in [flow for flow, _ in work if not flow.is_queued]:
         yield from advance(state, flow, effects)
     for schedule_id in dict.fromkeys(flow.schedule_id for flow, _ in work if flow.is_queued):

@@ -53,7 +53,7 @@ class ExpectedWork:
         optional = {*journal.unclaimed}
         for key, decisions in journal.decisions.items():
             for each in decisions:
-                if each.kind == CUT_OFF:
+                if each.kind == CUT_OFF and getattr(journal.saved.get(key), "kind", "") != "step":
                     optional.add(key)  # The code may never have received its result.
                 if (
                     each.kind == CUT_OFF

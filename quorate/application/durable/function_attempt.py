@@ -249,7 +249,8 @@ class Function:
             return False
         if not any(map(self.rule.is_added, self.open)):
             await self.changed_waits.abandon_unreached()
-        self.rule.record_skipped()
+        if not any(call.key in self.journal.repeated for call in self.open):
+            self.rule.record_skipped()  # Otherwise the rest of the saved work may yet follow.
         return True
 
     def warn(self, problem: str) -> None:
@@ -509,7 +510,7 @@ class Function:
         if call.has_undo or call.handled is not None:
             self.undos.note_start(call)
         if self.journal.first_names:
-            self._record_rename(call.key)
+            self.record_rename(call.key)
         if self.decisions.are_unsaved:
             await self.decisions.save()
             if self.sleeps.overtaken():
@@ -531,7 +532,7 @@ class Function:
             decision.source = unsaved
             decision.after = 0
 
-    def _record_rename(self, key: bytes) -> None:
+    def record_rename(self, key: bytes) -> None:
         """Lets a release that has the old name find the call."""
         for old_key in () if key.endswith(UNDO_END) else self.journal.earlier_names(key):
             if self.journal.later_names.get(old_key) != key:

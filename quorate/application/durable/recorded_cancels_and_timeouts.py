@@ -188,6 +188,8 @@ class Decisions:
                 expected.reach(decision)
         if cut_off is None:
             return
+        if (record := self._function.journal.saved.get(call.key)) is not None:
+            expected.reach(record)  # The step has had its effect, but the code may not get it.
         call.is_cut_off_again = True
         try:
             await sequencer.reprieve(call)

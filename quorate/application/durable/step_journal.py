@@ -191,9 +191,9 @@ class StepJournal(Struct, eq=False, dict=True):
         self.room_pause_seconds = answer.room_pause_seconds
 
     def _note_history(self, answer: StepsAnswer) -> None:
-        self.has_new_payload = answer.payload_release is not None
+        self.has_new_payload = has_new_payload(answer, self.seen) and not self.opened
         self.answer_schemas = answer.answer_schemas
-        if answer.unchecked is not None and not _has_other_code(answer):
+        if answer.unchecked is not None and not self._is_checked_again(answer):
             self.unchecked.append(answer.unchecked)
             self.accepted = answer.unchecked if answer.is_accepted else None
         for each in answer.repeated:
@@ -207,6 +207,15 @@ class StepJournal(Struct, eq=False, dict=True):
             ends, at = zip(self._numbers, self._end_times, strict=True), answer.interrupted_at
             unseen = (number for number, ended_at in ends if at is not None and ended_at > at)
             self.seen_if_interrupted = max(min(unseen, default=self.seen + 1) - 1, self.last_began)
+
+    def _is_checked_again(self, answer: StepsAnswer) -> bool:
+        """A changed payload excuses another path only once, and not for another release."""
+        if answer.payload_release is None or answer.unchecked is None:
+            return False
+        releases = answer.payload_release, answer.release
+        is_known = all(each and not each.startswith(UNKNOWN_RELEASE) for each in releases)
+        is_other_code = is_known and answer.payload_release != answer.release
+        return is_other_code or self._last_skip > answer.unchecked[1]
 
     def _add_begun_steps(self) -> None:
         """Makes a step without a result saved work, if it may have had its effect. A renamed step
@@ -238,9 +247,7 @@ class StepJournal(Struct, eq=False, dict=True):
                 self.repeated.setdefault(key, (0, 0))
 
     def _latest_undo(self, key: bytes, undos: dict[bytes, StepView]) -> StepView | None:
-        found = (
-            undos.get(decision_name(each, UNDO)) for each in (key, self.later_names.get(key, key))
-        )
+        found = (undos.get(decision_name(each, UNDO)) for each in self._recorded_names(key))
         return max(filter(None, found), key=lambda each: each.number, default=None)
 
     def note_completed(self, key: bytes) -> None:
@@ -443,11 +450,17 @@ class StepJournal(Struct, eq=False, dict=True):
     def find_renamed(self, key: bytes) -> None:
         """Makes the records that the call has saved under other names available under this one,
         as after a rollback, or after the release that had declared the rename."""
-        latest = self.later_names.get(key, key)
-        others = [latest, *(old for old, new in self.later_names.items() if new == latest)]
-        for other in () if key in self._renamed else others:
-            if other != key and other not in self._renamed:
+        for other in () if key in self._renamed else self._recorded_names(key)[1:]:
+            if other not in self._renamed:
                 self._move(other, key)
+
+    def _recorded_names(self, key: bytes) -> list[bytes]:
+        """Returns this name, and all others that RENAMED decisions give for the same call."""
+        found = [key]
+        for name in found:
+            pairs = (pair for pair in self.later_names.items() if name in pair)
+            found += [each for pair in pairs for each in pair if each not in found]
+        return found
 
     def _move(self, source: bytes, target: bytes) -> None:
         tables: list[dict[bytes, Any]] = [
@@ -497,11 +510,10 @@ def undo_key(key: bytes) -> bytes:
     return key if key.endswith(UNDO_END) else decision_name(key, UNDO)
 
 
-def _has_other_code(answer: StepsAnswer) -> bool:
-    """Returns whether the release has certainly changed together with the payload."""
-    releases = answer.payload_release, answer.release
-    is_known = all(each and not each.startswith(UNKNOWN_RELEASE) for each in releases)
-    return is_known and answer.payload_release != answer.release
+def has_new_payload(answer: StepsAnswer, last_number: int) -> bool:
+    """Returns whether the job has saved no record since its payload was changed."""
+    until = answer.unchecked[1] if answer.unchecked else 0
+    return answer.payload_release is not None and last_number <= until
 
 
 def _is_between(record: StepView, after: int, until: int) -> bool:

@@ -176,10 +176,7 @@ class StepRunner:
         for earlier in self._journal.earlier_names(step.key):  # Its stream chunks have these names.
             stream_chunks.invalidate_chunks(self._context, earlier)
         if record is not None:  # All tries so far have failed.
-            if (
-                tries.resume_from(record.result).key_round is not None
-                and self._journal.has_new_payload
-            ):
+            if tries.resume_from(record.result).key_round not in (None, self._journal.restarts):
                 self._context.log(
                     f"The payload has changed, so the completed step {names.format_key(step.key)} "
                     "runs again. Steps have their old idempotency keys."

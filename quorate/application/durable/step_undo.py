@@ -214,6 +214,7 @@ class Undos:
         for key in sorted(self._results, key=lambda each: self._results[each][0])[::-1]:
             options, decode = self.declared[key]
             name = _as_name(msgspec.json.decode(key))
+            function.record_rename(key)  # A retry must find the undo of the step.
             try:
                 assert options.undo is not None
                 undo = options.undo(decode_step_result(decode, self._results[key][1], key))

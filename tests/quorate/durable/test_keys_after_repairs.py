@@ -10,7 +10,7 @@ from unittest.mock import patch
 import pytest
 from shop_releases import Shop, open_shop
 
-from quorate import Context, NonRetryable, Retry, Scheduler, Worker
+from quorate import Context, NonRetryable, Retry, RetryLater, Scheduler, Worker
 from quorate.application.durable.step_runner import StepRunner
 from quorate.cli.command_line import run
 from quorate.errors import Conflict, QuorateError
@@ -320,3 +320,129 @@ async def test_the_command_line_says_that_steps_run_again(
             assert "--keep-steps" not in await replay("home", "--keep-steps")
         await app.close()
     assert charged == ["bad", "bad too"]
+
+
+# -- undos, clones and reruns ----------------------------------------------------------------------
+
+
+async def test_a_clone_repeats_a_step_that_was_undone(shop: Shop) -> None:
+    await shop.begin(shipping(shop, undo="refund"), payload={"address": "bad"})
+    await shop.jobs.clone(shop.job.id, from_step="ship", payload={"address": "home"})
+    await asyncio.sleep(2)
+    assert (shop.done, charges(shop)) == (["charge", "refund", "charge", "home"], 2)
+
+
+async def test_a_clone_keeps_the_steps_that_it_has_taken_over(shop: Shop) -> None:
+    await shop.begin(shipping(shop), payload={"address": "bad"})
+    clone = await shop.jobs.clone(shop.job.id, from_step="ship")
+    await asyncio.sleep(2)
+    await shop.jobs.retry(clone.job_id, payload={"address": "home"})
+    await asyncio.sleep(2)
+    assert shop.done == ["charge", "home"]
+
+
+@pytest.mark.parametrize("names", [("charge", "pay"), ("pay", "charge")])
+async def test_an_undo_under_another_name_counts(shop: Shop, names: tuple[str, str]) -> None:
+    def naming(name: str) -> Any:
+        async def order(ctx: Context) -> None:
+            await paying(shop, *ONCE if name == "pay" else [name], undo="refund")(ctx)
+            if "refund" not in shop.done:
+                await shop.wait()
+                raise NonRetryable("sold out")
+
+        return order
+
+    await shop.begin(naming(names[0]))
+    await shop.deploy(naming(names[1]))
+    await shop.send()
+    await shop.retry(from_step="go")
+    assert (shop.done, charges(shop)) == (["charge", "refund", "charge"], 2)
+
+
+async def test_a_cancelled_job_whose_undo_has_begun_starts_no_renamed_step(shop: Shop) -> None:
+    async def charge() -> None:
+        await shop.effect("charge")
+        await asyncio.sleep(3)
+
+    async def refund(receipt: None) -> None:
+        await shop.effect("refund")
+        raise RetryLater(60)
+
+    def naming(name: str) -> Any:
+        async def order(ctx: Context) -> None:
+            await ctx.with_options(undo=refund).run(name, charge)
+            await shop.wait()
+
+        return order
+
+    await shop.begin(naming("charge"))
+    await shop.job.cancel()
+    await asyncio.sleep(5)
+    await shop.deploy(naming("pay"))
+    await asyncio.sleep(100)
+    assert shop.done == ["charge", "refund"] and "has stopped" in await shop.why()
+
+
+async def test_a_repeated_wait_does_not_excuse_changed_code(shop: Shop) -> None:
+    def naming(name: str) -> Any:
+        async def order(address: str, ctx: Context, gift: bool = False) -> None:
+            await ctx.sleep("basket", 10)
+            await shipping(shop, name=name)(address, ctx)
+
+        return order
+
+    await shop.begin(naming("charge"), payload={"address": "bad"})
+    await asyncio.sleep(15)
+    await merge(shop, {"address": "home"})
+    await shop.deploy(naming("pay"))
+    await asyncio.sleep(15)
+    assert shop.done == ["charge"] and "has stopped" in await shop.why()
+    await shop.deploy(naming("charge"))
+    assert (await shop.job.status(), charges(shop)) == ("completed", 1)
+
+
+@pytest.mark.parametrize("purged", ["child", "both"])
+async def test_taking_a_purge_back_restores_the_call(shop: Shop, purged: str) -> None:
+    async def order(ctx: Context) -> None:
+        await ctx.call("pay", "pay")
+
+    app, client = shop.app(order), shop.site.client
+    app.task(name="pay", max_retries=0)(paying(shop, "charge", timeouts=1))
+    await shop.site.start(app, release="1")
+    shop.job = await app.submit("order")
+    await asyncio.sleep(5)
+    letters = await client.dlq.list(name=None if purged == "both" else "pay")
+    ids = [each.job_id for each in letters.items]
+    answer = await client.transport.json("POST", "/v1/dlq/purge", {"ids": ids})
+    await client.transport.json("POST", f"/v1/undo/{answer['undo']}")
+    await shop.retry()
+    assert (await shop.job.status(), charges(shop)) == ("completed", 1)
+    assert not (await client.dlq.list()).items
+
+
+@pytest.mark.parametrize("has_new_graph", [False, True])
+async def test_a_rerun_of_failed_steps_continues_a_function(
+    shop: Shop, has_new_graph: bool
+) -> None:
+    async def report() -> None:
+        shop.done.append("report")
+
+    async def start(*, has_audit: bool) -> Any:
+        app = shop.app(report)
+        flow = app.workflow("sale")
+        if has_audit:
+            flow.task(name="audit")(lambda: None)
+        pay = flow.task(name="pay", max_retries=0)(paying(shop, "charge", timeouts=1))
+        flow.task(name="report", after=pay)(report)
+        await shop.stop()
+        await shop.site.start(app, release=str(has_audit))
+        await asyncio.sleep(2)
+        return flow
+
+    run = await (await start(has_audit=False)).submit()
+    await asyncio.sleep(2)
+    await start(has_audit=has_new_graph)
+    await shop.site.client.workflows.rerun(run.id, only_failed=True)
+    await asyncio.sleep(2)
+    assert (shop.done, charges(shop)) == (["charge", "charge", "report"], 1)
+    assert (await shop.site.client.workflows.get(run.id)).status == "completed"

@@ -36,7 +36,7 @@ def trial(shop: Shop, wait: str, change: str = "", replays: list[str] | None = N
             ctx.removed("trial")
             return "no trial"
         is_sleep = wait == "sleep"
-        work = ctx.sleep("trial", "1h") if is_sleep else ctx.call("trial", "other", queue="none")
+        work = ctx.sleep("trial", 300) if is_sleep else ctx.call("trial", "other", queue="none")
         tasks: list[asyncio.Task[Any]] = [asyncio.create_task(work)]
         if change == "race":
             ctx.added("cancel")
@@ -69,7 +69,7 @@ async def test_a_replay_does_not_change_the_queue_timeout(shop: Shop) -> None:
     await shop.deploy(trial(shop, "sleep"))
     await asyncio.sleep(5)
     await shop.stop()
-    await asyncio.sleep(3_700)
+    await asyncio.sleep(350)
     assert "has failed (expired)" in await shop.why()
 
 

@@ -1,0 +1,81 @@
+"""Lets a rerun of a workflow's failed steps continue those that are durable functions.
+
+A new job would repeat the completed steps of the function with other idempotency keys. So the dead
+letter is taken out of the workflow while the steps are cleared, and is then put back and retried.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+from cluster.machine.base.feature_levels import LEVEL_15
+from cluster.machine.durable.retry_obstacles import find_obstacle
+from cluster.machine.durable.steps_kept_on_retry import REFUSE, has_begun
+from cluster.machine.effects import Effects
+from cluster.machine.jobs.dead_letters import RetryJobs, own_replay_refusal, revive_dead_letter
+from cluster.machine.jobs.links.notify_dependents_of_job_end import JobWatcher
+from cluster.machine.shared_value_types import JobChanges
+from cluster.machine.state import State
+from cluster.machine.workflows.commands import StepPlan
+from cluster.machine.workflows.outline import outline_of
+from cluster.machine.workflows.table import WORKFLOWS, Step, Workflow
+
+
+class FailedFunction(NamedTuple):
+    """A step whose job is continued, with its indexes before and after a change of the graph."""
+
+    old_index: int
+    new_index: int
+    step: Step
+    changes: JobChanges
+
+
+def failed_functions(
+    state: State, flow: Workflow, cleared: Collection[int], plans: Sequence[StepPlan]
+) -> list[FailedFunction]:
+    """Return the cleared steps whose new jobs under `plans` would get the same arguments."""
+    if state.level < LEVEL_15 or not state.tables.functions.by_job:
+        return []
+    new_indexes = {plan.id: index for index, plan in enumerate(plans)}
+    found = []
+    for index in sorted(cleared):
+        plan, step = flow.plans[index], flow.steps[index]
+        letter, new_index = state.tables.dead.get(step.job_id), new_indexes.get(plan.id)
+        if letter is None or new_index is None or not has_begun(state, step.job_id):
+            continue
+        new = plans[new_index]
+        is_same = outline_of(flow.plans, plan) == outline_of(plans, new)
+        is_same = is_same and plan.payload == new.payload and not (plan.is_group or new.is_group)
+        has_new_inputs = step.has_old_inputs or any(edge.step in cleared for edge in plan.after)
+        if is_same and not has_new_inputs and not own_replay_refusal(state, letter):
+            found.append(FailedFunction(index, new_index, step, _changes(plan, new)))
+    return found
+
+
+def _changes(old: StepPlan, new: StepPlan) -> JobChanges:
+    if old.spec == new.spec:
+        return JobChanges()
+    spec = new.spec
+    return JobChanges(None, spec.queue, spec.priority, spec.max_retries, spec.timeout_ms)
+
+
+def needs_choice(state: State, functions: Sequence[FailedFunction]) -> bool:
+    return any(find_obstacle(state, each.step.job_id, REFUSE) for each in functions)
+
+
+def take_out(state: State, flow: Workflow, functions: Sequence[FailedFunction]) -> None:
+    for each in functions:
+        state.tables.workflows.unwatch_jobs(flow, each.old_index)
+        flow.steps[each.old_index] = Step(owed_payload=each.step.owed_payload)
+
+
+def put_back_and_retry(
+    state: State, flow: Workflow, functions: Sequence[FailedFunction], effects: Effects
+) -> None:
+    for each in functions:
+        job_id = each.step.job_id
+        flow.steps[each.new_index] = each.step
+        state.tables.watched.add(job_id, JobWatcher(WORKFLOWS, flow.id, each.new_index))
+        command = RetryJobs([job_id], changes=each.changes, release="")
+        revive_dead_letter(state, state.tables.dead[job_id], command, effects)
