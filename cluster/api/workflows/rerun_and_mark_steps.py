@@ -18,7 +18,7 @@ from cluster.api.access.queue_scope import require_follow_ups
 from cluster.api.access.role_permissions import SUBMIT_QUEUE
 from cluster.api.applications.current_graph import declared_plans, is_same_graph
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes, respond
-from cluster.api.errors import ProblemError, require_level
+from cluster.api.errors import ProblemError, problem_from_rejection, require_level
 from cluster.api.http.stated_meaning import STRICT, is_strict, warning_headers
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.admission import reserve_job_quota
@@ -199,6 +199,8 @@ async def _propose(services: Services, command: RerunSteps | MarkStep) -> None:
             f"The cluster has reached its limit of {WORKFLOWS_MAX:,} running workflows. "
             f"{UNCHANGED} Try again when some have ended.",
         )
+    if result is Rejected.STEPS_FOLLOWED:
+        raise problem_from_rejection(result)
     if isinstance(result, Rejected):
         raise ProblemError(
             "conflict", f"A workflow changed while this request was handled. {UNCHANGED} Try again."

@@ -46,7 +46,7 @@ def failed_functions(
             continue
         new = plans[new_index]
         is_same = outline_of(flow.plans, plan) == outline_of(plans, new)
-        is_same = is_same and plan.payload == new.payload and not (plan.is_group or new.is_group)
+        is_same = is_same and plan.texts == new.texts and not (plan.is_group or new.is_group)
         has_new_inputs = step.has_old_inputs or any(edge.step in cleared for edge in plan.after)
         if is_same and not has_new_inputs and not own_replay_refusal(state, letter):
             found.append(FailedFunction(index, new_index, step, _changes(plan, new)))

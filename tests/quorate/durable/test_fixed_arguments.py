@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import Annotated, Any
 from uuid import UUID, uuid4
 
@@ -14,7 +15,9 @@ import pytest
 from pydantic import AfterValidator, BaseModel, Field, FutureDatetime, SecretStr, field_validator
 from shop_releases import Shop, open_shop
 
-from quorate import Context, SyncContext
+from quorate import Context, Scheduler, SyncContext, Worker
+from quorate.application.restored_values import restored
+from quorate.testing import local_node
 from quorate.testing.deploy_plan import plan_deploy
 
 pytestmark = pytest.mark.slow
@@ -173,8 +176,6 @@ async def test_arguments_are_not_validated_again(shop: Shop) -> None:
 
 
 def test_a_time_that_has_passed_is_restored() -> None:
-    from quorate.application.restored_values import restored
-
     booking = restored(Booking | None, {"check_in": "2001-01-01T00:00:00Z", "guests": ["ANN"]})
     assert (booking.check_in, booking.guests) == (datetime(2001, 1, 1, tzinfo=UTC), ["ANN"])
 
@@ -229,3 +230,34 @@ async def test_a_new_payload_is_validated_and_keeps_the_defaults(shop: Shop) -> 
     await shop.retry(payload={"cents": 5}, keep_steps=True)
     assert await shop.job.status() == "completed"
     assert [each.cents for each in seen] == [900, 500] and seen[0].reference == seen[1].reference
+
+
+# -- in a pool process -----------------------------------------------------------------------------
+
+apart = Scheduler(name="apart")
+
+
+@apart.task(kind="process", on_error="stop")
+def pay_apart(payment: PlainPayment, log: Path, ctx: SyncContext) -> None:
+    ctx.with_options(undo=lambda _: log.unlink()).run("charge", log.touch)
+    with log.open("a") as file:
+        print(payment.reference, file=file)
+    assert len(log.read_text().split()) > 1
+
+
+@pytest.mark.real
+async def test_a_function_in_a_process_stops_for_a_bug_and_keeps_its_arguments(
+    tmp_path: Path,
+) -> None:
+    log = tmp_path / "log"
+    async with local_node() as url:
+        apart.use_nodes(url)
+        async with Worker(apart, nodes=url), asyncio.timeout(120):
+            job = await apart.client.submit("pay_apart", {"payment": {"cents": 9}, "log": log})
+            while (view := await job.job()).error_type != "ReplayDiverged":
+                assert view.status in ("pending", "running")
+                await asyncio.sleep(0.05)
+            await job.result()
+        await apart.close()
+    first, second = log.read_text().split()
+    assert first == second

@@ -427,11 +427,14 @@ async def test_a_rerun_of_failed_steps_continues_a_function(
     async def report() -> None:
         shop.done.append("report")
 
+    async def audit() -> None:
+        pass
+
     async def start(*, has_audit: bool) -> Any:
         app = shop.app(report)
         flow = app.workflow("sale")
         if has_audit:
-            flow.task(name="audit")(lambda: None)
+            flow.task(name="audit")(audit)
         pay = flow.task(name="pay", max_retries=0)(paying(shop, "charge", timeouts=1))
         flow.task(name="report", after=pay)(report)
         await shop.stop()

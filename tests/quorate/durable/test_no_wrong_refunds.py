@@ -170,6 +170,27 @@ async def test_an_undo_can_be_given_up(shop: Shop, how: str) -> None:
     assert (shop.done, await shop.job.status()) == (["charge", "ship"], "cancelled")
 
 
+async def test_a_patch_can_be_retired(shop: Shop) -> None:
+    def release(line: str) -> Any:
+        async def order(ctx: Context) -> None:
+            if line == "removed":
+                ctx.removed(("patched", "fraud check"))
+            if line != "patched" or await ctx.patched("fraud check"):
+                await shop.step("check")
+            await shop.wait()
+
+        return order
+
+    await shop.begin(release("patched"))
+    await shop.deploy(release("removed"))
+    await shop.send()
+    assert await shop.job.status() == "completed"
+    await shop.begin(release("removed"))
+    await shop.deploy(release("gone"))
+    await shop.send()
+    assert (shop.done, await shop.job.status()) == (["check", "check"], "completed")
+
+
 # -- numbered calls --------------------------------------------------------------------------------
 
 
