@@ -317,6 +317,8 @@ class JobProcesses:
             pipes, start.pipes = start.pipes, None
             if pipes is None or start.is_awaited or not pipes.is_open(start.child):
                 continue
+            if not is_running(start.child):
+                continue
             if error is not None:
                 was_reading = isinstance(start.child, Process) and (
                     id(start.child.stdout) in failed_locals

@@ -38,6 +38,11 @@ logger = logging.getLogger("quorate.worker")
 DIVERGED_DELAY_MS = 60_000  # From feature level 13 on, the leader chooses the delay.
 
 
+def _has_returned(run: RunningAttempt, error: BaseException | None) -> bool:
+    """Returns whether the stop came only while the job waited for its leftover processes."""
+    return error is None and run.context().has_returned
+
+
 def _has_cleaned_up(run: RunningAttempt, error: BaseException | None) -> bool:
     """Returns whether the function of a cancelled job has reached the end of its clean-up."""
     is_cleaning_up = run.created_context is not None and run.created_context.is_cleaning_up
@@ -68,7 +73,7 @@ class OutcomeReporter:
             self._reports.released(run.key)
         elif error is not None and type_name(error) == UndoPostponed.__name__:
             self._postpone(run, error)
-        elif reason == TIMEOUT and not (error is None and run.context().has_returned):
+        elif reason == TIMEOUT and not _has_returned(run, error):
             self._fail_timeout(run, error)
         elif error is None:
             self._reports.add_success(run.key, output, run.log_text())
@@ -210,7 +215,9 @@ class OutcomeReporter:
     ) -> None:
         """Reports the attempt's outcome and duration to the watchers."""
         outcome: Outcome = "completed"
-        if run.stop_reason not in (None, TIMEOUT) or _has_cleaned_up(run, error):
+        if run.stop_reason in (TIMEOUT, RELEASED) and _has_returned(run, error):
+            outcome = "completed"
+        elif run.stop_reason not in (None, TIMEOUT) or _has_cleaned_up(run, error):
             outcome = "stopped"
         elif error is not None or run.stop_reason == TIMEOUT:
             executor = run.definition.executor

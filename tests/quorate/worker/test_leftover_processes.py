@@ -167,9 +167,10 @@ async def test_a_program_whose_pipes_nobody_holds_is_awaited(trial: Trial, tmp_p
         assert await trial.run(task, "dropped input", "return", "exec cat") == ("returned", False)
 
 
-async def test_a_leftover_process_does_not_cause_a_timeout(trial: Trial) -> None:
+@pytest.mark.parametrize("limit", ["timeout_seconds", "total_timeout_seconds"])
+async def test_a_leftover_process_does_not_cause_a_timeout(trial: Trial, limit: str) -> None:
     runs = [
-        trial.run(task, "plain", "return", STUBBORN, timeout_seconds=3)
+        trial.run(task, "plain", "return", STUBBORN, **{limit: 3})
         for task in ("thread", "process", "async")
     ]
     assert await asyncio.gather(*runs) == [("returned", False)] * 3
