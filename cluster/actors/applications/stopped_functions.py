@@ -50,16 +50,22 @@ def next_try_ms(state: State, job: Job) -> int:
     return stops[0].ended_ms + delay_ms(len(stops) - 1)
 
 
+def is_repeated(state: State, job: Job) -> bool:
+    """Return whether the job's worker has stopped or refused it a moment ago too."""
+    if job.extra is None or not job.extra.attempts:
+        return False
+    last = job.extra.attempts[-1]
+    is_recent = last.worker_id == job.worker_id and state.now_ms < last.ended_ms + REPEAT_MS
+    return is_recent and last.error_type in (REPLAY_DIVERGED, ARGUMENTS_DO_NOT_FIT)
+
+
 def avoiding_its_version(state: State, job: Job) -> ChangeJob | None:
     """Return the command that keeps a running job from its worker's version, if there is one."""
     worker = state.tables.workers.get(job.worker_id)
     if worker is None or not (version := worker.spec.labels.get(VERSION_LABEL)):
         return None
-    if job.extra is not None and job.extra.attempts:
-        last = job.extra.attempts[-1]
-        is_repeated = last.worker_id == worker.id and state.now_ms < last.ended_ms + REPEAT_MS
-        if is_repeated and last.error_type in (REPLAY_DIVERGED, ARGUMENTS_DO_NOT_FIT):
-            return None  # The last such command was refused, so the job needs a delay.
+    if is_repeated(state, job):
+        return None  # The last such command may have been refused, so the job needs a delay.
     avoids = {*(state.tables.job_keys.wants(job.id) or Wants()).avoids}
     avoids.add((version_label(version), VALUE))
     return _avoiding(state, job.id, avoids) if len(avoids) <= WANTS_MAX else None

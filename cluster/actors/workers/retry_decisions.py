@@ -87,6 +87,8 @@ class FailurePolicy:
                 if move := stopped_functions.avoiding_its_version(self._raft.state, job):
                     moves.append(move)
                     after_ms = 0  # Another version may try at once.
+                elif stopped_functions.is_repeated(self._raft.state, job):
+                    after_ms = stopped_functions.DELAY_MIN_MS  # No version can take it until then.
                 failures.append(self._failure(replace(error, retry_after_ms=after_ms), now_ms))
             elif error.postpones and (job := self._refused_job(error)):
                 from cluster.actors.applications import stopped_functions

@@ -503,7 +503,7 @@ def retry_command(
     answer=wire.JobView,
     status=201,
     headers=(IDEMPOTENCY_KEY, KEY_TTL),
-    problems=("queue_full", "idempotency_mismatch"),
+    problems=("queue_full", "idempotency_mismatch", "not_retryable"),
 )
 async def clone_job(call: ApiRequest[RepeatRequest, Query]) -> web.Response:
     services = call.services

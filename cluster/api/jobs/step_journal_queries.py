@@ -23,6 +23,7 @@ from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.response_decryption import decrypt_payload, decrypted_text
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.applications.job_versions import version_of_attempt
+from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import time_field, time_text
 from cluster.api.jobs.name_validation import validation_error
 from cluster.history import HistoryError
@@ -37,7 +38,11 @@ from cluster.machine.durable.step_journal import (
     Function,
     Record,
 )
-from cluster.machine.durable.steps_kept_on_retry import is_completed_undo, is_key_use
+from cluster.machine.durable.steps_kept_on_retry import (
+    has_unfinished_undo,
+    is_completed_undo,
+    is_key_use,
+)
 from cluster.machine.jobs import lifecycle
 from cluster.machine.mailboxes.delivery import is_receive
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
@@ -127,6 +132,12 @@ async def copy_steps_command(
     `step`. Raises ProblemError."""
     row = await find_step_journal(services, view)
     record_count = records_before_step(services, row, step)
+    if row is not None and has_unfinished_undo(row):
+        raise ProblemError(
+            "not_retryable",
+            f"An undo of job {view.id} is unfinished, so a copy cannot build on its steps. Finish "
+            f"the undos first with `quorate jobs retry {view.id}`, or clone the whole job.",
+        )
     records = row.records if row is not None else ()
     # An undone step runs again, even if it comes before `step`.
     copied_records = (*records[:record_count], *filter(is_completed_undo, records[record_count:]))

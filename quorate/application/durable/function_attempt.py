@@ -774,11 +774,15 @@ class Function:
                 and (since is None or received <= since)
             )
             has_passed = may_have_begun or self.expected.has_calls_ahead
-            self._patches[key] = key in journal.saved or not has_passed
+            self._patches[key] = (
+                key in journal.saved or key in journal.taken_patches or not has_passed
+            )
             if not self._patches[key]:
                 self.decisions.add(NOT_PATCHED, key)
         if self._patches[key] and key not in self.used:
             self._patches[key] = await self.value(PATCHED, full_name, lambda: True, bool)
+        if self._patches[key]:
+            journal.taken_patches.add(key)
         return self._patches[key]
 
     def numbered(self, kind: Name) -> Name:

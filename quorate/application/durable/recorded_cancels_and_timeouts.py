@@ -53,8 +53,8 @@ class SavedInterruption(FunctionDecision, msgspec.Struct, omit_defaults=True):
     that have expired. With a `deadline` (Unix time), they have yet to expire at that time.
 
     For ABANDONED, `source` is the name that holds what the wait has received, and the wait had the
-    timeout `seconds`, which ends at `deadline`. For RENAMED it is the old name, and for SKIPPED a
-    list of names.
+    timeout `seconds`, which ends at `deadline`. For RENAMED it is the old name, for SKIPPED a
+    list of names, and for KEY_USED the patches that the job has taken.
 
     Earlier releases saved positions instead: `timers` among the timers of the call's task, from the
     innermost, and `outer_timers` among those of the tasks that await that task. `is_late` means

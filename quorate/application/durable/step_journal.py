@@ -72,6 +72,7 @@ class StepJournal(Struct, eq=False, dict=True):
     timers: list[SavedInterruption] = []
     cancelled_at: SavedInterruption | None = None  # Where the code got the cancellation.
     patches: list[StepView] = []  # Those that `ctx.patched` has answered with True.
+    taken_patches: set[bytes] = set()  # A step has begun after them, so they outlast a retry.
     not_patched: set[bytes] = set()
     with_undo: set[bytes] = set()  # Steps that have begun with an undo.
     in_handler: SavedInterruption | None = None  # Set if that call was the last to begin.
@@ -183,10 +184,10 @@ class StepJournal(Struct, eq=False, dict=True):
             later = (each for each in calls if each.began > last.number and each.kind != "sleep")
             if last.restarts != answer.restarts or any(each.name != last.of for each in later):
                 self.in_handler = None
-        if self.begun or self.later_names:
-            self._add_begun_steps()
         if answer.restarts:
             self._drop_undone_steps()
+        if self.begun or self.later_names:
+            self._add_begun_steps()
         self.restarts, self.holds = answer.restarts, answer.holds
         self.room_pause_seconds = answer.room_pause_seconds
 
@@ -221,7 +222,9 @@ class StepJournal(Struct, eq=False, dict=True):
         """Makes a step without a result saved work, if it may have had its effect. A renamed step
         counts only under the name of its latest record."""
         for key, start in [*self.begun.items()]:
-            if not (start.kind == KEY_USED or self.was_interrupted or key in self.key_uses):
+            use = getattr(self.key_uses.get(key), "key", None)
+            has_used_key = use and use.times_undone == self.times_undone.get(undo_key(key), 0)
+            if not (has_used_key or self.was_interrupted):
                 del self.begun[key]
             elif key not in self.saved:
                 self.saved[key] = StepView(
@@ -361,6 +364,7 @@ class StepJournal(Struct, eq=False, dict=True):
             self.has_no_parameter = True
         elif decision.kind == KEY_USED:
             self.key_uses[self.key_of(decision.of)] = decision
+            self.taken_patches.update(map(names.read, decision.source or ()))
         elif decision.kind == REFUSED:
             self.refused.add(self.key_of(decision.of))
         elif decision.kind != TOOK_OVER:

@@ -48,5 +48,6 @@ def note_use(journal: StepJournal, key: bytes, began: int) -> DurableRequest | N
     use = SavedInterruption(KEY_USED, msgspec.json.decode(key), after=began)
     use.restarts, use.key = journal.restarts, _parts_of(journal, key)
     use.key_name = msgspec.json.decode(journal.key_name(key))
+    use.source = [*map(msgspec.json.decode, sorted(journal.taken_patches))] or None
     journal.key_uses[key] = use
     return use.as_move()

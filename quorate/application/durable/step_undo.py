@@ -200,6 +200,7 @@ class Undos:
         """Runs the undos as steps, the latest first. Returns the attempt's error, which is that of
         the first undo that has failed, if any has."""
         function, failures = self._function, list[BaseException]()
+        self.is_running = True  # From here on, a pending cancellation is not raised.
         if function.journal.undoing is not None:
             saved = self.interrupted_failure()
             # If the timeout was the job's deadline, the cluster has cancelled the function since.
@@ -210,7 +211,6 @@ class Undos:
             await self._save_error(UNDOING, timeout if self._has_timed_out else error)
         if error is not None:
             function.final_errors.append(error)
-        self.is_running = True
         for key in sorted(self._results, key=lambda each: self._results[each][0])[::-1]:
             options, decode = self.declared[key]
             name = _as_name(msgspec.json.decode(key))

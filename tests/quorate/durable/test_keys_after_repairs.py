@@ -449,3 +449,42 @@ async def test_a_rerun_of_failed_steps_continues_a_function(
     await asyncio.sleep(2)
     assert (shop.done, charges(shop)) == (["charge", "charge", "report"], 1)
     assert (await shop.site.client.workflows.get(run.id)).status == "completed"
+
+
+async def test_a_retry_from_an_earlier_step_keeps_the_patch_of_a_begun_step(shop: Shop) -> None:
+    async def order(ctx: Context) -> None:
+        await shop.step("quote")
+        await paying(shop, "patched charge pay", timeouts=1)(ctx)
+
+    await shop.begin(order)
+    await shop.retry(from_step="quote")
+    assert (await shop.job.status(), charges(shop)) == ("completed", 1)
+
+
+@pytest.mark.parametrize("options", [{"from_step": "(undoing)"}, {"failed_steps": "repeat"}])
+async def test_an_interrupted_repetition_is_undone_too(shop: Shop, options: Any) -> None:
+    async def charge() -> None:
+        await shop.effect("charge")
+        await asyncio.sleep(1_000 if shop.done.count("charge") == 2 else 0)
+
+    async def order(ctx: Context) -> None:
+        await ctx.with_options(undo=lambda _: shop.effect("refund")).run("charge", charge)
+        await ctx.run("ship", divmod, 1, 0)
+
+    await shop.begin(order)
+    await shop.retry(**options)
+    await shop.stop()
+    await shop.job.cancel()
+    await shop.deploy(order)
+    await asyncio.sleep(10)
+    assert shop.done == ["charge", "refund", "charge", "charge", "refund"] and charges(shop) == 2
+
+
+async def test_an_unfinished_undo_is_not_given_up_by_accident(shop: Shop) -> None:
+    async def order(ctx: Context, note: str = "") -> None:
+        await ctx.with_options(undo=lambda _: 1 / 0, undo_retries=0).run("charge", str)
+        await ctx.run("ship", divmod, 1, 0)
+
+    await shop.begin(order)
+    with pytest.raises(Conflict, match="is unfinished"):
+        await shop.jobs.clone(shop.job.id, from_step="ship")
