@@ -143,7 +143,7 @@ class ArgumentFixer:
         fields = msgspec.json.decode(payload, type=dict[str, Raw]).keys()
         if signature.is_named:
             is_by_name = first in fields or fields <= {*signature.names, "job"}
-            return "" if is_by_name or signature.needs_names else first
+            return "" if is_by_name or signature.needs_names or signature.extra else first
         if signature.is_ambiguous_alone:  # The parameter takes an object.
             inner = _json_keys(self._parameters[first].annotation)
             return "" if first in fields and inner is not None and first not in inner else first

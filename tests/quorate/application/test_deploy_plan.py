@@ -84,6 +84,18 @@ async def test_a_plan_binds_arguments_by_name(
     assert ("arguments:ship" not in await findings(shipping(site, new))) == fits
 
 
+async def test_a_plan_checks_extra_keywords(site: Site) -> None:
+    await site.start(app := shipping(site, "days: int, **fields: int"))
+    await app.tasks["ship"].with_options(delay="1h").submit(1, count=2)
+    for parameters in ("days: int, **others: float", "days: int, count: int = 0, **fields: int"):
+        assert not await findings(shipping(site, parameters)), parameters
+    for parameters in ("days: int", "days: int, **fields: str"):
+        assert await findings(shipping(site, parameters)) == {
+            "arguments:ship": "error",
+            "callers:ship": "warning",
+        }
+
+
 async def test_a_plan_names_payloads_that_would_bind_differently(site: Site) -> None:
     await site.start(shipping(site, "filters: dict | None = None"))
     body = b'{"name": "ship", "payload": {"limit":500}, "delay_seconds": 3600}'

@@ -192,6 +192,24 @@ def test_a_validator_sees_what_it_sees_under_validate_call(kind: Any, value: Any
         assert [job.result() for job in task.submit_many_sync([value] * 2)] == [expected] * 2
 
 
+@pytest.mark.parametrize("by_name", [False, True])
+def test_a_resumed_function_gets_the_same_arguments(by_name: bool) -> None:
+    async def pay(ctx: Context, net: Price = PRICE, count: int = 1, **fees: Price) -> str:
+        await ctx.run("first", lambda: None)
+        if ctx.attempt == 1:
+            raise ConnectionError
+        return f"{net} {count} {fees['tax']}"
+
+    app = Scheduler(NOWHERE, name="shop")
+    task = app.task()(pay)
+    with eager(app):
+        if by_name:
+            job = app.submit_sync("pay", {"tax": "12,50"})
+        else:
+            job = task.submit_sync(PRICE, tax=PRICE)
+        assert job.result() == "12.50 1 12.50"
+
+
 def test_a_validator_that_reads_the_json_alike_needs_no_marker() -> None:
     def pay(price: before(Decimal, lambda v: v.strip() if isinstance(v, str) else v)) -> None: ...
 
