@@ -79,6 +79,7 @@ def all_parts() -> list[Part]:
     full_node = "tests/bench/test_full_node.py"
     durable = "tests/quorate/durable"
     structures = f"{durable}/test_random_structures.py"
+    payments = f"{durable}/test_payment_model.py"
     deploys = "tests/quorate/application/test_deploy_model.py"
     rollouts = "tests/quorate/application/test_rollout_model.py"
     of_marked_tests = [
@@ -96,8 +97,9 @@ def all_parts() -> list[Part]:
         Part("machine", ["tests/machine"]),
         Part("dispatch", ["tests/actors/dispatch"]),
         Part("api", ["tests/api"]),
-        Part("functions", [durable, *_ignoring([structures])]),
+        Part("functions", [durable, *_ignoring([structures, payments])]),
         Part("structures", [structures]),
+        *in_shards(4, Part("payments", [payments])),
         *in_shards(2, Part("deploys", [deploys])),
         Part("rollouts", [rollouts]),
         Part("sdk", ["tests/quorate", *_ignoring([durable, deploys, rollouts])]),

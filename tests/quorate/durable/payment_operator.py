@@ -1,0 +1,303 @@
+"""An operator who uses every command that cancels, retries, replays, clones or changes a job.
+
+The operator sees only what the API shows. Each accepted command is added to the order's record,
+with what the manual says that it asks for.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import takewhile
+from random import Random
+from typing import Any
+
+from quorate import Client
+from quorate.errors import Conflict, NotFound
+from tests.quorate.durable.payment_ledger import Order, Requested
+
+ADDRESS = "1 Main Street"
+UNFINISHED = ("pending", "running")
+
+
+@dataclass(eq=False)
+class Case:
+    """An order, and what has started its job: a template, a workflow run or a calling job."""
+
+    order: Order
+    payload: dict[str, Any]
+    template: str = ""
+    run_id: str = ""
+    caller_id: str = ""
+
+
+Command = Callable[[Case], Awaitable[None]]
+
+
+class Operator:
+    def __init__(self, client: Client, rng: Random, tell: Callable[[str], None]) -> None:
+        self._client = client
+        self._rng = rng
+        self._tell = tell
+        self.charge_names: set[str] = set()  # in all releases so far
+
+    async def status(self, case: Case) -> str:
+        try:
+            return (await self._client.jobs.get(case.order.job_id)).status
+        except NotFound:
+            return "purged"
+
+    async def act(self, case: Case) -> None:
+        """Gives one of the commands that suit the state of the order."""
+        status = await self.status(case)
+        commands: list[Command]
+        if status in UNFINISHED:
+            commands = [self.cancel, self.cancel, self.resume, self.change]
+        elif status == "failed":
+            commands = [self.retry, self.retry, self.retry_from, self.retry_many, self.replay]
+            commands += [self.replay, self.replay, self.clone, self.purge]
+        else:
+            commands = [self.clone]
+        if status != "completed":
+            weight = 1 if status in UNFINISHED else 4
+            commands += [self.roll_back_template] * (weight if case.template else 0)
+            commands += [self.repair_run] * (weight if case.run_id else 0)
+            commands += [self.repair_caller] * (weight if case.caller_id else 0)
+        await self._rng.choice(commands)(case)
+
+    # -- requests ----------------------------------------------------------------------------------
+
+    async def _send(
+        self, case: Case, path: str, body: dict[str, Any], method: str = "POST", **meaning: bool
+    ) -> dict[str, Any]:
+        """Returns the response, or nothing if the cluster refuses the command. The command is
+        recorded first, because it may take effect before its response arrives."""
+        record = case.order.record
+        request = Requested(f"{method} {path} {body}", **meaning)
+        position = len(record)
+        record.append(request)
+        response: dict[str, Any] = {}
+        with suppress(Conflict, NotFound):
+            response = await self._client.transport.json(method, f"/v1/{path}", body)
+        if not _has_changed_a_job(response):
+            del record[position]
+            response = {}
+        verdict = "accepted" if response else "refused"
+        self._tell(f"order {case.order.number}: {verdict}: {request.command}")
+        return response
+
+    def _selection(self, case: Case) -> dict[str, Any]:
+        return self._rng.choice([{"ids": [case.order.job_id]}, _by_filter(case)])
+
+    def _failed_steps(self) -> dict[str, Any]:
+        return self._rng.choice([{}, {}, {"failed_steps": "repeat"}, {"failed_steps": "keep"}])
+
+    def _correction(self, case: Case, *fields: str) -> dict[str, Any]:
+        """Returns the fields of a request that corrects the address."""
+        values = {"payload": case.payload | {"address": ADDRESS}}
+        values["payload_merge"] = {"address": ADDRESS}
+        field = self._rng.choice(fields)
+        return {field: values[field]} | self._rng.choice([{}, {"keep_steps": True}])
+
+    async def _restart(self, case: Case, path: str, body: dict[str, Any]) -> dict[str, Any]:
+        has_payload = "payload" in body or "payload_merge" in body
+        rewinds = "failed_steps" in body or (has_payload and "keep_steps" not in body)
+        return await self._send(
+            case, path, body, restarts=True, rewinds=rewinds, changes_arguments=has_payload
+        )
+
+    async def _maybe_take_back(self, case: Case, response: dict[str, Any], **meaning: bool) -> None:
+        if response.get("undo") and self._rng.random() < 0.25:
+            await self._send(case, f"undo/{response['undo']}", {}, **meaning)
+
+    async def _choose_step(self, case: Case) -> tuple[str, set[str], set[str]] | None:
+        """Returns a step, the completed steps that would run again from there, and the others."""
+        jobs, job_id = self._client.jobs, case.order.job_id
+        with suppress(Conflict, NotFound):
+            steps = [each for each in await jobs.steps(job_id) if isinstance(each.name, str)]
+            if names := [each.name for each in steps if each.kind == "step"]:
+                name = str(self._rng.choice(names))
+                repeated = {str(each.name) for each in await jobs.steps(job_id, from_step=name)}
+                completed = {str(each.name) for each in steps if each.status == "completed"}
+                return name, completed & repeated, completed - repeated
+        return None
+
+    # -- unfinished jobs ---------------------------------------------------------------------------
+
+    async def cancel(self, case: Case) -> None:
+        skips_clean_up = self._rng.random() < 0.15
+        body: dict[str, Any] = {"clean_up": False} if skips_clean_up else {}
+        path = f"jobs/{case.order.job_id}/cancel"
+        if self._rng.random() < 0.4:
+            path = "jobs/cancel"
+            body |= self._selection(case)
+        if _is_cancelled(case.order) and "filter" not in body:
+            skips_clean_up = True  # A second cancellation by id may end the clean-up.
+        response = await self._send(case, path, body, cancels=True, gives_up_refund=skips_clean_up)
+        await self._maybe_take_back(case, response)
+
+    async def cancel_plainly(self, case: Case) -> None:
+        await self._send(case, "jobs/cancel", _by_filter(case), cancels=True)
+
+    async def resume_plainly(self, case: Case) -> None:
+        await self._send(case, f"jobs/{case.order.job_id}/retry", {})
+
+    async def resume(self, case: Case) -> None:
+        """Continues a job that has stopped. With `accept_changes`, a renamed step runs again."""
+        if self._rng.random() < 0.5:
+            await self.resume_plainly(case)
+            return
+        await self._send(
+            case,
+            f"jobs/{case.order.job_id}/retry",
+            {"accept_changes": True},
+            rewinds=True,
+            repeats_charge=len(self.charge_names) > 1,
+            gives_up_refund=True,
+        )
+
+    async def change(self, case: Case) -> None:
+        body = self._rng.choice([{"payload": case.payload | {"address": ADDRESS}}, {"priority": 1}])
+        path = f"jobs/{case.order.job_id}"
+        await self._send(case, path, body, "PATCH", changes_arguments="payload" in body)
+
+    # -- dead letters ------------------------------------------------------------------------------
+
+    async def retry(self, case: Case) -> None:
+        body = self._failed_steps()
+        if self._rng.random() < 0.3:
+            body |= self._correction(case, "payload")
+        await self._restart(case, f"jobs/{case.order.job_id}/retry", body)
+
+    async def retry_plainly(self, case: Case) -> None:
+        await self._restart(case, f"jobs/{case.order.job_id}/retry", {})
+
+    async def retry_from(self, case: Case) -> None:
+        if (choice := await self._choose_step(case)) is None:
+            return
+        name, repeated, _ = choice
+        body = {"from_step": name} | self._failed_steps()
+        await self._send(
+            case,
+            f"jobs/{case.order.job_id}/retry",
+            body,
+            restarts=True,
+            rewinds=True,
+            repeats_charge=not self.charge_names.isdisjoint({name, *repeated}),
+            gives_up_refund=body.get("failed_steps") == "keep",
+        )
+
+    async def retry_many(self, case: Case) -> None:
+        body = self._selection(case) | self._failed_steps()
+        await self._maybe_take_back(case, await self._restart(case, "jobs/retry", body))
+
+    async def replay(self, case: Case) -> None:
+        body = self._selection(case) | self._failed_steps()
+        if self._rng.random() < 0.75:
+            body |= self._correction(case, "payload", "payload_merge", "payload_merge")
+        await self._maybe_take_back(case, await self._restart(case, "dlq/replay", body))
+
+    async def purge(self, case: Case) -> None:
+        body = {"ids": [case.order.job_id]}
+        response = await self._send(case, "dlq/purge", body, gives_up_refund=True)
+        await self._maybe_take_back(case, response)
+
+    async def clone(self, case: Case) -> None:
+        """A copy repeats every step that it does not take over. It replaces the original."""
+        original = case.order.job_id
+        body: dict[str, Any] = {}
+        kept: set[str] = set()
+        if self._rng.random() < 0.7 and (choice := await self._choose_step(case)):
+            body["from_step"], _, kept = choice
+        response = await self._send(
+            case,
+            f"jobs/{original}/clone",
+            body,
+            restarts=True,
+            replaces_job=True,
+            rewinds=True,
+            repeats_charge=self.charge_names.isdisjoint(kept),
+            changes_arguments=not kept,
+        )
+        if response:
+            case.order.job_id = response["job_id"]
+            case.template = case.run_id = case.caller_id = ""
+            with suppress(Conflict, NotFound):
+                await self._client.dlq.purge([original])
+
+    # -- what has started the job ------------------------------------------------------------------
+
+    async def roll_back_template(self, case: Case) -> None:
+        """The first version of the template has the correct address."""
+        path = f"templates/{case.template}/activate"
+        body = {"version": 1, "pending": True, "replay_failed": True}
+        is_dead = await self.status(case) == "failed"
+        await self._send(
+            case, path, body, restarts=is_dead, rewinds=is_dead, changes_arguments=True
+        )
+        case.template = ""
+
+    async def repair_run(self, case: Case) -> None:
+        """To rerun a step by its name asks to repeat all that its job has done."""
+        path = f"workflows/{case.run_id}"
+        status = await self.status(case)
+        if status in UNFINISHED:
+            await self._send(case, f"{path}/cancel", {}, cancels=True)
+            return
+        verb, body = self._rng.choice(
+            [("retry", {}), ("rerun", {"only_failed": True}), ("rerun", {"steps": ["fulfil"]})]
+        )
+        is_new = "steps" in body or not await self._is_dead_letter(case)
+        meaning = dict.fromkeys(("rewinds", "repeats_charge", "changes_arguments"), is_new)
+        original = case.order.job_id
+        if await self._send(case, f"{path}/{verb}", body, restarts=True, **meaning):
+            step = (await self._client.workflows.get(case.run_id)).steps[0]
+            case.order.job_id = step.job_id or original
+            if case.order.job_id != original:
+                with suppress(Conflict, NotFound):
+                    await self._client.dlq.purge([original])
+
+    async def repair_caller(self, case: Case) -> None:
+        """If the called job was cancelled or purged, a retry of its caller starts it anew."""
+        path = f"jobs/{case.caller_id}"
+        status = await self.status(case)
+        if status in UNFINISHED:
+            await self._send(case, f"{path}/cancel", {}, cancels=True)
+            return
+        body = self._failed_steps()
+        is_new = not await self._is_dead_letter(case)
+        await self._send(
+            case,
+            f"{path}/retry",
+            body,
+            restarts=True,
+            rewinds=is_new or bool(body),
+            repeats_charge=is_new,
+            changes_arguments=is_new,
+        )
+
+    async def _is_dead_letter(self, case: Case) -> bool:
+        try:
+            await self._client.dlq.get(case.order.job_id)
+        except NotFound:
+            return False
+        return True
+
+
+def _by_filter(case: Case) -> dict[str, Any]:
+    return {"filter": {"name": "fulfil", "metadata": {"order": str(case.order.number)}}}
+
+
+def _is_cancelled(order: Order) -> bool:
+    requests = [each for each in order.record if isinstance(each, Requested)]
+    since_start = takewhile(lambda each: not each.restarts, reversed(requests))
+    return any(each.cancels for each in since_start)
+
+
+def _has_changed_a_job(response: dict[str, Any]) -> bool:
+    if "jobs_replayed" in response:
+        return bool(response["jobs_replayed"] or response["jobs_changed"])
+    if response.get("items"):
+        return any(each.get("ok", True) for each in response["items"])
+    return bool(response.get("count", "items" not in response and response))

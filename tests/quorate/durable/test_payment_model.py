@@ -1,0 +1,211 @@
+"""Judges random histories of a shop by the ledger of its payment provider.
+
+**Each order is charged at most once unless the operator asked to repeat the step, and is refunded
+exactly if it was charged and then really failed or was cancelled.**
+
+* The operator asks to repeat the charge with `--from` at or before it, with a clone that does not
+  take it over, with `--accept-changes` after a rename, and by rerunning a workflow step by name.
+  So does whoever restarts an order that was refunded, cancelled or purged.
+* An order has really failed if its code raised an error at the furthest point that the order had
+  reached. An error before that point comes from changed code. Under `on_error="stop"`, a bug is no
+  failure anywhere.
+* A refund is due if the charge ran with an undo, unless the operator has given it up with
+  `--no-clean-up`, `--accept-changes`, `--failed-steps keep --from` or a purge.
+* No order is shipped for a refunded charge, and the provider always gets the same arguments for it.
+
+No scheduler can keep that sentence in two cases, so the audit excuses them:
+
+* Every try of the charge times out after its effect. An undo takes the step's result, and there is
+  none. The job is a dead letter, whose retry gets the receipt with the same key.
+* A worker is killed during the first try of a charge without an undo, and the next release gives
+  that step another name without a declaration. Only a write before every step could tell that the
+  old step has begun.
+
+A failure prints the order's record, the source of each release, and the history.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.nightly import first
+from tests.quorate.durable.payment_code import TRIES
+from tests.quorate.durable.payment_histories import SETTINGS, Shop
+from tests.quorate.durable.payment_ledger import (
+    Answered,
+    ChargeCode,
+    Charged,
+    Confirmed,
+    Entry,
+    Killed,
+    Priced,
+    Raised,
+    Reached,
+    Refunded,
+    Requested,
+    Shipped,
+    Tried,
+)
+from tests.quorate.durable.payment_operator import UNFINISHED
+from tests.quorate.observed_nodes import ObservedCluster, simulation
+
+# They have a replay with a merged payload, a lost undo, a renamed exception, and a patched charge.
+TELLING_SEEDS = [0, 5, 25, 36]
+SEEDS = dict.fromkeys([*TELLING_SEEDS, *range(3_000)])
+
+
+class Audit:
+    """Reads the record of one order from its beginning, and collects its faults."""
+
+    def __init__(self) -> None:
+        self.faults: list[str] = []
+        self._may_charge = True
+        self._standing: set[int] = set()  # The charges that are not refunded.
+        self._unconfirmed: set[int] = set()  # Their refunds have got no answer.
+        self._is_refunded = False  # since the order was last started
+        self._owed: int | None = None  # The charge to refund if the order fails.
+        self._unanswered = 0  # tries of the charge since the last receipt or restart
+        self._last_code = ChargeCode((), has_undo=False)
+        self._is_untraced = False  # Nothing was saved before or after the last try.
+        self._progress = (0, False)
+        self._failed_at: int | None = None
+        self._is_cancelled = False
+        self._price: Priced | None = None
+
+    def read(self, entry: Entry) -> None:
+        match entry:
+            case Charged(charge, code):
+                self._charge(charge, code)
+            case Tried(charge, code):
+                self._owed = charge if code.has_undo else None
+                self._unanswered += 1
+                self._last_code = code
+                self._is_untraced = False
+            case Killed("charge"):
+                self._is_untraced = self._unanswered == 1 and not self._last_code.has_undo
+            case Answered():
+                self._unanswered = 0
+            case Refunded(charge):
+                self._refund(charge)
+            case Confirmed(charge):
+                self._unconfirmed.discard(charge)
+            case Shipped():
+                self._require(bool(self._standing), "shipped although it is refunded")
+            case Priced():
+                self._require(self._price in (None, entry), "priced with other arguments")
+                self._price = entry
+            case Reached(place, has_passed):
+                self._reach((place, has_passed))
+            case Raised(place, _, may_fail):
+                if may_fail and (place, False) >= self._progress:
+                    self._failed_at = place
+            case Requested():
+                self._request(entry)
+
+    def _require(self, condition: bool, fault: str) -> None:
+        if not condition:
+            self.faults.append(fault)
+
+    def _reach(self, point: tuple[int, bool]) -> None:
+        self._progress = max(self._progress, point)
+        if self._failed_at is not None and (self._failed_at, True) <= point:
+            self._failed_at = None
+
+    def _charge(self, charge: int, code: ChargeCode) -> None:
+        is_unknowable = self._is_untraced and {*code.names}.isdisjoint(self._last_code.names)
+        self._require(self._may_charge or is_unknowable, "charged again without a request")
+        self._may_charge = False
+        self._standing.add(charge)
+        self._is_refunded = False
+
+    def _refund(self, charge: int) -> None:
+        has_reason = self._is_cancelled or self._failed_at is not None
+        self._require(has_reason, "refunded although it has neither failed nor been cancelled")
+        self._require(charge in self._standing, "refunded twice")
+        self._standing.discard(charge)
+        self._unconfirmed.add(charge)
+        self._is_refunded = True
+
+    def _request(self, request: Requested) -> None:
+        self._is_cancelled |= request.cancels
+        if request.repeats_charge or (request.restarts and self._is_refunded):
+            self._may_charge = True
+        if request.repeats_charge or request.gives_up_refund:
+            self._owed = None
+        if request.gives_up_refund:
+            self._standing |= self._unconfirmed
+        if request.restarts and self._unanswered:
+            self._owed = None
+            self._unanswered = 0
+        if request.replaces_job:
+            self._is_cancelled = False
+        if request.rewinds:
+            self._progress = (0, False)
+        if request.changes_arguments:
+            self._price = None
+
+    def close(self, status: str) -> None:
+        if self._owed not in self._standing or self._unanswered >= TRIES:
+            return
+        detail = ", whose receipt never came" if self._unanswered else ""
+        if status in UNFINISHED:
+            self.faults.append(f"left waiting for its refund{detail}")
+        elif status in ("failed", "cancelled"):
+            self.faults.append(f"{status} without its refund{detail}")
+
+
+def faults_of(record: list[Entry], status: str) -> list[str]:
+    audit = Audit()
+    for entry in record:
+        audit.read(entry)
+    audit.close(status)
+    return audit.faults
+
+
+CODE = ChargeCode(("charge",), has_undo=True)
+PAID: list[Entry] = [Charged(1, CODE), Tried(1, CODE), Answered(1), Reached(300, has_passed=True)]
+SHIPPED: list[Entry] = [*PAID, Shipped("home"), Reached(600, has_passed=True)]
+REFUNDED: list[Entry] = [*PAID, Raised(600, "OSError", may_fail=True), Refunded(1), Confirmed(1)]
+RETRY = Requested("retry", restarts=True)
+CANCEL = Requested("cancel", cancels=True)
+
+
+@pytest.mark.parametrize(
+    ("record", "status", "fault"),
+    [
+        (SHIPPED, "completed", ""),
+        ([*REFUNDED, RETRY, Charged(2, CODE)], "completed", ""),
+        ([*PAID, RETRY, Charged(2, CODE)], "completed", "charged again"),
+        ([*SHIPPED, Raised(400, "OSError", may_fail=True), Refunded(1)], "failed", "neither"),
+        ([*PAID, Raised(400, "OSError", may_fail=False), Refunded(1)], "failed", "neither"),
+        ([*PAID, CANCEL], "cancelled", "cancelled without its refund"),
+        ([*PAID[:2], CANCEL], "cancelled", "cancelled without its refund"),
+        ([*REFUNDED, RETRY, Shipped("home")], "completed", "shipped although"),
+        ([*REFUNDED, RETRY, Refunded(1)], "failed", "refunded twice"),
+        ([Priced(900, "a"), Priced(1200, "a")], "completed", "priced with other"),
+    ],
+)
+def test_the_audit_finds_each_fault(record: list[Entry], status: str, fault: str) -> None:
+    faults = faults_of(record, status)
+    assert len(faults) == bool(fault)
+    assert fault in "".join(faults)
+
+
+@pytest.mark.slow
+# A simulated kill cannot close the coroutine of a job that has not begun.
+@pytest.mark.filterwarnings("ignore:coroutine 'AttemptTasks.* was never awaited")
+@pytest.mark.parametrize("seed", first(len(TELLING_SEEDS), SEEDS))
+@simulation(**SETTINGS)
+async def test_a_history_of_payments(cluster: ObservedCluster, seed: int) -> None:
+    shop = Shop(cluster, seed)
+    faults = []
+    try:
+        await shop.play()
+        for order, status in shop.statuses.items():
+            if found := faults_of(order.record, status):
+                faults += [f"order {order.number} was {each}" for each in dict.fromkeys(found)]
+                print(f"order {order.number} is {status}:", *order.record, sep="\n    ")
+        assert not faults, "; ".join(faults)
+    except BaseException:
+        print(*cluster.world.story, sep="\n")
+        raise
