@@ -19,7 +19,7 @@ from cluster.machine.applications.standing import Standing, current_versions
 from cluster.machine.applications.tables import Application, Version, WorkerVersions
 from cluster.machine.durable.wakeups import may_expire, may_replay_early
 from cluster.machine.jobs.commands import ChangeJob
-from cluster.machine.jobs.edit_pending_jobs import SHORT_DELAY_MS
+from cluster.machine.jobs.links.priority_inheritance import SHORT_DELAY_MS
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workers.capability_labels import VALUE, version_label

@@ -423,7 +423,7 @@ def _prepare_retry(state: State, row: Caller, undone: list[Called], last_undo: i
     """Make a retry of this dead letter wait for the last undo of its calls. Below feature level 12,
     the function also loses all of its records."""
     if state.level < LEVEL_12:
-        trim_for_retry(state, row.job_id, drop_all=True)
+        trim_for_retry(state, row.job_id, has_new_payload=True)  # That drops all records.
     else:
         if state.level < LEVEL_14:
             state.tables.callers.forget_failed(row.job_id)
