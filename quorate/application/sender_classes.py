@@ -29,6 +29,8 @@ from .sender_shapes import (
     part_shapes,
 )
 
+OF_RECORDS = (markers.TYPE, markers.UNSET_FIELDS)  # the markers among a record's fields
+
 
 def with_sender_classes(text: Raw, kind: Any, shapes: list[Shape], path: str) -> Raw:
     """Returns the JSON with the markers that the annotation needs. Raises PayloadInvalid."""
@@ -37,6 +39,8 @@ def with_sender_classes(text: Raw, kind: Any, shapes: list[Shape], path: str) ->
         return text
     if root := markers.root_model_in(kind):
         return with_sender_classes(text, types.item_type(root, "root"), shapes, path)
+    if shapes and markers.PREFIX in raw and Any in types.members_of(kind):
+        return _without_markers(text)
     _require_same_order(raw, kind, shapes, path)
     if raw[:1] == b'"':
         return _in_string(text, kind, shapes)
@@ -53,6 +57,20 @@ def with_sender_classes(text: Raw, kind: Any, shapes: list[Shape], path: str) ->
         for i, item in enumerate(items)
     ]
     return text if marked == items else Raw(json.encode(marked))
+
+
+def _without_markers(text: Raw) -> Raw:
+    """Returns the JSON for a receiver that reads it as plain values, and would see the markers."""
+    raw = bytes(text)
+    if markers.PREFIX not in raw or raw[:1] not in (b"[", b"{"):
+        return text
+    if raw[:1] == b"[":
+        return Raw(json.encode([*map(_without_markers, markers.split_array(raw))]))
+    fields = markers.split_object(raw)
+    if markers.VALUE in fields:
+        return _without_markers(fields[markers.VALUE])
+    kept = {key: _without_markers(each) for key, each in fields.items() if key not in OF_RECORDS}
+    return Raw(json.encode(kept))
 
 
 def _require_same_order(raw: bytes, kind: Any, shapes: list[Shape], path: str) -> None:
@@ -92,7 +110,9 @@ def _in_object(text: Raw, kind: Any, shapes: list[Shape], path: str) -> Raw:
     if types.is_record(member):
         kinds = {each.key: each.kind for each in types.fields_of(member).values()}
     else:
-        kinds = {key: types.item_type(member, key) for key in fields}
+        if any(each.is_record for each in shapes):
+            marked = {key: each for key, each in fields.items() if key not in OF_RECORDS}
+        kinds = {key: types.item_type(member, key) for key in marked}
     shapes = object_shapes(shapes, member)
     for key in filter(kinds.__contains__, fields):
         parts = part_shapes(shapes, key)
@@ -115,7 +135,7 @@ def _select_record(fields: dict[str, Raw], kind: Any, shapes: list[Shape], path:
     chosen = next(iter(ours)) if len(ours) == 1 else _decoded_class(kind, fields)
     if not records or any(each.name == MAPPING for each in shapes):
         return ours.get(chosen)
-    meant = closest_classes(records, fields.keys() - {markers.TYPE, markers.UNSET_FIELDS})
+    meant = closest_classes(records, fields.keys() - OF_RECORDS)
     remaining = sorted(meant & ours.keys())
     if not remaining:
         is_renamed = chosen not in theirs and not markers.is_ambiguous(kind, json.encode(fields))

@@ -72,6 +72,9 @@ class Oracle:
             graphs = {(e.steps, e.tasks["fetch"][:2]) for e in (release, call.caller, *currents)}
             if len(graphs) > 1:
                 return False
+        names = {each.name for each in release.tasks[call.role].parameters}
+        if call.bare_object and call.bare_object.keys() <= names and len(names) > 1:
+            return False  # The same request would be another call of this release.
         return release.takes(call.role, call.caller, call.passed)
 
     def has_fitting_worker(self, call: Call, at_s: float) -> bool:

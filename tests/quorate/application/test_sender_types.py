@@ -253,3 +253,13 @@ def test_a_member_that_has_kept_its_number_fits() -> None:
     old, sent = in_order("enum", *"abc")
     for names in ("cba", "abcd"):
         assert received(old, in_order("enum", *names)[0], sent).name == "b"
+
+
+@pytest.mark.parametrize("plain", [dict, dict[str, Any], Any])
+@every_container
+def test_a_plain_dict_gets_no_markers(plain: Any, kind: Any, value: Any) -> None:
+    inner = model("Inner", [NOTE])
+    outer = model("Outer", [NOTE, ("inner", inner), ("charge", Charge | Refund)])
+    sent = outer(inner=inner(), charge=Refund(cents=5))
+    expected = {"note": "", "inner": {"note": ""}, "charge": {"cents": 5}}
+    assert received(kind(outer), kind(plain | None), value(sent)) == value(expected)
