@@ -773,7 +773,9 @@ class Function:
                 and received <= journal.seen_if_interrupted
                 and (since is None or received <= since)
             )
-            has_passed = may_have_begun or self.expected.has_calls_ahead
+            has_passed = (
+                may_have_begun or self.expected.has_calls_ahead or self.rule.awaits_begun_step
+            )
             self._patches[key] = (
                 key in journal.saved or key in journal.taken_patches or not has_passed
             )

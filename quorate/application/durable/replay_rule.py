@@ -109,8 +109,7 @@ class ReplayRule:
     def is_excused(self, record: StepView) -> bool:
         """Whether the code or an operator has given up this work, only a failure leads to it, or
         a release has added it after the job had passed its place."""
-        is_undo = isinstance(record.name, list) and record.name[-1:] == [UNDO]
-        if is_undo or self.is_removed(record) or self._journal.is_unchecked(record):
+        if _is_undo(record) or self.is_removed(record) or self._journal.is_unchecked(record):
             return True
         key = names.read(record.name)
         return key in self._journal.skipped or key in self._journal.added
@@ -130,6 +129,17 @@ class ReplayRule:
         """Yields the saved work that the replay has not reached, whichever release saved it."""
         records = (entry.record for entry in self._expected.entries if entry.record is not None)
         return (record for record in records if not self.is_excused(record))
+
+    @property
+    def awaits_begun_step(self) -> bool:
+        """Whether the replay has yet to reach a step without a result. After a retry, its record
+        may come before those of the work that leads to it."""
+        records = (entry.record for entry in self._expected.entries if entry.record is not None)
+        begun = (each for each in records if each.status == "retrying" and not _is_undo(each))
+        skipped = self._journal.skipped
+        return any(
+            not (self.is_removed(each) or names.read(each.name) in skipped) for each in begun
+        )
 
     # -- judgements ------------------------------------------------------------------------------
 
@@ -331,6 +341,10 @@ class ReplayRule:
             self._function.decisions.add(SKIPPED, START).source = left_out
             journal.skipped.update(map(names.read, left_out))
             journal.unchecked = []
+
+
+def _is_undo(record: StepView) -> bool:
+    return isinstance(record.name, list) and record.name[-1:] == [UNDO]
 
 
 def _is_postponed(function: Function, error: Exception) -> bool:

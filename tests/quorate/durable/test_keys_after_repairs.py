@@ -488,3 +488,22 @@ async def test_an_unfinished_undo_is_not_given_up_by_accident(shop: Shop) -> Non
     await shop.begin(order)
     with pytest.raises(Conflict, match="is unfinished"):
         await shop.jobs.clone(shop.job.id, from_step="ship")
+    with pytest.raises(Conflict, match="is unfinished"):
+        await shop.retry(payload="new", keep_steps=True, failed_steps="keep")
+
+
+async def test_a_repeated_wait_does_not_move_a_begun_step_to_a_patch(shop: Shop) -> None:
+    def after_a_wait(line: str) -> Any:
+        async def order(ctx: Context, note: str = "") -> None:
+            await ctx.sleep("basket", 3)
+            await paying(shop, line, timeouts=2)(ctx)
+
+        return order
+
+    await shop.begin(after_a_wait("charge"))
+    await shop.deploy(after_a_wait("charge"))
+    await shop.deploy(after_a_wait("patched charge pay"))
+    await shop.retry()
+    await shop.retry(payload="new")
+    await shop.job.result(timeout=10)
+    assert charges(shop) == 1
