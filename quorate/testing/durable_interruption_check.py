@@ -19,6 +19,7 @@ from ..application.durable.step_names import StepNameError
 from ..application.durable.step_result_encoding import StepRefused
 from ..application.durable.step_store_interface import DurableRequest
 from ..application.durable.unawaited_calls import NeverAwaited
+from ..application.fixed_arguments import encode_fixed
 from ..clients import payloads
 from ..wire.durable import MoveAnswer, StepView
 from .memory_mailbox import MemoryMailbox
@@ -95,6 +96,9 @@ class InterruptionCheck:
     async def survive(self, events: Iterable[tuple[str, Any]]) -> Outcome:
         """Runs the function, replays it with interruptions, and returns the outcome of the first
         run. Raises NotDurable if an interruption changes the outcome."""
+        self._task.signature()
+        if (fixer := self._task._fixer) is not None and fixer.is_valid(self._payload):
+            self._payload = encode_fixed(fixer.fix(self._payload, None, is_valid=True))
         mailbox = self._stub.mailbox
         store = self._stub.recorder.store = SnapshottingStore()
         store.mailbox = mailbox

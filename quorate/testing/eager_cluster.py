@@ -39,7 +39,7 @@ from ..clients.response_types import FINISHED, EndedJob
 from ..clients.submission_batching import submit_all
 from ..clients.texts.secret_masking import SecretMask
 from ..clients.transport import error_from_response
-from ..errors import BatchRefused, NonRetryable, QuorateError
+from ..errors import BatchRefused, NonRetryable, QuorateError, ReplayDiverged
 from ..wire.bulk_operations import TAKES_HEADER
 from ..wire.locks import TTL_SECONDS_MAX
 from ..wire.parsing.encoded_attributes import split_traceparent
@@ -453,6 +453,8 @@ class FakeCluster:
                 "`handle.send` or `app.client.questions.answer`, or let the wait time "
                 "out with `jobs.advance`"
             )
+        if run is not None and run.is_parked and isinstance(run.error, ReplayDiverged):
+            return f"has stopped: {run.error}"
         if run is not None and run.is_parked:
             return (
                 f"was postponed {job.attempt} times: what it waits for never happens in this test"

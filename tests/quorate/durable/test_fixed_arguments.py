@@ -17,7 +17,7 @@ from shop_releases import Shop, open_shop
 
 from quorate import Context, Scheduler, SyncContext, Worker
 from quorate.application.restored_values import restored
-from quorate.testing import local_node
+from quorate.testing import local_node, survives_interruptions
 from quorate.testing.deploy_plan import plan_deploy
 
 pytestmark = pytest.mark.slow
@@ -230,6 +230,13 @@ async def test_a_new_payload_is_validated_and_keeps_the_defaults(shop: Shop) -> 
     await shop.retry(payload={"cents": 5}, keep_steps=True)
     assert await shop.job.status() == "completed"
     assert [each.cents for each in seen] == [900, 500] and seen[0].reference == seen[1].reference
+
+
+async def test_the_test_kit_fixes_the_arguments_too() -> None:
+    async def order(item: str, ctx: Context, token: UUID = Field(default_factory=uuid4)) -> None:  # noqa: B008
+        await ctx.run("charge", str, token)
+
+    await survives_interruptions(Scheduler(name="kit").task()(order), "tea")
 
 
 # -- in a pool process -----------------------------------------------------------------------------

@@ -11,7 +11,8 @@ import pytest
 from shop_releases import Shop, open_shop
 
 from quorate import Context, NonRetryable, Scheduler, SyncContext
-from quorate.errors import TaskDefinitionError
+from quorate.errors import QuorateError, TaskDefinitionError
+from quorate.testing import eager
 
 pytestmark = pytest.mark.slow
 
@@ -331,6 +332,16 @@ async def test_deliberate_failures_still_run_the_undos(shop: Shop, cause: str) -
     shop.options.update(on_error="stop", non_retryable=LookupError)
     await shop.begin(order)
     assert (shop.done, await shop.job.status()) == (["charge", "refund"], "failed")
+
+
+async def test_the_test_kit_names_the_bug() -> None:
+    async def order(ctx: Context) -> None:
+        raise KeyError("typo")
+
+    app = Scheduler(name="kit")
+    task = app.task(on_error="stop")(order)
+    with eager(app), pytest.raises(QuorateError, match=r"has stopped: .* KeyError: 'typo'"):
+        await (await task.submit()).result()
 
 
 def test_on_error_is_checked() -> None:
