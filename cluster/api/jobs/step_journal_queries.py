@@ -139,6 +139,8 @@ async def copy_steps_command(
             f"the undos first with `quorate jobs retry {view.id}`, or clone the whole job.",
         )
     records = row.records if row is not None else ()
+    if row is not None and (cancellation := row.cancellation()) is not None:
+        record_count = min(record_count, records.index(cancellation))
     # An undone step runs again, even if it comes before `step`.
     copied_records = (*records[:record_count], *filter(is_completed_undo, records[record_count:]))
     if sum(record.size for record in copied_records) > STEP_BYTES_MAX:

@@ -234,10 +234,12 @@ def _note_key_rounds(row: Function, old: Repair) -> None:
     row.note_repair(earlier_rounds=rounds)
 
 
-def _to_repeat(record: Record, key_round: int) -> Record:
+def _to_repeat(row: Function, record: Record, key_round: int) -> Record:
     """Return the record that makes a step run again, with a key of this round."""
     value = json.encode(RepeatState(0, key_round=key_round))
-    return replace(record, kind=TRIED, value=value, took_ms=0, event_number=KEY_MARK)
+    return replace(
+        record, kind=TRIED, value=value, took_ms=0, attempt=row.attempt, event_number=KEY_MARK
+    )
 
 
 def _without_results(row: Function) -> Iterator[Record]:
@@ -246,14 +248,14 @@ def _without_results(row: Function) -> Iterator[Record]:
     for record in row.records:
         rounds = (each for attempt, each in repair.earlier_rounds if record.attempt <= attempt)
         is_step = record.kind == COMPLETED and record.is_result and record.attempt
-        yield _to_repeat(record, next(rounds, _key_round(row, repair))) if is_step else record
+        yield _to_repeat(row, record, next(rounds, _key_round(row, repair))) if is_step else record
 
 
 def _with_new_keys(row: Function, keep_mask: Sequence[bool]) -> Iterator[Record]:
     """Yield the records, but make the steps whose outcome is dropped run again with new keys."""
     for record, is_kept in zip(row.records, keep_mask, strict=True):
         is_step = record.kind in (COMPLETED, FAILED) and not record.event_number
-        yield _to_repeat(record, row.restarts + 1) if is_step and not is_kept else record
+        yield _to_repeat(row, record, row.restarts + 1) if is_step and not is_kept else record
 
 
 def _allow_another_path(state: State, row: Function, count: int) -> None:

@@ -494,8 +494,8 @@ class Function:
             await self.sequencer.admission(call)
             if self.rule.removed:
                 await self.changed_waits.abandon_removed()
-            if self.rule.added:
-                self.rule.record_added(call)
+        if self.rule.added:
+            self.rule.record_added(call)
         if not self.is_live:
             self.rule.record_no_parameter()
             self._record_arguments()
@@ -604,7 +604,7 @@ class Function:
                             with self.sequencer.holding(number):
                                 await self.poll()
                         if self.is_alone:
-                            self.decisions.note_input(number)
+                            self.decisions.note_input(number, call)
                         else:
                             await self.sequencer.turn(call, number)
                     return answer
@@ -765,17 +765,9 @@ class Function:
         if key in journal.not_patched:
             return False
         if key not in self._patches:
-            # An interrupted attempt may have begun the old path's step, and saved nothing.
-            # If it had this release, it would have saved the patch first.
-            received, since = self.decisions.received, journal.release_since
-            may_have_begun = (
-                journal.was_interrupted
-                and received <= journal.seen_if_interrupted
-                and (since is None or received <= since)
-            )
-            has_passed = (
-                may_have_begun or self.expected.has_calls_ahead or self.rule.awaits_begun_step
-            )
+            # An interrupted attempt that had this release would have saved the patch first.
+            has_begun = self.rule.may_have_begun_step or self.rule.awaits_begun_step
+            has_passed = has_begun or self.expected.has_calls_ahead
             self._patches[key] = (
                 key in journal.saved or key in journal.taken_patches or not has_passed
             )
@@ -968,6 +960,9 @@ class Function:
             cause, error = error, NonRetryable(problem)
             error.__cause__ = cause
             self.final_errors.append(error)
+        if self.journal.accepted and self.journal.with_undo and self.journal.unchecked:
+            self.rule.record_skipped()  # The undos that an operator has given up stay so.
+            await self.decisions.save()
         if error is not None and not self.context.is_cleaning_up:
             await self.undos.refuse_retry(error)
         if not await self.undos.are_due(error):

@@ -30,6 +30,7 @@ from ...wire.durable_values import (
     TIMERS,
     FunctionDecision,
 )
+from .step_names import begins_with
 from .step_store_interface import DurableRequest
 from .task_scope import TIMERS_MAX, TimerId
 
@@ -54,7 +55,8 @@ class SavedInterruption(FunctionDecision, msgspec.Struct, omit_defaults=True):
 
     For ABANDONED, `source` is the name that holds what the wait has received, and the wait had the
     timeout `seconds`, which ends at `deadline`. For RENAMED it is the old name, for SKIPPED a
-    list of names, and for KEY_USED the patches that the job has taken.
+    list of names, for KEY_USED the patches that the job has taken, and for ADDED the
+    record after which an earlier attempt was interrupted.
 
     Earlier releases saved positions instead: `timers` among the timers of the call's task, from the
     innermost, and `outer_timers` among those of the tasks that await that task. `is_late` means
@@ -129,11 +131,17 @@ class Decisions:
         self.are_unsaved = False
         self.inputs = 0  # How many inputs the code has received.
         self.received = 0  # The highest number among those that are results.
+        self.received_undeclared = 0  # The same without the results of added calls.
 
-    def note_input(self, place: float) -> None:
+    def note_input(self, place: float, call: OpenCall | None = None) -> None:
         self.inputs += 1
         if place > self.received:
             self.received = int(place)
+        added = self._function.rule.added
+        if place > self.received_undeclared and not (
+            added and call and begins_with(call.key, added)
+        ):
+            self.received_undeclared = int(place)
 
     def add(self, kind: str, key: bytes) -> SavedInterruption:
         decision = SavedInterruption(kind, msgspec.json.decode(key), after=self.received)

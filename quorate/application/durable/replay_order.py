@@ -262,7 +262,7 @@ class Sequencer:
         if function.journal.saved and not function.rule.is_added(turn.call):
             last_wait = turn.place if turn.call.kind in WAITS else function.passed[1]
             function.passed = turn.place, last_wait
-        self.decisions.note_input(turn.place)
+        self.decisions.note_input(turn.place, turn.call)
         if self._stall is not None:
             self._stall.note_result()
         turn.signal.set_result(None)

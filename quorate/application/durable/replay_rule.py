@@ -91,8 +91,14 @@ class ReplayRule:
         return not names_current(task.function)
 
     def is_added(self, call: OpenCall) -> bool:
-        """A step that a retry repeats may start before saved work too."""
-        return call.key in self._journal.repeated or names.begins_with(call.key, self.added)
+        """A step that a retry repeats may start before saved work too, unless that work is newer
+        than the retry, and so may have taken its place."""
+        if (last := self._journal.repeated_before.get(call.key)) is not None:
+            later = self._expected.after(last)
+            newer = (each for each in later if each.record and each.record.number > last)
+            if not any(map(self.must_reach, newer)):
+                return True
+        return names.begins_with(call.key, self.added)
 
     def is_removed(self, record: StepView) -> bool:
         return names.begins_with(self._journal.key_of(record.name), self.removed)
@@ -129,6 +135,14 @@ class ReplayRule:
         """Yields the saved work that the replay has not reached, whichever release saved it."""
         records = (entry.record for entry in self._expected.entries if entry.record is not None)
         return (record for record in records if not self.is_excused(record))
+
+    @property
+    def may_have_begun_step(self) -> bool:
+        """Whether an interrupted attempt of another release may have begun a step at this point of
+        the replay, and saved nothing."""
+        after, since = self._journal.interrupted_after, self._journal.release_since
+        received = self._function.decisions.received_undeclared
+        return after is not None and received <= after and (since is None or received <= since)
 
     @property
     def awaits_begun_step(self) -> bool:
@@ -304,12 +318,16 @@ class ReplayRule:
     # -- records for later replays ---------------------------------------------------------------
 
     def record_added(self, call: OpenCall) -> None:
-        """Lets the release that has saved the work ahead continue the job without this call."""
+        """Lets the release that has saved the work ahead continue the job without this call. After
+        an interruption, the decision also says where an unknown step may have begun."""
         if call.key in self._journal.added or not names.begins_with(call.key, self.added):
             return
-        if self.covers_all_releases and any(self.unreached()):
+        interrupted_after = (
+            self._journal.interrupted_after if self._journal.was_interrupted else None
+        )
+        if self.covers_all_releases and (any(self.unreached()) or self.may_have_begun_step):
             self._journal.added.add(call.key)
-            self._function.decisions.add(ADDED, call.key)
+            self._function.decisions.add(ADDED, call.key).source = interrupted_after
 
     async def repeat_failed_additions(self) -> None:
         """Makes the next replay of a stopped job repeat the added calls that have failed."""
@@ -337,8 +355,11 @@ class ReplayRule:
             if journal.is_unchecked(record) and names.read(record.name) not in journal.skipped
             if journal.is_accepted(record) or names.read(record.name) not in journal.with_undo
         ]
+        left_out += [record.name for _, record in self._without_undo if journal.is_accepted(record)]
         if journal.unchecked:
-            self._function.decisions.add(SKIPPED, START).source = left_out
+            decision = self._function.decisions.add(SKIPPED, START)
+            decision.source = left_out
+            decision.after = 0  # It is no work that could have followed a failure.
             journal.skipped.update(map(names.read, left_out))
             journal.unchecked = []
 

@@ -91,6 +91,9 @@ class StepJournal(Struct, eq=False, dict=True):
     unchecked: list[tuple[int, int]] = []
     accepted: tuple[int, int] | None = None
     repeated: dict[bytes, tuple[int, int]] = {}
+    repeated_before: dict[bytes, float] = {}  # The last record that a repeated step may precede.
+    _repeated_after: dict[bytes, int] = {}  # The last attempt before a retry dropped the result.
+    interrupted_after: int | None = None  # An unknown step may have begun after this record.
     _last_skip: int = 0  # The number of the last SKIPPED decision.
     unread: dict[str, str] = {}
     awaited: dict[str, list[str]] = {}
@@ -154,6 +157,7 @@ class StepJournal(Struct, eq=False, dict=True):
         await self._store.begin("", has_clean_up)
         self.promised = has_clean_up
         after: int | None = 0
+        last_of_attempt: dict[int, int] = {}
         while after is not None:
             asked_at = self._store.time()
             answer = await self._store.read(after)
@@ -169,9 +173,13 @@ class StepJournal(Struct, eq=False, dict=True):
                     continue
                 self._update_counters(item)
                 self._add_record(key, item)
+                last_of_attempt[item.attempt] = item.number
                 if item.ended_at is not None and not _is_sleep_start(item):
                     self._end_times.append(item.ended_at)
                     self._numbers.append(item.number)
+        for key, attempt in self._repeated_after.items():
+            numbers = (number for each, number in last_of_attempt.items() if each <= attempt)
+            self._repeat_before(key, max(numbers))
         self.created_at = "" if answer.created_at is None else answer.created_at.isoformat()
         self.release_since = answer.release_since
         self.may_be_of_0_3 = answer.may_be_of_0_3 is True
@@ -199,6 +207,7 @@ class StepJournal(Struct, eq=False, dict=True):
             self.accepted = answer.unchecked if answer.is_accepted else None
         for each in answer.repeated:
             self.repeated[key := self.key_of(each.name)] = each.after, each.until
+            self._repeat_before(key, each.until if each.after < each.until else math.inf)
             record = self.saved.get(key)
             if record and record.status == "completed" and record.number > self._last_skip:
                 self.note_completed(key)
@@ -208,6 +217,7 @@ class StepJournal(Struct, eq=False, dict=True):
             ends, at = zip(self._numbers, self._end_times, strict=True), answer.interrupted_at
             unseen = (number for number, ended_at in ends if at is not None and ended_at > at)
             self.seen_if_interrupted = max(min(unseen, default=self.seen + 1) - 1, self.last_began)
+            self.interrupted_after = self.seen_if_interrupted
 
     def _is_checked_again(self, answer: StepsAnswer) -> bool:
         """A changed payload excuses another path only once, and not for another release."""
@@ -224,7 +234,7 @@ class StepJournal(Struct, eq=False, dict=True):
         for key, start in [*self.begun.items()]:
             use = getattr(self.key_uses.get(key), "key", None)
             has_used_key = use and use.times_undone == self.times_undone.get(undo_key(key), 0)
-            if not (has_used_key or self.was_interrupted):
+            if not (has_used_key or self.interrupted_after is not None):
                 del self.begun[key]
             elif key not in self.saved:
                 self.saved[key] = StepView(
@@ -247,7 +257,11 @@ class StepJournal(Struct, eq=False, dict=True):
                 del self.saved[key]
             elif undo is not None and step.number < undo.number and undo.status == "completed":
                 del self.saved[key]
-                self.repeated.setdefault(key, (0, 0))
+                self._repeat_before(key, undo.number)
+
+    def _repeat_before(self, key: bytes, number: float) -> None:
+        self.repeated.setdefault(key, (0, 0))
+        self.repeated_before[key] = max(self.repeated_before.get(key, 0), number)
 
     def _latest_undo(self, key: bytes, undos: dict[bytes, StepView]) -> StepView | None:
         found = (undos.get(decision_name(each, UNDO)) for each in self._recorded_names(key))
@@ -316,7 +330,7 @@ class StepJournal(Struct, eq=False, dict=True):
         key_round = decoders.decode(item.result, type=RepeatState).key_round
         if key_round is None:
             return
-        self.repeated.setdefault(key, (0, 0))
+        self._repeated_after[key] = item.attempt
         self._note_key_name(key, names.read(item.name))
         parts = KeyParts(key_round, self.times_undone.get(undo_key(key), 0))
         known = getattr(self.key_uses.get(key), "key", None)
@@ -357,6 +371,8 @@ class StepJournal(Struct, eq=False, dict=True):
             self.inherited += 1
         elif decision.kind == ADDED:
             self.added.add(names.read(decision.of))
+            if decision.source is not None:
+                self.interrupted_after = decision.source
             key = self.key_of(decision.of)
             if key in self.saved and self.saved[key].status == "failed":  # It begins again.
                 del self.saved[key]
@@ -476,6 +492,7 @@ class StepJournal(Struct, eq=False, dict=True):
             self.key_names,
             self.begun,
             self.repeated,
+            self.repeated_before,
         ]
         undos = decision_name(source, UNDO), decision_name(target, UNDO)
         for old_key, new_key in ((source, target), undos):

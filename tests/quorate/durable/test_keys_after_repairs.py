@@ -507,3 +507,71 @@ async def test_a_repeated_wait_does_not_move_a_begun_step_to_a_patch(shop: Shop)
     await shop.retry(payload="new")
     await shop.job.result(timeout=10)
     assert charges(shop) == 1
+
+
+@pytest.mark.parametrize("options", [{"failed_steps": "repeat"}, {"payload": "new"}])
+async def test_an_undone_step_does_not_run_beside_its_replacement(shop: Shop, options: Any) -> None:
+    def naming(name: str) -> Any:
+        async def order(ctx: Context, note: str = "") -> None:
+            ctx.removed(*["charge"] * (name == "pay"))
+            await paying(shop, name, undo="refund")(ctx)
+            if "refund" not in shop.done:
+                raise NonRetryable("sold out")
+            await shop.wait()
+
+        return order
+
+    await shop.begin(naming("charge"))
+    await shop.deploy(naming("pay"))
+    await shop.retry(**options)
+    await shop.deploy(naming("charge"))
+    assert shop.done == ["charge", "refund", "charge"] and "has stopped" in await shop.why()
+
+
+async def test_a_clone_inherits_no_cancellation(shop: Shop) -> None:
+    shop.options = {"max_retries": 1, "retry": Retry(strategy="fixed", base_seconds=5)}
+    await shop.begin(paying(shop, "charge", timeouts=1, undo="refund"))
+    await shop.job.cancel()
+    await asyncio.sleep(10)
+    clone = await shop.jobs.clone(shop.job.id, from_step="charge / (undo)")
+    await asyncio.sleep(2)
+    assert (await shop.jobs.get(clone.job_id)).status == "completed"
+
+
+@pytest.mark.parametrize("undo", [None, "refund"])
+async def test_added_work_does_not_move_an_interrupted_step_to_a_patch(
+    shop: Shop, undo: str | None
+) -> None:
+    async def charge() -> None:
+        await shop.effect("charge")
+        await asyncio.sleep(1_000 if len(shop.done) == 1 else 0)
+
+    async def old(ctx: Context) -> None:
+        await ctx.with_options(undo=undo and shop.effect).run("charge", charge)
+
+    async def new(ctx: Context) -> None:
+        ctx.added("go")
+        await shop.wait()
+        await (ctx.run("pay", charge) if await ctx.patched("provider") else old(ctx))
+
+    await shop.begin(old)
+    await shop.deploy(new)
+    await shop.send()
+    assert (await shop.job.status(), charges(shop)) == ("completed", 1)
+
+
+async def test_an_undo_that_was_given_up_stays_so(shop: Shop) -> None:
+    def naming(name: str) -> Any:
+        async def order(ctx: Context) -> None:
+            await paying(shop, name, undo=f"undo {name}")(ctx)
+            if name == "charge":
+                await shop.wait()
+            raise NonRetryable("sold out")
+
+        return order
+
+    await shop.begin(naming("charge"))
+    await shop.deploy(naming("pay"))
+    await shop.retry(accept_changes=True)
+    await shop.retry(failed_steps="repeat")
+    assert await shop.job.status() == "failed" and shop.done.count("undo pay") == 2

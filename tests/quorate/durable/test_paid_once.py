@@ -190,13 +190,13 @@ async def test_a_retry_that_repeats_no_work_continues_the_failed_call(
 
 
 @pytest.mark.parametrize("cause", ["purge", "from"])
-async def test_a_call_that_is_gone_or_asked_to_repeat_gets_a_new_job(cause: str) -> None:
+async def test_only_a_call_that_is_asked_to_repeat_gets_new_keys(cause: str) -> None:
     async with open_orders() as orders:
         await orders.begin(1, "charge")
         if cause == "purge":
             await orders.app.client.dlq.purge([orders.job_ids[0]])
         assert await orders.retry(from_step="pay" if cause == "from" else None) == "completed"
-        assert orders.provider.paid == [5, 5]
+        assert orders.provider.paid == ([5, 5] if cause == "from" else [5])
 
 
 async def test_a_call_that_may_have_refunded_by_hand_is_not_continued() -> None:
