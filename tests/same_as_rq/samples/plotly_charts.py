@@ -1,4 +1,7 @@
-"""Plotly exports with Kaleido, which keeps a browser on a pipe between exports."""
+"""Plotly exports with Kaleido, which keeps a browser on a pipe between exports.
+
+On a busy machine, that browser can hang at its start under `nice`, in any of the four ways.
+"""
 
 from pathlib import Path
 
