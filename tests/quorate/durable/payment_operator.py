@@ -207,9 +207,10 @@ class Operator:
         """A copy repeats every step that it does not take over. It replaces the original."""
         original = case.order.job_id
         body: dict[str, Any] = {}
+        repeated: set[str] = set()
         kept: set[str] = set()
         if self._rng.random() < 0.7 and (choice := await self._choose_step(case)):
-            body["from_step"], _, kept = choice
+            body["from_step"], repeated, kept = choice
         response = await self._send(
             case,
             f"jobs/{original}/clone",
@@ -217,7 +218,7 @@ class Operator:
             restarts=True,
             replaces_job=True,
             rewinds=True,
-            repeats_charge=self.charge_names.isdisjoint(kept),
+            repeats_charge=bool(self.charge_names & repeated) or not self.charge_names & kept,
             changes_arguments=not kept,
         )
         if response:
