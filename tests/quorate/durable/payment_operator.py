@@ -6,10 +6,10 @@ with what the manual says that it asks for.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import takewhile
 from random import Random
 from typing import Any
 
@@ -18,6 +18,7 @@ from quorate.errors import Conflict, NotFound
 from tests.quorate.durable.payment_ledger import Order, Requested
 
 ADDRESS = "1 Main Street"
+SECOND_CANCELLATION_S = 30  # After this time, another cancellation by id ends the clean-up.
 UNFINISHED = ("pending", "running")
 
 
@@ -40,6 +41,7 @@ class Operator:
         self._client = client
         self._rng = rng
         self._tell = tell
+        self._cancelled_s: dict[str, float] = {}  # when each job was first cancelled
         self.charge_names: set[str] = set()  # in all releases so far
 
     async def status(self, case: Case) -> str:
@@ -83,6 +85,8 @@ class Operator:
         if not _has_changed_a_job(response):
             del record[position]
             response = {}
+        elif request.cancels:
+            self._cancelled_s.setdefault(case.order.job_id, time.monotonic())
         verdict = "accepted" if response else "refused"
         self._tell(f"order {case.order.number}: {verdict}: {request.command}")
         return response
@@ -132,8 +136,9 @@ class Operator:
         if self._rng.random() < 0.4:
             path = "jobs/cancel"
             body |= self._selection(case)
-        if _is_cancelled(case.order) and "filter" not in body:
-            skips_clean_up = True  # A second cancellation by id may end the clean-up.
+        now_s = time.monotonic()
+        since_first_s = now_s - self._cancelled_s.get(case.order.job_id, now_s)
+        skips_clean_up |= since_first_s >= SECOND_CANCELLATION_S and "filter" not in body
         response = await self._send(case, path, body, cancels=True, gives_up_refund=skips_clean_up)
         await self._maybe_take_back(case, response)
 
@@ -288,12 +293,6 @@ class Operator:
 
 def _by_filter(case: Case) -> dict[str, Any]:
     return {"filter": {"name": "fulfil", "metadata": {"order": str(case.order.number)}}}
-
-
-def _is_cancelled(order: Order) -> bool:
-    requests = [each for each in order.record if isinstance(each, Requested)]
-    since_start = takewhile(lambda each: not each.restarts, reversed(requests))
-    return any(each.cancels for each in since_start)
 
 
 def _has_changed_a_job(response: dict[str, Any]) -> bool:

@@ -89,6 +89,7 @@ class Audit:
                 self._refund(charge)
             case Confirmed(charge):
                 self._unconfirmed.discard(charge)
+                self._standing.discard(charge)
             case Shipped():
                 self._require(bool(self._standing), "shipped although it is refunded")
             case Priced():
