@@ -25,8 +25,11 @@ class Past(NamedTuple):
 
 
 def past_of(record: SavedInterruption | None, *, is_durable: bool, has_new_payload: bool) -> Past:
-    saved = None if record is None else msgspec.convert(record.source, SavedArguments)
-    return Past(saved, is_durable, has_new_payload)
+    if record is None:
+        return Past(None, is_durable, has_new_payload)
+    if record.source is None:  # The job is a clone with a payload of its own.
+        return Past(None, is_durable, has_new_payload=True)
+    return Past(msgspec.convert(record.source, SavedArguments), is_durable, has_new_payload)
 
 
 async def read_past(store: Store) -> Past:

@@ -282,8 +282,9 @@ class StepsAnswer(Answer):
     waits were open for, by `event_number`. Only the last page has `awaited`, and
     `answer_schemas`, which has the JSON Schema of each open question by the number of its wait.
 
-    If a changed payload is the reason for `unchecked`, `payload_release` is the release that has
-    saved that work. Code that is known to be of another release must reach the work all the same.
+    `has_new_payload` is true if a retry has ever changed the payload. If that or a retry from a
+    step is the reason for `unchecked`, `payload_release` is the release that has saved that work.
+    Code that is known to be of another release must reach the work all the same.
     So must any code, once the decision `(skipped)` has followed that work.
 
     `may_be_of_0_3` is present if the cluster has run at feature level 13, so that a worker of
@@ -315,5 +316,6 @@ class StepsAnswer(Answer):
     awaited: dict[str, list[str]] = {}
     may_be_of_0_3: bool | UnsetType = UNSET
     has_known_origin: bool | UnsetType = UNSET
+    has_new_payload: bool = False
     payload_release: str | None = None
     answer_schemas: dict[str, JsonValue] = {}

@@ -444,6 +444,7 @@ def _steps_answer(
         },
         may_be_of_0_3=state.has_strict_defaults or UNSET,
         has_known_origin=has_known_origin(state, view.id) if state.has_strict_defaults else UNSET,
+        has_new_payload=repair.keeps_steps is not None,
         payload_release=repair.payload_release,
         answer_schemas={
             str(wait.number): Raw(question.schema)

@@ -512,7 +512,13 @@ async def clone_job(call: ApiRequest[RepeatRequest, Query]) -> web.Response:
     key = request_key(call.request, call.raw, services, [group.spec.queue])
     steps = None
     if call.body.from_step is not None:
-        steps = await copy_steps_command(services, view, call.body.from_step, group.spec.queue)
+        steps = await copy_steps_command(
+            services,
+            view,
+            call.body.from_step,
+            group.spec.queue,
+            has_new_payload=call.body.payload is not UNSET,
+        )
     return await submission_response(
         services, await submit(services, [group], key, [extras_of_clone(view, call.body)], steps)
     )

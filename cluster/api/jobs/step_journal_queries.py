@@ -28,9 +28,11 @@ from cluster.api.job_rendering import time_field, time_text
 from cluster.api.jobs.name_validation import validation_error
 from cluster.history import HistoryError
 from cluster.history.step_journals import OmittedValue
-from cluster.machine.base.feature_levels import LEVEL_13
+from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_15
 from cluster.machine.durable.cleanup_on_cancel import FORCE_AFTER_MS
 from cluster.machine.durable.step_journal import (
+    COMPLETED,
+    LASTING_MARK,
     SLEPT,
     TRIED,
     AdvanceFunctions,
@@ -42,6 +44,7 @@ from cluster.machine.durable.steps_kept_on_retry import (
     has_unfinished_undo,
     is_completed_undo,
     is_key_use,
+    is_lasting,
 )
 from cluster.machine.jobs import lifecycle
 from cluster.machine.mailboxes.delivery import is_receive
@@ -49,12 +52,19 @@ from cluster.machine.mailboxes.table import TOPIC_PREFIX
 from cluster.machine.views import JobView
 from cluster.state_memory.spilling import load_spilled
 from quorate.wire.durable import STEP_BYTES_MAX, name_text
-from quorate.wire.durable_values import ADDED, ARGUMENTS
+from quorate.wire.durable_values import ADDED, ARGUMENTS, FunctionDecision
 from quorate.wire.jobs import TimelineEvent
 
 NAMES_REPORTED_MAX = 20
 WAITS_REPORTED_MAX = 10
 NO_ROOM_MESSAGE = f"the cluster is short of room for step results. {ADVICE}"
+# This record makes a clone bind its new payload, in place of the arguments of its original.
+NO_ARGUMENTS = Record(
+    msgspec.json.encode([ARGUMENTS, ADDED]),
+    COMPLETED,
+    msgspec.json.encode(FunctionDecision(ADDED, ARGUMENTS)),
+    event_number=LASTING_MARK,
+)
 
 
 def decode_step_name(name: bytes) -> Any:
@@ -126,7 +136,7 @@ def records_before_step(services: Services, row: Function | None, wanted: Any) -
 
 
 async def copy_steps_command(
-    services: Services, view: JobView, step: Any, queue: str
+    services: Services, view: JobView, step: Any, queue: str, *, has_new_payload: bool
 ) -> AdvanceFunctions:
     """Builds the command that gives a clone in `queue` the records of the job `view` from before
     `step`. Raises ProblemError."""
@@ -142,7 +152,8 @@ async def copy_steps_command(
     if row is not None and (cancellation := row.cancellation()) is not None:
         record_count = min(record_count, records.index(cancellation))
     # An undone step runs again, even if it comes before `step`.
-    copied_records = (*records[:record_count], *filter(is_completed_undo, records[record_count:]))
+    later = (each for each in records[record_count:] if is_completed_undo(each) or is_lasting(each))
+    copied_records = (*records[:record_count], *later)
     if sum(record.size for record in copied_records) > STEP_BYTES_MAX:
         detail = (
             f"the results before this step have more than {STEP_BYTES_MAX} bytes: clone the "
@@ -156,6 +167,8 @@ async def copy_steps_command(
         )
     loaded = await load_records(services, view, copied_records)
     taken_over = tuple(replace(each, attempt=0) for each in loaded)
+    if has_new_payload and services.raft.feature_level >= LEVEL_15:
+        taken_over += (NO_ARGUMENTS,)
     return AdvanceFunctions(0, [Begin(0, 0, 0, taken_over)])
 
 

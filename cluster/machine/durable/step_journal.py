@@ -176,7 +176,7 @@ class Repair(Struct, array_like=True, frozen=True, gc=False):
     From feature level 15 on:
 
     * `earlier_rounds`: each earlier `key_round`, after the last attempt that has used it.
-    * `payload_release`: if a new payload is the reason for `unchecked`, the release of that work.
+    * `payload_release`: if `unchecked` is due to a retry that rewinds, the release of that work.
       A suspension then does not end `unchecked`, because the function may be repeating a wait.
     * `keeps_steps`: after a new payload, whether the completed steps were kept. A failed call that
       now has another payload is retried in the same way.

@@ -14,6 +14,7 @@ from cluster.machine.durable.step_journal import (
     CANCELLED,
     COMPLETED,
     ENDED,
+    ENDING_MARK,
     FAILED,
     JOB_UNSUCCESSFUL,
     KEY_MARK,
@@ -154,7 +155,10 @@ def trim_for_retry(
     _forget_call_seeds(row, len(row.records) if keep_count is None else keep_count)
     if reruns:
         table.put_records(row, tuple(_without_results(row)))
-    finishes_undos = is_plain and failed_steps == REFUSE and has_unfinished_undo(row)
+    finishes_undos = is_plain and (
+        (failed_steps == REFUSE and has_unfinished_undo(row))
+        or (has_lasting_keys and _is_cancelled_after_failure(row))
+    )
     if finishes_undos:
         keep_mask = [each.kind == COMPLETED or not is_undo(each) for each in row.records]
     elif is_plain:
@@ -178,8 +182,10 @@ def trim_for_retry(
         if not only_cleans_up:
             _note_new_inputs(state, row, keep_mask)
         old = row.repair or Repair()
+        keeps_keys = is_plain or reruns or keeps_round
+        rewinds = has_lasting_keys and not is_plain
         row.repair = replace(
-            _repair_of(row, keep_mask, keeps_keys=is_plain or reruns or keeps_round, reruns=reruns),
+            _repair_of(row, keep_mask, keeps_keys=keeps_keys, rewinds=rewinds),
             kept_count=old.kept_count if finishes_undos else sum(keep_mask),
             half_done=old.half_done if is_plain else (),
             call_undos=tuple(each for each in old.call_undos if each.job_id in state.tables.jobs),
@@ -187,9 +193,8 @@ def trim_for_retry(
         if has_lasting_keys:
             _note_key_rounds(row, old)
             row.note_repair(keeps_steps=not reruns if has_new_payload else old.keeps_steps)
-            if has_new_payload or (
-                keeps_round and any(each.kind == TRIED for each in compress(row.records, keep_mask))
-            ):
+            has_begun_steps = any(map(is_key_use, compress(row.records, keep_mask)))
+            if has_new_payload or (rewinds and has_begun_steps):
                 _allow_another_path(state, row, sum(keep_mask))
     row.event_positions = _rewound_positions(row, keep_mask)
     state.tables.mailboxes.rewind(job_id, row.records, keep_mask)
@@ -216,6 +221,14 @@ def _first_records(row: Function, count: int | None) -> list[bool]:
         count is not None and ((n < count and each.kind != TRIED) or is_completed_undo(each))
         for n, each in enumerate(row.records)
     ]
+
+
+def _is_cancelled_after_failure(row: Function) -> bool:
+    """Return whether the job was cancelled while it ran its undos. Only those may run again."""
+    has_failed = any(
+        each.kind == FAILED and each.event_number == ENDING_MARK for each in row.records
+    )
+    return has_failed and is_cancelled(row) and any(map(is_undo, row.records))
 
 
 def _count_taken_over(row: Function) -> int:
@@ -333,7 +346,7 @@ def _forget_calls(
 
 
 def _repair_of(
-    row: Function, keep_mask: Sequence[bool], *, keeps_keys: bool, reruns: bool
+    row: Function, keep_mask: Sequence[bool], *, keeps_keys: bool, rewinds: bool
 ) -> Repair:
     """Return what a retry means for the keys of steps, and for the check of its replays. A step
     that runs again may end differently, so the code may leave out what had followed it."""
@@ -352,8 +365,8 @@ def _repair_of(
     for number, record in enumerate(row.records):
         if keep_mask[number] or record.kind == TRIED or is_undo(record) or is_key_use(record):
             continue
-        if (after := kept_before[number]) < until and not (reruns and record.is_note):
-            is_neutral = is_undone(record) or (reruns and not is_failure(record))
+        if (after := kept_before[number]) < until and not (rewinds and record.is_note):
+            is_neutral = is_undone(record) or (rewinds and not is_failure(record))
             repeated.append(Repeated(record.name, after, after if is_neutral else until))
     if old.unchecked and old.payload_release is not None and len(repeated) <= REPEATED_MAX:
         unchecked = 0, renumbered(old.unchecked[1])

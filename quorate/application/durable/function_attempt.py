@@ -696,6 +696,8 @@ class Function:
                 await self.meaning.require_known_result(step.key, returns)
             record = await self.take_record(step) if self.journal.saved else None
             if record is None or record.status == "retrying":
+                if record is not None and not step.has_undo:
+                    self.rule.note_replayed_without_undo(step.key, record)
                 await self.admit(step)
                 text, record = await self.steps.run(step, call, options, record), None
                 if self.journal.repeated:

@@ -273,10 +273,11 @@ class ReplayRule:
     def missing_undo(self) -> str:
         """Judges a job that may have to run its undos, by the steps that the replay has passed."""
         for key, record in self._without_undo:
-            if not (self._is_undo_given_up(record) or undo_key(key) in self.removed):
+            is_given_up = self._is_undo_given_up(record) or undo_key(key) in self.removed
+            if not (is_given_up or key in self._function.failed_calls):
                 name = names.format_key(key)
                 return (
-                    f"The step {name!r} has completed with an undo, which this code lacks. To give "
+                    f"The step {name!r} has run with an undo, which this code lacks. To give "
                     f"the undo up, declare that with ctx.removed(({name!r}, {UNDO!r}))."
                 )
         return ""
@@ -284,7 +285,7 @@ class ReplayRule:
     def note_replayed_without_undo(self, key: bytes, record: StepView) -> None:
         journal = self._journal
         had_undo = not journal.with_undo.isdisjoint((key, names.read(record.name)))
-        if had_undo and record.status == "completed":
+        if had_undo and (record.status == "completed" or key in journal.begun):
             self._without_undo.append((key, record))
 
     def _is_undo_given_up(self, record: StepView) -> bool:

@@ -220,7 +220,7 @@ class StepJournal(Struct, eq=False, dict=True):
             self.interrupted_after = self.seen_if_interrupted
 
     def _is_checked_again(self, answer: StepsAnswer) -> bool:
-        """A changed payload excuses another path only once, and not for another release."""
+        """A retry excuses another path only once, and not for another release."""
         if answer.payload_release is None or answer.unchecked is None:
             return False
         releases = answer.payload_release, answer.release
@@ -241,10 +241,7 @@ class StepJournal(Struct, eq=False, dict=True):
                     start.of, "step", "retrying", start.number, start.after, NO_TRIES
                 )
         for old_key, new_key in self.later_names.items():
-            if old_key in self.saved and new_key in self.saved:
-                earlier = min(old_key, new_key, key=lambda key: self.saved[key].number)
-                if self.saved[earlier].status == "retrying":
-                    del self.saved[earlier]
+            self._supersede(old_key, new_key)
 
     def _drop_undone_steps(self) -> None:
         """Makes a retried job repeat the steps that were undone, unless it continues its undos."""
@@ -498,13 +495,25 @@ class StepJournal(Struct, eq=False, dict=True):
         for old_key, new_key in ((source, target), undos):
             earlier = [key for key, later in self._renamed.items() if later == old_key]
             self._renamed.update(dict.fromkeys((old_key, *earlier), new_key))
+            replaces = self._supersede(old_key, new_key)
             for table in tables:
-                if old_key in table and new_key not in table:
+                if old_key in table and (replaces or new_key not in table):
                     table[new_key] = table.pop(old_key)
         if times := self.times_undone.pop(undos[0], 0):
             self.times_undone[undos[1]] = self.times_undone.get(undos[1], 0) + times
         if source in self.refused:
             self.refused.add(target)
+
+    def _supersede(self, source: bytes, target: bytes) -> bool:
+        """Of two records of one step, an earlier one without a result no longer counts. Returns
+        whether that is the record of `target`."""
+        if source == target or source not in self.saved or target not in self.saved:
+            return False
+        earlier = min(source, target, key=lambda key: self.saved[key].number)
+        if self.saved[earlier].status != "retrying":
+            return False
+        self.skipped.add(names.read(self.saved.pop(earlier).name))
+        return earlier == target
 
     def key_of(self, name: object) -> bytes:
         key = names.read(name)
@@ -534,7 +543,7 @@ def undo_key(key: bytes) -> bytes:
 def has_new_payload(answer: StepsAnswer, last_number: int) -> bool:
     """Returns whether the job has saved no record since its payload was changed."""
     until = answer.unchecked[1] if answer.unchecked else 0
-    return answer.payload_release is not None and last_number <= until
+    return answer.has_new_payload and last_number <= until
 
 
 def _is_between(record: StepView, after: int, until: int) -> bool:

@@ -232,6 +232,20 @@ async def test_a_new_payload_is_validated_and_keeps_the_defaults(shop: Shop) -> 
     assert [each.cents for each in seen] == [900, 500] and seen[0].reference == seen[1].reference
 
 
+async def test_a_clone_with_a_payload_binds_it_anew(shop: Shop) -> None:
+    seen: list[int] = []
+
+    async def order(payment: Payment, ctx: Context) -> None:
+        seen.append(payment.cents)
+        await shop.step("charge")
+        await shop.step("ship")
+
+    await begin_over_http(shop, order, {"cents": 9})
+    await shop.jobs.clone(shop.job.id, from_step="ship", payload={"cents": 5})
+    await asyncio.sleep(2)
+    assert (seen, shop.done) == ([900, 500], ["charge", "ship", "ship"])
+
+
 async def test_the_test_kit_fixes_the_arguments_too() -> None:
     async def order(item: str, ctx: Context, token: UUID = Field(default_factory=uuid4)) -> None:  # noqa: B008
         await ctx.run("charge", str, token)

@@ -575,3 +575,21 @@ async def test_an_undo_that_was_given_up_stays_so(shop: Shop) -> None:
     await shop.retry(accept_changes=True)
     await shop.retry(failed_steps="repeat")
     assert await shop.job.status() == "failed" and shop.done.count("undo pay") == 2
+
+
+@pytest.mark.parametrize("is_deployed", [False, True])
+async def test_only_the_same_code_leaves_out_a_begun_step_after_a_retry_from_a_step(
+    shop: Shop, is_deployed: bool
+) -> None:
+    names = ["charge"]
+
+    async def order(ctx: Context) -> None:
+        await shop.step("plan")
+        await paying(shop, names[-1], timeouts=1)(ctx)
+
+    await shop.begin(order)
+    names.append("pay")
+    if is_deployed:
+        await shop.deploy(order)
+    await shop.retry(from_step="plan")
+    assert ("has stopped" in await shop.why(), charges(shop)) == (is_deployed, 2 - is_deployed)

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from shop_releases import Shop, open_shop
 
-from quorate import Context, NonRetryable, Scheduler, SyncContext
+from quorate import Context, NonRetryable, RetryLater, Scheduler, SyncContext
 from quorate.errors import QuorateError, TaskDefinitionError
 from quorate.testing import eager
 
@@ -347,3 +347,50 @@ async def test_the_test_kit_names_the_bug() -> None:
 def test_on_error_is_checked() -> None:
     with pytest.raises(TaskDefinitionError, match='on_error must be "fail" or "stop"'):
         Scheduler(name="shop").task(on_error="pause")(lambda: None)  # type: ignore[call-overload]
+
+
+# -- cancellations in the middle of a step or an undo ----------------------------------------------
+
+
+async def test_a_begun_step_waits_for_the_version_that_has_its_undo(shop: Shop) -> None:
+    async def charge() -> None:
+        await shop.effect("charge")
+        if len(shop.done) == 1:
+            raise RetryLater(60)
+
+    def with_undo(undo: Any) -> Any:
+        async def order(ctx: Context) -> None:
+            await ctx.with_options(undo=undo).run("charge", charge)
+
+        return order
+
+    refunding = with_undo(lambda _: shop.effect("refund"))
+    await shop.begin(refunding)
+    await shop.deploy(with_undo(None))
+    await shop.job.cancel()
+    await asyncio.sleep(2)
+    await shop.deploy(refunding)
+    await asyncio.sleep(70)
+    assert shop.done == ["charge", "charge", "refund"]
+
+
+async def test_a_retry_ships_no_order_that_was_cancelled_during_its_refund(shop: Shop) -> None:
+    async def refund(receipt: Any) -> None:
+        await asyncio.sleep(3)
+        await shop.effect("refund")
+        raise NonRetryable("no answer")
+
+    async def ship() -> None:
+        await shop.effect("ship")
+        raise NonRetryable("no such address")
+
+    async def order(ctx: Context) -> None:
+        await ctx.with_options(undo=refund).run("charge", shop.effect, "charge")
+        await ctx.run("ship", ship)
+
+    await shop.begin(order)
+    await shop.job.cancel()
+    await asyncio.sleep(5)
+    await shop.retry(failed_steps="repeat")
+    await asyncio.sleep(5)
+    assert shop.done == ["charge", "ship", "refund", "refund"]
