@@ -241,7 +241,10 @@ class StepJournal(Struct, eq=False, dict=True):
                     start.of, "step", "retrying", start.number, start.after, NO_TRIES
                 )
         for old_key, new_key in self.later_names.items():
-            self._supersede(old_key, new_key)
+            if old_key in self.saved and new_key in self.saved:
+                earlier = min(old_key, new_key, key=lambda key: self.saved[key].number)
+                if self.saved[earlier].status == "retrying":
+                    del self.saved[earlier]
 
     def _drop_undone_steps(self) -> None:
         """Makes a retried job repeat the steps that were undone, unless it continues its undos."""
@@ -342,7 +345,7 @@ class StepJournal(Struct, eq=False, dict=True):
 
     def _add_decision(self, decision: SavedInterruption, item: StepView) -> None:  # noqa: PLR0912
         if decision.kind in (HAS_UNDO, KEY_USED, RENAMED):
-            self._note_start(decision)
+            self._note_start(decision, is_own=bool(item.attempt))
         if decision.kind == IN_HANDLER:
             self.in_handler = decision
         if decision.kind == HAS_UNDO:
@@ -388,10 +391,10 @@ class StepJournal(Struct, eq=False, dict=True):
             self.saved[self.key_of(decision.of)] = taken_over
             self.origins[item.number] = self.origins.get(event.number, event.number)
 
-    def _note_start(self, decision: SavedInterruption) -> None:
+    def _note_start(self, decision: SavedInterruption, *, is_own: bool) -> None:
         """Earlier releases saved no `key_name`, and used the previous name of a renamed step."""
         key = self.key_of(decision.of)
-        if decision.kind != RENAMED:
+        if decision.kind != RENAMED and is_own:  # A clone has only copied the record.
             self.begun[key] = decision
         if (
             name := decision.source if decision.key_name is None else decision.key_name
@@ -495,25 +498,13 @@ class StepJournal(Struct, eq=False, dict=True):
         for old_key, new_key in ((source, target), undos):
             earlier = [key for key, later in self._renamed.items() if later == old_key]
             self._renamed.update(dict.fromkeys((old_key, *earlier), new_key))
-            replaces = self._supersede(old_key, new_key)
             for table in tables:
-                if old_key in table and (replaces or new_key not in table):
+                if old_key in table and new_key not in table:
                     table[new_key] = table.pop(old_key)
         if times := self.times_undone.pop(undos[0], 0):
             self.times_undone[undos[1]] = self.times_undone.get(undos[1], 0) + times
         if source in self.refused:
             self.refused.add(target)
-
-    def _supersede(self, source: bytes, target: bytes) -> bool:
-        """Of two records of one step, an earlier one without a result no longer counts. Returns
-        whether that is the record of `target`."""
-        if source == target or source not in self.saved or target not in self.saved:
-            return False
-        earlier = min(source, target, key=lambda key: self.saved[key].number)
-        if self.saved[earlier].status != "retrying":
-            return False
-        self.skipped.add(names.read(self.saved.pop(earlier).name))
-        return earlier == target
 
     def key_of(self, name: object) -> bytes:
         key = names.read(name)
