@@ -31,6 +31,7 @@ class Case:
     template: str = ""
     run_id: str = ""
     caller_id: str = ""
+    last_job_id: str = ""  # that the operator has dealt with
 
 
 Command = Callable[[Case], Awaitable[None]]
@@ -52,6 +53,7 @@ class Operator:
 
     async def act(self, case: Case) -> None:
         """Gives one of the commands that suit the state of the order."""
+        await self._purge_replaced_job(case)
         status = await self.status(case)
         commands: list[Command]
         if status in UNFINISHED:
@@ -67,6 +69,13 @@ class Operator:
             commands += [self.repair_run] * (weight if case.run_id else 0)
             commands += [self.repair_caller] * (weight if case.caller_id else 0)
         await self._rng.choice(commands)(case)
+
+    async def _purge_replaced_job(self, case: Case) -> None:
+        """Otherwise a command with a filter would run two jobs for one order."""
+        if case.last_job_id not in ("", case.order.job_id):
+            with suppress(Conflict, NotFound):
+                await self._client.dlq.purge([case.last_job_id])
+        case.last_job_id = case.order.job_id
 
     # -- requests ----------------------------------------------------------------------------------
 
@@ -229,8 +238,7 @@ class Operator:
         if response:
             case.order.job_id = response["job_id"]
             case.template = case.run_id = case.caller_id = ""
-            with suppress(Conflict, NotFound):
-                await self._client.dlq.purge([original])
+            await self._purge_replaced_job(case)
 
     # -- what has started the job ------------------------------------------------------------------
 
@@ -260,9 +268,7 @@ class Operator:
         if await self._send(case, f"{path}/{verb}", body, restarts=True, **meaning):
             step = (await self._client.workflows.get(case.run_id)).steps[0]
             case.order.job_id = step.job_id or original
-            if case.order.job_id != original:
-                with suppress(Conflict, NotFound):
-                    await self._client.dlq.purge([original])
+            await self._purge_replaced_job(case)
 
     async def repair_caller(self, case: Case) -> None:
         """If the called job was cancelled or purged, a retry of its caller starts it anew."""
@@ -280,7 +286,7 @@ class Operator:
             restarts=True,
             rewinds=is_new or bool(body),
             repeats_charge=is_new,
-            changes_arguments=is_new,
+            changes_arguments=is_new or case.order.job_id in self._cancelled_s,
         )
 
     async def _is_dead_letter(self, case: Case) -> bool:
