@@ -76,7 +76,7 @@ def find_obstacle(
         return _needed_choice(row, failed_steps) if keep_count is None else None
     if keep_count is not None:
         return _obstacle_to_repeating(state, row, failed_steps, keep_count)
-    if has_unfinished_undo(row) and failed_steps != KEEP:
+    if has_unfinished_undo(row) and (failed_steps != KEEP or state.level >= LEVEL_15):
         return None if failed_steps == REFUSE or is_cancelled(row) else _unfinished_undo(row)
     if is_cancelled(row):
         return _needed_choice(row, failed_steps)
@@ -118,6 +118,8 @@ def obstacle_to_old_keys(state: State, job_id: int, failed_steps: int) -> RetryO
     row = state.tables.functions.find(job_id)
     if row is None or state.level < LEVEL_15:
         return None
+    if obstacle := _unfinished_undo(row):  # Only a retry from a step gives it up.
+        return obstacle
     if failed_steps == REFUSE and (obstacle := _possible_compensation(row)):
         return obstacle._replace(cause="old_keys")
     for call, child in _functions_to_continue(state, row, REPEAT):

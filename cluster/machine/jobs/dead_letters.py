@@ -28,10 +28,7 @@ from cluster.machine.durable.retry_obstacles import (
     obstacle_to_old_keys,
 )
 from cluster.machine.durable.steps_kept_on_retry import (
-    KEEP,
     REFUSE,
-    REPEAT,
-    has_unfinished_undo,
     trim_for_retry,
 )
 from cluster.machine.jobs import lifecycle
@@ -284,10 +281,6 @@ def replay_refusal(state: State, dead: DeadJob, command: RetryJobs) -> Rejected 
 def obstacle_of(state: State, job_id: int, command: RetryJobs) -> RetryObstacle | None:
     """Return what in its steps keeps this command from retrying a durable function, or None."""
     failed_steps = failed_steps_of(command)
-    if isinstance(command, RetryFunctions) and command.keeps_steps and failed_steps == KEEP:
-        row = state.tables.functions.find(job_id)
-        if row is not None and has_unfinished_undo(row):
-            failed_steps = REPEAT  # That is refused, because the kept step may have been undone.
     if not repeats_all_steps(command):
         keep_count = (
             command.keeps if command.changes.payload is None or state.level >= LEVEL_15 else 0

@@ -488,8 +488,9 @@ async def test_an_unfinished_undo_is_not_given_up_by_accident(shop: Shop) -> Non
     await shop.begin(order)
     with pytest.raises(Conflict, match="is unfinished"):
         await shop.jobs.clone(shop.job.id, from_step="ship")
-    with pytest.raises(Conflict, match="is unfinished"):
-        await shop.retry(payload="new", keep_steps=True, failed_steps="keep")
+    for options in {}, {"payload": "new"}, {"payload": "new", "keep_steps": True}:
+        with pytest.raises(Conflict, match="is unfinished"):
+            await shop.retry(failed_steps="keep", **options)
 
 
 async def test_a_repeated_wait_does_not_move_a_begun_step_to_a_patch(shop: Shop) -> None:
