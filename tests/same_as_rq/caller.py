@@ -6,6 +6,7 @@ This program runs in the environment that has the libraries. Its argument is the
 from __future__ import annotations
 
 import asyncio
+import faulthandler
 import inspect
 import json
 import os
@@ -24,11 +25,13 @@ START_S = 120  # for the worker's start and its imports
 
 
 def call_directly(sample: Sample, folder: str) -> AwaitOutcome:
+    faulthandler.dump_traceback_later(sample.timeout + START_S, exit=True)  # if the call hangs
     try:
         result = sample.function(folder, *sample.args, **sample.kwargs)
         outcome = {"result": asyncio.run(result) if inspect.iscoroutine(result) else result}
     except Exception as error:
         outcome = {"error": type(error).__name__, "detail": str(error)}
+    faulthandler.cancel_dump_traceback_later()
     return lambda: outcome
 
 
