@@ -3,6 +3,7 @@ views."""
 
 from __future__ import annotations
 
+from datetime import UTC, datetime, timedelta
 from typing import Annotated, Any, ClassVar, Literal
 
 from msgspec import UNSET, Meta, Raw, UnsetType, field
@@ -155,6 +156,12 @@ def decision_name(call: bytes, kind: str) -> bytes:
     parts = call[1:-1] if call.startswith(b"[") else call
     name = b'[%b,"%b"]' % (parts, kind.encode())
     return name if len(name) <= NAME_BYTES_MAX else b'["...","%b"]' % kind.encode()
+
+
+def default_key_seed(job_id: int, created_ms: int) -> str:
+    """Returns the text on which a worker bases the keys of a function that has no `key_seed`."""
+    created_at = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=created_ms)
+    return f"{job_id} {created_at.isoformat()}"
 
 
 def name_text(name: Any) -> str:

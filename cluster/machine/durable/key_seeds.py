@@ -10,7 +10,6 @@ only if no earlier release can have begun their first step.
 
 from __future__ import annotations
 
-from datetime import UTC, datetime, timedelta
 from hashlib import blake2b
 
 from msgspec import msgpack
@@ -33,9 +32,9 @@ from cluster.machine.schedules.ledger import TRIGGERED
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workflows.table import WORKFLOWS
+from quorate.wire.durable import default_key_seed
 
 Origin = tuple[object, ...]
-EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def key_seed_of(state: State, job: Job, watchers: list[JobWatcher]) -> str:
@@ -50,13 +49,12 @@ def key_seed_of(state: State, job: Job, watchers: list[JobWatcher]) -> str:
 
 def remember_call(caller: Function, wait: Wait, job: Job, function: Function) -> None:
     """Keep the seed of an ended call for a job that repeats it, unless the function may have
-    compensated for its work. Without a seed, its worker has used the job's id and creation time."""
+    compensated for its work."""
     caller.call_seeds = caller.call_seeds or {}
     if job.state != lifecycle.COMPLETED and _may_have_compensated(function):
         caller.call_seeds.pop(wait.stable_name, None)
         return
-    created_at = EPOCH + timedelta(milliseconds=job.created_ms)
-    seed = function.key_seed or f"{job.id} {created_at.isoformat()}"
+    seed = function.key_seed or default_key_seed(job.id, job.created_ms)
     caller.call_seeds[wait.stable_name] = wait.name, seed
 
 

@@ -252,6 +252,22 @@ async def test_called_functions_keep_their_keys(shop: Shop, failing: str, keep_s
     assert failing == "caller" or "home" in shop.done
 
 
+async def test_a_completed_call_keeps_its_keys_without_a_name() -> None:
+    async def order(address: str, ctx: Context, note: str = "") -> None:
+        await ctx.call("pay", "pay")
+        assert address == "home"
+
+    async with open_shop(None) as shop:
+        shop.options = {"max_retries": 0}
+        app = shop.app(order)
+        app.task(name="pay")(paying(shop, "charge"))
+        await shop.site.start(app)
+        shop.job = await app.submit("order", payload={"address": "bad"})
+        await asyncio.sleep(2)
+        await merge(shop, {"address": "home"})
+        assert (shop.done, charges(shop)) == (["charge", "charge"], 1)
+
+
 @pytest.mark.parametrize("undo", [None, "refund"])
 @pytest.mark.parametrize("end", ["cancelled", "purged"])
 async def test_a_call_whose_job_is_gone_keeps_its_keys_unless_it_was_undone(
