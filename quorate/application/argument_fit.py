@@ -135,7 +135,12 @@ def _holds_names(payload: bytes, contract: Contract) -> bool:
 def _dropped_by_function(task: Task[Any], payload: bytes, contract: Contract) -> list[str]:
     signature = task.signature()
     arguments = signature.bind(payload)
-    if contract.digest == task._contract.declared.digest or not arguments:
+    is_own = contract.digest == task._contract.declared.digest
+    if is_own and contract.is_assigned:
+        contract = Contract()  # An older SDK has no contract, but marks what it has validated.
+    elif is_own:
+        return []
+    if not arguments:
         return []
     if not payload or not (contract.digest or payload.startswith(ARGUMENT_MARKS)):
         return []  # Without a contract, nobody knows which fields the sender wants to be read.
@@ -173,12 +178,9 @@ def _bind_call(call: FrameworkCall, payload: bytes, contract: Contract) -> tuple
         return payload, []
     args = split_array(fields.get("args", b"[]"))
     kwargs = split_object(fields.get("kwargs", b"{}"))
-    kept = _unmoved_arguments(call, contract, len(args))
-    if kept < len(args):
-        if len(args) > len(contract.names):
-            raise PayloadInvalid("the parameters before `*args` have changed")
-        kwargs = dict(zip(contract.names[kept:], args[kept:], strict=False)) | kwargs
-        args = args[:kept]
+    positional, by_name = call._rebound(contract, args)
+    if by_name:
+        args, kwargs = positional, by_name | kwargs
         text = json.encode({**fields, "args": args, "kwargs": kwargs})
         payload = with_argument_mark(text, SINGLE_ARGUMENT)
     arguments = call._signature.bind(*args, **kwargs).arguments
@@ -188,19 +190,6 @@ def _bind_call(call: FrameworkCall, payload: bytes, contract: Contract) -> tuple
             value = call._convert(call._signature.parameters[name].annotation, json.decode(raw))
             dropped += dropped_fields(json.decode(raw), value, contract, name)
     return payload, [] if contract.digest == call._contract.declared.digest else dropped
-
-
-def _unmoved_arguments(call: FrameworkCall, contract: Contract, count: int) -> int:
-    """Returns how many of the positional arguments can stay in their positions. A function with
-    only `*args`, such as a decorator's wrapper, says nothing about names."""
-    names = call._contract.declared.names
-    kinds = (each.kind is each.VAR_POSITIONAL for each in call._signature.parameters.values())
-    if not contract.names or (not names and any(kinds)):
-        return count
-    for position in range(count):
-        if names[position : position + 1] != contract.names[position : position + 1]:
-            return position
-    return count
 
 
 # -- payloads that the SDK has not written ---------------------------------------------------------

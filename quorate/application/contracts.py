@@ -24,10 +24,12 @@ from ..wire.contracts import CONTRACT_CHARACTERS_MAX, Contract, assigned_text
 from .extra_keywords import is_unpacked, mapping_type
 from .json_schemas import schema_of
 from .parameter_fields import declared_parameters
-from .sender_shapes import numbered_names, shapes_text
+from .sender_shapes import shapes_text, types_in
 
 if TYPE_CHECKING:
     from .tasks import Task
+
+T = typing.TypeVar("T")
 
 DEFAULTS_MAX = 40  # A further field counts as set, whatever its value.
 POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
@@ -41,7 +43,6 @@ class DeclaredParameter(typing.NamedTuple):
     name: str
     schema: bytes
     is_optional: bool
-    type_digest: str  # It also covers the order of numbered members, which no schema has.
 
 
 class TaskContract:
@@ -75,9 +76,7 @@ def _declared(parameter: Parameter) -> DeclaredParameter:
     stars = STARS.get(parameter.kind, "")
     is_optional = bool(stars) or parameter.default is not parameter.empty
     schema = _encode(schema_of(parameter.annotation))
-    orders = sorted(filter(None, map(numbered_names, _types_in([parameter.annotation]))))
-    type_digest = short_digest(schema + (_encode(orders) if orders else b""))
-    return DeclaredParameter(stars + parameter.name, schema, is_optional, type_digest)
+    return DeclaredParameter(stars + parameter.name, schema, is_optional)
 
 
 def short_digest(text: bytes, size: int = 6) -> str:
@@ -141,6 +140,22 @@ class FrameworkCall:
                 return None
         return self._contract.text
 
+    def rebound(self, contract: str, args: Sequence[T]) -> tuple[list[T], dict[str, T]]:
+        """Returns the positional and the named arguments for this function, given the positional
+        arguments of a call with that contract. Raises PayloadInvalid."""
+        return self._rebound(Contract.parse(contract), args)
+
+    def _rebound(self, contract: Contract, args: Sequence[T]) -> tuple[list[T], dict[str, T]]:
+        """A function with only `*args`, such as a decorator's wrapper, says nothing about names."""
+        names, sent = self._contract.declared.names, contract.names
+        kinds = (each.kind is each.VAR_POSITIONAL for each in self._signature.parameters.values())
+        moved = (at for at in range(len(args)) if names[at : at + 1] != sent[at : at + 1])
+        if not sent or (not names and any(kinds)) or (kept := next(moved, None)) is None:
+            return [*args], {}
+        if len(args) > len(sent):
+            raise PayloadInvalid("the parameters before `*args` have changed")
+        return [*args[:kept]], dict(zip(sent[kept:], args[kept:], strict=False))
+
     @cached_property
     def _signature(self) -> inspect.Signature:
         try:
@@ -183,7 +198,7 @@ def field_digest(key: str, value: Any) -> str:
 
 def _default_digests(kinds: Iterable[Any]) -> tuple[str, ...]:
     by_key: dict[str, set[str]] = {}
-    for record in filter(types.is_record, _types_in(kinds)):
+    for record in filter(types.is_record, types_in(kinds)):
         defaults = dict(_defaults_of(types.origin_of(record)))
         for field in types.fields_of(record).values():
             digest = ""
@@ -193,17 +208,6 @@ def _default_digests(kinds: Iterable[Any]) -> tuple[str, ...]:
             by_key.setdefault(field.key, set()).add(digest)
     agreed = [min(digests) for digests in by_key.values() if len(digests) == 1]
     return tuple(filter(None, agreed))[-DEFAULTS_MAX:]  # New fields tend to come last.
-
-
-def _types_in(kinds: Iterable[Any]) -> list[Any]:
-    seen: list[Any] = []
-    pending = [*kinds]
-    while pending:
-        for member in types.members_of(pending.pop()):
-            if member not in seen:
-                seen.append(member)
-                pending += types.parts_of(member)
-    return seen
 
 
 def _defaults_of(record: Any) -> Iterator[tuple[str, Any]]:

@@ -14,8 +14,9 @@ import msgspec
 from ..clients.custom_codecs import has_pydantic_model
 from ..clients.values import type_structure as types
 from ..clients.values.markers import has_pydantic_rules, name_of, needs_pydantic
-from ..wire.contracts import CLASS_KEYWORD
+from ..wire.contracts import CLASS_KEYWORD, ORDER_KEYWORD
 from ..wire.fork_safety import late_import
+from .sender_shapes import numbered_names, types_in
 
 Schema = dict[str, Any]
 
@@ -36,6 +37,8 @@ def schema_of(kind: Any) -> Schema:
     """Returns a self-contained schema. A type that neither library describes allows any value."""
     normaliser = _Normaliser()
     schema: Schema = normaliser.normalise(_generate(kind, ()), {})
+    if orders := sorted(filter(None, map(numbered_names, types_in([kind])))):
+        schema[ORDER_KEYWORD] = orders
     return schema | {"$defs": normaliser.definitions} if normaliser.definitions else schema
 
 

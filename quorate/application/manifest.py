@@ -16,6 +16,7 @@ from ..clients import payloads
 from ..clients.failure_rule import with_rule
 from ..clients.manifests_for_older_nodes import without_schemas
 from ..wire import applications as wire
+from .contracts import short_digest
 from .task_defaults import declarable_options
 from .workflow_functions import ANY_INPUT, BuiltInStep, Flow, SubWorkflowStep, TaskStep
 
@@ -77,8 +78,8 @@ def _schema_bytes(task: wire.DeclaredTaskRequest) -> int:
 def _task(task: Task[Any]) -> wire.DeclaredTaskRequest:
     contract = task._contract
     parameters = [
-        wire.ParameterRequest(name, type_digest, is_optional, Raw(schema))
-        for name, schema, is_optional, type_digest in contract.parameters
+        wire.ParameterRequest(name, short_digest(schema), is_optional, Raw(schema))
+        for name, schema, is_optional in contract.parameters
     ]
     options = _raw(declarable_options(task))
     return wire.DeclaredTaskRequest(

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import typing
 from base64 import urlsafe_b64encode
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import lru_cache
@@ -56,6 +56,18 @@ def name_digest(name: str) -> str:
 
 def class_digest(kind: Any) -> str:
     return name_digest(markers.name_of(kind))
+
+
+def types_in(kinds: Iterable[Any]) -> list[Any]:
+    """Returns the members of these annotations, and their parts at any depth."""
+    seen: list[Any] = []
+    pending = [*kinds]
+    while pending:
+        for member in types.members_of(pending.pop()):
+            if member not in seen:
+                seen.append(member)
+                pending += types.parts_of(member)
+    return seen
 
 
 def numbered_names(kind: Any) -> list[str]:

@@ -16,6 +16,8 @@ ARGUMENTS_DO_NOT_FIT = "ArgumentsDoNotFit"
 CONTRACT_CHARACTERS_MAX = 1_000
 # In a schema, this keyword names each class of a union that has several classes.
 CLASS_KEYWORD = "x-class"
+# At the root of a schema, this lists the members of each class that JSON identifies by number.
+ORDER_KEYWORD = "x-order"
 ASSIGNED = "assigned"
 SEPARATOR = "|"  # between the contracts of a step whose inputs come from several versions
 

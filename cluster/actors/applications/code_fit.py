@@ -2,6 +2,7 @@
 
 * A scheduled job goes to a version that calls its task as the current version does.
 * A workflow's step goes to a version in which the rest of the run's graph is unchanged.
+* A spare release writes no input for a step with other parameters: see `mixed_inputs`.
 * The workers of a deployed release run the payloads of its deploy, even if they declare others.
 * The job of a schedule, rule or workflow stays with its application, even if another one has a task
   of the same name in the same queue.
@@ -26,9 +27,11 @@ from cluster.actors.applications.graph_differences import (
     compare,
     expects_other_inputs,
 )
+from cluster.actors.applications.mixed_inputs import changed_reader, is_spare
 from cluster.actors.applications.outdated_graphs import awaits_current_graph
 from cluster.actors.applications.unfit_arguments import UNFIT, ArgumentChecks
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, DataKeys
+from cluster.machine.applications.assigned_contracts import lane_owner
 from cluster.machine.applications.standing import declaring_version
 from cluster.machine.applications.tables import ChosenGraphs, Owned, StepCode, Version
 from cluster.machine.base.tenant_row_quotas import prefix_owner
@@ -117,7 +120,7 @@ class CodeFit:
         if job.extra is not None and job.extra.schedule_id:
             return self._scheduled_job_problem(version, job, job.extra.schedule_id)
         for flow, index in self.steps_of(job.id):
-            return self.step_problem(version, flow, index)
+            return self._step_job_problem(version, flow, index)
         owner, rule = self._rule_of(prefix_owner(version.name), job.spec_row.spec.tags)
         if rule is not None and rule.kept_for and owner == version.application:
             return self._kept_rule_problem(version, rule)
@@ -159,7 +162,7 @@ class CodeFit:
         for job_id in job_ids:
             for flow, index in self.steps_of(job_id):
                 if (flow.id, index) not in problems:
-                    problems[flow.id, index] = self.step_problem(version, flow, index)
+                    problems[flow.id, index] = self._step_job_problem(version, flow, index)
                 if problems[flow.id, index]:
                     yield job_id
 
@@ -243,6 +246,18 @@ class CodeFit:
             not self.differences(version, flow, graph),
             all(tasks[each.name].queue == each.queue for each in specs if each.name in tasks),
         )
+
+    def _step_job_problem(self, version: Version, flow: Workflow, index: int) -> str:
+        state, problem = self._state(), self.step_problem(version, flow, index)
+        if problem or not is_spare(state, version):
+            return problem
+        current, spec = self.current_version(version.application), flow.plans[index].spec
+        if current is None or not lane_owner(state, spec).version:
+            return ""
+        reader = changed_reader(state, version, current, flow, index)
+        if reader is None or self.step_problem(current, flow, index):
+            return ""
+        return f"the current release has other parameters for step {reader.id}, which reads it"
 
     def step_problem(self, version: Version, flow: Workflow, index: int) -> str:
         owners, plan = self.owners_of(flow), flow.plans[index]

@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from quorate.wire.contracts import CLASS_KEYWORD
+from quorate.wire.contracts import CLASS_KEYWORD, ORDER_KEYWORD
 
 Schema = dict[str, Any]
 
@@ -57,7 +57,8 @@ class SchemaComparer:
         try:
             self._new_root, self._old_root = map(msgspec.json.decode, (new, old))
             self._open = set()
-            return self._covers(self._new_root, self._old_root)
+            orders = (root.pop(ORDER_KEYWORD, []) for root in (self._new_root, self._old_root))
+            return self._keeps_order(*orders) and self._covers(self._new_root, self._old_root)
         except (msgspec.MsgspecError, LookupError, TypeError, AttributeError):  # It is malformed.
             return False
         except (_TooLarge, RecursionError):
@@ -67,6 +68,18 @@ class SchemaComparer:
         self._steps += steps
         if self._steps > STEPS_MAX:
             raise _TooLarge
+
+    def _keeps_order(self, new: list[list[str]], old: list[list[str]]) -> bool:
+        """Return whether no member of a changed class has moved to another number."""
+        self._spend(len(new) * len(old) + sum(map(len, new + old)))
+        numbers = [{name: at for at, name in enumerate(each)} for each in new if each not in old]
+        changed = (each for each in old if each not in new)
+        return all(
+            ours.get(name, at) == at
+            for theirs in changed
+            for at, name in enumerate(theirs)
+            for ours in numbers
+        )
 
     def _covers(self, new: Schema | bool, old: Schema | bool) -> bool:
         if (pair := (id(new), id(old))) in self._open:  # The models are recursive.

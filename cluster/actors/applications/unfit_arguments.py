@@ -140,10 +140,9 @@ def _derive_facts(
         if each is not version and spec.name in each.outline.tasks
     )
     digest = _digest(version, spec)
-    if spec.contract:
-        is_changed = any(each.digest != digest for each in Contract.parse_all(spec.contract))
-    else:
-        is_changed = any(_digest(each, spec) != digest for each in others)
+    contracts = Contract.parse_all(spec.contract) if spec.contract else []
+    is_for_other_code = any(each.digest != digest for each in contracts)
+    is_validated = bool(contracts) and not contracts[0].is_assigned
     # A finding is about the code that was deployed, so no other release may use its acceptance.
     is_current = version_name in current_versions(state, application)
     is_accepted = is_current and has_accepted(state, application, f"arguments:{spec.name}")
@@ -151,20 +150,20 @@ def _derive_facts(
     names = frozenset(each.name for each in others)
     refusing = FitCheck(may_refuse=True, is_changed=True, contract=spec.contract)
     last_resort = replace(refusing, may_refuse=False, is_accepted=is_accepted)
-    if is_changed and spec.contract:
+    if is_for_other_code:
         return _TaskFacts(refusing, last_resort, may_wait, names)
     rivals = [each for each in others if each.release_name != version.release_name]
     leading = [each for each in rivals if _is_current_or_newer(state, each)]
     if not may_wait:
         awaited = []
-    elif spec.contract and not Contract.parse(spec.contract).is_assigned:
+    elif is_validated:
         # The payload is invalid, unless newer code with the same schemas has validated it.
         awaited = [each for each in leading if _digest(each, spec) == digest]
     else:  # The caller may have written the payload for another release.
         earlier = [each for each in rivals if _standing(state, each) is Standing.EARLIER]
         takes_other_calls = partial(differences.takes_other_calls, version, task=spec.name)
         awaited = [*filter(takes_other_calls, leading + earlier)]
-    if is_changed:
+    if not is_validated and any(_digest(each, spec) != digest for each in others):
         return _TaskFacts(refusing, last_resort, others=names, awaited=_releases(awaited))
     return _TaskFacts(FitCheck(may_refuse=True), others=names, awaited=_releases(awaited))
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 from cluster.actors.applications.live_versions import active_workers
 from cluster.actors.applications.stranded_work import Footprint
 from cluster.actors.applications.stuck_steps import rerun_advice
+from cluster.actors.applications.unfit_arguments import UNFIT
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.machine.applications.tables import WorkerVersions
 from cluster.machine.views import JobView
 from cluster.machine.workers.capability_labels import version_label
+from cluster.machine.workflows.table import Workflow
 
 
 def version_of_attempt(services: Services, worker_id: int) -> str | None:
@@ -38,9 +40,15 @@ def why_no_version(services: Services, view: JobView) -> str:
                 footprint = Footprint(state, row.name)
                 problem = footprint.problem(version.outline, version.served, *job.spec_row.lane)
             if problem:
-                advice = "".join(f", or {rerun_advice(flow)}" for flow, _ in fit.steps_of(job.id))
+                advice = "".join(_advice(problem, flow) for flow, _ in fit.steps_of(job.id))
                 return (
                     f"version {version.id} of {name} cannot run it: {problem}. It runs when a "
                     f"worker of a version that can is started{advice}"
                 )
     return ""
+
+
+def _advice(problem: str, flow: Workflow) -> str:
+    if problem != UNFIT:
+        return f", or {rerun_advice(flow)}"
+    return f", or `quorate workflows rerun {flow.id} --from STEP` computes its input again"

@@ -17,6 +17,7 @@ from typing import Literal
 
 from msgspec.structs import replace
 
+from cluster.machine.applications.assigned_contracts import with_current_contract
 from cluster.machine.applications.tables import ChosenGraphs
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
@@ -168,6 +169,7 @@ def _redefine_job(state: State, run: OutdatedRun, effects: Effects) -> Yielding[
         contract = own.contract if own.name == spec.name else ""
         spec = replace(own, name=spec.name, queue=spec.queue, contract=contract)
         payload = None
+    spec = with_current_contract(state, spec)
     remade = Remade(job.id, job_version(state, job), 0, payload, needs.keys, notes=needs.notes)
     yield from remake_jobs(state, RemakeJobs([remade], [spec]), effects)
     if (callbacks := tables.callbacks.find(job.id)) is not None:

@@ -181,9 +181,8 @@ def _create_job(
     if changes is not UNCHANGED:
         spec = changed_spec(spec, changes)
         payload = changes.payload if changes.payload is not None else payload
-    applications = state.tables.applications
-    if applications.by_name and ("schedule", row.id) not in applications.owners:
-        spec = with_current_contract(state, spec)  # An owned run follows its definition instead.
+    if state.tables.applications.by_name:
+        spec = with_current_contract(state, spec)
     job = create_schedule_run(state, spec, payload, row.id, logical.nominal_ms, effects)
     job_id = job.id
     if logical.start_ms:  # The commands of older feature levels have no data intervals.

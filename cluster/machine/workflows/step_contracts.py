@@ -29,6 +29,13 @@ def note_writer(state: State, step: Step, worker_id: int) -> None:
         step.writers = (*step.writers, worker.version)[-WRITERS_MAX:]
 
 
+def note_event(state: State, flow: Workflow, step: Step) -> None:
+    """An event counts as written for the version that is current when it arrives."""
+    owners = (lane_owner(state, plan.spec) for plan in flow.plans if plan.has_job)
+    if (owner := next((each for each in owners if each.contract), None)) is not None:
+        step.writers = (owner.version,)
+
+
 def writers_of_inputs(flow: Workflow, plan: StepPlan) -> tuple[str, ...]:
     names = (name for source in plan.data_sources() for name in flow.steps[source].writers)
     return tuple(dict.fromkeys(names))[-WRITERS_MAX:]
@@ -44,10 +51,10 @@ def spec_of_step(state: State, flow: Workflow, plan: StepPlan) -> JobSpec:
 
 
 def _contract_in(state: State, version_names: Iterable[str], task: str) -> str:
-    return assigned_text([_declared_contract(state, name, task) for name in version_names])
+    return assigned_text([declared_contract(state, name, task) for name in version_names])
 
 
-def _declared_contract(state: State, version_name: str, task: str) -> str:
+def declared_contract(state: State, version_name: str, task: str) -> str:
     """The task may belong to another pool of the version's release."""
     if (version := state.tables.versions.find(version_name)) is None:
         return ""

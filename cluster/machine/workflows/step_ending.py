@@ -9,6 +9,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.outcome_json_for_dependents import JobEnd, encode_outcome
 from cluster.machine.state import State
 from cluster.machine.workflows.output_conditions import unmet_conditions
+from cluster.machine.workflows.step_contracts import note_event
 from cluster.machine.workflows.step_readiness import output_of
 from cluster.machine.workflows.table import Workflow
 from cluster.machine.workflows.which_failures_are_handled import FAILED_STATES, unhandled_failures
@@ -23,6 +24,8 @@ def end_step(state: State, flow: Workflow, step_index: int, state_after: int, re
     step = flow.steps[step_index]
     if flow.plans[step_index].wait is not None:
         state.tables.workflows.stop_awaiting(flow, step_index)
+        if state.tables.applications.by_name and is_outcome_read(state, flow, step_index):
+            note_event(state, flow, step)
     step.state, step.reason, step.ended_ms = (
         state_after,
         reason[:REASON_CHARACTERS_MAX],

@@ -11,6 +11,7 @@ from collections.abc import Generator, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import TYPE_CHECKING, Any, NoReturn, Self
 
+from .task_contracts import framework_call
 from .utils import uuid
 
 if TYPE_CHECKING:
@@ -27,10 +28,14 @@ NO_STAMPS = (
 )
 
 
+CONTRACT = "quorate_contract"  # the field of a stored signature that has its contract
+
+
 class Signature(dict[str, Any]):
     """A task call with its arguments and options. `a | b` builds a chain."""
 
     kind: str | None = None
+    contract: str | None = None  # of the release that has stored this call in a canvas
 
     def __init__(
         self,
@@ -117,6 +122,7 @@ class Signature(dict[str, Any]):
         copy = cls.__new__(cls)
         dict.__init__(copy, {"args": (), "subtask_type": None, "immutable": False, **fields})
         copy._app = app
+        copy.contract = copy.pop(CONTRACT, None) or getattr(fields, "contract", None)
         copy.kwargs, copy.options = dict(copy.get("kwargs", ())), dict(copy.get("options", ()))
         for name in copy.options.keys() & LINKS:
             copy.options[name] = listed(copy.options[name])
@@ -545,13 +551,26 @@ def _can_run_alone(node: Signature) -> bool:
 
 def xmap(task: Any, it: Iterable[Any], app: Celery | None = None, **options: Any) -> Signature:
     """Returns the signature of one job that calls the task for each item."""
-    return Signature(MAP, (), {"task": task, "it": list(it)}, options, immutable=True, app=app)
+    return _mapping(MAP, task, [*it], options, app)
 
 
 def xstarmap(task: Any, it: Iterable[Any], app: Celery | None = None, **options: Any) -> Signature:
     """Returns the signature of one job that calls the task for each item, with the item as its
     argument list."""
-    return Signature(STARMAP, (), {"task": task, "it": list(it)}, options, immutable=True, app=app)
+    return _mapping(STARMAP, task, [*it], options, app)
+
+
+def _mapping(
+    name: str, task: Any, items: list[Any], options: dict[str, Any], app: Celery | None
+) -> Signature:
+    if isinstance(task, Signature) and items and task.task in task.app.tasks:
+        args = items[0] if name == STARMAP else items[:1]
+        if isinstance(args, list | tuple) and (
+            contract := framework_call(task.type).contract_for(args, {})
+        ):
+            task = task.clone()
+            task[CONTRACT] = contract
+    return Signature(name, (), {"task": task, "it": items}, options, immutable=True, app=app)
 
 
 class chunks(group):

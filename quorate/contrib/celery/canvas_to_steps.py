@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
 from .canvas import (
+    CONTRACT,
     FIXED,
     LINKS,
     LazyHeader,
@@ -25,6 +26,7 @@ from .canvas import (
 from .result import AsyncResult, GroupResult
 from .routes import queue_name
 from .serialization import encode
+from .task_contracts import framework_call
 from .utils import uuid
 
 if TYPE_CHECKING:
@@ -220,7 +222,19 @@ def _compact(node: Signature) -> dict[str, Any]:
     for name in ("connection", "producer", "publisher"):
         options.pop(name, None)
     fields = {**node, "args": list(node.args), "kwargs": kwargs, "options": options}
+    fields[CONTRACT] = node.contract or _own_contract(node)
     return {name: value for name, value in fields.items() if value}
+
+
+def _own_contract(node: Signature) -> str | None:
+    """The worker that continues the canvas may run another release, so the call is stored with
+    its contract. The result of the previous step may precede its arguments."""
+    if node.kind is not None or (task := node.app.tasks.get(node.task)) is None:
+        return None
+    call = framework_call(task)
+    return call.contract_for(node.args, node.kwargs) or call.contract_for(
+        (None, *node.args), node.kwargs
+    )
 
 
 def restored(steps: Iterable[Any], app: Celery) -> Plan:

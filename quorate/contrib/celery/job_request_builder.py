@@ -72,7 +72,9 @@ def request_of(
     else:
         options["tags"] = [*options.get("tags", ()), ids.task_tag(message.id)]
     request = job_of(str(sig.task), message, options, tenant_prefix)
-    if (task := app.tasks.get(request.name)) is not None:
+    if sig.contract:
+        request.contract = sig.contract
+    elif (task := app.tasks.get(request.name)) is not None:
         request.contract = framework_call(task).contract_for(sig.args, sig.kwargs)
     return request
 

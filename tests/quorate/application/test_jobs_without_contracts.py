@@ -324,3 +324,86 @@ async def test_an_encrypted_job_waits_for_its_reader(rolls_back: bool) -> None:
                 done = (await old.app.client.jobs.list(status="completed")).items
                 follow_up = max((each.job_id for each in done), key=int)
                 assert await old.app.client.handle(follow_up).result(10) == {"order": 3, "cents": 5}
+
+
+@pytest.mark.parametrize("repair", ["retry", "clone"])
+async def test_a_repeated_run_of_a_declared_schedule_keeps_its_argument(
+    site: Site, repair: str
+) -> None:
+    def failing(days: int = 30) -> None:
+        raise ValueError("a bug")
+
+    old, new = declare(site.app(), failing), declare(site.app(), by_batch)
+    old.app.every("1h", id="nightly", payload=365)(old)
+    await deploy(old, "v1")
+    worker = await site.start(old.app, release="v1")
+    await site.client.schedules.trigger("nightly")
+    await asyncio.sleep(3)
+    await site.stop(worker)
+    await deploy(new, "v2")
+    await site.start(new.app, release="v2")
+    (dead,) = (await site.client.jobs.list(status="failed")).items
+    job = await getattr(site.client.jobs, repair)(dead.job_id)
+    assert await site.client.handle(job.id).result(10) == by_batch(days=365)
+
+
+async def test_a_job_of_an_older_sdk_goes_to_the_code_that_reads_its_field(
+    site: Site, caplog: pytest.LogCaptureFixture
+) -> None:
+    new, old = await refunds(site)
+    worker = await site.start(old.app, release="v1")
+    await site.start(new.app, release="v2")
+    request = old.job(PartialRefund(1, 5))._without_contract()
+    assert await (await site.client.submit_request(request)).result(10) == BODY
+    await site.stop(worker)
+    assert await (await site.client.submit_request(request)).result(10) == {"order": 1}
+    assert "value.cents" in caplog.text
+
+
+async def test_an_event_keeps_the_contract_of_its_arrival(site: Site) -> None:
+    seen = []
+
+    async def release(name: str, kind: Any) -> tuple[Any, Any]:
+        async def refund(approval: Any) -> None:
+            seen.append(approval)
+
+        refund.__annotations__["approval"] = kind
+        flow = (app := site.app()).workflow("refund")
+        waits = [flow.wait("approval", event="approved"), flow.wait("money", event="paid")]
+        flow.add(app.task("refund")(refund), "refund", after=waits)
+        await deploy(declare(app, by_days), name)
+        await site.start(app, release=name)
+        return app, flow
+
+    _, flow = await release("v1", PartialRefund)
+    run = await flow.submit()
+    await site.client.events.send("approved", BODY)
+    await release("v2", Refund)
+    await site.client.events.send("paid")
+    await run.wait(10)
+    assert seen == [PartialRefund(1, 5)]
+
+
+async def test_an_earlier_release_writes_no_input_for_a_changed_step(site: Site) -> None:
+    async def release(name: str, fields: list[str]) -> Any:
+        app, kind = site.app(), make_dataclass("Row", [(each, int) for each in fields])
+
+        async def make(item: int) -> Any:
+            await asyncio.sleep(1)
+            return kind(*[item] * len(fields))
+
+        async def total(rows: Any) -> int:
+            return len(rows)
+
+        make.__annotations__["return"] = kind
+        total.__annotations__["rows"] = list[kind]
+        flow = app.workflow("rows")
+        made = flow.add(app.task("make")(make), "make", each=[*range(8)])
+        flow.add(app.task("total")(total), "total", after=made)
+        await deploy(declare(app, by_days), name)
+        await site.start(app, release=name, slots=2)
+        return flow
+
+    await release("v1", ["cents"])
+    run = await (await release("v2", ["cents", "tax"])).submit()
+    assert await run.result(30) == 8

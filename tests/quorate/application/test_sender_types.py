@@ -247,6 +247,7 @@ def test_a_number_keeps_its_meaning(
     new, _ = in_order(form, *names)
     problem = problem_of(kind(old), kind(new), value(sent))
     assert problem == "" if fits else "another order" in problem
+    assert passes_plan(kind(old), kind(new)) == fits
 
 
 def test_a_member_that_has_kept_its_number_fits() -> None:

@@ -21,6 +21,10 @@ app.conf.task_default_queue = "depot"
 def ship({ship}):
     return "{release}"
 
+@app.task(name="echo")
+def echo(value):
+    return value
+
 @app.task(name="purge")
 def purge({purge}):
     return days
@@ -30,7 +34,22 @@ PARAMETERS = {
     "v2": {"ship": "order, address, carrier", "purge": "batch=500, days=30"},
 }
 FINDINGS = ("arguments:ship", "callers:ship", "callers:purge")
-SUBMIT = "from depot import *; print(ship.delay(7, 'Main Street').id, purge.delay(365).id)"
+SUBMIT = """
+from depot import *
+from quorate.celery import chord
+
+sent = [
+    ship.delay(7, "Main Street"),
+    purge.delay(365),
+    (echo.s(7) | ship.s("Main Street")).delay(),
+    (echo.s(365) | purge.s()).delay(),
+    chord([echo.s(0)], purge.si(365)).delay(),
+    purge.starmap([(365,)]).delay(),
+    purge.map([365]).delay(),
+]
+print(*(each.id for each in sent))
+"""
+EXPECTED = ["v1", "365", "v1", "365", "365", "[365]", "[365]"]
 RESULTS = "import sys, depot; print(*(depot.app.AsyncResult(i).get(60) for i in sys.argv[1:]))"
 
 
@@ -61,11 +80,11 @@ def test_jobs_keep_their_arguments_through_a_deploy(quorate_node: str, tmp_path:
     command = ("-m", "quorate.celery", "-A", "depot", "worker", "-c", "1", "-l", "CRITICAL")
     workers = [start("v1", *command)]
     try:
-        assert run("v1", "-c", RESULTS, *ids).split() == ["v1", "365"]
+        assert run("v1", "-c", RESULTS, *ids).split() == EXPECTED
         run("v2", "-m", "quorate", "apps", "retire", "depot")
         workers.append(start("v2", *command))
         ids = run("v1", "-c", SUBMIT).split()
-        assert run("v2", "-c", RESULTS, *ids).split() == ["v1", "365"]
+        assert run("v2", "-c", RESULTS, *ids).split() == EXPECTED
     finally:
         for worker in workers:
             worker.terminate()
