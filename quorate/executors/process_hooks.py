@@ -27,7 +27,7 @@ from ..aliases import when_imported
 from ..application.context import CURRENT, Context
 from ..application.durable.interruptible_thread_call import RUNNING, ThreadCall
 from ..wire.compatibility import LEFT_PROCESSES
-from ..wire.fork_safety import spawn_lock
+from ..wire.fork_safety import forking, without_forks
 from .child_pipes import ChildPipes
 from .command import SHELL
 from .job_processes import BareChild, Child, JobProcesses, is_running
@@ -83,7 +83,7 @@ def _processes_of(owner: Owner) -> JobProcesses:
 
 def _recording(construct: Method) -> Method:
     def construct_and_record(child: Any, /, *args: Any, **options: Any) -> None:
-        with spawn_lock():
+        with forking() if options.get("preexec_fn") else without_forks():
             construct(child, *args, **options)
         if options.get("start_new_session"):
             return
@@ -100,8 +100,10 @@ def _recording(construct: Method) -> Method:
 
 
 def _recording_pid(start: Method) -> Method:
+    runs_hooks = start.__name__.startswith("fork")
+
     def start_and_record(*args: Any, **options: Any) -> Any:
-        with spawn_lock():
+        with forking() if runs_hooks else nullcontext():
             started = start(*args, **options)
         pid = started[0] if isinstance(started, tuple) else started  # `forkpty` returns a pair.
         if pid and not _is_in_multiprocessing.get() and (owner := _owner()) is not None:
@@ -118,7 +120,7 @@ def _spawning(method: Method) -> Method:
     @coroutine
     def first_step_locked(work: Coroutine[Any, Any, Any]) -> Generator[Any, Any, Any]:
         try:
-            with spawn_lock():
+            with forking():
                 awaited = work.send(None)
             while True:
                 try:

@@ -10,12 +10,16 @@ import _thread
 import importlib
 import logging  # noqa: F401
 import os
+import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from types import ModuleType
 
 FORK_WAIT_SECONDS = 10.0  # The limit prevents a deadlock if an import waits for the forking thread.
+# A fork that takes longer is stuck in a library's hook, which may wait for the waiting thread.
+HOOK_WAIT_SECONDS = 1.0
 
+_starts: dict[int, _thread.RLock] = {}  # Each program start holds one of these, by its thread's id.
 _imports: set[_thread.RLock] = set()  # Each import in progress holds one of these locks.
 
 
@@ -37,16 +41,47 @@ class ProcessLock:
 
 # Held during a fork. Hold it for short work that a child must not inherit half done.
 fork_lock = ProcessLock()
-# `Popen` waits until every copy of a pipe is closed. If another thread forked meanwhile, it would
-# wait for as long as that fork lives. So a worker holds this lock for both, before any other lock.
-spawn_lock = ProcessLock()
+# Calls that run the fork hooks of libraries take turns. Other program starts never wait for this.
+_fork_turn = ProcessLock()
+
+
+@contextmanager
+def _held_if_possible(lock: _thread.RLock, seconds: float) -> Iterator[None]:
+    is_held = lock.acquire(timeout=seconds)
+    try:
+        yield
+    finally:
+        if is_held:
+            lock.release()
 
 
 @contextmanager
 def without_forks() -> Iterator[None]:
-    """Keeps other threads from forking while the worker starts a program."""
-    with spawn_lock(), fork_lock():  # A fork that bypasses the worker's hooks takes the second.
+    """Makes a fork in another thread wait while the block starts a program.
+
+    `Popen` waits until every copy of a pipe is closed. If another thread forked meanwhile, it would
+    wait for as long as that fork lives. Program starts do not wait for each other.
+    """
+    thread = _thread.get_ident()
+    if thread in _starts:
         yield
+        return
+    in_progress = _thread.RLock()
+    with in_progress:
+        try:
+            with _held_if_possible(fork_lock(), HOOK_WAIT_SECONDS):
+                _starts[thread] = in_progress
+            yield
+        finally:
+            _starts.pop(thread, None)
+
+
+def forking() -> AbstractContextManager[None]:
+    """Surrounds a call that runs the fork hooks, such as `Popen` with a `preexec_fn`. Such a call
+    cannot use `without_forks`, because the fork that would wait for it holds the hooks' locks."""
+    if _thread.get_ident() in _starts:
+        return nullcontext()
+    return _held_if_possible(_fork_turn(), FORK_WAIT_SECONDS)
 
 
 @contextmanager
@@ -55,7 +90,7 @@ def late_import() -> Iterator[None]:
     in_progress = _thread.RLock()
     with in_progress:
         try:
-            with fork_lock():
+            with _held_if_possible(fork_lock(), HOOK_WAIT_SECONDS):
                 _imports.add(in_progress)
             yield
         finally:
@@ -76,6 +111,24 @@ def _before_fork() -> None:
             if in_progress.acquire(timeout=FORK_WAIT_SECONDS):
                 in_progress.release()
         awaited |= pending
+    if _thread.get_ident() not in _starts:  # Otherwise the child closes the pipes at its `exec`.
+        _wait_for_starts()
+
+
+def _wait_for_starts() -> None:
+    deadline = time.monotonic() + FORK_WAIT_SECONDS
+    while pending := [*_starts.values()]:
+        seconds = deadline - time.monotonic()
+        if seconds <= 0 or not pending[0].acquire(timeout=seconds):
+            return
+        pending[0].release()
+        if pending[0] in [*_starts.values()]:  # It belongs to a greenlet of this thread.
+            return
+
+
+def _after_fork() -> None:
+    _imports.clear()
+    _starts.clear()
 
 
 # Hooks run in reverse order. This one must run before that of `logging`, whose lock imports need.
@@ -83,5 +136,5 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(
         before=_before_fork,
         after_in_parent=lambda: fork_lock().release(),
-        after_in_child=_imports.clear,
+        after_in_child=_after_fork,
     )

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -240,3 +242,54 @@ async def test_a_fork_does_not_block_the_start_of_a_program(
     await observed.finished(await observed.add("is_ready"))
     for job_id in (await observed.add(task, payload), fork):
         assert (await observed.finished(job_id))["status"] == "completed"
+
+
+# Like loguru, this module locks its handler around a fork, and the handler runs a program.
+FORK_HOOK = """
+import os, threading
+handler, is_logging, is_forking = threading.Lock(), threading.Event(), threading.Event()
+os.register_at_fork(
+    before=lambda: (is_forking.set(), handler.acquire()),
+    after_in_parent=handler.release,
+    after_in_child=handler.release,
+)
+"""
+FORK_HOOK_TASKS = """
+import multiprocessing, subprocess, threading
+from quorate import Scheduler
+
+app = Scheduler(name="shop")
+
+def log() -> None:
+    with handler:
+        is_forking.clear()
+        is_logging.set()
+        is_forking.wait()
+        subprocess.run(["true"])
+
+@app.task()
+def fork(how: str) -> None:
+    thread = threading.Thread(target=log)
+    thread.start()
+    is_logging.wait()
+    if how == "preexec":
+        subprocess.run(["true"], preexec_fn=int)
+    else:
+        multiprocessing.get_context("fork").Process(target=int).start()
+    thread.join()
+"""
+
+
+@pytest.mark.parametrize("how", ["process", "preexec"])
+async def test_a_fork_hook_may_wait_for_a_thread_that_starts_a_program(
+    observed: ObservedNode, start_process: StartProcess, how: str
+) -> None:
+    await start_process(FORK_HOOK + FORK_HOOK_TASKS)
+    job_id = await observed.add("fork", how, timeout_seconds=5, max_retries=0)
+    assert (await observed.finished(job_id))["status"] == "completed"
+
+
+def test_a_fork_hook_that_is_older_than_quorate_causes_no_deadlock() -> None:
+    main = "from quorate.executors.process_hooks import track_processes as t; t(); fork('process')"
+    program = FORK_HOOK + FORK_HOOK_TASKS + main
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=20)
