@@ -161,7 +161,7 @@ class JournalCopy(MemoryStepStore):
     def _conclude(self, action: str, *, is_change: bool = False) -> None:
         """Judges a replay that the rule lets go on."""
         function, unreached = self._stub.function(), self._unreached()
-        is_past = not function.expected.has_effects_ahead or action in ("waits", "ends")
+        is_past = not function.rule.has_effects_ahead or action in ("waits", "ends")
         may_go_on = any(map(function.rule.is_added, function.open))
         if is_past and not may_go_on and (problem := function.rule.skipped_undo()):
             self.decide("stops", f"if it fails or is cancelled: {problem}")

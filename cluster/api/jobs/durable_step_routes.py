@@ -70,7 +70,7 @@ from cluster.machine.views import JobView
 from cluster.policy.retry_backoff import retry_delay_ms
 from quorate.wire import decoders
 from quorate.wire import durable as wire
-from quorate.wire.durable_values import ADDED, ARGUMENTS, DECISIONS, KEY_USED, RENAMED
+from quorate.wire.durable_values import ADDED, ARGUMENTS, DECISIONS, KEY_USED, RENAMED, SKIPPED
 from quorate.wire.parsing.encoded_attributes import NO_PAYLOAD
 
 routes = Routes("jobs")
@@ -326,7 +326,7 @@ def mark_of(name: bytes, level: int) -> int:
         return 0
     parts = decode_step_name(name)
     last = parts[-1] if isinstance(parts, list) and parts else parts
-    if level >= LEVEL_15 and (last == RENAMED or parts == [ARGUMENTS, ADDED]):
+    if level >= LEVEL_15 and (last in (RENAMED, SKIPPED) or parts == [ARGUMENTS, ADDED]):
         return records.LASTING_MARK
     return MARKS.get(last, 0) if isinstance(last, str) else 0
 

@@ -49,7 +49,7 @@ from cluster.machine.durable.step_journal import (
     Save,
     Wait,
 )
-from cluster.machine.durable.steps_kept_on_retry import seed_journal
+from cluster.machine.durable.steps_kept_on_retry import is_lasting, seed_journal
 from cluster.machine.durable.table import Functions
 from cluster.machine.durable.wakeups import durable_functions, end_wait, next_event, take_event
 from cluster.machine.effects import Effects
@@ -295,8 +295,12 @@ def _declare(state: State, job: Job, row: Function, move: Declare) -> Rejected |
 
 
 def _inherit_key_seed(state: State, job: Job, row: Function) -> None:
-    """Derive the keys of a new function from its caller, workflow or schedule, if it has one."""
-    if state.level >= LEVEL_14 and job.id not in state.tables.functions.by_job:
+    """Derive the keys of a new function from its caller, workflow or schedule, if it has one.
+    The function may have saved its arguments before its first declaration."""
+    table = state.tables.functions
+    has_only_arguments = len(row.records) == 1 and is_lasting(row.records[0])
+    is_first = has_only_arguments and not row.restarts and job.id not in table.declarations.by_job
+    if state.level >= LEVEL_14 and (is_first or job.id not in table.by_job):
         row.key_seed = key_seed_of(state, job, state.tables.watched.of(job.id))
 
 

@@ -193,8 +193,8 @@ def trim_for_retry(
         if has_lasting_keys:
             _note_key_rounds(row, old)
             row.note_repair(keeps_steps=not reruns if has_new_payload else old.keeps_steps)
-            has_begun_steps = any(map(is_key_use, compress(row.records, keep_mask)))
-            if has_new_payload or (rewinds and has_begun_steps):
+            drops_work = keep_count is not None and keep_count < len(row.records)
+            if has_new_payload or (drops_work and _keeps_begun_step(row, keep_mask)):
                 _allow_another_path(state, row, sum(keep_mask))
     row.event_positions = _rewound_positions(row, keep_mask)
     state.tables.mailboxes.rewind(job_id, row.records, keep_mask)
@@ -202,6 +202,10 @@ def trim_for_retry(
     table.declarations.restart(row)
     row.restarts, row.away = row.restarts + 1, 0
     return True
+
+
+def _keeps_begun_step(row: Function, keep_mask: Sequence[bool]) -> bool:
+    return any(map(is_key_use, compress(row.records, keep_mask)))
 
 
 def _without_failures(row: Function, failed_steps: int) -> list[bool]:

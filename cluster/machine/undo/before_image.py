@@ -17,6 +17,7 @@ from msgspec import Struct
 
 from cluster.machine.base.feature_levels import LEVEL_11, LEVEL_15
 from cluster.machine.durable.child_call_table import CALLS, Caller
+from cluster.machine.durable.declarations import Declaration
 from cluster.machine.durable.step_journal import Function
 from cluster.machine.jobs.checkpoints import Checkpoint
 from cluster.machine.jobs.dead_letters import (
@@ -50,6 +51,7 @@ class BeforeImage(Struct, array_like=True, gc=False):
     * `spent`: the budget spending of dead letters, from level 11 on.
     * `called`: the jobs that a function's call created, from level 11 on.
     * `failed_calls`: from level 15 on, the calls between dead letters of which one is in the image.
+    * `declarations`: from level 15 on, those of `functions`, which name the code that ran them.
     """
 
     letters: DeadColumns
@@ -64,6 +66,7 @@ class BeforeImage(Struct, array_like=True, gc=False):
     spent: dict[int, SpentByJob] = {}
     called: list[int] = []
     failed_calls: list[Caller] = []
+    declarations: list[Declaration] = []
 
     @property
     def has_more(self) -> bool:
@@ -79,7 +82,7 @@ class BeforeImage(Struct, array_like=True, gc=False):
     def encoded(self) -> bytes:
         """Encode the image. Empty fields from `spent` on are omitted, as in earlier releases."""
         fields = msgspec.structs.astuple(self)
-        empty = [*takewhile(not_, (self.failed_calls, self.called, self.spent))]
+        empty = [*takewhile(not_, (self.declarations, self.failed_calls, self.called, self.spent))]
         return encode_stable(fields[: len(fields) - len(empty)])
 
     def only(self, job_ids: Collection[int]) -> BeforeImage:
@@ -112,6 +115,7 @@ class BeforeImage(Struct, array_like=True, gc=False):
                 for each in self.failed_calls
                 if not kept_ids.isdisjoint({each.job_id, *each.calls})
             ],
+            declarations=[each for each in self.declarations if each.job_id in kept_ids],
         )
 
 
@@ -184,6 +188,9 @@ def before_image_of(
             image.checkpoints.append(tables.checkpoints.row_of(job_id))
         if (function := tables.functions.find(job_id)) is not None:
             image.functions.append(msgspec.structs.replace(function))
+        declaration = tables.functions.declarations.by_job.get(job_id)
+        if declaration is not None and state.level >= LEVEL_15:
+            image.declarations.append(msgspec.structs.replace(declaration, has_diverged=False))
     image.checkpoints += [letter.checkpoint for letter in letters if letter.checkpoint]
     if tables.watched or tables.dependents:
         _add_links(state, letters, image)

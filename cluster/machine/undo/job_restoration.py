@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from cluster.machine.base.feature_levels import LEVEL_11, LEVEL_14, LEVEL_15
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.command_results import CreatedId, Rejected, Result, UndoResult
+from cluster.machine.durable.declarations import Declaration
 from cluster.machine.durable.step_journal import JOB_UNSUCCESSFUL
 from cluster.machine.durable.steps_kept_on_retry import trim_for_retry
 from cluster.machine.effects import UNDONE_ERROR_TYPE, Finished, note_returning
@@ -314,6 +315,8 @@ def _restore_side_tables(state: State, job_id: int, side_data: UndoPageData) -> 
         function.waits = ()  # The next attempt reopens them.
         function.size = sum(record.size for record in function.records)
         tables.functions.load([function])
+        if (declaration := side_data.declarations.get(job_id)) is not None:
+            tables.functions.declarations.load([declaration])
         keep_count = _records_to_keep(function, side_data.since_ms)
         if state.level >= LEVEL_15:
             trim_for_retry(state, job_id, keep_count, new_keys=(), keeps_round=True)
@@ -439,6 +442,7 @@ class UndoPageData(NamedTuple):
     started: list[int]  # follow-up jobs that have already started
     cancelled: set[int]  # replayed jobs that another undo brings back
     failed_calls: dict[int, list[Caller]]  # by the id of the caller, and by that of the called job
+    declarations: dict[int, Declaration]
 
     @classmethod
     def of(
@@ -462,6 +466,7 @@ class UndoPageData(NamedTuple):
             {each.job_id: each for each in before_image.checkpoints},
             {each.job_id: each for each in before_image.functions},
             {each.job_id: each for each in before_image.callers}, [], [], set(), failed_calls,
+            {each.job_id: each for each in before_image.declarations},
         )  # fmt: skip
 
     def dependency_row_of(self, state: State, job: Job) -> Dependents | None:

@@ -92,11 +92,6 @@ class ExpectedWork:
     def has_calls_ahead(self) -> bool:
         return any(each.timer is None and not each.is_reached for each in self.ahead())
 
-    @property
-    def has_effects_ahead(self) -> bool:
-        """Whether those include a step or child job, for which the function may have a clean-up."""
-        return any(each.record and each.record.kind in ("step", "job") for each in self.ahead())
-
     # -- timers ----------------------------------------------------------------------------------
 
     def next_timers(self, scope: TaskScope, before: float) -> tuple[Expected, list[Timer]] | None:

@@ -133,11 +133,14 @@ class JobCancellation:
         starts: the release may have removed that wait, and the step may be the one after it."""
         function = self._function
         calls = [call for call in function.open if not call.is_cut_off_again]
-        if not function.expected.has_effects_ahead:
+        if not function.rule.has_effects_ahead:
             return {call for call in calls if call.kind == "value" or self._defers(call)}
+        has_undos_ahead = any(function.rule.unreached_undos())
         for call in calls:
-            if not call.is_brief and function.sequencer.is_new(call):
+            is_in_the_way = has_undos_ahead and function.rule.is_added(call)
+            if not call.is_brief and (is_in_the_way or function.sequencer.is_new(call)):
                 call.is_hurried = True
+                function.waits.wake(call.key)
         # A replay finds the result of a call that was hurried.
         is_replay = self._journal.cancelled_at is not None
         return {
@@ -180,7 +183,7 @@ class JobCancellation:
         function, threads = self._function, self._context.threads
         if (recorded := self._journal.cancelled_at) is None:
             problem = next(filter(None, map(self._skipped_by, function.open)), "")
-            if problem and function.expected.has_effects_ahead:
+            if problem and function.rule.has_effects_ahead:
                 if function.rule.is_enforced:
                     function.halt(ReplayDiverged(problem))
                     return

@@ -155,6 +155,27 @@ class ReplayRule:
             not (self.is_removed(each) or names.read(each.name) in skipped) for each in begun
         )
 
+    @property
+    def has_effects_ahead(self) -> bool:
+        """Whether the code may yet reach a step or child job, for which it may have a clean-up."""
+        records = (each.record for each in self._expected.ahead() if self.is_in_code(each))
+        return any(each and each.kind in ("step", "job") and not _is_undo(each) for each in records)
+
+    def unreached_undos(self) -> Iterator[StepView]:
+        """Yields the steps whose undos the replay has yet to register. A step without a result
+        counts only in a cancelled job, which finishes the step in order to undo it."""
+        journal, declared = self._journal, self._function.undos.declared
+        for entry in self._expected.entries if journal.with_undo else ():
+            if (record := entry.record) is None or names.read(record.name) not in journal.with_undo:
+                continue
+            if record.status == "retrying" and journal.cancellation:
+                key = journal.key_of(record.name)
+                is_owed = key in journal.begun and key not in declared and self.must_reach(entry)
+            else:
+                is_owed = record.status == "completed"
+            if is_owed and not self._is_undo_given_up(record):
+                yield record
+
     # -- judgements ------------------------------------------------------------------------------
 
     def skipped_work(self, action: str) -> str:
@@ -260,15 +281,13 @@ class ReplayRule:
 
     def skipped_undo(self) -> str:
         """Judges a job that has to run its undos."""
-        for entry in self._expected.steps_with_undo():
-            assert entry.record is not None
-            if not self._is_undo_given_up(entry.record):
-                return (
-                    f"The job must undo the step {name_text(entry.record.name)!r}, but its replay "
-                    "ended before that step. It is tried again until a replay reaches the step. To "
-                    "give the undo up, declare the step with ctx.removed."
-                )
-        return self.missing_undo()
+        if (record := next(self.unreached_undos(), None)) is None:
+            return self.missing_undo()
+        return (
+            f"The job must undo the step {name_text(record.name)!r}, but its replay "
+            "ended before that step. It is tried again until a replay reaches the step. To "
+            "give the undo up, declare the step with ctx.removed."
+        )
 
     def missing_undo(self) -> str:
         """Judges a job that may have to run its undos, by the steps that the replay has passed."""

@@ -91,9 +91,10 @@ class SleepsAndWaits:
             else:
                 due = journal.due_of(record)
                 self.open[call] = due - journal.read_seconds, inputs
-            await function.waits.until(call, due)
+            await function.waits.until(call, 0.0 if call.is_hurried else due, call.key)
             function.go_live()
-            if record is None and len(function.open) == 1 and function.decisions.inputs == inputs:
+            is_alone = len(function.open) == 1 and function.decisions.inputs == inputs
+            if record is None and is_alone and not call.is_hurried:
                 await function.sequencer.turn(call, function.known)
             else:  # Its place among the other inputs matters.
                 move = DurableRequest("slept", call.key, Raw(SLEEP_RESULT), began)
@@ -195,8 +196,9 @@ class SleepsAndWaits:
     async def _await_result(self, call: OpenCall, due: float) -> StepView | None:
         function, key = self._function, call.key
         while (record := self._journal.saved.pop(key, None)) is None:
-            await function.waits.until(call, due, key)
-            if key in self._journal.saved or self._store.time() + EARLY_SECONDS < due:
+            await function.waits.until(call, 0.0 if call.is_hurried else due, key)
+            is_early = not call.is_hurried and self._store.time() + EARLY_SECONDS < due
+            if is_early or key in self._journal.saved:
                 continue
             answer = await function.send_move(
                 DurableRequest("missed", key, began=function.known, wait=call.wait), call

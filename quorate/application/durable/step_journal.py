@@ -304,6 +304,8 @@ class StepJournal(Struct, eq=False, dict=True):
         elif (decision := interruption_of(item)) is None:
             if item.kind not in ("cancellation", "clean_up"):
                 self.saved[key] = item
+            if 0 < self._last_skip <= item.began:  # A retry has run the skipped work after all.
+                self.skipped.discard(key)
             if item.kind == "step":
                 self.last_step = item.number
                 is_patch = isinstance(item.name, list) and PATCHED in item.name[:-1]
@@ -396,6 +398,8 @@ class StepJournal(Struct, eq=False, dict=True):
         key = self.key_of(decision.of)
         if decision.kind != RENAMED and is_own:  # A clone has only copied the record.
             self.begun[key] = decision
+            if self._last_skip:
+                self.skipped.discard(key)
         if (
             name := decision.source if decision.key_name is None else decision.key_name
         ) is not None:

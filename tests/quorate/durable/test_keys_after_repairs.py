@@ -6,8 +6,10 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
 from unittest.mock import patch
+from uuid import UUID, uuid4
 
 import pytest
+from pydantic import Field
 from shop_releases import Shop, open_shop
 
 from quorate import Context, NonRetryable, Retry, RetryLater, Scheduler, Worker
@@ -577,7 +579,8 @@ async def test_added_work_does_not_move_an_interrupted_step_to_a_patch(
     assert (await shop.job.status(), charges(shop)) == ("completed", 1)
 
 
-async def test_an_undo_that_was_given_up_stays_so(shop: Shop) -> None:
+@pytest.mark.parametrize("from_step", [None, "pay"])
+async def test_an_undo_that_was_given_up_stays_so(shop: Shop, from_step: str | None) -> None:
     def naming(name: str) -> Any:
         async def order(ctx: Context) -> None:
             await paying(shop, name, undo=f"undo {name}")(ctx)
@@ -590,8 +593,30 @@ async def test_an_undo_that_was_given_up_stays_so(shop: Shop) -> None:
     await shop.begin(naming("charge"))
     await shop.deploy(naming("pay"))
     await shop.retry(accept_changes=True)
-    await shop.retry(failed_steps="repeat")
+    await shop.retry(failed_steps="repeat", from_step=from_step)
     assert await shop.job.status() == "failed" and shop.done.count("undo pay") == 2
+
+
+@pytest.mark.parametrize("from_step", ["plan", "charge"])
+async def test_a_step_that_was_given_up_is_protected_when_it_runs_again(
+    shop: Shop, from_step: str
+) -> None:
+    async def old(ctx: Context) -> None:
+        await shop.step("plan")
+        await shop.step("charge", "refund")
+        await shop.wait()
+
+    async def new(ctx: Context) -> None:
+        await shop.step("plan")
+        raise NonRetryable("sold out")
+
+    await shop.begin(old)
+    await shop.deploy(new)
+    await shop.retry(accept_changes=True)
+    await shop.deploy(old)
+    await shop.retry(from_step=from_step)
+    await shop.deploy(new)
+    assert shop.done.count("charge") == 2 and "has stopped" in await shop.why()
 
 
 @pytest.mark.parametrize("is_deployed", [False, True])
@@ -610,3 +635,38 @@ async def test_only_the_same_code_leaves_out_a_begun_step_after_a_retry_from_a_s
         await shop.deploy(order)
     await shop.retry(from_step="plan")
     assert ("has stopped" in await shop.why(), charges(shop)) == (is_deployed, 2 - is_deployed)
+
+
+async def test_a_call_with_a_default_from_a_factory_keeps_its_keys(shop: Shop) -> None:
+    async def pay(ctx: Context, reference: UUID = Field(default_factory=uuid4)) -> None:  # noqa: B008
+        await paying(shop, "charge", timeouts=1)(ctx)
+
+    async def order(ctx: Context) -> None:
+        await ctx.call("pay", "pay")
+
+    app, client = shop.app(order), shop.site.client
+    app.task(name="pay", max_retries=0)(pay)
+    await shop.site.start(app, release="1")
+    shop.job = await app.submit("order")
+    await asyncio.sleep(5)
+    await client.dlq.purge([each.job_id for each in (await client.dlq.list(name="pay")).items])
+    await shop.retry()
+    assert (await shop.job.status(), charges(shop)) == ("completed", 1)
+
+
+@pytest.mark.parametrize("options", [{}, {"payload": "new"}, {"from_step": "plan"}])
+async def test_taking_a_purge_back_does_not_excuse_changed_code(shop: Shop, options: Any) -> None:
+    def naming(name: str) -> Any:
+        async def order(ctx: Context, note: str = "") -> None:
+            await shop.step("plan")
+            await paying(shop, name, timeouts=1)(ctx)
+
+        return order
+
+    await shop.begin(naming("charge"))
+    transport = shop.site.client.transport
+    answer = await transport.json("POST", "/v1/dlq/purge", {"ids": [shop.job.id]})
+    await transport.json("POST", f"/v1/undo/{answer['undo']}")
+    await shop.deploy(naming("pay"))
+    await shop.retry(**options)
+    assert charges(shop) == 1 and "has stopped" in await shop.why()

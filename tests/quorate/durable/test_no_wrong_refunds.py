@@ -6,11 +6,13 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from shop_releases import Shop, open_shop
 
 from quorate import Context, NonRetryable, RetryLater, Scheduler, SyncContext
+from quorate.application.durable.step_store_interface import Store, SuspendTimeouts
 from quorate.errors import QuorateError, TaskDefinitionError
 from quorate.testing import eager
 
@@ -394,3 +396,73 @@ async def test_a_retry_ships_no_order_that_was_cancelled_during_its_refund(shop:
     await shop.retry(failed_steps="repeat")
     await asyncio.sleep(5)
     assert shop.done == ["charge", "ship", "refund", "refund"]
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+@pytest.mark.parametrize("wait", ["receive", "sleep", "confirm"])
+@pytest.mark.parametrize("has_result", [False, True])
+async def test_a_cancellation_in_an_added_wait_reaches_the_undo_behind_it(
+    shop: Shop, has_result: bool, wait: str, is_resumed: bool
+) -> None:
+    async def charge() -> None:
+        await shop.effect("charge")
+        if len(shop.done) == 1 and not has_result:
+            raise RetryLater(3)
+
+    async def old(ctx: Context) -> None:
+        await ctx.with_options(undo=lambda _: shop.effect("refund")).run("charge", charge)
+        await shop.wait()
+        await shop.step("ship")
+
+    async def new(ctx: Context) -> None:
+        ctx.added("check")
+        if wait == "sleep":
+            await ctx.sleep("check", "1d")
+        elif wait == "confirm":
+            await ctx.confirm("Go on?", timeout="1d", name="check")
+        else:
+            await shop.wait("check", topic="checks")
+        await old(ctx)
+
+    await shop.begin(old)
+    with patch.object(Store, "suspend_timeouts", SuspendTimeouts(*[0.2 if is_resumed else 99] * 3)):
+        await shop.deploy(new)
+        await asyncio.sleep(5)
+        await shop.job.cancel()
+        await asyncio.sleep(5)
+    assert (shop.done[-1], await shop.job.status()) == ("refund", "cancelled")
+    assert "ship" not in shop.done and len({*shop.keys["charge"]}) == 1
+
+
+@pytest.mark.parametrize("ahead", ["an undo", "a removed step"])
+async def test_a_cancelled_job_starts_no_step_on_its_way_to_work_that_no_code_reaches(
+    shop: Shop, ahead: str
+) -> None:
+    async def slowly(name: str) -> None:
+        await shop.effect(name)
+        if shop.done.count(name) == 1:
+            raise RetryLater(60)
+
+    def release(is_old: bool) -> Any:
+        async def order(ctx: Context) -> None:
+            charging = ctx.with_options(undo=lambda _: slowly("refund"))
+            await charging.run("charge", shop.effect, "charge")
+            if not is_old:
+                ctx.removed("check")
+            elif ahead == "an undo":
+                await shop.wait("check")
+            else:
+                await ctx.run("check", slowly, "check")
+            await shop.step("ship")
+
+        return order
+
+    await shop.begin(release(True))
+    if ahead == "a removed step":
+        await shop.stop()
+    await shop.job.cancel()
+    await asyncio.sleep(2)
+    await shop.deploy(release(False))
+    await asyncio.sleep(100)
+    assert "ship" not in shop.done
+    assert (shop.done[-1], await shop.job.status()) == ("refund", "cancelled")
