@@ -262,11 +262,13 @@ class SavedStep(StepView):
 
 class RepeatedStep(Answer):
     """A step that a retry by hand runs again, before other saved work. If it now completes, the
-    code may leave out the records between the numbers `after` and `until`."""
+    code may leave out the records between the numbers `after` and `until`. If `kept` is set,
+    the retry was from a step and has kept that many records, so later ones may have replaced it."""
 
     name: JsonValue
     after: int = 0
     until: int = 0
+    kept: int = 0
 
 
 class StepsAnswer(Answer):

@@ -434,7 +434,8 @@ def _steps_answer(
         unchecked=repair.unchecked,
         is_accepted=repair.is_accepted,
         repeated=[
-            wire.RepeatedStep(Raw(each.name), each.after, each.until) for each in repair.repeated
+            wire.RepeatedStep(Raw(each.name), each.after, each.until, each.kept)
+            for each in repair.repeated
         ],
         unread={} if query.news else _oldest_unread(services, view.id),
         awaited={

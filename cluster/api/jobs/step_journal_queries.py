@@ -52,7 +52,7 @@ from cluster.machine.mailboxes.table import TOPIC_PREFIX
 from cluster.machine.views import JobView
 from cluster.state_memory.spilling import load_spilled
 from quorate.wire.durable import STEP_BYTES_MAX, name_text
-from quorate.wire.durable_values import ADDED, ARGUMENTS, FunctionDecision
+from quorate.wire.durable_values import ADDED, ARGUMENTS, HAS_UNDO, FunctionDecision
 from quorate.wire.jobs import TimelineEvent
 
 NAMES_REPORTED_MAX = 20
@@ -151,6 +151,8 @@ async def copy_steps_command(
     records = row.records if row is not None else ()
     if row is not None and (cancellation := row.cancellation()) is not None:
         record_count = min(record_count, records.index(cancellation))
+    while record_count and _precedes_a_result(services, records[record_count - 1]):
+        record_count -= 1
     # An undone step runs again, even if it comes before `step`.
     later = (each for each in records[record_count:] if is_completed_undo(each) or is_lasting(each))
     copied_records = (*records[:record_count], *later)
@@ -170,6 +172,14 @@ async def copy_steps_command(
     if has_new_payload and services.raft.feature_level >= LEVEL_15:
         taken_over += (NO_ARGUMENTS,)
     return AdvanceFunctions(0, [Begin(0, 0, 0, taken_over)])
+
+
+def _precedes_a_result(services: Services, record: Record) -> bool:
+    """Returns whether this is one of the notes with which a step begins."""
+    if not record.is_note:
+        return False
+    name = decode_step_name(decrypt_payload(services, record.name))
+    return is_key_use(record) or is_lasting(record) or name[-1] == HAS_UNDO
 
 
 def is_suspended_for_capacity(view: JobView) -> bool:

@@ -56,6 +56,7 @@ RESOURCE_TYPE = ResourceType(
             "Repair.earlier_rounds",
             "Repair.payload_release",
             "Repair.keeps_steps",
+            "Repeated.kept",
         ),
     },
     counts_as="steps",

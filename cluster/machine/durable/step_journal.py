@@ -134,11 +134,13 @@ class Wait(Struct, array_like=True, frozen=True, gc=False):
 
 class Repeated(Struct, array_like=True, frozen=True, gc=False):
     """A step or call whose record a retry has removed. If it was a failure, the records between the
-    numbers `after` and `until` had followed it."""
+    numbers `after` and `until` had followed it. From level 15 on, a retry that rewinds notes how
+    many records it has `kept`."""
 
     name: bytes
     after: int
     until: int
+    kept: int = 0
 
 
 class CancelledCall(Struct, array_like=True, frozen=True, gc=False):

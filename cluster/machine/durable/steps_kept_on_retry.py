@@ -362,7 +362,7 @@ def _repair_of(
         return kept_before[min(number, len(keep_mask))]
 
     repeated = [
-        replace(each, after=renumbered(each.after), until=renumbered(each.until))
+        Repeated(each.name, renumbered(each.after), renumbered(each.until), renumbered(each.kept))
         for each in old.repeated
         if renumbered(each.after) < until or each.after == each.until
     ]
@@ -371,7 +371,8 @@ def _repair_of(
             continue
         if (after := kept_before[number]) < until and not (rewinds and record.is_note):
             is_neutral = is_undone(record) or (rewinds and not is_failure(record))
-            repeated.append(Repeated(record.name, after, after if is_neutral else until))
+            last_follower = after if is_neutral else until
+            repeated.append(Repeated(record.name, after, last_follower, until if rewinds else 0))
     if old.unchecked and old.payload_release is not None and len(repeated) <= REPEATED_MAX:
         unchecked = 0, renumbered(old.unchecked[1])
         repair = replace(repair, unchecked=unchecked, payload_release=old.payload_release)

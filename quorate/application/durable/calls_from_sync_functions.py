@@ -114,6 +114,7 @@ class ThreadWait:
         self._work_queue: SimpleQueue[Order | None] = SimpleQueue()
         self._task: asyncio.Task[None] | None = None
         self._outcome: tuple[Any, BaseException | None] | None = None
+        self.is_under_way = False  # The loop has begun the call, and has not ended it.
         self._is_running_step = False
         self._is_stopped = False
         self._is_abandoned = False  # The thread has stopped waiting.
@@ -195,12 +196,15 @@ class ThreadWait:
     async def _run(self) -> None:
         """Runs the call and stores its outcome. It never raises, as a SystemExit would end the
         loop."""
+        self.is_under_way = True
         try:
             self._outcome = await self._work(), None
         except asyncio.CancelledError:
             return
         except BaseException as error:
             self._outcome = None, error
+        finally:
+            self.is_under_way = False
 
     def _on_done(self, task: asyncio.Task[None]) -> None:
         if self._context.threads is not None:
@@ -285,8 +289,8 @@ class WaitingThreads:
 
     @property
     def has_own(self) -> bool:
-        """Whether the job's own thread is among the waiting threads, and is therefore idle."""
-        return any(wait.is_own for wait in self.waits)
+        """Whether the job's own thread is in the middle of a call, and is therefore idle."""
+        return any(wait.is_own and wait.is_under_way for wait in self.waits)
 
 
 def current_thread_wait() -> ThreadWait | None:

@@ -201,7 +201,7 @@ class JobCancellation:
         self._cancelled_task = function.main_task
         if self._cancelled_task is not None:
             self._cancelled_task.cancel()
-        elif not (threads and threads.waits):
+        elif not (threads and any(wait.is_under_way for wait in threads.waits)):
             self._is_owed = True
             function.scope.loop.call_later(STOP_SECONDS, self._interrupt_thread)
 

@@ -217,7 +217,8 @@ class Sequencer:
         function = self._function
         if function.journal.undoing is None or function.is_refused or function.undos.is_running:
             return False
-        if {call.state for call in function.open} != {"waiting"} or function.rule.skipped_undo():
+        is_idle = {call.state for call in function.open} == {"waiting"}
+        if not is_idle or any(function.rule.unreached_undos()):
             return False
         error = function.undos.interrupted_failure()
         assert error is not None

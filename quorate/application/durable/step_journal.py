@@ -207,7 +207,8 @@ class StepJournal(Struct, eq=False, dict=True):
             self.accepted = answer.unchecked if answer.is_accepted else None
         for each in answer.repeated:
             self.repeated[key := self.key_of(each.name)] = each.after, each.until
-            self._repeat_before(key, each.until if each.after < each.until else math.inf)
+            has_followers = each.after < each.until
+            self._repeat_before(key, each.until if has_followers else each.kept or math.inf)
             record = self.saved.get(key)
             if record and record.status == "completed" and record.number > self._last_skip:
                 self.note_completed(key)

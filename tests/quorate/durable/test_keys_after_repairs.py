@@ -670,3 +670,35 @@ async def test_taking_a_purge_back_does_not_excuse_changed_code(shop: Shop, opti
     await shop.deploy(naming("pay"))
     await shop.retry(**options)
     assert charges(shop) == 1 and "has stopped" in await shop.why()
+
+
+async def test_a_step_that_a_retry_has_dropped_does_not_run_beside_its_replacement(
+    shop: Shop,
+) -> None:
+    def naming(name: str) -> Any:
+        async def order(ctx: Context) -> None:
+            await paying(shop, name, undo="refund")(ctx)
+            if "refund" not in shop.done:
+                raise NonRetryable("sold out")
+            await shop.wait()
+
+        return order
+
+    await shop.begin(naming("charge"))
+    await shop.deploy(naming("pay"))
+    await shop.retry(from_step="charge")
+    await shop.deploy(naming("charge"))
+    assert shop.done == ["charge", "refund", "charge"] and "has stopped" in await shop.why()
+
+
+async def test_a_clone_does_not_inherit_the_undo_of_a_step_that_it_repeats(shop: Shop) -> None:
+    async def new(ctx: Context) -> None:
+        await paying(shop, "charge")(ctx)
+        await ctx.sleep("settle", 5)
+        raise NonRetryable("sold out")
+
+    await shop.begin(paying(shop, "charge", timeouts=1, undo="refund"))
+    await shop.deploy(new)
+    clone = await shop.jobs.clone(shop.job.id, from_step="charge")
+    await asyncio.sleep(10)
+    assert (await shop.jobs.get(clone.job_id)).status == "failed"

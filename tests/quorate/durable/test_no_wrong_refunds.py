@@ -466,3 +466,55 @@ async def test_a_cancelled_job_starts_no_step_on_its_way_to_work_that_no_code_re
     await asyncio.sleep(100)
     assert "ship" not in shop.done
     assert (shop.done[-1], await shop.job.status()) == ("refund", "cancelled")
+
+
+async def test_a_failed_job_does_not_wait_in_code_that_lacks_its_undo(shop: Shop) -> None:
+    def release(undo: str | None, *, fails: bool) -> Any:
+        async def order(ctx: Context) -> None:
+            await shop.step("charge", undo)
+            await shop.wait()
+            if fails:
+                await ctx.run("check", divmod, 1, 0)
+            await ctx.sleep("packing", "1d")
+
+        return order
+
+    await shop.begin(release("refund", fails=False))
+    await shop.deploy(release(None, fails=True))
+    await shop.send()
+    await shop.deploy(release(None, fails=False))
+    assert await is_stopped(shop)
+    await shop.deploy(release("refund", fails=False))
+    assert (shop.done, await shop.job.status()) == (["charge", "refund"], "failed")
+
+
+async def test_a_plain_function_gets_its_cancellation_again_in_a_replay(shop: Shop) -> None:
+    async def refund(receipt: Any) -> None:
+        await shop.effect("refund")
+        if shop.done.count("refund") == 1:
+            raise RetryLater(60)
+
+    def order(ctx: SyncContext) -> None:
+        ctx.run("quote", shop.effect, "quote")
+        ctx.removed("basket")
+        ctx.renamed("pay", "charge")
+        ctx.with_options(undo=refund).run("charge", shop.effect, "charge")
+        ctx.receive("go", timeout=30)
+        ctx.run("ship", shop.effect, "ship")
+
+    await shop.begin(order)
+    await shop.job.cancel()
+    await asyncio.sleep(100)
+    assert shop.done == ["quote", "charge", "refund", "refund"]
+
+
+async def test_a_job_that_stops_twice_in_a_second_soon_moves_to_a_fix(shop: Shop) -> None:
+    await shop.begin(shipping(shop))
+    await shop.deploy(shipping(shop, before_wait=lambda ctx: shop.step("undeclared")))
+    for _ in range(6):  # Each stop doubles the delay.
+        await shop.jobs.retry(shop.job.id)
+        await asyncio.sleep(0.3)
+    await shop.deploy(shipping(shop))
+    await shop.job.send(None)
+    await asyncio.sleep(15)
+    assert await shop.job.status() == "completed"

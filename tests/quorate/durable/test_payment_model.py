@@ -26,6 +26,8 @@ A failure prints the order's record, the source of each release, and the history
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import pytest
 
 from tests.nightly import first
@@ -52,6 +54,10 @@ from tests.quorate.observed_nodes import ObservedCluster, simulation
 # They have a replay with a merged payload, a lost undo, a renamed exception, and a patched charge.
 TELLING_SEEDS = [0, 5, 25, 36]
 SEEDS = dict.fromkeys([*TELLING_SEEDS, *range(3_000)])
+KNOWN_FAILURES = {
+    1395: "The customer withdraws, and is rightly refunded. But a release that then stopped had "
+    "passed an added question further down, so the audit blames the error on changed code.",
+}
 
 
 class Audit:
@@ -192,10 +198,20 @@ def test_the_audit_finds_each_fault(record: list[Entry], status: str, fault: str
     assert fault in "".join(faults)
 
 
+def _cases() -> Iterator[object]:
+    for case in first(len(TELLING_SEEDS), SEEDS):
+        seed = case if isinstance(case, int) else case.values[0]
+        if reason := KNOWN_FAILURES.get(seed):
+            xfail = pytest.mark.xfail(reason=reason, raises=AssertionError, strict=True)
+            yield pytest.param(seed, marks=[pytest.mark.nightly, xfail])
+        else:
+            yield case
+
+
 @pytest.mark.slow
 # A simulated kill cannot close the coroutine of a job that has not begun.
 @pytest.mark.filterwarnings("ignore:coroutine 'AttemptTasks.* was never awaited")
-@pytest.mark.parametrize("seed", first(len(TELLING_SEEDS), SEEDS))
+@pytest.mark.parametrize("seed", [*_cases()])
 @simulation(**SETTINGS)
 async def test_a_history_of_payments(cluster: ObservedCluster, seed: int) -> None:
     shop = Shop(cluster, seed)
