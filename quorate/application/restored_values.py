@@ -51,8 +51,29 @@ def as_json(value: Any) -> Any:
 
 def _to_plain(value: Any) -> Any:
     if is_pydantic_model(type(value)):
-        return value.model_dump(mode="json", round_trip=True, by_alias=True, warnings=False)
+        dumped = value.model_dump(mode="json", round_trip=True, by_alias=True, warnings=False)
+        _add_generated_fields(value, dumped)
+        return dumped
     return to_plain(value)
+
+
+def _add_generated_fields(value: Any, dumped: Any) -> None:
+    """Puts the true values of fields with factories into a model's JSON, at any depth. The model's
+    serializers may have masked or excluded them."""
+    if isinstance(value, list | tuple) and isinstance(dumped, list):
+        for item, part in zip(value, dumped, strict=False):
+            _add_generated_fields(item, part)
+    elif isinstance(value, dict) and isinstance(dumped, dict):
+        for key in value.keys() & dumped.keys():
+            _add_generated_fields(value[key], dumped[key])
+    elif is_pydantic_model(type(value)) and isinstance(dumped, dict):
+        for name, field in type(value).model_fields.items():
+            key, part = field.serialization_alias or name, getattr(value, name, None)
+            is_generated = field.default_factory is not None and name not in value.model_fields_set
+            if is_generated and (true_json := as_json(part)) is not UNSET:
+                dumped[key] = true_json
+            else:
+                _add_generated_fields(part, dumped.get(key))
 
 
 def changes_of(sent: Any, bound: Any, path: Path = ()) -> Iterator[Change]:

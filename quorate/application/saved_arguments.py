@@ -22,6 +22,7 @@ class Past(NamedTuple):
     saved: SavedArguments | None = None
     is_durable: bool = False
     has_new_payload: bool = False
+    is_cancelled: bool = False
 
 
 def past_of(record: SavedInterruption | None, *, is_durable: bool, has_new_payload: bool) -> Past:
@@ -36,19 +37,22 @@ async def read_past(store: Store) -> Past:
     """Reads the job's records without declaring it a durable function."""
     records: list[StepView] = []
     has_others = False
+    is_cancelled = False
     last_number = 0
     after: str | None = "0"
     while after is not None:
         page = await store.read(int(after))
         records += [each for each in page.items if each.name == [ARGUMENTS, ADDED]]
         has_others |= any(each.name != [ARGUMENTS, ADDED] for each in page.items)
+        is_cancelled |= any(each.kind == "cancellation" for each in page.items)
         last_number = max([last_number, *(each.number for each in page.items)])
         after = page.next_cursor
-    return past_of(
+    past = past_of(
         interruption_of(records[-1]) if records else None,
         is_durable=has_others or page.release is not None,
         has_new_payload=has_new_payload(page, last_number),
     )
+    return past._replace(is_cancelled=is_cancelled)
 
 
 async def fixed_payload(
@@ -72,7 +76,8 @@ async def fixed_payload(
         fixed = fixer.fix(payload, saved, is_valid=is_valid)
     except (PayloadInvalid, msgspec.DecodeError):
         return fit(payload)  # The executor reports the error.
-    if fixed.unsaved is not None and fixer.is_urgent(fixed.unsaved):
+    # The cluster ends a cancelled job that saves work before it has declared its clean-up.
+    if fixed.unsaved is not None and fixer.is_urgent(fixed.unsaved) and not past.is_cancelled:
         record = SavedInterruption(ADDED, ARGUMENTS, source=fixed.unsaved)
         if not (await store().send_move(record.as_move())).code:
             fixed.unsaved = None

@@ -7,11 +7,12 @@ slot. A later step would then get results of both releases, and might fit neithe
 from __future__ import annotations
 
 from cluster.machine.applications.standing import Standing, is_deployed, standing_of
-from cluster.machine.applications.tables import Version
+from cluster.machine.applications.tables import TaskCode, Version
 from cluster.machine.state import State
+from cluster.machine.workers.job_requirements import release_of
 from cluster.machine.workflows.commands import StepPlan
 from cluster.machine.workflows.step_contracts import (
-    declared_contract,
+    declared_task,
     spec_of_step,
     writers_of_inputs,
 )
@@ -32,19 +33,28 @@ def changed_reader(
     """Return a step that reads this step's result, and has other parameters in the current version.
     Return None if the run needs the spare version anyway."""
     plan = flow.plans[index]
+    if plan.needs and plan.needs.keys and release_of(plan.needs.keys.wants):
+        return None
+    code = declared_task(state, current.name, plan.spec.name)
+    digests = {"", Contract.parse("" if code is None else code.contract).digest}
     own = Contract.parse_all(spec_of_step(state, flow, plan).contract)
-    if {each.digest for each in own} - {"", _digest(state, current.name, plan)}:
+    if any(each.digest not in digests for each in own):
         return None
     for follower in state.tables.workflows.graphs[flow.id].followers[index]:
         reader = flow.plans[follower]
         if not reader.has_job or index not in reader.data_sources():
             continue
-        accepted = (current.name, *writers_of_inputs(flow, reader))
-        digests = {_digest(state, name, reader) for name in accepted}
-        if "" not in digests and _digest(state, version.name, reader) not in digests:
+        spare = declared_task(state, version.name, reader.spec.name)
+        names = (current.name, *writers_of_inputs(flow, reader))
+        if not any(_reads_alike(spare, declared_task(state, n, reader.spec.name)) for n in names):
             return reader
     return None
 
 
-def _digest(state: State, version_name: str, plan: StepPlan) -> str:
-    return Contract.parse(declared_contract(state, version_name, plan.spec.name)).digest
+def _reads_alike(one: TaskCode | None, other: TaskCode | None) -> bool:
+    """Either task may have further optional parameters."""
+    if one is None or other is None or not (one.contract and other.contract):
+        return True
+    shorter, longer = sorted((one.parameters, other.parameters), key=len)
+    further = longer[len(shorter) :]
+    return longer[: len(shorter)] == shorter and all(each.is_optional for each in further)

@@ -141,7 +141,9 @@ def _when_it_takes_effect(
     if is_deployed(services.raft.state, row.name):
         return []
     if row.pinned not in ("", version.name):
-        return [f"version {current.id} is pinned, so the changes apply when you remove the pin"]
+        return [
+            f"version {current.id} is pinned until `apps unpin` or `apps deploy` removes the pin"
+        ]
     known = services.raft.state.tables.versions.find(version.name)
     if known is not None and known.rank < current.rank:
         return [f"this is a rollback, so it applies when the last worker of {current.id} has left"]

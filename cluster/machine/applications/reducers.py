@@ -45,7 +45,7 @@ from cluster.machine.effects import Effects
 from cluster.machine.event_rules import PutRule, Rules
 from cluster.machine.schedules.commands import PutSchedule
 from cluster.machine.schedules.definition_reducers import put_refusal
-from cluster.machine.schedules.following_runs import note_stopped_schedule
+from cluster.machine.schedules.following_runs import note_changed_contract, note_stopped_schedule
 from cluster.machine.state import State
 from cluster.machine.task_declarations import Declarations, PutDeclaration
 from cluster.machine.templates import StoreTemplate, Templates
@@ -278,6 +278,8 @@ def switch_version(state: State, command: SwitchVersion, effects: Effects) -> Yi
     for each in command.owned:
         if each.kind == "schedule" and each.stopped_ms and each.stored_as in declared:
             note_stopped_schedule(state, each.stored_as)
+        elif each.kind == "schedule" and not each.stopped_ms:
+            note_changed_contract(state, each.stored_as)
     return DONE
 
 

@@ -309,7 +309,7 @@ def _goes_on(state: State, move: JournalOperation) -> bool:
     if state.level < LEVEL_13:
         return False
     if isinstance(move, Save):
-        return move.record.kind != CLEAN_UP
+        return move.record.kind != CLEAN_UP and not is_lasting(move.record)
     return isinstance(move, Await | Call | Leave)
 
 

@@ -25,6 +25,7 @@ from cluster.machine.command_results import PerJobCodes, Rejected, Result
 from cluster.machine.durable.retry_obstacles import (
     RetryObstacle,
     find_obstacle,
+    obstacle_to_new_payload,
     obstacle_to_old_keys,
 )
 from cluster.machine.durable.steps_kept_on_retry import (
@@ -281,13 +282,16 @@ def replay_refusal(state: State, dead: DeadJob, command: RetryJobs) -> Rejected 
 def obstacle_of(state: State, job_id: int, command: RetryJobs) -> RetryObstacle | None:
     """Return what in its steps keeps this command from retrying a durable function, or None."""
     failed_steps = failed_steps_of(command)
-    if not repeats_all_steps(command):
-        keep_count = (
-            command.keeps if command.changes.payload is None or state.level >= LEVEL_15 else 0
-        )
-        return find_obstacle(state, job_id, failed_steps, command.job_ids, keep_count)
-    obstacle = find_obstacle(state, job_id, failed_steps, command.job_ids, 0)
-    return obstacle or obstacle_to_old_keys(state, job_id, failed_steps)
+    has_new_payload = command.changes.payload is not None
+    if repeats_all_steps(command):
+        obstacle = find_obstacle(state, job_id, failed_steps, command.job_ids, 0)
+        obstacle = obstacle or obstacle_to_old_keys(state, job_id, failed_steps)
+    else:
+        keep_count = command.keeps if not has_new_payload or state.level >= LEVEL_15 else 0
+        obstacle = find_obstacle(state, job_id, failed_steps, command.job_ids, keep_count)
+    if obstacle is None and has_new_payload and command.keeps is None:
+        return obstacle_to_new_payload(state, job_id, failed_steps)
+    return obstacle
 
 
 def repeats_all_steps(command: RetryJobs) -> bool:

@@ -61,6 +61,17 @@ def note_changed_schedule(state: State, row: ScheduleRow, old: ScheduleRow | Non
             tables.outdated_runs.put(OutdatedRun(run_id, row.id, is_custom))
 
 
+def note_changed_contract(state: State, schedule_id: str) -> None:
+    """Record the runs of an unchanged schedule whose task has got other parameters."""
+    run_ids = state.tables.runs.get(schedule_id, ())
+    row = state.tables.schedules.get(schedule_id) if run_ids else None
+    if row is not None:
+        contract = with_current_contract(state, row.spec).contract
+        jobs = filter(None, map(state.tables.jobs.get, run_ids))
+        if any(job.spec_row.spec.contract not in ("", contract) for job in jobs):
+            note_changed_schedule(state, row, row)
+
+
 def note_stopped_schedule(state: State, schedule_id: str) -> None:
     """Record the waiting runs of a schedule that has left the code. Other runs finish."""
     for run_id in sorted(state.tables.runs.get(schedule_id, ())):

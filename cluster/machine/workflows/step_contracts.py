@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from cluster.machine.applications.assigned_contracts import lane_owner
-from cluster.machine.applications.tables import WorkerVersions
+from cluster.machine.applications.tables import TaskCode, WorkerVersions
 from cluster.machine.base.feature_levels import LEVEL_15
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
@@ -51,19 +51,20 @@ def spec_of_step(state: State, flow: Workflow, plan: StepPlan) -> JobSpec:
 
 
 def _contract_in(state: State, version_names: Iterable[str], task: str) -> str:
-    return assigned_text([declared_contract(state, name, task) for name in version_names])
+    tasks = filter(None, (declared_task(state, name, task) for name in version_names))
+    return assigned_text([each.contract for each in tasks])
 
 
-def declared_contract(state: State, version_name: str, task: str) -> str:
+def declared_task(state: State, version_name: str, task: str) -> TaskCode | None:
     """The task may belong to another pool of the version's release."""
     if (version := state.tables.versions.find(version_name)) is None:
-        return ""
+        return None
     if task in version.outline.tasks:
-        return version.outline.tasks[task].contract
+        return version.outline.tasks[task]
     for each in state.tables.versions.of(version.application):
         if each.release_name == version.release_name and task in each.outline.tasks:
-            return each.outline.tasks[task].contract
-    return ""
+            return each.outline.tasks[task]
+    return None
 
 
 def _current_contract(state: State, flow: Workflow, plan: StepPlan) -> str:

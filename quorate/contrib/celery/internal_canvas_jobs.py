@@ -32,6 +32,7 @@ from .exceptions import ChordError, OperationalError
 from .request import ACCUMULATE, CHORD_UNLOCK, ON_FAILURE, STATE, Member, Message, Request
 from .serialization import decode
 from .states_beyond_job_status import State, Store
+from .task_contracts import call_by_name
 
 if TYPE_CHECKING:
     from .app import Celery
@@ -264,7 +265,8 @@ def call_with_details(
     if not task.takes_failure_details(errback.args, errback.kwargs):
         return False
     try:
-        errback(request, error, traceback)
+        args = [request, error, traceback, *errback.args]
+        call_by_name(task, errback.contract or "", args, errback.kwargs)
     except Exception:
         logger.exception("The errback %s raised an exception.", errback.task)
     return True

@@ -6,6 +6,7 @@ import inspect
 from functools import lru_cache, partial
 from typing import Any
 
+from ...errors import PayloadInvalid
 from ...extend import FrameworkCall
 from .request import Message
 from .serialization import decode
@@ -16,6 +17,22 @@ def framework_call(task: Any) -> FrameworkCall:
     if not inspect.isroutine(function):  # It may be a mock, or an object that cannot be hashed.
         function = _any_arguments
     return _cached_call(function)
+
+
+def call_by_name(task: Any, contract: str, args: list[Any], kwargs: dict[str, Any]) -> Any:
+    """Calls a task in this process, with the names that its arguments have in `contract`. If the
+    task lacks one of those names, only an application without a name passes them by position."""
+    try:
+        positional, by_name = framework_call(task).rebound(contract, args)
+        if by_name:
+            task.check_arguments(positional, by_name | kwargs)
+    except (PayloadInvalid, TypeError) as error:
+        if task.app.quorate_application is not None:
+            raise TypeError(
+                f"this call of {task.name} was written for other parameters: {error}"
+            ) from None
+        positional, by_name = args, {}
+    return task(*positional, **(by_name | kwargs))
 
 
 def _any_arguments(*args: Any, **kwargs: Any) -> None:

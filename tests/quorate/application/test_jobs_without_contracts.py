@@ -21,6 +21,7 @@ from tests.quorate.application.contract_tasks import (
     by_batch,
     by_days,
     by_order,
+    by_user,
     declare,
     deploy,
     taking,
@@ -407,3 +408,44 @@ async def test_an_earlier_release_writes_no_input_for_a_changed_step(site: Site)
     await release("v1", ["cents"])
     run = await (await release("v2", ["cents", "tax"])).submit()
     assert await run.result(30) == 8
+
+
+async def test_a_waiting_run_follows_a_renamed_parameter(site: Site) -> None:
+    for release, function in ("v1", by_user), ("v2", by_order):
+        task = declare(site.app(), function)
+        task.app.every("4s", id="nightly", payload=365)(task)
+        await deploy(task, release)
+        await asyncio.sleep(5)
+    await site.start(task.app, release="v2")
+    await asyncio.sleep(9)
+    assert len((await site.client.jobs.list(status="completed")).items) >= 3
+
+
+@pytest.mark.parametrize("change", ["optional", "named release"])
+async def test_an_earlier_release_runs_the_steps_that_it_safely_can(
+    site: Site, change: str
+) -> None:
+    async def first() -> int:
+        return 5
+
+    async def old(value: int) -> int:
+        return value
+
+    async def with_option(value: int, verbose: bool = False) -> int:
+        return value
+
+    async def wider(value: float) -> float:
+        return value
+
+    async def release(name: str, second: Any) -> Any:
+        options: Any = {"release": "v1"} if change == "named release" else {}
+        flow = (app := site.app()).workflow("pair")
+        made = flow.add(app.task("first", **options)(first), "first")
+        flow.add(app.task("second", **options)(second), "second", after=made)
+        await deploy(declare(app, by_days), name)
+        return app, flow
+
+    app, flow = await release("v1", old)
+    await release("v2", with_option if change == "optional" else wider)
+    await site.start(app, release="v1")
+    assert await (await flow.submit()).result(10) == 5

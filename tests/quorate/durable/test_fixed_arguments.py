@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Annotated, Any
@@ -12,7 +12,15 @@ from uuid import UUID, uuid4
 
 import msgspec
 import pytest
-from pydantic import AfterValidator, BaseModel, Field, FutureDatetime, SecretStr, field_validator
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    Field,
+    FutureDatetime,
+    SecretStr,
+    field_serializer,
+    field_validator,
+)
 from shop_releases import Shop, open_shop
 
 from quorate import Context, Scheduler, SyncContext, Worker
@@ -47,6 +55,20 @@ class StructPayment(msgspec.Struct, frozen=True):
     reference: UUID = msgspec.field(default_factory=uuid4)
 
 
+class HiddenPayment(BaseModel):
+    cents: int
+    reference: UUID = Field(default_factory=uuid4, exclude=True)
+
+
+class MaskedPayment(BaseModel):
+    cents: int
+    reference: UUID = Field(default_factory=uuid4)
+
+    @field_serializer("reference")
+    def masked(self, reference: UUID) -> str:
+        return "hidden"
+
+
 def while_open(text: str) -> str:
     assert RULES["is_open"]
     return text.upper()
@@ -76,7 +98,9 @@ def taking(kind: Any, function: Any) -> Any:
 
 
 @pytest.mark.parametrize("is_plain", [False, True])
-@pytest.mark.parametrize("kind", [Payment, PlainPayment, StructPayment])
+@pytest.mark.parametrize(
+    "kind", [Payment, PlainPayment, StructPayment, HiddenPayment, MaskedPayment]
+)
 async def test_every_replay_gets_the_same_default(shop: Shop, kind: Any, is_plain: bool) -> None:
     seen: list[Any] = []
 
@@ -97,6 +121,21 @@ async def test_every_replay_gets_the_same_default(shop: Shop, kind: Any, is_plai
         assert (payment.cents, payment.model_fields_set) == (900, {"cents"})
         assert payment.password.get_secret_value() == "hunter2"
         assert "hunter2" not in str(await shop.jobs.steps(shop.job.id))
+
+
+async def test_a_new_default_does_not_cut_a_cancellation_short(shop: Shop) -> None:
+    def release(kind: Any) -> Any:
+        def order(payment: Any, ctx: SyncContext) -> None:
+            ctx.with_options(undo=lambda _: shop.done.append("refund")).run("charge", str)
+            ctx.receive("go", timeout="1d")
+
+        return taking(kind, order)
+
+    await begin_over_http(shop, release(make_dataclass("Old", [("cents", int)])), {"cents": 9})
+    await shop.stop()
+    await shop.job.cancel()
+    await shop.deploy(release(PlainPayment))
+    assert (await shop.job.status(), shop.done) == ("cancelled", ["refund"])
 
 
 @pytest.mark.parametrize("is_plain", [False, True])

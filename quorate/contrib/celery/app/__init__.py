@@ -16,7 +16,6 @@ from zoneinfo import ZoneInfo
 
 from .... import extend
 from ....application.app import Scheduler
-from ....errors import PayloadInvalid
 from .. import internal_canvas_jobs
 from ..broker_connection_shim import Connection
 from ..canvas import CONTRACT, MAP, STARMAP, Signature, signature
@@ -28,7 +27,7 @@ from ..request import Message, current
 from ..result import AsyncResult, GroupResult
 from ..send_task_override import ASKED_FOR
 from ..signals import Signal
-from ..task_contracts import framework_call
+from ..task_contracts import call_by_name
 from ..utils import uuid
 from .task import Task as BaseTask
 from .task import retrying
@@ -371,17 +370,7 @@ def _starmap(task: Any, it: list[Any]) -> list[Any]:
     """The arguments keep the names that they had in the release that sent them."""
     function = signature(task).type
     contract = task.get(CONTRACT, "") if isinstance(task, dict) else ""
-    return [_call_by_name(function, contract, [*item]) for item in it]
-
-
-def _call_by_name(function: Any, contract: str, args: list[Any]) -> Any:
-    try:
-        positional, by_name = framework_call(function).rebound(contract, args)
-        if by_name:
-            function.check_arguments(positional, by_name)
-    except (PayloadInvalid, TypeError):  # A parameter has another name, as Celery allows.
-        positional, by_name = args, {}
-    return function(*positional, **by_name)
+    return [call_by_name(function, contract, [*item], {}) for item in it]
 
 
 def _import_if_path(value: Any) -> Any:

@@ -12,10 +12,13 @@ import pytest
 
 from quorate.application.app import MADE
 from quorate.application.worker_defaults import WorkerFlags
-from quorate.celery import Celery, chain, signals
+from quorate.celery import Celery, chain, signals, signature
 from quorate.celery.schedules import BaseSchedule, crontab, is_custom, schedule
+from quorate.contrib.celery.canvas_to_steps import stored
 from quorate.contrib.celery.exceptions import EncodeError, ImproperlyConfigured
+from quorate.contrib.celery.internal_canvas_jobs import call_with_details
 from quorate.contrib.celery.kombu.serialization import REGISTERED
+from quorate.contrib.celery.request import Request
 from quorate.contrib.celery.routes import priority_of
 from quorate.contrib.celery.serialization import decode, encode
 from quorate.contrib.celery.utils.time import remaining
@@ -272,3 +275,26 @@ def test_inspect_refuses_arguments_that_it_cannot_honour(app: Celery) -> None:
         app.control.ping(pattern="mail*")
     with pytest.raises(NotImplementedError, match=r"app\.tasks"):
         app.control.inspect().registered("rate_limit")
+
+
+@pytest.mark.parametrize("name", [None, "depot"])
+def test_a_stored_errback_keeps_the_names_of_its_arguments(name: str | None) -> None:
+    seen = []
+
+    def old(request: Any, error: Any, traceback: Any, amount: int) -> None: ...
+
+    def moved(request: Any, error: Any, traceback: Any, discount: int = 0, amount: int = 0) -> None:
+        seen.append((discount, amount))
+
+    def renamed(request: Any, error: Any, traceback: Any, cents: int) -> None:
+        seen.append(cents)
+
+    def release(function: Any) -> Any:
+        return Celery("depot", quorate_application=name).task(name="regret", shared=False)(function)
+
+    fields = decode(stored(release(old).s(50)))
+    for function in moved, renamed:
+        errback = signature(fields, app=release(function).app)
+        assert call_with_details(errback, Request(), ValueError(), None)
+    Celery("default")
+    assert seen == ([(0, 50)] if name else [(0, 50), 50])
