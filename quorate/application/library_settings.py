@@ -18,11 +18,14 @@ from typing import Any, TypeVar
 # The prefixes of the names of variables whose values a library replaces instead of changing them.
 IMMUTABLE = ("numpy.", "format_options", "structlog_", "warnings_context")
 DECIMAL_FIELDS = ("prec", "rounding", "Emin", "Emax", "capitals", "clamp", "traps")
-# The modules in which Django keeps the active time zone and language, each with a getter.
-DJANGO_SETTINGS = {
-    "django.utils.timezone": "get_current_timezone",
-    "django.utils.translation.trans_real": "get_language",
-}
+# What Django keeps for each thread: the module, its `Local`, and the getter and setter.
+DJANGO_SETTINGS = (
+    ("django.utils.timezone", "_active", "get_current_timezone", "activate"),
+    ("django.utils.translation.trans_real", "_active", "get_language", "activate"),
+    ("django.urls.base", "_prefixes", "get_script_prefix", "set_script_prefix"),
+    ("django.urls.base", "_urlconfs", "get_urlconf", "set_urlconf"),
+)
+DJANGO_DEFAULTS = (None, "/")  # `django.setup()` sets this script prefix in most projects.
 
 T = TypeVar("T")
 Activations = list[Callable[[], object]]
@@ -48,12 +51,11 @@ def _is_default(value: Any) -> bool:
 
 def _thread_settings() -> Activations:
     found: Activations = []
-    for name, getter in DJANGO_SETTINGS.items():
-        module: Any = sys.modules.get(name)
-        if hasattr(getattr(module, "_active", None), "value") and (
-            value := getattr(module, getter)()
-        ):
-            found.append(partial(module.activate, value))
+    for name, local, getter, setter in DJANGO_SETTINGS:
+        module = sys.modules.get(name)
+        is_set = hasattr(getattr(module, local, None), "value")
+        if is_set and (value := getattr(module, getter)()) not in DJANGO_DEFAULTS:
+            found.append(partial(getattr(module, setter), value))
     numpy: Any = sys.modules.get("numpy")
     if getattr(numpy, "__version__", "").startswith("1."):
         found.append(partial(numpy.seterr, **numpy.geterr()))

@@ -11,12 +11,13 @@ from typing import Any, TypeVar
 
 from ..clients.strict_mode import warn_once
 from ..wire.compatibility import INHERITED_VARIABLES, Mode
-from .library_settings import inherit_settings, settings_copier
+from .library_settings import IMMUTABLE, inherit_settings, settings_copier
 
 T = TypeVar("T")
 
 # Libraries set these variables merely by being used, and create new values where they are missing.
 HARMLESS_VARIABLES = (
+    *IMMUTABLE,
     "quorate_",
     "simulated_",
     "asgiref.",
@@ -64,6 +65,8 @@ class StartVariables:
 
     def warn_if_inherited(self) -> None:
         """Warns if jobs will share variables that no hook has set. Call it before the hooks."""
+        if self._own is not None:
+            return
         names = {variable.name for variable in self.copy()}
         if shared := sorted(name for name in names if not name.startswith(HARMLESS_VARIABLES)):
             warn_once(

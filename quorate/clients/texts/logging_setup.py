@@ -85,6 +85,19 @@ def configure_worker_logging(level: int | str, *, is_json: bool) -> None:
             worker_logger.setLevel(own_level)
 
     logging.basicConfig = basic_config
+    _hide_from_has_handlers(own)
+
+
+def _hide_from_has_handlers(own: logging.Handler) -> None:
+    """Lets `if not logger.hasHandlers(): logger.addHandler(...)` work as it does in a script."""
+
+    @wraps(logging.Logger.hasHandlers)
+    def has_handlers(logger: logging.Logger) -> bool:
+        if any(each is not own for each in logger.handlers):
+            return True
+        return bool(logger.propagate and logger.parent and has_handlers(logger.parent))
+
+    logging.Logger.hasHandlers = has_handlers  # type: ignore[method-assign, assignment]
 
 
 def _is_console(handler: logging.Handler) -> bool:

@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 import decimal
 import json
+from contextvars import Context as Variables
+from contextvars import ContextVar
 from pathlib import Path
 
 import pytest
 from observed_nodes import ObservedNode, StartProcess, StartWorker, ended
 
 from quorate import Scheduler
+from quorate.application.start_variables import StartVariables
 from quorate.testing import eager
 
 pytestmark = pytest.mark.usefixtures("forked")
@@ -49,13 +52,15 @@ async def test_each_job_gets_its_own_copy_of_the_decimal_context(
 SETTINGS_APP = """
 import socket
 import django, sentry_sdk, structlog
+from django import urls
 from django.conf import settings
 from django.utils import timezone, translation
 from quorate import Context, Scheduler
 
 socket.setdefaulttimeout(0.01)
-settings.configure(USE_TZ=True)
+settings.configure(USE_TZ=True, FORCE_SCRIPT_NAME="/shop")
 django.setup()
+urls.set_urlconf("shop.urls")
 timezone.activate("Europe/Berlin")
 translation.activate("de")
 sentry_sdk.set_tag("shop", "import")
@@ -68,7 +73,11 @@ def read() -> list[str]:
         translation.get_language(),
         sentry_sdk.get_isolation_scope()._tags["shop"],
         structlog.contextvars.get_contextvars()["shop"],
+        urls.get_script_prefix(),
+        urls.get_urlconf(),
     ]
+    urls.set_script_prefix("/job")
+    urls.set_urlconf("job.urls")
     timezone.activate("UTC")
     translation.activate("fr")
     sentry_sdk.set_tag("shop", "job")
@@ -95,10 +104,25 @@ async def test_the_settings_of_libraries_hold_in_every_kind_of_task(
 ) -> None:
     for library in ("django", "sentry_sdk", "structlog"):
         pytest.importorskip(library)
-    await start_process(SETTINGS_APP, "--slots", "1")
+    worker = await start_process(SETTINGS_APP, "--slots", "1")
+    expected = ["Europe/Berlin", "de", "import", "import", "/shop/", "shop.urls"]
     for task in ("thread", "process", "async", "step") * 2:
         job = await observed.finished(await observed.add(task, max_retries=0))
-        assert job["output"] == ["Europe/Berlin", "de", "import", "import"], task
+        assert job["output"] == expected, task
+    worker.terminate()
+    assert "all jobs share" not in await ended(worker)
+
+
+@pytest.mark.parametrize("name", ["numpy.ufunc.extobj", "format_options", "structlog_shop"])
+def test_an_inherited_setting_causes_no_warning(
+    caplog: pytest.LogCaptureFixture, name: str
+) -> None:
+    def start_worker() -> None:
+        ContextVar(name).set("import")
+        StartVariables(Scheduler(name="shop")._mode, Variables()).warn_if_inherited()
+
+    Variables().run(start_worker)
+    assert not caplog.text
 
 
 LOGGING_APP = """
@@ -155,3 +179,41 @@ async def test_basic_config_leaves_a_json_log_intact(
 ) -> None:
     lines = await log_of(observed, start_process, "format='> %(message)s'", "--log-format", "json")
     assert sum("paid" in json.loads(line)["message"] for line in lines) == 2
+
+
+GUARDED_APP = """
+import logging
+from quorate import Scheduler
+
+log = logging.getLogger(NAME)
+app = Scheduler(name="shop")
+
+def set_up() -> None:
+    if not log.hasHandlers():
+        log.addHandler(logging.FileHandler(FILE))
+
+set_up()
+
+def pay(way: str) -> None:
+    set_up()
+    log.warning("paid in a %s", way)
+
+app.task("thread")(pay)
+app.task("process", kind="process")(pay)
+"""
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("name", ["audit", ""])
+async def test_a_module_that_finds_no_handler_adds_its_own(
+    observed: ObservedNode, start_process: StartProcess, tmp_path: Path, name: str
+) -> None:
+    file = tmp_path / "audit.log"
+    source = GUARDED_APP.replace("NAME", repr(name)).replace("FILE", repr(str(file)))
+    worker = await start_process(source)
+    for task in ("thread", "process"):
+        await observed.finished(await observed.add(task, task))
+    worker.terminate()
+    assert "INFO quorate.worker: the worker is shutting down" in await ended(worker)
+    written = (await asyncio.to_thread(file.read_text)).splitlines()
+    assert [line for line in written if "paid" in line] == ["paid in a thread", "paid in a process"]
