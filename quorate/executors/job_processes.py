@@ -3,8 +3,8 @@
 Functions share the worker's process group, so no signal reaches just the processes of one job.
 Instead, `process_hooks` records each process in the context of the job that starts it. A process
 with a session of its own is not the job's, as for a command. Nor is a helper that code keeps on a
-pipe (see `child_pipes`). Whatever becomes of its processes, a function that has returned in time
-has succeeded.
+pipe (see `child_pipes`). Both end only if the job is stopped while it waits for them. Whatever
+becomes of its processes, a function that has returned in time has succeeded.
 
 In an application without a name, a process may be a helper that later jobs use. So a stopped job
 ends only the processes that it is waiting for. In any application, the same goes for a daemon of
@@ -23,7 +23,7 @@ import sys
 import threading
 import time
 from asyncio.subprocess import Process
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import Context as Variables
 from contextvars import copy_context
@@ -52,12 +52,16 @@ OPT_OUT = "Start a process that should outlive its job with start_new_session=Tr
 
 Child: TypeAlias = "Popen[Any] | Process | Forked | BareChild"
 
+# These learn when a job starts or stops waiting for a child that may have its own session.
+wait_listeners: list[Callable[[Context, int, bool], None]] = []
+
 
 class BareChild:
     """A child of `os.fork` or `os.posix_spawn`. Its starter keeps only the process id."""
 
-    def __init__(self, pid: int) -> None:
+    def __init__(self, pid: int, *, has_terminal: bool = False) -> None:
         self.pid = pid
+        self.has_terminal = has_terminal  # It has its own session, but depends on its starter.
         self._started = _start_time(pid)
 
     def poll(self) -> int | None:
@@ -122,7 +126,7 @@ class JobProcesses:
     ) -> None:
         """Records a child, and forgets those that have ended. It replaces the record of a lower
         layer, such as the `Popen` of an asyncio `Process`."""
-        running = {pid: each for pid, each in [*self._children.items()] if is_running(each.child)}
+        running = {pid: each for pid, each in [*self._children.items()] if is_alive(each.child)}
         self._children = {**running, child.pid: Start(call, child, pipes, is_daemon)}
 
     def use_pool(self, pool: object, call: ThreadCall | None) -> JobPool:
@@ -158,13 +162,22 @@ class JobProcesses:
             return
         # An asyncio task may only watch a helper, so its wait counts once the stop cancels it.
         start.is_awaited, is_interrupted = not isinstance(start.child, Process), False
+        is_reported = bool(wait_listeners) and start.is_awaited and _may_be_detached(start.child)
         try:
+            if is_reported:
+                self._report_wait(pid, is_awaited=True)
             yield
         except BaseException as error:
             is_interrupted = self._is_interruption(error)
             raise
         finally:
             start.is_awaited = is_interrupted
+            if is_reported:
+                self._report_wait(pid, is_awaited=is_interrupted)
+
+    def _report_wait(self, pid: int, *, is_awaited: bool) -> None:
+        for listener in wait_listeners:
+            listener(self._context, pid, is_awaited)
 
     def keep_descendants(self, child: Child) -> None:
         """Remembers the descendants of a child that the function is about to kill, as
@@ -188,7 +201,11 @@ class JobProcesses:
         pooled = [
             (each, start) for pool, start, _ in self._own_pools() for each in pool.processes()
         ]
-        return {child.pid: start for child, start in children + pooled if is_running(child)}
+        return {
+            child.pid: start
+            for child, start in children + pooled
+            if (is_alive if start.is_awaited and self._is_stopped() else is_running)(child)
+        }
 
     def _running(self) -> set[int]:
         """Returns the children that the job waits for after its function has returned."""
@@ -378,8 +395,32 @@ def _with_descendants(children: set[int], known: dict[int, int]) -> dict[int, in
     return {each.pid: each.started for each in table if each.pid in pids}
 
 
+def kill_with_descendants(pids: Collection[int]) -> None:
+    for pid in {*pids, *_with_descendants({*pids}, {})} if pids else ():
+        with suppress(ProcessLookupError, PermissionError):
+            os.kill(pid, signal.SIGKILL)
+
+
+def _has_own_session(child: Child) -> bool:
+    try:
+        return os.getsid(child.pid) != os.getsid(0)
+    except OSError:
+        return True
+
+
+def _may_be_detached(child: Child) -> bool:
+    """Unlike a `Popen`, a fork can call `setsid` at any time."""
+    return (not isinstance(child, Popen) or _has_own_session(child)) and is_alive(child)
+
+
 def is_running(child: Child) -> bool:
-    """Returns whether the child runs in this process's session. It does not reap the child."""
+    """Returns whether the child runs in this process's session, or on a terminal that it holds."""
+    has_terminal = isinstance(child, BareChild) and child.has_terminal
+    return is_alive(child) and (has_terminal or not _has_own_session(child))
+
+
+def is_alive(child: Child) -> bool:
+    """Returns whether the child runs in any session. It does not reap the child."""
     if child.returncode is not None:
         return False
     try:
@@ -392,6 +433,6 @@ def is_running(child: Child) -> bool:
             has_ended = os.waitid(os.P_PID, child.pid, options) is not None
         else:  # macOS before Python 3.13
             has_ended = not isinstance(child, Process) and child.poll() is not None
-        return not has_ended and os.getsid(child.pid) == os.getsid(0)
+        return not has_ended
     except OSError:
         return False

@@ -62,6 +62,7 @@ from ..wire.compatibility import INHERITED_VARIABLES
 from . import process_messages as wire
 from .cpu_and_memory_metering import ProcessMeter
 from .durable_step_relay import PipeChunkBuffer, PipeStepStore
+from .job_processes import wait_listeners
 from .process_hooks import track_processes
 from .sandbox import apply_resource_limits, enter_sandbox, limit_cpu
 
@@ -190,6 +191,7 @@ class Process:
             apps = {app: None for names in modules.values() for app in _apps(names)}
             self._variables = {app: StartVariables(app._mode, Variables()) for app in apps}
             track_processes()
+            wait_listeners.append(self._report_wait)
             for app in apps:
                 if begin.nodes and begin.nodes != app.nodes:
                     app.use_nodes(begin.nodes)
@@ -215,6 +217,10 @@ class Process:
             return self._run(task, job)
         variables = self._variables.get(task.app) or StartVariables(task.app._mode, Variables())
         return variables.for_one_job().run(self._run, task, job)
+
+    def _report_wait(self, context: Context, pid: int, is_awaited: bool) -> None:
+        if context is self._context:
+            self._port.send(wire.ChildWait(pid, is_awaited))
 
     def _read(self) -> wire.ToProcess | None:
         body = wire.receive(self._link)

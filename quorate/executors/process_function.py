@@ -23,6 +23,7 @@ from ..errors import BeginAgain, NonRetryable, TaskDefinitionError
 from . import process_messages as wire
 from .base import Executor, NeverStarted, ProcessCrashed, Tools
 from .durable_step_relay import ProcessStepRelay
+from .job_processes import kill_with_descendants
 from .pool_process_handle import PoolProcess, ProcessGone
 from .process_child import find
 
@@ -91,9 +92,10 @@ class ProcessFunction(Executor):
             raise
         timeout_stacks: list[str] = []
         returned: list[wire.Returned] = []
+        awaited: set[int] = set()  # the children in other sessions that the function waits for
         try:
             outcome = await self._run_in_process(
-                process, payload, context, timeout_stacks, returned
+                process, payload, context, timeout_stacks, returned, awaited
             )
         except ProcessGone as error:
             await pool.drop(process)
@@ -110,6 +112,8 @@ class ProcessFunction(Executor):
         except BaseException:
             await asyncio.shield(pool.drop(process))
             raise
+        finally:
+            kill_with_descendants(awaited)
         pool.release(process)
         if isinstance(outcome, wire.Halted):
             if not context.cancelled:  # Only the function knew that its job is cancelled.
@@ -117,11 +121,7 @@ class ProcessFunction(Executor):
             raise asyncio.CancelledError from (
                 Stopped(timeout_stacks[0]) if timeout_stacks else None
             )
-        if isinstance(outcome, wire.Restarted):
-            raise BeginAgain(msgspec.Raw(outcome.payload))
-        if isinstance(outcome, wire.Failed):
-            raise (RemoteError if outcome.retryable else FinalRemoteError)(outcome)
-        return _output_of(outcome)
+        return _result_of(outcome)
 
     async def _run_in_process(
         self,
@@ -130,6 +130,7 @@ class ProcessFunction(Executor):
         context: Context,
         timeout_stacks: list[str],
         returned: list[wire.Returned],
+        awaited: set[int],
     ) -> wire.Ended:
         left_seconds = max(context.stop_at - time.monotonic(), 0.001) if context.stop_at else 0.0
         process.send(
@@ -160,12 +161,15 @@ class ProcessFunction(Executor):
                 message = await process.read()
                 if isinstance(message, wire.Ended):
                     steps.note_end()
+                    awaited.clear()  # The process has dealt with its children.
                     return message
                 if isinstance(message, wire.TimeoutStack):
                     timeout_stacks += [message.text] if message.text else []
                 elif isinstance(message, wire.Returned):
                     context.has_returned = True
                     returned.append(message)
+                elif isinstance(message, wire.ChildWait):
+                    (awaited.add if message.is_awaited else awaited.discard)(message.pid)
                 elif isinstance(message, wire.StoreRequest):
                     steps.ask(message)
                 elif isinstance(message, wire.Suspended):
@@ -179,6 +183,14 @@ class ProcessFunction(Executor):
     async def _forward_stop(self, process: PoolProcess, context: Context) -> None:
         await context.wait_cancelled()
         process.send(wire.Stop(context.stop_reason or "cancelled", context.has_saved_step))
+
+
+def _result_of(outcome: wire.Done | wire.Restarted | wire.Failed) -> msgspec.Raw | None:
+    if isinstance(outcome, wire.Restarted):
+        raise BeginAgain(msgspec.Raw(outcome.payload))
+    if isinstance(outcome, wire.Failed):
+        raise (RemoteError if outcome.retryable else FinalRemoteError)(outcome)
+    return _output_of(outcome)
 
 
 def _output_of(message: wire.Done | wire.Returned) -> msgspec.Raw | None:

@@ -30,7 +30,7 @@ from ..wire.compatibility import LEFT_PROCESSES
 from ..wire.fork_safety import forking, without_forks
 from .child_pipes import ChildPipes
 from .command import SHELL
-from .job_processes import BareChild, Child, JobProcesses, is_running
+from .job_processes import BareChild, Child, JobProcesses, is_alive, wait_listeners
 
 Method = Callable[..., Any]
 # The modules whose processes serve a pool or a manager.
@@ -85,8 +85,6 @@ def _recording(construct: Method) -> Method:
     def construct_and_record(child: Any, /, *args: Any, **options: Any) -> None:
         with forking() if options.get("preexec_fn") else without_forks():
             construct(child, *args, **options)
-        if options.get("start_new_session"):
-            return
         pipes = ChildPipes(options)
         with _lock:
             if (owner := _owner()) is None:
@@ -101,6 +99,7 @@ def _recording(construct: Method) -> Method:
 
 def _recording_pid(start: Method) -> Method:
     runs_hooks = start.__name__.startswith("fork")
+    has_terminal = start.__name__ == "forkpty"
 
     def start_and_record(*args: Any, **options: Any) -> Any:
         with forking() if runs_hooks else nullcontext():
@@ -108,7 +107,7 @@ def _recording_pid(start: Method) -> Method:
         pid = started[0] if isinstance(started, tuple) else started  # `forkpty` returns a pair.
         if pid and not _is_in_multiprocessing.get() and (owner := _owner()) is not None:
             with _lock:
-                _processes_of(owner).add(BareChild(pid), owner.call)
+                _processes_of(owner).add(BareChild(pid, has_terminal=has_terminal), owner.call)
         return started
 
     return start_and_record
@@ -340,7 +339,7 @@ def _joining(method: Method) -> Method:
                 if thread.is_alive():  # Otherwise another thread may have its id.
                     _joiners[thread.ident] = owner
                 for child, (starter, pipes) in [*_unowned.items()]:
-                    if starter is thread and is_running(child):
+                    if starter is thread and is_alive(child):
                         _processes_of(owner).add(child, owner.call, pipes=pipes)
             return method(thread, timeout)
         finally:
@@ -354,6 +353,7 @@ def _after_fork() -> None:
     global _lock
     _lock = threading.RLock()
     _joiners.clear()
+    wait_listeners.clear()
 
 
 def _hook(target: Any, names: str, wrap: Callable[[Method], Method]) -> None:

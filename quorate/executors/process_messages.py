@@ -157,6 +157,14 @@ class Returned(msgspec.Struct, array_like=True, tag="returned"):
     output: bytes | None
 
 
+class ChildWait(msgspec.Struct, array_like=True, tag="child_wait"):
+    """The function has started or stopped waiting for a child that may have its own session, and
+    would then outlive the pool process."""
+
+    pid: int
+    is_awaited: bool
+
+
 class Done(msgspec.Struct, array_like=True, tag="done"):
     """The job has completed. `output` is JSON text, or None if the function returned None."""
 
@@ -196,6 +204,7 @@ ToWorker = (
     | StoreRequest
     | Suspended
     | Returned
+    | ChildWait
     | Ended
 )
 

@@ -45,7 +45,22 @@ def idle():
     while True:
         time.sleep(0.01)
 
+def terminal(line):
+    pid, master = os.forkpty()
+    if not pid:
+        os.execv("/bin/sh", ["sh", "-c", line])
+    os.read(master, 1)
+
+def detach(line, **options):
+    return Popen(line, shell=True, start_new_session=True, **options)
+
 STARTS = {
+    "detached": detach,
+    "checked": lambda line: detach("echo; " + line, stdout=PIPE).stdout.readline(),
+    "session": lambda line: subprocess.run(line, shell=True, start_new_session=True),
+    "session read": lambda line: detach(line, stdout=PIPE).stdout.read(),
+    "setsid": lambda line: subprocess.run(line, shell=True, preexec_fn=os.setsid),
+    "terminal": terminal,
     "plain": lambda line: Popen(line, shell=True),
     "silenced": lambda line: Popen(line, shell=True, stdout=PIPE, stderr=PIPE),
     "first line": lambda line: os.popen(line).readline(),
@@ -81,10 +96,12 @@ app.task("process", kind="process")(start)
 @app.task("async")
 async def start_async(how: str, line: str, pid: str, then: str) -> str:
     pipes = {} if how == "plain" else {"stdin": PIPE, "stdout": PIPE}
-    child = await asyncio.create_subprocess_shell(line, **pipes)
+    child = await asyncio.create_subprocess_shell(line, **pipes, start_new_session=how == "session")
     if how != "local":
         kept.append(child)
     await asyncio.to_thread(wait_for, pid)
+    if how == "session":
+        await child.wait()
     if how == "read":
         await child.stdout.read()
     if then == "raise":
@@ -184,6 +201,17 @@ async def test_a_stopped_job_ends_the_programs_that_it_waits_for(trial: Trial) -
     runs = [trial.run(task, how, "idle", timeout_seconds=3) for task, how in cases]
     outcomes = dict(zip(cases, await asyncio.gather(*runs), strict=True))
     assert outcomes == dict.fromkeys(cases, ("timeout", False))
+
+
+async def test_a_stopped_job_ends_a_program_in_its_own_session_only_if_it_waits_for_it(
+    trial: Trial,
+) -> None:
+    awaited = [("thread", how) for how in ("session", "session read", "setsid", "terminal")]
+    awaited += [("async", "session"), ("process", "session")]
+    left = [("thread", "detached"), ("thread", "checked"), ("process", "checked")]
+    runs = [trial.run(task, how, "idle", timeout_seconds=3) for task, how in awaited + left]
+    outcomes = dict(zip(awaited + left, await asyncio.gather(*runs), strict=True))
+    assert outcomes == {case: ("timeout", case in left) for case in awaited + left}
 
 
 async def test_a_stopping_worker_completes_a_job_whose_function_has_returned(
