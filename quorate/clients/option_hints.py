@@ -21,7 +21,7 @@ _NAMES_BY_ADVICE = {
     "write name=": "actor_name task_name",
     "write priority=": "at_front",
     "write metadata=": "meta",
-    "pass key= to submit": "job_id task_id unique",
+    "pass key= to submit, with key_ttl=0 to free it when the job ends": "job_id task_id unique",
     "pass delay= to submit": "countdown defer_by",
     "pass run_at= to submit": "eta defer_until",
     "write queue_timeout=, or pass expires_at= to submit": "ttl expires max_age",

@@ -298,6 +298,7 @@ def test_a_task_is_pickled_by_name() -> None:
     ("option", "hint"),
     [
         ("retries", "write max_retries="),
+        ("job_id", "key_ttl=0"),
         ("job_timeout", "write timeout="),
         ("_defer_by", "pass delay= to submit"),
         ("timout", "did you mean timeout="),
