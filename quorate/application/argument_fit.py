@@ -26,7 +26,7 @@ from .attempts.exception_reports import exception_message
 from .contracts import FrameworkCall
 from .dropped_fields import dropped_fields
 from .sender_classes import with_sender_classes
-from .sender_shapes import parameter_shapes
+from .sender_shapes import ANY_KEY, MAPPING, parameter_shapes
 
 if TYPE_CHECKING:
     from .function_signatures import Signature
@@ -223,7 +223,9 @@ def _binds_object_alike(task: Task[Any], payload: bytes, current: Contract) -> b
     if current.names:
         whole = json.encode({current.names[0]: Raw(payload)})
         readings = [with_argument_mark(whole, NAMED_ARGUMENTS)]
-        if split_object(payload).keys() <= {current.names[0], "job"}:
+        shapes = parameter_shapes(current.shapes, current.names[0])
+        is_dict = any(each.name == MAPPING and ANY_KEY in each.parts for each in shapes)
+        if not is_dict and split_object(payload).keys() <= {current.names[0], "job"}:
             readings.append(marked)
     for reading in readings:
         try:

@@ -93,7 +93,7 @@ def aliases_of(model_field: Any) -> Iterator[str]:
 
 
 def shapes_text(parameters: Mapping[str, Any]) -> str:
-    """Returns the shapes of these annotations. Plain JSON needs none."""
+    """Returns the shapes of these annotations. Most plain JSON needs none."""
     found: list[Any] = []
 
     def positions(kind: Any) -> str:
@@ -112,7 +112,10 @@ def shapes_text(parameters: Mapping[str, Any]) -> str:
     is_plain = all(
         each in types.ARRAYS or each in types.MAPPINGS for each in map(types.origin_of, found)
     )
-    return "" if is_plain else " ".join(shapes)
+    # A lone dict takes every object whole, even one whose key is the name of its parameter.
+    members = _described_members(next(iter(parameters.values()))) if len(parameters) == 1 else []
+    is_lone_dict = any(map(types.is_mapping, members))
+    return "" if is_plain and not is_lone_dict else " ".join(shapes)
 
 
 def _described_members(kind: Any) -> list[Any]:

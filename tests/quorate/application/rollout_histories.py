@@ -93,7 +93,7 @@ class Call:
     caller: Release
     passed: Arguments
     at_s: float
-    bare_object: Arguments | None = None  # an HTTP caller's only argument, if it is an object
+    is_http: bool = False
     asked: Outcome = field(init=False)
     final: Outcome = field(init=False)
 
@@ -398,8 +398,7 @@ class Rollout:
             payload = passed if len(code.parameters) > 1 else next(iter(passed.values()), UNSET)
             delay = self._traffic_rng.choice([None, 1, DELAY_S])
             job = await self.client.submit(code.name, payload, queue=code.queue, delay=delay)
-        is_bare = len(code.parameters) == 1 and isinstance(payload, dict)
-        self.calls.append(Call(job.id, role, caller, passed, at_s, payload if is_bare else None))
+        self.calls.append(Call(job.id, role, caller, passed, at_s, is_http=True))
         self._tell(f"an HTTP caller of {caller.name} submits job {job.id}: {role} {payload}")
 
     async def _add_later_steps(self) -> None:

@@ -72,10 +72,18 @@ class Oracle:
             graphs = {(e.steps, e.tasks["fetch"][:2]) for e in (release, call.caller, *currents)}
             if len(graphs) > 1:
                 return False
-        names = {each.name for each in release.tasks[call.role].parameters}
-        if call.bare_object and call.bare_object.keys() <= names and len(names) > 1:
-            return False  # The same request would be another call of this release.
+        if call.is_http and self.is_another_call(release, call):
+            return False
         return release.takes(call.role, call.caller, call.passed)
+
+    def is_another_call(self, release: Release, call: Call) -> bool:
+        """An object from HTTP holds one argument or several, depending on the parameters."""
+        ours, theirs = (each.tasks[call.role].parameters for each in (release, call.caller))
+        if len(theirs) > 1:
+            return len(ours) == 1 and ours[0].kind in ("Box", "dict")
+        value = next(iter(call.passed.values()), None)
+        names = {each.name for each in ours}
+        return isinstance(value, dict) and len(ours) > 1 and value.keys() <= names
 
     def has_fitting_worker(self, call: Call, at_s: float) -> bool:
         live = self.live_releases(POOLS[call.role], at_s - IN_FLIGHT_S, at_s)

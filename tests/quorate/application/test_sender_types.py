@@ -264,3 +264,9 @@ def test_a_plain_dict_gets_no_markers(plain: Any, kind: Any, value: Any) -> None
     sent = outer(inner=inner(), charge=Refund(cents=5))
     expected = {"note": "", "inner": {"note": ""}, "charge": {"cents": 5}}
     assert received(kind(outer), kind(plain | None), value(sent)) == value(expected)
+
+
+def test_a_dict_with_the_name_of_its_parameter_stays_a_dict() -> None:
+    contract = offline(taking(dict))._contract.assigned
+    assert fit_of(offline(taking(int)), b'{"value":5}', contract).problem
+    assert not fit_of(offline(taking(dict[str, int])), b'{"value":5}', contract).problem
