@@ -16,6 +16,7 @@ from typing import Any
 
 from ..clients.strict_mode import warn_once
 from ..errors import BeginAgain
+from .attempts.exception_reports import is_retry_later
 from .context import WAIT_FOR_RESULT, Context
 
 logger = logging.getLogger("quorate.worker")
@@ -135,5 +136,8 @@ def _is_between_steps(context: Context, error: BaseException) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return all(_is_between_steps(context, each) for each in error.exceptions)
     if isinstance(error, asyncio.CancelledError | ThreadStopped):
-        return function.waits.has_left or function.stopped_in == "call"
+        is_stopped = function.is_refused or context.cancelled
+        return function.waits.has_left or (is_stopped and not function.has_cut_off_step)
+    if is_retry_later(error):
+        return not function.has_raised(error)
     return isinstance(error, BeginAgain)

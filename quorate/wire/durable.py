@@ -74,7 +74,8 @@ class Move(Request):
     `number` is applied once. `kind` is one of:
 
     * `completed`, `failed`, `tried`: a step ended after `seconds`, with the result or error in
-      `value`. `pause` is the step's own delay before its next try.
+      `value`. `pause` is the step's own delay before its next try. If `completed` has `known`,
+      the result is a random value, which a retry with another payload keeps.
     * `sleep`: a sleep of `seconds` begins. `slept` records its end if other work ran concurrently.
     * `wait`: a wait of up to `seconds` begins, for one of `events` or an answer to `question`.
     * `missed`: the wait identified by the field `wait` timed out. `close` abandons such a wait.

@@ -113,7 +113,8 @@ class StepOutbox:
             job_id, attempt = store.key
             while store.waiting:
                 move = store.waiting[0][0]
-                if move.kind != "completed" or move.is_shown or not isinstance(move.value, Raw):
+                is_plain = move.kind == "completed" and not (move.is_shown or move.known)
+                if not (is_plain and isinstance(move.value, Raw)):
                     break  # This move goes by HTTP.
                 result = bytes(move.value)
                 if len(result) > RESULT_BYTES_MAX:

@@ -234,6 +234,8 @@ class PayloadSealer:
                     name_digest=envelopes.digest(move.wait.name.decode()),
                     payload_digest=envelopes.digest(sha256(payload).hexdigest()),
                 )
+                digests = (envelopes.digest(each.decode()).encode() for each in move.other_names)
+                move = replace(move, other_names=tuple(digests))
             groups, undo = [*map(self.group, move.groups)], self._callback(move.undo)
             end = move.end and replace(
                 move.end, value=_seal_value(envelopes, bytes(move.end.value))

@@ -31,6 +31,7 @@ from cluster.api.jobs.lookup_and_listing import (
 )
 from cluster.api.jobs.request_to_job_groups import callback_of, single_job_group
 from cluster.api.jobs.secret_reference_escaping import with_data_quoted
+from cluster.api.jobs.step_journal_queries import other_names
 from cluster.api.jobs.unique_key_scoping import scope_unique_keys
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.machine import views
@@ -133,7 +134,8 @@ async def _call_command(services: Services, move: wire.Move) -> Call:
     undo = callback_of(request.undo, "/undo", settings)
     move_identity = parse_job_id(move.job_id), move.attempt, move.number
     notes = notes_of(request.job)
-    return Call(*move_identity, wait, [linked], keys_of(request.job), undo, notes=notes)
+    call = Call(*move_identity, wait, [linked], keys_of(request.job), undo, notes=notes)
+    return replace(call, other_names=await other_names(services, call.job_id, wait.name))
 
 
 def _inherit(services: Services, caller: int, request: wire.CallRequest) -> None:

@@ -318,6 +318,8 @@ def _operation_of(
     record = Record(name, KINDS[move.kind], value, move.began, now_ms + pause_ms, took_ms)
     if services.raft.feature_level >= LEVEL_14:
         record = replace(record, event_number=mark_of(name, services.raft.feature_level))
+    if move.kind == "completed" and move.known and services.raft.feature_level >= LEVEL_15:
+        record = replace(record, event_number=records.RANDOM_MARK)
     return Save(*move_identity, record), pause_ms
 
 

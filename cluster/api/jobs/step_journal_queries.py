@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Container, Iterator, Sequence
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -52,7 +53,7 @@ from cluster.machine.mailboxes.table import TOPIC_PREFIX
 from cluster.machine.views import JobView
 from cluster.state_memory.spilling import load_spilled
 from quorate.wire.durable import STEP_BYTES_MAX, name_text
-from quorate.wire.durable_values import ADDED, ARGUMENTS, HAS_UNDO, FunctionDecision
+from quorate.wire.durable_values import ADDED, ARGUMENTS, HAS_UNDO, RENAMED, FunctionDecision
 from quorate.wire.jobs import TimelineEvent
 
 NAMES_REPORTED_MAX = 20
@@ -65,6 +66,12 @@ NO_ARGUMENTS = Record(
     msgspec.json.encode(FunctionDecision(ADDED, ARGUMENTS)),
     event_number=LASTING_MARK,
 )
+
+
+class Rename(FunctionDecision):
+    """The decision that the call `of` had the name `source` in an earlier release."""
+
+    source: Any = None
 
 
 def decode_step_name(name: bytes) -> Any:
@@ -180,6 +187,30 @@ def _precedes_a_result(services: Services, record: Record) -> bool:
         return False
     name = decode_step_name(decrypt_payload(services, record.name))
     return is_key_use(record) or is_lasting(record) or name[-1] == HAS_UNDO
+
+
+async def other_names(services: Services, job_id: int, name: bytes) -> tuple[bytes, ...]:
+    """Returns the names that a call of a retried function has had before or after a rename."""
+    row = services.raft.state.tables.functions.find(job_id)
+    if row is None or not row.restarts or services.raft.feature_level < LEVEL_15:
+        return ()
+    notes = [each for each in row.records if each.is_note and not is_key_use(each)]
+    renames = [
+        each
+        for each in notes
+        if decode_step_name(decrypt_payload(services, each.name))[-1] == RENAMED
+    ]
+    pairs = []
+    for record in await load_spilled(renames):
+        value = decrypt_payload(services, bytes(record.value))
+        with suppress(msgspec.DecodeError):  # Any worker may save a record of this name.
+            rename = msgspec.json.decode(value, type=Rename)
+            pairs.append((msgspec.json.encode(rename.of), msgspec.json.encode(rename.source)))
+    found = [name]
+    for known in found:
+        linked = {each for pair in pairs if known in pair for each in pair}
+        found += sorted(linked.difference(found))
+    return tuple(found[1:])
 
 
 def is_suspended_for_capacity(view: JobView) -> bool:

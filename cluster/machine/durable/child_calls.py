@@ -31,7 +31,7 @@ from cluster.machine.durable.child_call_table import (
 )
 from cluster.machine.durable.cleanup_on_cancel import ask_to_stop, begin_clean_up
 from cluster.machine.durable.key_seeds import remember_call
-from cluster.machine.durable.resumed_calls import outcome_of, resume_call
+from cluster.machine.durable.resumed_calls import follow_rename, outcome_of, resume_call
 from cluster.machine.durable.step_journal import (
     ENDED,
     JOB_UNSUCCESSFUL,
@@ -94,6 +94,8 @@ def call_child(
         return 0
     if state.level >= LEVEL_14:
         move = with_payload_digest(move)
+        if move.other_names:
+            follow_rename(state, row, move)
         if row.restarts and resume_call(state, row, move, _spec_of(job, move), effects):
             return 0
         row.forget_half_done(lambda wait: wait.stable_name == move.wait.stable_name)

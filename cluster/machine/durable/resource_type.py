@@ -52,6 +52,7 @@ RESOURCE_TYPE = ResourceType(
             "Wait.payload_digest",
         ),
         LEVEL_15: (
+            "Call.other_names",
             "Function.call_seeds",
             "Repair.earlier_rounds",
             "Repair.payload_release",

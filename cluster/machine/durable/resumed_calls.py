@@ -51,6 +51,27 @@ def outcome_of(letter: DeadJob) -> bytes:
     return outcome_json(Finished(letter.job, letter.finished_ms, None, *error))
 
 
+def follow_rename(state: State, row: Function, move: Call) -> None:
+    """Give what earlier calls have left under another name the name of this call."""
+
+    def renamed(wait: Wait) -> Wait:
+        if wait.stable_name not in move.other_names:
+            return wait
+        return replace(wait, name=move.wait.name, name_digest=move.wait.name_digest)
+
+    for name in move.other_names:
+        if row.call_seeds and (known := row.call_seeds.pop(name, None)):
+            row.call_seeds[move.wait.stable_name] = move.wait.name, known[1]
+    if (caller := state.tables.callers.find(row.job_id)) is not None:
+        for job_id, called in caller.calls.items():
+            if called.has_failed:
+                caller.calls[job_id] = replace(called, wait=renamed(called.wait))
+    if row.repair is not None:
+        undos = (replace(each, wait=renamed(each.wait)) for each in row.repair.call_undos)
+        row.note_repair(call_undos=tuple(undos))
+    row.forget_half_done(lambda wait: wait.stable_name in move.other_names)
+
+
 def resume_call(state: State, row: Function, move: Call, spec: JobSpec, effects: Effects) -> bool:
     """Give a call the job that an earlier call of its name has left, with the options in `spec`.
     Return False if the call needs a new job."""

@@ -54,8 +54,8 @@ SELF_SAVED_KINDS = frozenset(
 # a decision or an error, which may have to be saved before the undos. KEY_MARK: the record says
 # that a step has used its idempotency key, and got no result. From level 15 on, it also marks the
 # TRIED record that a retry leaves in place of a result, and LASTING_MARK a decision that every
-# retry keeps.
-UNDO_MARK, ENDING_MARK, KEY_MARK, LASTING_MARK = 3, 4, 5, 6
+# retry keeps. RANDOM_MARK, which is within the limits, marks a value that no payload has caused.
+UNDO_MARK, ENDING_MARK, KEY_MARK, LASTING_MARK, RANDOM_MARK = 3, 4, 5, 6, 7
 NOTE_MARKS = (ENDING_MARK, KEY_MARK, LASTING_MARK)
 EVENTS_MAX = 20  # event names per wait
 LARGE_VALUE_BYTES = 256  # From this length on, a node keeps the value of a record on disk.
@@ -334,7 +334,8 @@ class Call(_Move, array_like=True, frozen=True, gc=False, tag=4):
     """Create the only job of `groups`, and wait for it to end.
 
     `undo` compensates for the job if the function fails permanently. `end` is the outcome of a
-    finished job that has the same unique key and exists only in the history.
+    finished job that has the same unique key and exists only in the history. From level 15 on,
+    `other_names` has the `stable_name` of each name that the call has had in other releases.
     """
 
     wait: Wait
@@ -343,6 +344,7 @@ class Call(_Move, array_like=True, frozen=True, gc=False, tag=4):
     undo: Callback | None = None
     end: Record | None = None
     notes: NoteText = b""
+    other_names: tuple[StepValueBytes, ...] = ()
 
 
 class Renew(_Move, array_like=True, frozen=True, gc=False, tag=5):

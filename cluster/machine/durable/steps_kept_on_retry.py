@@ -19,6 +19,7 @@ from cluster.machine.durable.step_journal import (
     JOB_UNSUCCESSFUL,
     KEY_MARK,
     LASTING_MARK,
+    RANDOM_MARK,
     TRIED,
     UNDO_MARK,
     Function,
@@ -164,7 +165,7 @@ def trim_for_retry(
     elif is_plain:
         keep_mask = _without_failures(row, failed_steps)
     else:
-        keep_mask = _first_records(row, _count_taken_over(row) if reruns else keep_count)
+        keep_mask = _kept_for_new_payload(row) if reruns else _first_records(row, keep_count)
     kept = compress(row.records, keep_mask)
     only_cleans_up = finishes_undos or any(each.kind == CANCELLED for each in kept)
     if not only_cleans_up:
@@ -224,6 +225,17 @@ def _first_records(row: Function, count: int | None) -> list[bool]:
     return [
         count is not None and ((n < count and each.kind != TRIED) or is_completed_undo(each))
         for n, each in enumerate(row.records)
+    ]
+
+
+def _kept_for_new_payload(row: Function) -> list[bool]:
+    """A random value may serve as an idempotency key, so it stays unless work was undone."""
+    keep_mask = _first_records(row, _count_taken_over(row))
+    if any(is_completed_undo(each) or is_undone(each) for each in row.records):
+        return keep_mask
+    return [
+        is_kept or (each.kind == COMPLETED and each.event_number == RANDOM_MARK)
+        for each, is_kept in zip(row.records, keep_mask, strict=True)
     ]
 
 

@@ -82,6 +82,7 @@ ENDS = ("completed", "failed", "slept", "missed")  # moves that deliver a result
 # The delay before a call of a stopped function is refused, because the code may retry in a loop.
 REFUSED_SECONDS = 0.1
 VALUE = Options(kind="value")
+RANDOM_VALUE = Options(kind="value", is_random=True)
 
 
 class Function:
@@ -108,6 +109,7 @@ class Function:
         "failed_calls",
         "final_errors",
         "halted",
+        "has_cut_off_step",
         "has_read_journal",
         "is_finishing",
         "is_live",
@@ -122,7 +124,6 @@ class Function:
         "sequencer",
         "sleeps",
         "steps",
-        "stopped_in",
         "store",
         "unacknowledged",
         "undos",
@@ -143,7 +144,7 @@ class Function:
         self.failed_calls: list[bytes] = []  # The steps and child jobs that have raised them.
         self.passed = (0.0, 0.0)  # The places of the last result and wait that were not added.
         self.halted: BaseException | None = None  # See `halt`.
-        self.stopped_in = ""  # "step" if a stop has cut a step off, or else "call" if in a call.
+        self.has_cut_off_step = False  # A stop has come in the middle of a step.
         self.is_live = False  # The function has gone beyond its saved work.
         self.is_finishing = False  # The function has returned or raised.
         self.is_replayed = True  # False if an extension uses `StepRecords` instead.
@@ -556,9 +557,9 @@ class Function:
         """Frees the call's name, and records the cancellation if the function's code caused it."""
         key = call.key
         self.used.discard(key)
-        if self.stopped_in != "step" and (self.is_refused or self.context.cancelled):
+        if self.is_refused or self.context.cancelled:
             is_cut_off = call.kind == "step" and call.state == "running" and call.result is None
-            self.stopped_in = "step" if is_cut_off else "call"
+            self.has_cut_off_step |= is_cut_off
         if call.result is not None and call.kind != "sleep":
             self.journal.saved[key] = call.result  # For the next call with this name.
         if key in self.unacknowledged:
@@ -729,7 +730,8 @@ class Function:
         async def call() -> Any:
             return make()
 
-        return await self.run(self.numbered(kind) if name is None else name, call, returns, VALUE)
+        options = RANDOM_VALUE if kind in ("uuid", "random") else VALUE
+        return await self.run(self.numbered(kind) if name is None else name, call, returns, options)
 
     async def sleep(self, name: Name, duration: Duration | datetime) -> None:
         """Starts or replays a durable sleep; see `Context.sleep`."""

@@ -36,6 +36,7 @@ class Options(NamedTuple):
     kind: str = "step"  # "value" for a step without an effect, such as `ctx.now`
     undo_retries: int | None = None
     is_undo: bool = False
+    is_random: bool = False  # A retry with another payload keeps the result.
 
 
 NO_OPTIONS = Options()

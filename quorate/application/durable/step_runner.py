@@ -102,6 +102,8 @@ class StepRunner:
                     move = DurableRequest("completed", key, Raw(text), began, tries.seconds)
                     if options.is_undo:  # Only the HTTP route tells an undo from other steps.
                         move = replace(move, is_shown=True)
+                    elif options.is_random:
+                        move = replace(move, known=1)
                     self.has_saved = True
                     await function.send_move(move, step)
                     if not self._context.has_saved_step:

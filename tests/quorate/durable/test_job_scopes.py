@@ -17,7 +17,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session, sessionmaker
 from sqlalchemy.pool import NullPool
 
-from quorate import BeginAgain, Context, Handle, Scheduler, SyncContext, current
+from quorate import BeginAgain, Context, Handle, RetryLater, Scheduler, SyncContext, current
 from quorate.clients import strict_mode
 from tests.quorate.observed_nodes import ObservedCluster, simulation
 
@@ -135,10 +135,14 @@ class Notes:
         if how == "fail" and ctx.attempt == 1:
             await insert("half")
             raise OSError("down")
+        if how == "later" and ctx.attempt == 1:
+            raise RetryLater(1)
         if how == "again":
             raise BeginAgain({"how": "restarted"})
         if how in STEP_SECONDS:
             await ctx.run(how, self._hang, STEP_SECONDS[how])
+        if how == "idle":
+            await self._hang(100)
         try:
             await ctx.sleep("pause", PAUSE_S)
         finally:
@@ -150,6 +154,8 @@ class Notes:
         if how == "fail" and ctx.attempt == 1:
             insert("half")
             raise OSError("down")
+        if how == "later" and ctx.attempt == 1:
+            raise RetryLater(1)
         if how == "again":
             raise BeginAgain({"how": "restarted"})
         if how in STEP_SECONDS:
@@ -193,6 +199,21 @@ async def test_a_drain_during_a_wait_commits(
     notes = Notes(cluster.app, database)
     worker = await cluster.start_worker(grace=grace)
     job = await begin(notes, "sleep")
+    worker.stop()
+    await worker.task
+    await cluster.start_worker()
+    await job.result()
+    assert database.rows == ["first", "last"]
+
+
+@pytest.mark.parametrize("how", ["idle", "later"])
+@simulation()
+async def test_an_interruption_outside_calls_commits(
+    cluster: ObservedCluster, database: Database, how: str
+) -> None:
+    notes = Notes(cluster.app, database)
+    worker = await cluster.start_worker(grace=0)
+    job = await begin(notes, how)
     worker.stop()
     await worker.task
     await cluster.start_worker()

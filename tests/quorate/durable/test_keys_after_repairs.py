@@ -728,3 +728,54 @@ async def test_a_clone_does_not_inherit_the_undo_of_a_step_that_it_repeats(shop:
     clone = await shop.jobs.clone(shop.job.id, from_step="charge")
     await asyncio.sleep(10)
     assert (await shop.jobs.get(clone.job_id)).status == "failed"
+
+
+@pytest.mark.parametrize("failing", ["child", "caller"])
+@pytest.mark.parametrize("names", [("pay", "payment"), ("payment", "pay")])
+async def test_a_renamed_call_keeps_its_keys(
+    shop: Shop, names: tuple[str, str], failing: str
+) -> None:
+    async def order(name: str, ctx: Context, address: str) -> None:
+        if name == "payment":
+            ctx.renamed("pay", "payment")
+        await ctx.call(name, "child")
+        assert address == "home"
+
+    async def start(name: str) -> Scheduler:
+        async def function(address: str, ctx: Context, note: str = "") -> None:
+            await order(name, ctx, address)
+
+        app = shop.app(function)
+        timeouts = int(failing == "child")
+        app.task(name="child", max_retries=0)(paying(shop, "charge", timeouts=timeouts))
+        await shop.stop()
+        await shop.site.start(app, release=name)
+        return app
+
+    address = "home" if failing == "child" else "bad"
+    shop.job = await (await start(names[0])).submit("order", payload={"address": address})
+    await asyncio.sleep(5)
+    await start(names[1])
+    await (shop.retry() if failing == "child" else merge(shop, {"address": "home"}))
+    await shop.job.result(timeout=10)
+    assert (shop.done, charges(shop)) == (["charge", "charge"], 1)
+
+
+@pytest.mark.parametrize("undo", [None, "refund"])
+@pytest.mark.parametrize("name", [None, "reference"])
+async def test_a_changed_payload_keeps_random_values_unless_work_was_undone(
+    shop: Shop, name: str | None, undo: str | None
+) -> None:
+    uuids, numbers = set[Any](), set[float]()
+
+    async def order(address: str, ctx: Context, note: str = "") -> None:
+        await shop.step("quote")
+        uuids.add(await ctx.uuid(name))
+        numbers.add(await ctx.random())
+        await shipping(shop, undo=undo)(address, ctx)
+
+    await shop.begin(order, payload={"address": "bad"})
+    await merge(shop, {"address": "bad too"})
+    await merge(shop, {"address": "home"})
+    assert await shop.job.status() == "completed"
+    assert len(uuids) == len(numbers) == charges(shop) == (3 if undo else 1)
