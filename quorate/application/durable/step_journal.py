@@ -497,7 +497,6 @@ class StepJournal(Struct, eq=False, dict=True):
             self.key_names,
             self.begun,
             self.repeated,
-            self.repeated_before,
         ]
         undos = decision_name(source, UNDO), decision_name(target, UNDO)
         for old_key, new_key in ((source, target), undos):
@@ -508,6 +507,8 @@ class StepJournal(Struct, eq=False, dict=True):
                     table[new_key] = table.pop(old_key)
         if times := self.times_undone.pop(undos[0], 0):
             self.times_undone[undos[1]] = self.times_undone.get(undos[1], 0) + times
+        if (last := self.repeated_before.pop(source, None)) is not None:
+            self._repeat_before(target, last)
         if source in self.refused:
             self.refused.add(target)
 

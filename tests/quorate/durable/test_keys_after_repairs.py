@@ -779,3 +779,22 @@ async def test_a_changed_payload_keeps_random_values_unless_work_was_undone(
     await merge(shop, {"address": "home"})
     assert await shop.job.status() == "completed"
     assert len(uuids) == len(numbers) == charges(shop) == (3 if undo else 1)
+
+
+async def test_a_changed_payload_repeats_a_renamed_step_after_a_rollback(shop: Shop) -> None:
+    async def ship(address: str) -> None:
+        assert await shop.effect(address) == "home"
+
+    def release(*lines: str) -> Any:
+        async def order(address: str, ctx: Context, gift: bool = False) -> None:
+            await paying(shop, *lines)(ctx)
+            await ctx.run("ship", ship, address)
+
+        return order
+
+    await shop.begin(release("charge"), payload={"address": "bad"})
+    await shop.deploy(release(*ONCE))
+    await merge(shop, {"address": "bad too"})
+    await shop.deploy(release("charge"))
+    await merge(shop, {"address": "home"})
+    assert (await shop.job.status(), charges(shop)) == ("completed", 1)
