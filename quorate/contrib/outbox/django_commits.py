@@ -17,14 +17,20 @@ from typing import Any
 
 from asgiref.sync import AsyncToSync
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, transaction
+from django.db.backends.signals import connection_created
 
 from ...errors import QuorateError
 from . import transaction_status
-from .held_jobs import ROLLED_BACK_BY_DATABASE, HeldJobs, Loss, submit_committed
+from .held_jobs import COMMIT_FAILED, ROLLED_BACK_BY_DATABASE, HeldJobs, Loss, submit_committed
 
 ROLLED_BACK_BY_DJANGO = Loss(
     "Django rolled the atomic block back after a database error or a caught exception",
     "Put a statement that may fail into its own transaction.atomic(), and catch the error outside",
+)
+ALREADY_MARKED = Loss(
+    "the atomic block was already marked for rollback, by set_rollback(True) or by a caught error",
+    "If you intended the rollback, do not submit after it. Otherwise catch the error outside a "
+    "nested transaction.atomic()",
 )
 CLOSED = Loss(
     "the database connection was closed inside the transaction",
@@ -76,10 +82,18 @@ def _hold(held: HeldJobs, alias: str | None, *, follows_tests: bool = True) -> b
 def hold_in(aliases: list[str], held: HeldJobs) -> None:
     """Submits the jobs once all these databases have committed, and never if one rolls back."""
     for alias in aliases:
-        connection = connections[alias]
-        if not hasattr(connection, "quorate_watcher"):
-            connection.quorate_watcher = ConnectionWatcher(connection)
-        connection.quorate_watcher.add(held)
+        _watch(connections[alias]).add(held)
+
+
+def _watch(connection: Any, **_: object) -> ConnectionWatcher:
+    if not hasattr(connection, "quorate_watcher"):
+        connection.quorate_watcher = ConnectionWatcher(connection)
+    watcher: ConnectionWatcher = connection.quorate_watcher
+    return watcher
+
+
+# Django does not record who has asked for a rollback, so a watcher must be there before the job.
+connection_created.connect(_watch)
 
 
 def _refuse_manual_commits(connection: Any) -> None:
@@ -138,6 +152,7 @@ class ConnectionWatcher:
         self._savepoints: dict[str, int] = {}
         self._undone = 0  # The database has rolled back this many of the first submissions.
         self._is_rollback_requested = False
+        self._has_missed_cause: bool = connection.needs_rollback
         wrappers: dict[str, Callable[..., Any]] = {
             "savepoint": self._savepoint,
             "savepoint_rollback": self._savepoint_rollback,
@@ -179,8 +194,10 @@ class ConnectionWatcher:
         """Returns None if the rollback that is under way is explicit."""
         is_requested = self._is_rollback_requested
         self._is_rollback_requested = is_requested and self._connection.needs_rollback
+        loss = ALREADY_MARKED if self._has_missed_cause else ROLLED_BACK_BY_DJANGO
+        self._has_missed_cause = False
         if self._waiting and not is_requested and _is_leaving_block_normally():
-            return ROLLED_BACK_BY_DJANGO
+            return loss
         return None
 
     def _discard_from(self, start: int, loss: Loss | None) -> None:
@@ -203,7 +220,12 @@ class ConnectionWatcher:
         link = self._connection.connection
         if self._waiting and transaction_status.is_aborted(self._connection.vendor, link, link):
             self._undone = len(self._waiting)
-        commit()
+        try:
+            commit()
+        except Exception:
+            if not self._connection.in_atomic_block:  # There, Django only refuses the call.
+                self._discard_from(0, COMMIT_FAILED)
+            raise
         for held in self._waiting[: self._undone]:
             held.discard(ROLLED_BACK_BY_DATABASE)
         self._committed += self._waiting

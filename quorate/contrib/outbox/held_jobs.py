@@ -41,6 +41,10 @@ NEVER_ENDED = Loss(
     "the transaction was neither committed nor rolled back",
     "Commit after the submission, or submit without after_commit()",
 )
+COMMIT_FAILED = Loss(
+    "the commit failed",
+    "Remove the cause of the error that the commit raised, and repeat the transaction",
+)
 ROLLED_BACK_BY_DATABASE = Loss(
     "the database rolled the transaction back after an error that the program caught",
     "Run a statement that may fail in a savepoint, or roll back explicitly after the error",

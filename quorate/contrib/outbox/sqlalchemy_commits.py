@@ -15,16 +15,28 @@ from sqlalchemy.util import await_only
 
 from ...errors import QuorateError
 from . import transaction_status
-from .held_jobs import ROLLED_BACK_BY_DATABASE, HeldJobs, Loss, Send, submit_committed
+from .held_jobs import (
+    COMMIT_FAILED,
+    ROLLED_BACK_BY_DATABASE,
+    HeldJobs,
+    Loss,
+    Send,
+    submit_committed,
+)
 
 if TYPE_CHECKING:
     from ...application.app import Scheduler
 
-INFO_KEY = "quorate_after_commit"
+WATCHER = "_quorate_watcher"  # an attribute of the session, because sessions may copy their `info`
 NOT_COMMITTED = Loss(
     "the session's transaction ended without a commit",
-    "Call session.commit() after the submission. Reading an attribute or a row opens a new "
-    "transaction, so if your data is already committed, submit without after_commit()",
+    "Call session.commit() after the submission, or session.rollback() if the work has failed. "
+    "Reading an attribute or a row opens a new transaction, so if your data is already "
+    "committed, submit without after_commit()",
+)
+CLOSED_BY_EXCEPTION = Loss(
+    "the session was closed after an exception, and did not commit",
+    "If that is intended, use `with session.begin():` or call session.rollback()",
 )
 OUTER_TRANSACTION = Loss(
     "the session's connection has an outer transaction",
@@ -48,9 +60,9 @@ def hold(session: Session, held: HeldJobs, is_async: bool) -> bool:
         return False
     if _is_in_autocommit(session) and not (session.new or session.dirty or session.deleted):
         return False
-    if INFO_KEY not in session.info:
-        session.info[INFO_KEY] = SessionWatcher(session)
-    session.info[INFO_KEY].add(session, held, is_async)
+    if not hasattr(session, WATCHER):
+        setattr(session, WATCHER, SessionWatcher(session))
+    getattr(session, WATCHER).add(session, held, is_async)
     return True
 
 
@@ -79,6 +91,21 @@ def _connections_of(session: Session) -> set[Connection]:
     root = session.get_transaction()
     joined = [] if root is None else root._connections.values()
     return {connection for connection, *_ in joined}
+
+
+def _connection_savepoints(session: Session) -> set[tuple[Connection, str]]:
+    """Returns the open savepoints of `Connection.begin_nested`, which the session does not know."""
+    found = set()
+    for connection in _connections_of(session):
+        savepoint = connection.get_nested_transaction()
+        while savepoint is not None:
+            found.add(savepoint)
+            savepoint = savepoint._previous_nested
+    transaction = _innermost(session)
+    while found and transaction is not None:
+        found -= {own for _, own, *_ in transaction._connections.values()}
+        transaction = transaction.parent
+    return {(each.connection, each._savepoint) for each in found}
 
 
 def _link_of(connection: Connection) -> Any:
@@ -133,6 +160,7 @@ class Waiting:
     held: HeldJobs
     transaction: SessionTransaction | None  # the innermost one, which may be a savepoint
     is_async: bool
+    savepoints: set[tuple[Connection, str]]  # those of the connections that precede the jobs
     is_stored: bool = False  # With autocommit, a flush has stored the changes before the jobs.
     is_undone: bool = False  # The database has rolled back the changes before the jobs.
 
@@ -143,18 +171,19 @@ class SessionWatcher:
     def __init__(self, session: Session) -> None:
         self.waiting: list[Waiting] = []
         self._committed: SessionTransaction | None = None
+        self._committing: SessionTransaction | None = None
         event.listen(session, "after_begin", self._on_begin)
         event.listen(session, "after_flush_postexec", self._on_flush)
         event.listen(session, "before_commit", self._before_commit)
         event.listen(session, "after_commit", self._on_commit)
         event.listen(session, "after_transaction_end", self._on_end)
         for connection in _connections_of(session):
-            self._watch_errors(connection)
+            self._watch(connection)
 
     def add(self, session: Session, held: HeldJobs, is_async: bool) -> None:
         held.hold()
         transaction: Any = _innermost(session)
-        self.waiting.append(Waiting(held, transaction, is_async))
+        self.waiting.append(Waiting(held, transaction, is_async, _connection_savepoints(session)))
         if transaction._state.name == "COMMITTED":  # A new watcher has missed the event.
             self._committed = transaction
 
@@ -162,10 +191,18 @@ class SessionWatcher:
         for each in self.waiting:
             each.is_undone = not each.is_stored
 
-    def _on_begin(self, session: Session, transaction: object, connection: Connection) -> None:
-        self._watch_errors(connection)
+    def discard_since(self, savepoint: tuple[Connection, str]) -> None:
+        for each in self.waiting:
+            if savepoint in each.savepoints:
+                each.held.discard(None)
+        self.waiting = [each for each in self.waiting if savepoint not in each.savepoints]
 
-    def _watch_errors(self, connection: Connection) -> None:
+    def _on_begin(self, session: Session, transaction: object, connection: Connection) -> None:
+        self._watch(connection)
+
+    def _watch(self, connection: Connection) -> None:
+        if connection not in _watchers:
+            event.listen(connection, "rollback_savepoint", _on_savepoint_rollback)
         _watchers[connection] = ref(self)
         if not event.contains(connection.dialect, "handle_error", _on_error):
             event.listen(connection.dialect, "handle_error", _on_error)
@@ -176,6 +213,7 @@ class SessionWatcher:
                 each.is_stored = True
 
     def _before_commit(self, session: Session) -> None:
+        self._committing = _innermost(session)
         is_final = bool(self.waiting) and not session.in_nested_transaction()
         if is_final and any(map(_is_aborted, _connections_of(session))):
             self.mark_undone()
@@ -188,18 +226,24 @@ class SessionWatcher:
         if transaction.parent is not None and not transaction.nested:
             return  # A flush has ended.
         is_committed = transaction is self._committed
+        has_tried_commit = transaction is self._committing
         self._committed = None
+        self._committing = None
         ended = [each for each in self.waiting if each.transaction is transaction]
         if is_committed and transaction.nested:
             for each in ended:
                 each.transaction = _innermost(session)
         elif ended:
             self.waiting = [each for each in self.waiting if each.transaction is not transaction]
-            _settle(session, ended, is_committed)
+            _settle(session, ended, is_committed, has_tried_commit)
 
 
-def _settle(session: Session, ended: list[Waiting], is_committed: bool) -> None:
+def _settle(
+    session: Session, ended: list[Waiting], is_committed: bool, has_tried_commit: bool
+) -> None:
     is_explicit = not is_committed and _is_rolling_back(session)
+    unfinished = NOT_COMMITTED if sys.exception() is None else CLOSED_BY_EXCEPTION
+    loss = COMMIT_FAILED if has_tried_commit else unfinished
     ready = []
     for each in ended:
         if each.is_stored or (is_committed and not each.is_undone):
@@ -207,7 +251,7 @@ def _settle(session: Session, ended: list[Waiting], is_committed: bool) -> None:
         elif is_explicit:
             each.held.discard(None)
         else:
-            each.held.discard(ROLLED_BACK_BY_DATABASE if each.is_undone else NOT_COMMITTED)
+            each.held.discard(ROLLED_BACK_BY_DATABASE if each.is_undone else loss)
     if not ready:
         return
     try:
@@ -225,6 +269,11 @@ def _settle(session: Session, ended: list[Waiting], is_committed: bool) -> None:
 # Only the dialect has an event for errors. The reference is weak, because a watcher refers to its
 # connections.
 _watchers: WeakKeyDictionary[Connection, ref[SessionWatcher]] = WeakKeyDictionary()
+
+
+def _on_savepoint_rollback(connection: Connection, name: str, context: None) -> None:
+    if (watcher := _watchers[connection]()) is not None:
+        watcher.discard_since((connection, name))
 
 
 def _on_error(context: ExceptionContext) -> None:

@@ -14,6 +14,7 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext, suppress
+from contextvars import copy_context
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -278,3 +279,38 @@ def test_a_test_case_runs_the_callbacks_that_it_captures(ledger: Any) -> None:
     async_to_sync(submit)()  # An async view has no transaction outside tests either.
     DjangoCase._rollback_atomics(atomics)
     assert ledger() == ([1, 2, 1], 0)
+
+
+def test_a_commit_that_raises_is_named_as_the_cause(
+    ledger: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    with pytest.raises(DatabaseError), transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute(
+            "CREATE TABLE items (id int REFERENCES shop_order DEFERRABLE INITIALLY DEFERRED)"
+        )
+        cursor.execute("INSERT INTO items VALUES (1)")
+        later.submit_sync(0)
+    assert ledger() == ([], 1)
+    assert "the commit failed" in caplog.text
+
+
+@pytest.mark.parametrize("is_explicit", [True, False])
+def test_a_rollback_that_is_due_before_the_first_job_of_a_connection(
+    ledger: Any, is_explicit: bool
+) -> None:
+    def view() -> None:
+        with transaction.atomic():
+            transaction.set_rollback(True)
+        with transaction.atomic():
+            if is_explicit:
+                transaction.set_rollback(True)
+            else:
+                with suppress(KeyError), transaction.atomic(savepoint=False):
+                    raise KeyError
+            later.submit_sync(0)
+        connection.close()
+
+    thread = threading.Thread(target=copy_context().run, args=(view,))
+    thread.start()
+    thread.join()
+    assert ledger() == ([], 0 if is_explicit else 1)

@@ -477,3 +477,67 @@ def test_each_refusal_is_that_of_its_own_submission(
         later.submit_sync(4)
     assert (raised.value.ids, [*raised.value.errors]) == (["2", None], [1])
     assert (payloads(jobs), len(errors(caplog))) == ([1, 2, 4], 2)
+
+
+@pytest.mark.parametrize("driver", BLOCKING)
+def test_a_savepoint_of_the_connection_discards_the_jobs_since_its_creation(
+    jobs: SubmittedJobs, session: Session, caplog: pytest.LogCaptureFixture
+) -> None:
+    later = confirm.after_commit(session)
+    session.execute(INSERT)
+    outer = session.connection().begin_nested()
+    with session.begin_nested():
+        later.submit_sync(0)
+    with session.connection().begin_nested():
+        later.submit_sync(0)
+    outer.rollback()
+    later.submit_sync(1)
+    with session.connection().begin_nested():
+        later.submit_sync(2)
+    with suppress(KeyError), session.connection().begin_nested():
+        later.submit_sync(0)
+        raise KeyError
+    session.commit()
+    assert (payloads(jobs), errors(caplog)) == ([1, 2], [])
+
+
+def test_sessions_with_the_same_info_keep_their_jobs_apart(
+    jobs: SubmittedJobs, session: Session, engine: Engine
+) -> None:
+    count_orders(session)
+    confirm.after_commit(session).submit_sync(2)
+    with Session(engine, info=session.info) as other, other.begin():
+        confirm.after_commit(other).submit_sync(1)
+    session.commit()
+    assert payloads(jobs) == [1, 2]
+
+
+def test_an_exception_that_closes_the_session_is_named_as_the_cause(
+    jobs: SubmittedJobs, engine: Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    with suppress(KeyError), Session(engine) as session:
+        count_orders(session)
+        confirm.after_commit(session).submit_sync(1)
+        raise KeyError
+    (error,) = errors(caplog)
+    assert "an exception" in error
+    assert "session.commit()" not in error
+
+
+def test_a_commit_that_raises_is_named_as_the_cause(
+    jobs: SubmittedJobs, session: Session, caplog: pytest.LogCaptureFixture
+) -> None:
+    session.execute(text("PRAGMA foreign_keys = ON"))
+    session.execute(text("CREATE TABLE items (id REFERENCES orders DEFERRABLE INITIALLY DEFERRED)"))
+    session.execute(text("INSERT INTO items VALUES (1)"))
+    confirm.after_commit(session).submit_sync(1)
+    with pytest.raises(IntegrityError):
+        session.commit()
+    session.close()
+    count_orders(session)
+    confirm.after_commit(session).submit_sync(2)
+    session.close()
+    failed, forgotten = errors(caplog)
+    assert "the commit failed" in failed
+    assert "session.commit()" in forgotten
+    assert jobs == []
