@@ -116,7 +116,7 @@ class StepRunner:
                         if deferred is not None:
                             raise deferred
             except asyncio.CancelledError:
-                is_unknown = text is None and not function.is_interrupted and not function.is_lost
+                is_unknown = text is None and not function.is_lost
                 if is_unknown and (use := self._key_use(threads, began)) is not None:
                     function.keep_in_background(use.name, self._save_key_use(use))
                 self._on_cancelled(step, threads, tries, began, text)

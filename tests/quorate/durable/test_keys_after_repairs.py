@@ -798,3 +798,23 @@ async def test_a_changed_payload_repeats_a_renamed_step_after_a_rollback(shop: S
     await shop.deploy(release("charge"))
     await merge(shop, {"address": "home"})
     assert (await shop.job.status(), charges(shop)) == ("completed", 1)
+
+
+async def test_an_undeclared_rename_of_a_step_that_a_drain_has_cut_off_stops_the_job(
+    shop: Shop,
+) -> None:
+    async def charge() -> None:
+        await shop.effect("charge")
+        await asyncio.sleep(1_000 if len(shop.done) == 1 else 0)
+
+    def naming(name: str) -> Any:
+        async def order(ctx: Context) -> None:
+            await ctx.run(name, charge)
+
+        return order
+
+    await shop.begin(naming("charge"))
+    await shop.deploy(naming("pay"))
+    assert shop.done == ["charge"] and "has stopped" in await shop.why()
+    await shop.deploy(naming("charge"))
+    assert (await shop.job.status(), charges(shop)) == ("completed", 1)
