@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 from uuid import UUID, uuid4
@@ -759,6 +760,16 @@ async def test_a_renamed_call_keeps_its_keys(
     await (shop.retry() if failing == "child" else merge(shop, {"address": "home"}))
     await shop.job.result(timeout=10)
     assert (shop.done, charges(shop)) == (["charge", "charge"], 1)
+
+
+async def test_a_renamed_call_keeps_its_keys_if_names_are_encrypted(tmp_path: Path) -> None:
+    key_file = tmp_path / "keys"
+    key_file.write_text(f"default={'ab' * 32}\n")
+    key_file.chmod(0o600)
+    async with open_shop("shop", encryption_key_file=key_file) as shop:
+        shop.options = {"max_retries": 0}
+        await shop.site.client.access.encrypt("default")
+        await test_a_renamed_call_keeps_its_keys(shop, ("pay", "payment"), "child")
 
 
 @pytest.mark.parametrize("undo", [None, "refund"])
