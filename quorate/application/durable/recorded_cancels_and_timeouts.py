@@ -73,6 +73,7 @@ class SavedInterruption(FunctionDecision, msgspec.Struct, omit_defaults=True):
     slot: list[int] = []  # For NUMBERED: the branch, its own count, and the number that it got.
     key: KeyParts | None = None  # For KEY_USED.
     key_name: Any = None  # For KEY_USED, HAS_UNDO and RENAMED: the name in the idempotency key.
+    resumed: list[Any] = []  # For SKIPPED: work that was skipped before, and is in use again.
     timers: list[int] = []
     outer_timers: list[int] = []
     is_late: bool = False

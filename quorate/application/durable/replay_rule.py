@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from .expected_work import Expected
     from .function_attempt import Function
     from .open_call import OpenCall
+    from .step_names import Name
 
 DETERMINISM = (
     "Code between steps must decide the same way each time: move clock reads, random numbers and "
@@ -376,12 +377,24 @@ class ReplayRule:
             if journal.is_accepted(record) or names.read(record.name) not in journal.with_undo
         ]
         left_out += [record.name for _, record in self._without_undo if journal.is_accepted(record)]
-        if journal.unchecked:
+        resumed = self._resumed_work()
+        if journal.unchecked or resumed:
             decision = self._function.decisions.add(SKIPPED, START)
             decision.source = left_out
+            decision.resumed = resumed
             decision.after = 0  # It is no work that could have followed a failure.
             journal.skipped.update(map(names.read, left_out))
+            journal.skipped.difference_update(map(names.read, resumed))
             journal.unchecked = []
+
+    def _resumed_work(self) -> list[Name]:
+        """Returns the work that a repair had left out, and that this replay has reached."""
+        journal = self._journal
+        if not journal.last_skip:
+            return []
+        reached = self._function.used.difference(key for key, _ in self._without_undo)
+        skipped = map(msgspec.json.decode, sorted(journal.skipped))
+        return [name for name in skipped if journal.key_of(name) in reached]
 
 
 def _is_undo(record: StepView) -> bool:

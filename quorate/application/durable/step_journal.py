@@ -94,7 +94,7 @@ class StepJournal(Struct, eq=False, dict=True):
     repeated_before: dict[bytes, float] = {}  # The last record that a repeated step may precede.
     _repeated_after: dict[bytes, int] = {}  # The last attempt before a retry dropped the result.
     interrupted_after: int | None = None  # An unknown step may have begun after this record.
-    _last_skip: int = 0  # The number of the last SKIPPED decision.
+    last_skip: int = 0  # The number of the last SKIPPED decision.
     unread: dict[str, str] = {}
     awaited: dict[str, list[str]] = {}
     has_new_payload: bool = False
@@ -210,7 +210,7 @@ class StepJournal(Struct, eq=False, dict=True):
             has_followers = each.after < each.until
             self._repeat_before(key, each.until if has_followers else each.kept or math.inf)
             record = self.saved.get(key)
-            if record and record.status == "completed" and record.number > self._last_skip:
+            if record and record.status == "completed" and record.number > self.last_skip:
                 self.note_completed(key)
         self.was_interrupted, self.unread = answer.was_interrupted, answer.unread
         self.awaited = answer.awaited
@@ -227,7 +227,7 @@ class StepJournal(Struct, eq=False, dict=True):
         releases = answer.payload_release, answer.release
         is_known = all(each and not each.startswith(UNKNOWN_RELEASE) for each in releases)
         is_other_code = is_known and answer.payload_release != answer.release
-        return is_other_code or self._last_skip > answer.unchecked[1]
+        return is_other_code or self.last_skip > answer.unchecked[1]
 
     def _add_begun_steps(self) -> None:
         """Makes a step without a result saved work, if it may have had its effect. A renamed step
@@ -305,7 +305,7 @@ class StepJournal(Struct, eq=False, dict=True):
         elif (decision := interruption_of(item)) is None:
             if item.kind not in ("cancellation", "clean_up"):
                 self.saved[key] = item
-            if 0 < self._last_skip <= item.began:  # A retry has run the skipped work after all.
+            if 0 < self.last_skip <= item.began:  # A retry has run the skipped work after all.
                 self.skipped.discard(key)
             if item.kind == "step":
                 self.last_step = item.number
@@ -368,7 +368,8 @@ class StepJournal(Struct, eq=False, dict=True):
             self.later_names[names.read(decision.source)] = names.read(decision.of)
         elif decision.kind == SKIPPED:
             self.skipped.update(map(names.read, decision.source))
-            self._last_skip = item.number
+            self.skipped.difference_update(map(names.read, decision.resumed))
+            self.last_skip = item.number
         elif decision.kind == ADDED and decision.of == ARGUMENTS:
             self.arguments = decision
             self.inherited += 1
@@ -399,7 +400,7 @@ class StepJournal(Struct, eq=False, dict=True):
         key = self.key_of(decision.of)
         if decision.kind != RENAMED and is_own:  # A clone has only copied the record.
             self.begun[key] = decision
-            if self._last_skip:
+            if self.last_skip:
                 self.skipped.discard(key)
         if (
             name := decision.source if decision.key_name is None else decision.key_name

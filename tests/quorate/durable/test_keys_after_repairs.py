@@ -829,3 +829,24 @@ async def test_an_undeclared_rename_of_a_step_that_a_drain_has_cut_off_stops_the
     assert shop.done == ["charge"] and "has stopped" in await shop.why()
     await shop.deploy(naming("charge"))
     assert (await shop.job.status(), charges(shop)) == ("completed", 1)
+
+
+async def test_a_step_that_was_given_up_is_protected_when_a_replay_uses_it_again(
+    shop: Shop,
+) -> None:
+    def release(*lines: str) -> Any:
+        async def order(ctx: Context) -> None:
+            await paying(shop, *lines, undo="refund")(ctx)
+            if not lines:
+                raise NonRetryable("sold out")
+            await shop.wait()
+
+        return order
+
+    await shop.begin(release("charge"))
+    await shop.deploy(release())
+    await shop.retry(accept_changes=True)
+    await shop.deploy(release("charge"))
+    await shop.retry()
+    await shop.deploy(release("pay"))
+    assert shop.done == ["charge"] and "has stopped" in await shop.why()
