@@ -83,7 +83,9 @@ class Oracle:
             return len(ours) == 1 and ours[0].kind in ("Box", "dict")
         value = next(iter(call.passed.values()), None)
         names = {each.name for each in ours}
-        return isinstance(value, dict) and len(ours) > 1 and value.keys() <= names
+        if not isinstance(value, dict) or len(ours) < 2:
+            return False
+        return ours[0].name in value or value.keys() <= names
 
     def has_fitting_worker(self, call: Call, at_s: float) -> bool:
         live = self.live_releases(POOLS[call.role], at_s - IN_FLIGHT_S, at_s)
