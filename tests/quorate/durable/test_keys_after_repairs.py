@@ -757,7 +757,10 @@ async def test_a_renamed_call_keeps_its_keys(
     shop.job = await (await start(names[0])).submit("order", payload={"address": address})
     await asyncio.sleep(5)
     await start(names[1])
-    await (shop.retry() if failing == "child" else merge(shop, {"address": "home"}))
+    if failing == "child":
+        await shop.retry()
+    else:
+        await merge(shop, {"address": "home"}, failed_steps="repeat")
     await shop.job.result(timeout=10)
     assert (shop.done, charges(shop)) == (["charge", "charge"], 1)
 
