@@ -23,6 +23,7 @@ HARMLESS_VARIABLES = (
     "asgiref.",
     "current_context",
     "decimal_context",
+    "client_init_debug",
     "current_scope",
     "isolation_scope",
     "current_async_library",

@@ -59,9 +59,8 @@ wait_listeners: list[Callable[[Context, int, bool], None]] = []
 class BareChild:
     """A child of `os.fork` or `os.posix_spawn`. Its starter keeps only the process id."""
 
-    def __init__(self, pid: int, *, has_terminal: bool = False) -> None:
+    def __init__(self, pid: int) -> None:
         self.pid = pid
-        self.has_terminal = has_terminal  # It has its own session, but depends on its starter.
         self._started = _start_time(pid)
 
     def poll(self) -> int | None:
@@ -414,9 +413,8 @@ def _may_be_detached(child: Child) -> bool:
 
 
 def is_running(child: Child) -> bool:
-    """Returns whether the child runs in this process's session, or on a terminal that it holds."""
-    has_terminal = isinstance(child, BareChild) and child.has_terminal
-    return is_alive(child) and (has_terminal or not _has_own_session(child))
+    """Returns whether the child runs in this process's session."""
+    return is_alive(child) and not _has_own_session(child)
 
 
 def is_alive(child: Child) -> bool:

@@ -99,7 +99,6 @@ def _recording(construct: Method) -> Method:
 
 def _recording_pid(start: Method) -> Method:
     runs_hooks = start.__name__.startswith("fork")
-    has_terminal = start.__name__ == "forkpty"
 
     def start_and_record(*args: Any, **options: Any) -> Any:
         with forking() if runs_hooks else nullcontext():
@@ -107,7 +106,7 @@ def _recording_pid(start: Method) -> Method:
         pid = started[0] if isinstance(started, tuple) else started  # `forkpty` returns a pair.
         if pid and not _is_in_multiprocessing.get() and (owner := _owner()) is not None:
             with _lock:
-                _processes_of(owner).add(BareChild(pid, has_terminal=has_terminal), owner.call)
+                _processes_of(owner).add(BareChild(pid), owner.call)
         return started
 
     return start_and_record

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import sys
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from functools import wraps
 from typing import Any
@@ -85,19 +86,34 @@ def configure_worker_logging(level: int | str, *, is_json: bool) -> None:
             worker_logger.setLevel(own_level)
 
     logging.basicConfig = basic_config
-    _hide_from_has_handlers(own)
+    _hide_from_has_handlers(own, is_json=is_json)
 
 
-def _hide_from_has_handlers(own: logging.Handler) -> None:
-    """Lets `if not logger.hasHandlers(): logger.addHandler(...)` work as it does in a script."""
+def _hide_from_has_handlers(own: logging.Handler, *, is_json: bool) -> None:
+    """Lets `if not logger.hasHandlers(): logger.addHandler(...)` work as it does in a script. If
+    that adds a console handler, the worker's handler does not print the same record again."""
+    asked: set[logging.Logger] = set()  # the loggers that were told that they have no handler
+
+    def other_handlers(logger: logging.Logger | None) -> Iterator[logging.Handler]:
+        while logger is not None:
+            yield from (each for each in logger.handlers if each is not own)
+            logger = logger.parent if logger.propagate else None
 
     @wraps(logging.Logger.hasHandlers)
     def has_handlers(logger: logging.Logger) -> bool:
-        if any(each is not own for each in logger.handlers):
+        if any(other_handlers(logger)):
             return True
-        return bool(logger.propagate and logger.parent and has_handlers(logger.parent))
+        asked.add(logger)
+        return False
+
+    def is_unprinted(record: logging.LogRecord) -> bool:
+        added = {each for logger in [*asked] for each in logger.handlers if _is_console(each)}
+        handlers = other_handlers(logging.getLogger(record.name)) if added else ()
+        return not any(each in added and each.level <= record.levelno for each in handlers)
 
     logging.Logger.hasHandlers = has_handlers  # type: ignore[method-assign, assignment]
+    if not is_json:
+        own.addFilter(is_unprinted)
 
 
 def _is_console(handler: logging.Handler) -> bool:

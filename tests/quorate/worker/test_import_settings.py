@@ -217,3 +217,17 @@ async def test_a_module_that_finds_no_handler_adds_its_own(
     assert "INFO quorate.worker: the worker is shutting down" in await ended(worker)
     written = (await asyncio.to_thread(file.read_text)).splitlines()
     assert [line for line in written if "paid" in line] == ["paid in a thread", "paid in a process"]
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("name", ["audit", ""])
+async def test_a_console_handler_of_such_a_module_prints_each_line_once(
+    observed: ObservedNode, start_process: StartProcess, name: str
+) -> None:
+    source = GUARDED_APP.replace("NAME", repr(name)).replace("FileHandler(FILE)", "StreamHandler()")
+    worker = await start_process(source)
+    await observed.finished(await observed.add("thread", "thread"))
+    worker.terminate()
+    output = await ended(worker)
+    assert output.count("paid in a thread") == 1
+    assert output.count("the worker is shutting down") == 1

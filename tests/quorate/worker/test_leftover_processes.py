@@ -45,12 +45,6 @@ def idle():
     while True:
         time.sleep(0.01)
 
-def terminal(line):
-    pid, master = os.forkpty()
-    if not pid:
-        os.execv("/bin/sh", ["sh", "-c", line])
-    os.read(master, 1)
-
 def detach(line, **options):
     return Popen(line, shell=True, start_new_session=True, **options)
 
@@ -60,7 +54,6 @@ STARTS = {
     "session": lambda line: subprocess.run(line, shell=True, start_new_session=True),
     "session read": lambda line: detach(line, stdout=PIPE).stdout.read(),
     "setsid": lambda line: subprocess.run(line, shell=True, preexec_fn=os.setsid),
-    "terminal": terminal,
     "plain": lambda line: Popen(line, shell=True),
     "silenced": lambda line: Popen(line, shell=True, stdout=PIPE, stderr=PIPE),
     "first line": lambda line: os.popen(line).readline(),
@@ -206,7 +199,7 @@ async def test_a_stopped_job_ends_the_programs_that_it_waits_for(trial: Trial) -
 async def test_a_stopped_job_ends_a_program_in_its_own_session_only_if_it_waits_for_it(
     trial: Trial,
 ) -> None:
-    awaited = [("thread", how) for how in ("session", "session read", "setsid", "terminal")]
+    awaited = [("thread", how) for how in ("session", "session read", "setsid")]
     awaited += [("async", "session"), ("process", "session")]
     left = [("thread", "detached"), ("thread", "checked"), ("process", "checked")]
     runs = [trial.run(task, how, "idle", timeout_seconds=3) for task, how in awaited + left]
