@@ -137,6 +137,15 @@ Silence after which a worker counts as lost | seconds | worker_ttl_seconds
 Frame that a worker sends | bytes | api.workers.frame_codec.READ_BYTES_MAX
 Queues that an API key is restricted to | | wire.api_keys.QUEUES_MAX
 
+## Quotas of a tenant
+Submissions per API key and minute (`--submissions`) | | wire.tenants.SUBMISSIONS_MAX
+Alerts, and alert channels, each | | api.access.quota_enforcement.SHARED_MAX
+Check-ins, hooks, rules and templates, each | | api.access.quota_enforcement.TRIGGER_RESOURCES_MAX
+All versions of all templates | bytes | api.templates.template_routes.TENANT_BYTES_MAX
+
+The other quotas of `quorate access quotas` (`--jobs`, `--running`, `--schedules` and `--bytes`) are
+unlimited by default. An API key without a tenant has no default quota.
+
 ## Objects in a cluster
 Nodes | | cluster.consensus.members.member_list.MEMBERS_MAX
 Tenants | | machine.access.tenant_records.TENANTS_MAX

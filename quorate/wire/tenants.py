@@ -9,9 +9,14 @@ from msgspec import Meta, Struct
 from .base import Answer, Request
 from .parsing.size_limits import COUNT_MAX
 
-SUBMISSIONS_MAX = 1_000  # The default quota, in requests per key and minute.
+SUBMISSIONS_MAX = 1_000  # The default quota of a tenant, in requests per key and minute.
 
 Quota = Annotated[int, Meta(ge=1, le=COUNT_MAX)]
+
+
+def quota_command(tenant: str, quota: str) -> str:
+    """Returns the command that sets a field of `Quotas`, for use in a message."""
+    return f"`quorate access quotas {tenant} --{quota.removesuffix('_per_minute')} N`"
 
 
 class Quotas(Struct, frozen=True, kw_only=True):

@@ -27,7 +27,10 @@ REASONS = {
     "window": "outside its windows",
     "excluded": "excluded by `except`",
     "paused": "the schedule was paused",
-    "quota": "the tenant had reached its quota of pending jobs",
+    "quota": (
+        "the tenant had reached its quota of pending jobs, "
+        "which `quorate access quotas TENANT --jobs N` raises"
+    ),
     "too_many_workflows": "the cluster or the tenant had reached its limit of running workflows",
     "already_running": "a run of this occurrence was still active",
     "already_succeeded": "a run of this occurrence had succeeded",

@@ -18,7 +18,7 @@ from cluster.machine import views
 from cluster.machine.access import views as access_views
 from cluster.machine.access.tenants import Tenant
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
-from quorate.wire.tenants import SUBMISSIONS_MAX
+from quorate.wire.tenants import SUBMISSIONS_MAX, quota_command
 
 MINUTE_S = 60.0
 UNLIMITED = COUNT_MAX
@@ -36,12 +36,14 @@ def count_schedules(services: Services, tenant: str) -> int:
 
 
 def _quota_error(
-    quota: str, maximum: int, usage_text: str, principal: Principal | None = None
+    quota: str, maximum: int, usage_text: str, principal: Principal | None = None, remedy: str = ""
 ) -> ProblemError:
     tenant = (principal or PRINCIPAL.get()).tenant or NO_TENANT
+    remedy = remedy or f"To raise the quota, run {quota_command(tenant, quota)}"
     return ProblemError(
         "quota_exceeded",
-        f"the quota {quota} of {tenant} is {maximum}, and {usage_text}: nothing was stored",
+        f"the quota {quota} of {tenant} is {maximum}, and {usage_text}: nothing was stored. "
+        f"{remedy}",
     )
 
 
@@ -101,14 +103,19 @@ def require_below_count_limit(
         {each for each in names if each.startswith(principal.prefix)} if principal.tenant else set()
     )
     if len(tenant_names) >= count_max and name not in tenant_names:
-        raise _quota_error(
-            resource_name, count_max, f"the tenant already has {len(tenant_names)} {resource_name}"
-        )
+        usage = f"the tenant already has {len(tenant_names)} {resource_name}"
+        remedy = f"This quota is fixed, so delete unused {resource_name}"
+        raise _quota_error(resource_name, count_max, usage, remedy=remedy)
+
+
+def default_submissions_max(tenant: str) -> int:
+    """The default protects tenants from each other, so keys without a tenant have none."""
+    return UNLIMITED if tenant == NO_TENANT else SUBMISSIONS_MAX
 
 
 def submissions_max(row: Tenant) -> int:
     """Returns the most submissions that each key may send per minute."""
-    return row.submissions_max or SUBMISSIONS_MAX
+    return row.submissions_max or default_submissions_max(row.name)
 
 
 class SubmissionQuotas:
@@ -136,7 +143,7 @@ class SubmissionQuotas:
             self._bytes.clear()
             self._window_end_s = now_s + MINUTE_S
         row = views.tenant(services.raft.state, principal.tenant or NO_TENANT)
-        maximum = row.submissions_max or SUBMISSIONS_MAX
+        maximum = row.submissions_max or (SUBMISSIONS_MAX if principal.tenant else UNLIMITED)
         if self._requests[principal.quota_identity] + count > maximum:
             raise self._rate_quota_error(
                 "submissions_per_minute", maximum, principal, "this API key has reached that quota"

@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+from msgspec import UNSET, UnsetType
+
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.quota_enforcement import UNLIMITED, count_schedules, submissions_max
+from cluster.api.access.quota_enforcement import (
+    UNLIMITED,
+    count_schedules,
+    default_submissions_max,
+    submissions_max,
+)
 from cluster.api.access.role_permissions import ADMIN, OPERATE_TENANT
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError
@@ -24,8 +31,11 @@ from quorate.wire.base import Items
 routes = Routes("access", {"name": TenantName})
 
 
-class Quotas(wire.Quotas, frozen=True, forbid_unknown_fields=True):
+class Quotas(wire.Quotas, frozen=True, kw_only=True, forbid_unknown_fields=True):
     __doc__ = wire.Quotas.__doc__
+
+    # The default depends on the tenant.
+    submissions_per_minute: wire.Quota | UnsetType | None = UNSET  # type: ignore[assignment]
 
 
 class TenantAnswer(wire.TenantView):
@@ -106,12 +116,14 @@ async def put_tenant(call: ApiRequest[Quotas, Query]) -> TenantAnswer:
                 "set limits on its queues, or a quota on submissions"
             )
             raise validation_error(f"/{field}", text)
-    submissions = requested.submissions_per_minute or UNLIMITED
+    default = default_submissions_max(name)
+    stated = requested.submissions_per_minute
+    submissions = default if stated is UNSET else stated or UNLIMITED
     row = Tenant(
         name,
         requested.jobs or 0,
         requested.schedules or 0,
-        0 if submissions == wire.SUBMISSIONS_MAX else submissions,
+        0 if submissions == default else submissions,
         requested.bytes_per_minute or 0,
     )
     await propose(call.services, SetQuotas(row))

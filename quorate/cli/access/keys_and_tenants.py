@@ -129,7 +129,8 @@ def add(verbs: Subparsers) -> None:
         (
             "submissions",
             _positive_int,
-            "submission requests per key and minute; a batch counts as one (default: 1000)",
+            "submission requests per key and minute; a batch counts as one (default: 1000, "
+            "and none for keys without a tenant)",
         ),
         ("bytes", parse_size_flag, "submitted bytes per minute, such as 50MB"),
         ("weight", _positive_int, "the tenant's relative share of shared workers (default: 1)"),

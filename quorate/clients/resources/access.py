@@ -179,7 +179,11 @@ class Access(Resource[AccessView]):
         return await self._tenants.get(name)
 
     async def set_quotas(self, tenant: str, quotas: Quotas) -> TenantView:
-        """Replaces a tenant's quotas. Existing jobs and other resources are not affected."""
+        """Replaces a tenant's quotas. Existing jobs and other resources are not affected.
+
+        Every field is sent, and `Quotas()` has 1,000 submissions a minute. To keep the keys without
+        a tenant unlimited, pass `submissions_per_minute=None` for the tenant `default`.
+        """
         body = msgspec.structs.asdict(quotas)
         if quotas.weight is None:
             del body["weight"]  # nodes of earlier releases do not know it

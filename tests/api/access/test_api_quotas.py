@@ -11,6 +11,7 @@ from tenants_rig import Tenants
 
 from cluster.api import checkins
 from cluster.api.access import quota_enforcement
+from quorate.cli.access.keys_and_tenants import QUOTA_FIELDS
 
 
 async def test_a_refusal_names_the_exceeded_quota(tenants: Tenants) -> None:
@@ -183,7 +184,7 @@ async def test_running_jobs_and_submitted_bytes_have_quotas(tenants: Tenants) ->
     assert [str(job.job_id) for job in await worker.take()] == [ids["red", "web"]]
 
 
-async def test_submissions_per_minute_are_limited_by_default(
+async def test_only_the_keys_of_tenants_have_a_default_quota(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The limit also applies to fast connections, and an admin can lift it."""
@@ -197,15 +198,38 @@ async def test_submissions_per_minute_are_limited_by_default(
         return await lane.answer()
 
     key = (await ask(b'{"grace_seconds":0}', "/v1/access/init"))[2]["key"]
+    of_red = b'{"name":"web","role":"submitter","tenant":"red"}'
+    red_key = (await ask(of_red, "/v1/keys", key))[2]["key"]
     lane = await served.connect()
-    for _ in range(3):
-        assert (await ask(b'{"name":"t"}', "/v1/jobs", key))[0] == 201
-    status, _, refused = await ask(b'{"name":"t"}', "/v1/jobs", key)
+    for each in [key] * 5 + [red_key] * 3:
+        assert (await ask(b'{"name":"t"}', "/v1/jobs", each))[0] == 201
+    status, _, refused = await ask(b'{"name":"t"}', "/v1/jobs", red_key)
     assert (status, refused["code"]) == (429, "quota_exceeded")
-    assert "quota submissions_per_minute of default is 3" in refused["detail"]
+    assert "quota submissions_per_minute of red is 3" in refused["detail"]
+    assert "`quorate access quotas red --submissions N`" in refused["detail"]
     more = b'{"submissions_per_minute":null}'
-    assert (await ask(more, "/v1/tenants/default", key, "PUT"))[0] == 200
-    assert (await ask(b'{"name":"t"}', "/v1/jobs", key))[0] == 201
+    assert (await ask(more, "/v1/tenants/red", key, "PUT"))[0] == 200
+    assert (await ask(b'{"name":"t"}', "/v1/jobs", red_key))[0] == 201
+
+
+@pytest.mark.parametrize("quotas", [{"weight": 2}, {"submissions_per_minute": 1_000}])
+async def test_keys_without_a_tenant_get_only_the_quota_that_a_request_names(
+    tenants: Tenants, quotas: dict[str, int]
+) -> None:
+    stored = (await tenants("cluster", "PUT", "/v1/tenants/default", quotas)).json["quotas"]
+    assert stored["submissions_per_minute"] == quotas.get("submissions_per_minute")
+
+
+@pytest.mark.matrix(1)
+@pytest.mark.parametrize("flag", ["jobs", "schedules", "submissions", "bytes"])
+async def test_a_refusal_names_the_command_that_raises_the_quota(
+    tenants: Tenants, flag: str
+) -> None:
+    await tenants("cluster", "PUT", "/v1/tenants/red", {QUOTA_FIELDS[flag]: 1})
+    job = {"name": "t"} | ({"schedule": "0 0 * * *"} if flag == "schedules" else {})
+    await tenants("red", "POST", "/v1/jobs", job)
+    refused = await tenants("red", "POST", "/v1/jobs", job)
+    assert f"`quorate access quotas red --{flag} N`" in refused.json["detail"]
 
 
 async def test_a_tenant_above_its_quota_may_make_changes_that_add_no_jobs(tenants: Tenants) -> None:

@@ -190,7 +190,7 @@ async def test_a_repeated_batch_is_counted_once_on_every_path(
     await doors.ask_for_keys()
     monkeypatch.setattr(quota_enforcement, "SUBMISSIONS_MAX", 4)
     for door in DOORS:
-        key = await doors.key(role="submitter")
+        key = await doors.key(role="submitter", tenant="red")
         request = post(b"[%b]" % JOB, key, KEY, path=BATCH) * 4
         answers = await doors.through(door, request + post(JOB, key))
         assert [status for status, _, _ in answers] == [201] * (len(answers) - 1) + [429], door
