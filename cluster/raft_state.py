@@ -19,7 +19,7 @@ import msgspec
 from cluster.clock import Clock
 from cluster.consensus import Consensus, ConsensusConfig, ProposalOutcome, Role
 from cluster.consensus.members.member_list import VoterStatus
-from cluster.consensus.public_types import ReadError, ReadFailure
+from cluster.consensus.public_types import PauseRisk, ReadError, ReadFailure
 from cluster.consensus.read_only_views import RaftHealth, applied_members, health_of, regions_of
 from cluster.epoch_opening import EpochOpener
 from cluster.machine import snapshot as machine_snapshot
@@ -292,6 +292,9 @@ class RaftState:
         # The next entry may start before this task resumes.
         while not self._entry_boundary.is_set():
             await self._entry_boundary.wait()
+
+    def pause_risk(self) -> PauseRisk:
+        return PauseRisk.NONE if self.fork_brake is None else self.fork_brake.risk()
 
     async def prepare_fork(self) -> None:
         """Let the history write what it has buffered, if the memory is short: see `ForkBrake`."""

@@ -15,6 +15,7 @@ from typing import Protocol, runtime_checkable
 
 MIB = 1 << 20
 # Prefixes of the reason text of a refused proposal. Callers match on them.
+TAKES_TURNS = "snapshot_turns"  # The key in `meta` of a release that takes snapshots in turn.
 DISK_FULL = "disk full"
 BUSY = "too much is waiting"
 
@@ -92,6 +93,22 @@ class WatchesFork(Protocol):
 
     async def watch_fork(self) -> None:
         """Runs until the child has ended. If it raises SnapshotError, the child is killed."""
+
+
+class PauseRisk(enum.IntEnum):
+    """Whether a node has to stop applying entries during its running or next snapshot."""
+
+    NONE = 0
+    POSSIBLE = 1
+    LIKELY = 2
+    PAUSED = 3
+
+
+@runtime_checkable
+class PausesForSnapshots(Protocol):
+    """A machine that may call `pause_applying` while a snapshot is written."""
+
+    def pause_risk(self) -> PauseRisk: ...
 
 
 @runtime_checkable

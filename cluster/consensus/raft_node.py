@@ -334,7 +334,9 @@ class Consensus:
             core.append_handler, self._machine, self._receiver, store, core.member_tracker
         )
         core.enable_snapshots(store, installer)
-        self._snapshotter = Snapshotter(core, self._machine, store, self._disk, self._host)
+        self._snapshotter = Snapshotter(
+            core, self._machine, store, self._disk, self._host, meta_of=self._mesh.meta
+        )
         installer.on_installed = self._snapshotter.record_newest
         installer.run_in_background = lambda job: self._track_task(
             asyncio.ensure_future(self._host.offload(job))
@@ -677,6 +679,7 @@ class Consensus:
         self.wake()
         if self._snapshotter is not None:
             self._snapshotter.snapshot_if_due()
+            self._snapshotter.turns.tick()
         if self._spiller.is_due(core.journal):
             self._track_task(
                 asyncio.ensure_future(self._spiller.begin(core.journal, self._host.offload))

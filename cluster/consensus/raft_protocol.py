@@ -119,6 +119,7 @@ class RaftCore:
         self.halted = False
         self.intake_open = True
         self.is_transferring = False
+        self.pauses_for_snapshot: Callable[[], bool] = lambda: False
         self.on_diverged: Callable[[str], None] = lambda why: None
         self._wake = wake
         self._on_role = on_role
@@ -580,7 +581,7 @@ class EventRouter(RaftComponent):
         self._fail = fail
         self._accepts_old_connections = not dependencies.guards.on("old_connection")
         self.installer: SnapshotInstaller | None = None
-        self._handlers: dict[type[RaftMessage], Callable[[str, Any], None]] = {
+        self.handlers: dict[type[RaftMessage], Callable[[str, Any], None]] = {
             AppendReply: replicator.on_reply,
             SnapshotReply: replicator.on_snapshot_reply,
             PreVote: election.on_pre_vote,
@@ -620,7 +621,7 @@ class EventRouter(RaftComponent):
         if implausibility := implausibility_of(message, len(blob), self._engine.term):
             self._counters.dropped[implausibility] += 1
             return
-        handler = self._handlers.get(type(message))
+        handler = self.handlers.get(type(message))
         try:
             if handler is not None:
                 handler(peer, message)

@@ -14,9 +14,11 @@ from cluster.utils.scratch_files import SpilledBytes
 
 from .log.recovery import RaftEntry
 from .members.member_list import NO_MEMBERS, MemberList
+from .network.message_format import SnapshotStatus
 from .raft_node import Consensus
 from .regions.region_coordinator import RegionCoordinator
 from .replication.applier import COMMAND_PREFIX
+from .snapshots.turns import SnapshotTurns
 
 
 @dataclass(frozen=True)
@@ -46,6 +48,18 @@ def health_of(consensus: Consensus) -> RaftHealth:
         receiver is not None and receiver.is_receiving,
         core.counters.tls_days_left,
     )
+
+
+def turns_of(consensus: Consensus) -> SnapshotTurns | None:
+    """Return the coordination of snapshots between the nodes, or None before the start."""
+    snapshotter = None if consensus._core is None else consensus._snapshotter
+    return None if snapshotter is None else snapshotter.turns
+
+
+def snapshot_statuses(consensus: Consensus) -> dict[str, SnapshotStatus]:
+    """Return what the connected peers have reported about their snapshots and backups."""
+    turns = turns_of(consensus)
+    return {} if turns is None else turns.peer_statuses()
 
 
 def regions_of(consensus: Consensus) -> RegionCoordinator | None:

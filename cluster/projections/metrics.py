@@ -342,6 +342,8 @@ GAUGE_HELP = {
     "quorate_listener_errors": "Internal errors in listeners of the replicated log",
     "quorate_loop_busy_ratio": "Share of the last 10 seconds in which the event loop had work",
     "quorate_loop_longest_stall_seconds": "Longest stall of the event loop",
+    "quorate_snapshot_paused": "1 while this node applies no writes because of a snapshot",
+    "quorate_snapshot_paused_seconds": "Total time for which snapshots have paused this node",
     "quorate_loop_stalls": "Stalls of the event loop",
     "quorate_memory_limit_bytes": "Memory limit of this node",
     "quorate_memory_used_bytes": "Memory that counts towards this node's limit",

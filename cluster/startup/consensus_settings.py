@@ -10,6 +10,7 @@ from typing import Any
 
 from cluster.consensus import Consensus, ConsensusConfig, TlsFiles
 from cluster.consensus.members.regions_and_generations import generation_of
+from cluster.consensus.public_types import TAKES_TURNS
 from cluster.consensus.regions.switchover_decisions import PREFERRED, REGION
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LevelSupport
 from cluster.settings import Settings
@@ -120,6 +121,7 @@ def consensus_config(
             "name": settings.name,
             **({"tls": "1"} if settings.http_tls_cert is not None else {}),
             **({MERGES: merge_protocol()} if settings.fast_paths else {}),
+            TAKES_TURNS: "1",
             **support.meta(),
             **_region_meta(settings),
         },

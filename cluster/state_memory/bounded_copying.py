@@ -6,8 +6,8 @@ reads every row thus doubles the node's memory. Here the child reads no rows its
 frees the copies, and the next reader continues from the child's untouched pages.
 
 The kernel also copies each page that the node changes meanwhile. No reserve could cover that, so
-`ForkBrake` stops those changes when the memory runs out. It holds back large requests before that,
-because a request takes its memory even if its write waits.
+`ForkBrake` stops those changes when the memory runs out. Before that, the leader refuses large
+backlogs, and holds back large requests, which take their memory even if their writes wait.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from typing import Any, BinaryIO
 from msgspec import DecodeError, msgpack
 
 from cluster.consensus import SnapshotError
+from cluster.consensus.public_types import PauseRisk
 from cluster.machine.base.snapshot_record_splitting import ROWS_PER_RECORD, RecordsInParts
 from cluster.utils.dict_cursor import DictCursor
 from cluster.vitals import Vitals
@@ -51,7 +52,26 @@ class ForkBrake:
     def __init__(self, vitals: Vitals) -> None:
         self._vitals = vitals
         self.has_fork = False  # Reading many rows at once would copy them before the brake acts.
+        self.is_near = False  # Large backlogs are refused, which may spare the others a pause.
         self.is_on = False  # Nothing should touch the state's rows now, not even to read them.
+        self.paused_seconds = 0.0  # in total
+
+    def risk(self) -> PauseRisk:
+        """Return whether the running snapshot, or else one that starts now, pauses the writes."""
+        vitals = self._vitals
+        if self.is_on:
+            return PauseRisk.PAUSED
+        if self.is_near:
+            return PauseRisk.LIKELY
+        if not vitals.memory.limit:
+            return PauseRisk.NONE
+        if self.has_fork:
+            return PauseRisk.POSSIBLE
+        free = vitals.free_memory()
+        if free <= vitals.budgets.fork_refusal_bytes + vitals.budgets.copy_bytes:
+            return PauseRisk.LIKELY
+        fits_whole_copy = free - (vitals.memory.limit - free) > vitals.budgets.fork_refusal_bytes
+        return PauseRisk.NONE if fits_whole_copy else PauseRisk.POSSIBLE
 
     async def until_off(self) -> None:
         """Background work that reads many rows awaits this before each of its steps."""
@@ -86,10 +106,12 @@ class ForkBrake:
         if not vitals.memory.limit or vitals.free_memory() > vitals.budgets.fork_brake_bytes:
             return
         pause_applying(pause := loop.create_future())
+        self.is_near = self.is_on = True
         try:
             with suppress(Exception):  # The snapshot waits for that work again, and reports it.
                 await asyncio.wait_for(until_settled(), SETTLE_S_MAX)
         finally:
+            self.is_near = self.is_on = False
             loop.call_later(WAIT_POLL_S, pause.cancel)
 
     def has_room_for_scan(self) -> bool:
@@ -111,8 +133,12 @@ class ForkBrake:
         try:
             while vitals.memory.limit:
                 free = vitals.free_memory()
+                self.is_near |= free <= budgets.fork_refusal_bytes
                 if pause is None and free <= budgets.fork_brake_bytes:
-                    log.info("writes wait for the snapshot, because the memory is nearly used up")
+                    log.warning(
+                        "on this node, writes wait for the snapshot, because the memory is nearly "
+                        "used up"
+                    )
                     pause, self.is_on = loop.create_future(), True
                     pause_applying(pause)
                 if free <= budgets.copy_bytes and vitals.is_limit_enforced:
@@ -121,10 +147,13 @@ class ForkBrake:
                         "the snapshot was abandoned, because it would have exceeded the memory "
                         f"limit: {vitals.memory.describe()}; make room or add memory"
                     )
-                wait_s = (free - budgets.fork_brake_bytes) / COPIED_BYTES_PER_S
+                wait_s = (free - budgets.fork_refusal_bytes) / COPIED_BYTES_PER_S
+                checked_at = loop.time()
                 await asyncio.sleep(min(max(wait_s, CHECK_S_MIN), CHECK_S_MAX))
+                if self.is_on:
+                    self.paused_seconds += loop.time() - checked_at
         finally:
-            self.has_fork = self.is_on = False
+            self.has_fork = self.is_near = self.is_on = False
             if pause is not None:
                 pause.cancel()
 

@@ -165,6 +165,12 @@ class Budgets:
         the fork's readers, and for the pages that requests and heartbeats still change."""
         return 2 * (self._fork_bytes + self.copy_bytes)
 
+    @property
+    def fork_refusal_bytes(self) -> int:
+        """With less free memory during a snapshot, a leader hands over or refuses large backlogs.
+        The distance to the brake is for the writes that remain."""
+        return self.fork_brake_bytes + 2 * self.copy_bytes
+
     def free_bytes(self) -> int:
         """Return the free space of this moment. The journal and the snapshots may use all of it,
         and the history may use it to prune itself. This blocks, and raises OSError."""

@@ -287,10 +287,15 @@ class ResourceUsage:
         if self.real_share < HARD_LIMIT_SHARE:
             self._tolerated = self._reusable_when_tolerated = 0
         elif self.reusable >= max(self.reserved, self._reusable_when_tolerated + step):
-            self._tolerated = min(self.used + step, self.limit - self.reserved * 3 // 4)
+            self._tolerated = min(self.used + step, self.ceiling)
             self._reusable_when_tolerated = self.reusable
         else:
             self._reusable_when_tolerated = min(self._reusable_when_tolerated, self.reusable)
+
+    @property
+    def ceiling(self) -> int:
+        """No work is admitted beyond this use, which leaves a snapshot the least that it needs."""
+        return self.limit - self.reserved * 3 // 4
 
     @property
     def share(self) -> float:

@@ -73,6 +73,11 @@ def _job() -> Any:
     return _thread_job.get(ProcessJob) if get_context is None else get_context()
 
 
+def is_in_job() -> bool:
+    """Returns whether the caller is a job, or one of its threads or processes."""
+    return bool(CURRENT.get(None) or _thread_job.get(ProcessJob).queue)
+
+
 def lacks_job() -> bool:
     """Returns whether this code may work for a tenant without knowing which."""
     return bool(SERVED_TENANTS) and not (_is_outside.get() or _job().queue)

@@ -11,7 +11,7 @@ import logging
 import math
 import re
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -31,14 +31,17 @@ from ..wire import decoders
 from ..wire.bulk_operations import TAKES_COMPACT_BATCH, TAKES_HEADER, BatchAnswer
 from ..wire.parsing.locate_unpaired_surrogate import HALF_CHARACTER, find_lone_surrogate
 from ..wire.parsing.nesting_depth import BODY_NESTED_MAX, is_too_deep
+from .current_job import CURRENT, RunningJob
+from .full_cluster import NO_ROOM_CODES, SHARING_JOBS, RoomWait
 from .job_request_builder import EncodedBatch, JobRequest, encode_requests, encoded_size
-from .job_tenant import SERVED_TENANTS, job_tenant, lacks_job
+from .job_tenant import SERVED_TENANTS, is_in_job, job_tenant, lacks_job
 from .transport import Transport
 
 COALESCE_JOBS_MAX = 1_000
 BATCH_JOBS_MAX = 5_000  # for one explicit submit_many request
 UPGRADE_SECONDS = 60.0  # How long jobs are sent without contracts after a refusal.
 WARNINGS_MAX = 1_000
+JOB_WITHOUT_TENANT = "-"  # Jobs share no request with other callers, who must not use the reserve.
 RETRY_TOLERANCE = 0.1  # Calls that began within this fraction of the retry time may fail together.
 
 logger = logging.getLogger("quorate.submissions")
@@ -80,7 +83,8 @@ async def post_batch(
         ids, errors = await _post(transport, jobs, waited_seconds)
         if not errors:
             return ids, errors
-        return await _repost_for_older_node(transport, jobs, (ids, errors), waited_seconds)
+        posted = await _repost_for_older_node(transport, jobs, (ids, errors), waited_seconds)
+        return await _repost_for_reserve(transport, jobs, posted) if is_in_job() else posted
     except QuorateError as error:
         if error.code == "feature_level" and any(_without_contract(job) != job for job in jobs):
             transport._omits_contracts_until = time.monotonic() + UPGRADE_SECONDS
@@ -193,6 +197,25 @@ async def _repost_for_older_node(
             if n in new_errors:
                 errors[index] = new_errors[n]
     return ids, errors
+
+
+async def _repost_for_reserve(
+    transport: Transport, jobs: Sequence[bytes], posted: IdsAndErrors
+) -> IdsAndErrors:
+    """Sends the part of a job's batch again for which the cluster had no room. The node refuses
+    that request as a whole, and the transport then asks for the reserve."""
+    ids, errors = posted
+    indexes = [index for index in sorted(errors) if errors[index].code in NO_ROOM_CODES]
+    if not 0 < len(indexes) < len(jobs):
+        return posted
+    try:
+        new_ids, new_errors = await post_batch(transport, [jobs[index] for index in indexes])
+    except QuorateError as error:
+        new_ids, new_errors = _all_refused(len(indexes), error)
+    for index, job_id in zip(indexes, new_ids, strict=True):
+        ids[index] = job_id
+        del errors[index]
+    return ids, errors | {indexes[n]: error for n, error in new_errors.items()}
 
 
 async def _repost_valid_jobs(
@@ -357,6 +380,7 @@ class _PendingSubmission(NamedTuple):
     job: bytes
     future: asyncio.Future[str]
     queued_at: float
+    sender: Callable[[], RunningJob] | None
 
 
 class _Queued(msgspec.Struct):
@@ -400,18 +424,28 @@ class BatchingSubmitter:
     async def submit(self, request: JobRequest) -> str:
         """Submits a job and returns its id. Raises only errors that concern this job."""
         tenant = "*" if SERVED_TENANTS and lacks_job() else job_tenant()
+        if (sender := CURRENT.get(None)) is not None:
+            tenant = tenant or JOB_WITHOUT_TENANT
         if tenant != self._tenant:
             if tenant not in self._by_tenant:
                 self._by_tenant[tenant] = BatchingSubmitter(self._transport, tenant)
             return await self._by_tenant[tenant].submit(request)
         self._transport.session()  # raises ClientClosed
         loop = asyncio.get_running_loop()
-        future: asyncio.Future[str] = loop.create_future()
         (job,) = encode_requests((request,))
-        self._pending.append(_PendingSubmission(job, future, loop.time()))
-        if self._sender is None:
-            self._sender = loop.create_task(self._send_until_empty())
-        return await future  # `_send_batch` resolves it.
+        room_wait: RoomWait | None = None
+        while True:
+            future: asyncio.Future[str] = loop.create_future()
+            self._pending.append(_PendingSubmission(job, future, loop.time(), sender))
+            if self._sender is None:
+                self._sender = loop.create_task(self._send_until_empty())
+            try:
+                return await future  # `_send_batch` resolves it.
+            except QuorateError as error:
+                if sender is None or error.code not in NO_ROOM_CODES:
+                    raise
+                room_wait = room_wait or RoomWait()
+                await room_wait.pause(error)
 
     async def _send_until_empty(self) -> None:
         """Sends batches until the queue is empty, and passes each error to the affected callers."""
@@ -432,6 +466,8 @@ class BatchingSubmitter:
         """Posts the jobs, and gives each caller its job's id or error."""
         started_at = asyncio.get_running_loop().time()
         waited_seconds = max(0.0, started_at - max(batch[0].queued_at, self._outage_since))
+        if batch[0].sender is not None:
+            SHARING_JOBS.set([item.sender for item in batch if item.sender is not None])
         try:
             jobs = [item.job for item in batch]
             try:
@@ -466,7 +502,9 @@ class BatchingSubmitter:
         if isinstance(error, PayloadTooLarge) and _shrink_requests(self._transport, jobs):
             self._pending = [*batch, *self._pending]
             return
-        if isinstance(error, Unavailable):
+        if isinstance(error, QuorateError) and error.code in NO_ROOM_CODES and batch[0].sender:
+            self._outage_since = math.inf  # Jobs wait for room, however long that takes.
+        elif isinstance(error, Unavailable):
             self._outage_since = min(self._outage_since, started_at)
             self._fail_expired(str(error))
         failure = ClosedMeanwhile() if type(error) is ClientClosed else error

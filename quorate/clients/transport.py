@@ -35,7 +35,7 @@ from ..errors import (
     error_from_problem,
 )
 from ..wire.cluster import CELL_HEADER, SPREAD_HEADER, WARNINGS_HEADER
-from ..wire.cluster_identity import COMPARE_HEADER
+from ..wire.cluster_identity import COMPARE_HEADER, FROM_JOB_HEADER
 from ..wire.compatibility import SLOW_ANSWERS, UNCHANGED
 from ..wire.parsing import secret_references_in_requests as markers
 from ..wire.parsing.env_value_cleanup import strip_quotes
@@ -46,7 +46,7 @@ from .connection import spreading, sync_async_bridge
 from .connection.addresses import NodeAddresses, TwoClustersError, is_url
 from .connection.blocking_sockets import SocketPool
 from .connection.credentials import Credentials
-from .connection.default_retry_duration import default_seconds
+from .connection.default_retry_duration import RETRY_SECONDS, default_seconds
 from .connection.event_loop_local import LoopLocal
 from .connection.host_rotation import UNAVAILABLE, RotatingConnector
 from .connection.http1 import NOT_SENT, Response, Timeout, target_of
@@ -67,6 +67,7 @@ from .connection.signal_exceptions import reraise_if_from_caller
 from .connection.sync_async_bridge import is_blocking
 from .connection.url_paths import path_of
 from .current_job import CURRENT
+from .full_cluster import NO_ROOM_CODES, SHARING_JOBS, RoomWait, is_work_from_job
 from .job_tenant import SERVED_TENANTS, ProcessJob, log_warnings, tenant_headers
 from .key_meanings import key_meanings, may_use_keys
 from .texts.secret_masking import mask_urls
@@ -301,6 +302,7 @@ class Transport:
         headers: Mapping[str, str] | None = None,
         replayable: bool = True,
         answer_seconds: float = ATTEMPT_TIMEOUT_SECONDS,
+        is_from_job: bool = False,
         waited_seconds: float = 0.0,
         poll_body: Callable[[], bytes] | None = None,
     ) -> Response:
@@ -314,6 +316,7 @@ class Transport:
                 response ends the call.
             answer_seconds: The timeout of one try. Time beyond ten seconds, as for a long poll,
                 does not count towards `retry_seconds`.
+            is_from_job: Whether a job submits this work, although no Quorate worker runs that job.
             waited_seconds: The part of `retry_seconds` that the caller has already used.
             poll_body: For a long poll whose length is in its body, builds the body of each retry
                 with `poll_seconds`. The query parameter `wait` is shortened automatically.
@@ -362,7 +365,12 @@ class Transport:
                     raise retries.unknown_outcome
             if self._on_trouble is not None:
                 self._on_trouble(str(outcome.error))
-            backoff = retries.after_failure(node, outcome, took_seconds)
+            if is_from_job or (self.acts_for_jobs and is_work_from_job(method, path)):
+                backoff = await retries.after_failure_in_job(
+                    node, outcome, took_seconds, request_headers
+                )
+            else:
+                backoff = retries.after_failure(node, outcome, took_seconds)
             try:
                 await self.pause(backoff, outcome.error)
             except ClosedMeanwhile:
@@ -571,6 +579,7 @@ class _Retries:
     unknown_outcome: OutcomeUnknown | None = None  # A later refusal does not resolve this.
     _refusal: QuorateError | None = None  # More informative than a later timeout.
     tries = 0
+    _room_wait: RoomWait | None = None
     _poll_used_seconds = 0.0
     _overtime_seconds = 0.0  # How long after the deadline a node may answer a try that it has.
 
@@ -634,6 +643,26 @@ class _Retries:
         total_seconds = min(self._answer_seconds, remaining_seconds + self.poll_seconds)
         self.timeout = Timeout(total_seconds, timeout.connect)
         return backoff
+
+    async def after_failure_in_job(
+        self, node: str, failure: _Failure, took_seconds: float, headers: dict[str, str]
+    ) -> float:
+        """Does what `after_failure` does for a job's submission, and changes `headers` to ask for
+        the reserve. Each refusal by a full cluster starts the retry time again."""
+        has_asked = FROM_JOB_HEADER in headers
+        headers[FROM_JOB_HEADER] = "true"
+        if failure.error.code not in NO_ROOM_CODES:
+            return self.after_failure(node, failure, took_seconds)
+        if has_asked:
+            # A shared request would hold up the submissions to other queues, so its senders wait
+            # instead. They get new idempotency keys, which is safe only if nothing was applied.
+            if SHARING_JOBS.get() is not None and self.unknown_outcome is None:
+                raise failure.error
+            self._room_wait = self._room_wait or RoomWait()
+            await self._room_wait.pause(self.unknown_outcome or failure.error)
+        self._deadline = sync_async_bridge.now() + max(self.seconds, RETRY_SECONDS)
+        self.timeout = Timeout(self._answer_seconds, self.timeout.connect)
+        return 0.0
 
 
 def _describes_state(refusal: QuorateError, path: str) -> bool:

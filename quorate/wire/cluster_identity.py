@@ -12,6 +12,8 @@ COMPARE_HEADER = "X-Quorate-Compare-Clusters"
 ALL_CELLS_HEADER = "X-Quorate-Cells"  # In `GET /v1/access`, for a key without a tenant.
 # The id of the worker whose job sends a request. A command or a container gives its job's id.
 SENDER_HEADER = "X-Quorate-Job-Sender"
+# `true` if a running job sends a request, which may then use the reserve of a full node.
+FROM_JOB_HEADER = "X-Quorate-From-Job"
 # The tenant of a job whose request does not act for that tenant. Its key encrypts the payloads.
 SOURCE_HEADER = "X-Quorate-Source-Tenant"
 # A percent-encoded queue, which leads a batch to its cell even if the batch is empty.

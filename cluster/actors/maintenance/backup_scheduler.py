@@ -37,6 +37,7 @@ from cluster.backup.writable_check import describe_with_fix
 from cluster.clock import Clock
 from cluster.consensus import ReadError
 from cluster.consensus.members.regions_and_generations import generation_of
+from cluster.consensus.read_only_views import snapshot_statuses, turns_of
 from cluster.history.transfer.gaps import complete_ranges, subtract_ranges
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
@@ -378,6 +379,7 @@ class BackupScheduler(Actor):
         ) or self._awaits_store_listing(now_s):
             return False
         self._follower_check_at = now_s + RETRY_S
+        is_peer_writing = self._is_peer_writing()  # Ask first, or the listing may miss its file.
         try:
             newest = await self._newest(backup_folder)
             self._has_listed = True
@@ -388,9 +390,11 @@ class BackupScheduler(Actor):
             ):  # another node may have written it
                 self._problems.resolve("backup")
                 return False
-            if not leads or self._is_superseded(backup_folder):
+            if not leads or is_peer_writing or self._is_superseded(backup_folder):
                 return False
-            await self._run_while_archiving(backup_folder, self._back_up(backup_folder))
+            turns = turns_of(self._raft.consensus)
+            with contextlib.nullcontext() if turns is None else turns.backing_up():
+                await self._run_while_archiving(backup_folder, self._back_up(backup_folder))
         except (BackupError, OSError) as error:
             self._count_failure(now_s)
             self._problems.record(
@@ -398,6 +402,13 @@ class BackupScheduler(Actor):
             )
             return False
         return True
+
+    def _is_peer_writing(self) -> bool:
+        """Return whether a former leader is writing the backup that is due. That no longer counts
+        once the next one is due too, because that node's folder may hang."""
+        statuses = snapshot_statuses(self._raft.consensus).values()
+        is_in_time = self._age_s() < 2 * self._policy.every_s
+        return is_in_time and any(status.is_backing_up for status in statuses)
 
     async def _newest(self, backup_folder: BackupFolder) -> tuple[int, int]:
         """Return the log index and time of the newest full backup by any node, or zeros.

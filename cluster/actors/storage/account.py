@@ -12,6 +12,7 @@ from cluster.actors.actor import Actor
 from cluster.actors.alerts.watched_values import format_duration
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.clock import Clock
+from cluster.consensus.read_only_views import snapshot_statuses
 from cluster.machine.base.resource_type import StorageKind
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.jobs.storage.memory_per_queue import JOB_BYTES
@@ -376,6 +377,15 @@ class StorageAccount(Actor):
 
     def warnings(self) -> list[str]:
         warnings = [self.describe_disk()] if self.disk_share >= WARN_SHARE else []
+        statuses = snapshot_statuses(self._raft.consensus)
+        paused = [peer for peer, status in statuses.items() if status.is_paused]
+        if self.fork_brake.is_on:
+            paused.append(self._raft.node_id)
+        warnings += [
+            f"the node {node} applies no writes until its snapshot is written, because its memory "
+            "is nearly used up; reduce the backlog, or add memory"
+            for node in paused
+        ]
         if self.stopped_queues:
             warnings.append(
                 f"the memory is full, so {len(self.stopped_queues):,} of the queues start no new "
@@ -392,6 +402,12 @@ class StorageAccount(Actor):
         return warnings
 
     def add_metrics(self, metrics: Metrics) -> None:
+        metrics.add_gauges(
+            lambda: {
+                "quorate_snapshot_paused": self.fork_brake.is_on,
+                "quorate_snapshot_paused_seconds": self.fork_brake.paused_seconds,
+            }
+        )
         for name in ("memory", "disk"):
             text = f"Estimated use of this node's {name}, by what holds it"
             samples = partial(self._kind_samples, name)

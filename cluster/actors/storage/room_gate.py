@@ -2,7 +2,8 @@
 
 The proposer asks it for every command. Those who hold most of the state are refused first, and the
 last space goes to small queues and small kinds of state. So a backlog does not stop the messages
-that its jobs wait for, and one queue does not stop the others.
+that its jobs wait for, and one queue does not stop the others. Running jobs may use that space
+too, or else a backlog of jobs that submit jobs would never end.
 """
 
 from __future__ import annotations
@@ -10,7 +11,8 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from itertools import accumulate
+from contextvars import ContextVar
+from itertools import accumulate, islice
 
 from cluster.actors.errors import NoRoom, Overloaded
 from cluster.actors.time_slicing import TimeSlicer
@@ -20,6 +22,7 @@ from cluster.machine.base.feature_levels import LEVEL_14
 from cluster.machine.commands import Command, RetryJobs
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import RECEIPT_PREFIX
 from cluster.machine.jobs.storage.memory_per_queue import JOB_BYTES, ROW_BYTES, bytes_per_queue
+from cluster.machine.shared_value_types import PRIORITY_MIN
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
 from cluster.vitals import Vitals
@@ -29,8 +32,14 @@ from .account import StorageAccount
 from .command_growth import GROWTH, Growth
 from .state_sizes import resumed_steps
 
+IS_FROM_JOB = ContextVar("is_from_job", default=False)  # A running job has sent this request.
+
 NEW_JOBS = Growth("jobs")
 DISK_HARD_SHARE = 1.25  # Small queues may use the space that a node gains by keeping one snapshot.
+FROM_JOBS_SHARE = 0.95  # Running jobs may add to a large queue up to this part of the memory limit.
+DISK_RESERVE_STEP = 0.05  # On disk, they may come this close to the last space.
+URGENT_JOBS_MAX = 1_000  # Beyond those, a queue may have this many pending jobs from running jobs.
+SPECS_SCANNED = 4 * URGENT_JOBS_MAX
 LARGE_KIND_SHARE = 0.25  # of the state
 # Workers and running jobs need these kinds to drain a node. While such a kind holds less than
 # DRAINING_SHARE of the memory limit, its essential commands are accepted even on a full node.
@@ -65,7 +74,8 @@ class RoomGate:
     def is_short(self) -> bool:
         """Whether the gate might refuse a command with up to FEW_JOBS jobs."""
         memory, account = self._memory, self._account
-        return memory.is_warned or account.is_making_room or account.disk_share >= WARN_SHARE
+        needs_snapshot_room = account.is_making_room or account.fork_brake.is_near
+        return memory.is_warned or needs_snapshot_room or account.disk_share >= WARN_SHARE
 
     def admit(self, commands: Iterable[Command]) -> int:
         """Return how many jobs the commands list. Raises Overloaded, which is usually NoRoom."""
@@ -83,7 +93,7 @@ class RoomGate:
             if resumed:
                 jobs_by_queue = {"": jobs + resumed}
             if self.is_short or jobs + resumed > FEW_JOBS:
-                error = self.refusal(growth, jobs_by_queue)
+                error = self.refusal(growth, jobs_by_queue, is_from_job=IS_FROM_JOB.get())
                 if error is not None and not _is_repeated(self._raft.state, command):
                     raise error
             if resumed:
@@ -121,15 +131,68 @@ class RoomGate:
             self._vitals.note_growth(size)
 
     def refusal(
-        self, growth: Growth, jobs_by_queue: Mapping[str, int], *, is_awaited: bool = False
+        self, growth: Growth, jobs_by_queue: Mapping[str, int], *, is_from_job: bool
     ) -> Overloaded | None:
-        """Return the error with which the gate would refuse this growth now. Jobs that a running
-        job awaits may use the last space, or else a backlog of their callers would never end."""
-        memory, account = self._memory, self._account
-        if account.is_making_room and not growth.is_essential:
+        """Return the error with which the gate would refuse this growth now."""
+        if growth.is_essential:
+            return self._refusal_if_full(growth, jobs_by_queue)
+        if self._account.is_making_room:
             text = "the leader's disk is nearly full until a snapshot is written; try again later"
-            return Overloaded(text)
-        large_queue = "" if is_awaited else self._large_queue(jobs_by_queue)
+            return NoRoom("disk_full", text, "") if is_from_job else Overloaded(text)
+        error = self._refusal_if_full(growth, jobs_by_queue)
+        if error is not None and not (is_from_job and self._fits_reserve(growth, jobs_by_queue)):
+            return error
+        return self._refusal_during_snapshot(jobs_by_queue, is_from_job)
+
+    def needs_reserve(self, jobs_by_queue: Mapping[str, int]) -> bool:
+        """Return whether the gate would accept these jobs only from a running job."""
+        return self.is_short and self._refusal_if_full(NEW_JOBS, jobs_by_queue) is not None
+
+    def _fits_reserve(self, growth: Growth, jobs_by_queue: Mapping[str, int]) -> bool:
+        """Return whether a full node accepts this growth from a running job.
+
+        Such work may use the first part of the reserve freely. The rest is for small queues, so a
+        queue then gets only as many jobs as its workers take. Those start before the backlog."""
+        memory, account = self._memory, self._account
+        needed = sum(jobs_by_queue.values()) * JOB_BYTES
+        disk_share_max = DISK_HARD_SHARE if self._vitals.budgets.history_yields else 1
+        if memory.limit > 0 and memory.used + needed >= memory.ceiling:
+            return False
+        if account.disk_share >= disk_share_max + DISK_RESERVE_STEP:
+            return False
+        has_memory = not memory.limit or memory.demand + needed < FROM_JOBS_SHARE * memory.limit
+        if has_memory and account.disk_share < disk_share_max - DISK_RESERVE_STEP:
+            return True
+        if not jobs_by_queue:
+            return account.share_of(growth.kind) < LARGE_KIND_SHARE
+        waiting = _urgent_jobs(self._raft.state)
+        return all(waiting[queue] < URGENT_JOBS_MAX for queue in jobs_by_queue)
+
+    def _refusal_during_snapshot(
+        self, jobs_by_queue: Mapping[str, int], is_from_job: bool
+    ) -> NoRoom | None:
+        """Refuse a large backlog before its writes make a snapshot pause all writes. During a
+        pause, a job is refused too, because it can wait for longer than a request can."""
+        brake, state = self._account.fork_brake, self._raft.state
+        if not brake.is_near:
+            return None
+        backlogs = {
+            queue: count
+            for queue, count in jobs_by_queue.items()
+            if views.pending_in_queue(state, queue) > FEW_JOBS
+        }
+        large_queue = self._large_queue(backlogs)
+        if not (brake.is_on if is_from_job else large_queue):
+            return None
+        text = (
+            "the request was refused and nothing was applied, because a snapshot needs the rest of "
+            f"the leader's memory{self._account.memory_holders()}"
+        )
+        return NoRoom("memory_full", text, large_queue)
+
+    def _refusal_if_full(self, growth: Growth, jobs_by_queue: Mapping[str, int]) -> NoRoom | None:
+        memory, account = self._memory, self._account
+        large_queue = self._large_queue(jobs_by_queue)
         is_large_kind = growth.kind != "jobs" and account.share_of(growth.kind) >= LARGE_KIND_SHARE
         jobs = sum(jobs_by_queue.values())
         is_bulk_replay = growth.is_essential and jobs > FEW_JOBS
@@ -191,6 +254,16 @@ class RoomGate:
             if self._backlogs.is_large(queue, views.pending_in_queue(state, queue) + count):
                 return queue
         return ""
+
+
+def _urgent_jobs(state: State) -> Counter[str]:
+    """Estimate the pending jobs with the top priority, by queue. Running jobs do not count, because
+    they may be waiting for the next ones. The reserve's jobs have the newest specs."""
+    jobs = Counter[str]()
+    for row in islice(reversed(state.tables.specs.values()), SPECS_SCANNED):
+        if row.spec.priority == PRIORITY_MIN:
+            jobs[row.queue.name] += row.jobs
+    return jobs - Counter({queue: state.tables.queues[queue].running for queue in jobs})
 
 
 def _is_repeated(state: State, command: Command) -> bool:

@@ -21,6 +21,7 @@ from aiohttp.typedefs import Handler
 from cluster.actors.payloads.tenant_key_cache import SOURCE_TENANT
 from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services_for_api import Services
+from cluster.actors.storage.room_gate import IS_FROM_JOB
 from cluster.api.access.api_keys_from_unapplied_log import UnappliedKeys, keys_changed_error
 from cluster.api.access.payload_redaction import without_payloads
 from cluster.api.access.principals import (
@@ -56,6 +57,7 @@ from cluster.machine.access import views as access_views
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
 from quorate.wire.cluster import TENANT_HEADER, WARNINGS_HEADER
+from quorate.wire.cluster_identity import FROM_JOB_HEADER
 
 log = logging.getLogger("quorate.access")
 
@@ -325,6 +327,7 @@ def _from_worker(
     is_from_worker = TENANT_HEADER in request.headers
     job = sending_job(request, keyring.state, key) if is_from_worker else None
     MEANINGS.set(meanings_of(request, job))
+    IS_FROM_JOB.set(request.headers.get(FROM_JOB_HEADER) == "true")
     SOURCE_TENANT.set(source_tenant(request, key))
     if not is_from_worker:
         return key, key, handler

@@ -3,14 +3,18 @@ batches and schedule runs all use this check."""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from functools import partial
+from typing import TypeVar
+
+from msgspec.structs import replace
 
 from cluster.actors.errors import NoRoom
 from cluster.actors.proposals.quota_reservations import QuotaDemand
 from cluster.actors.services_for_api import Services
-from cluster.actors.storage.room_gate import NEW_JOBS
+from cluster.actors.storage.room_gate import IS_FROM_JOB, NEW_JOBS
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import queue_access_error
 from cluster.api.access.quota_enforcement import jobs_quota
@@ -19,9 +23,13 @@ from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.errors import ProblemError, problem_from_exception
 from cluster.machine import views
 from cluster.machine.base.yielding_generators import Yielding, run_to_end
-from cluster.machine.commands import JobGroup
+from cluster.machine.commands import JobGroup, MixedGroup
+from cluster.machine.shared_value_types import PRIORITY_MIN
+from cluster.machine.workflows.commands import StepPlan
 from cluster.settings import Settings
 from quorate.wire.load_shedding import STAGE_MAX
+
+Work = TypeVar("Work", bound=JobGroup | StepPlan)
 
 QUEUE_JOBS_MAX = Settings().queue_jobs_max  # the default value of the setting
 QUEUES_AT_ONCE = 64  # Queues checked between yields. A batch may name thousands.
@@ -59,6 +67,27 @@ def admit_call(services: Services, queue: str) -> None:
     """Does what `admit` does, for one job that a running function waits for."""
     if problem := queue_access_error(queue) or capacity_error(services, queue, 1, is_awaited=True):
         raise problem
+
+
+def ahead_of_backlog(
+    services: Services, works: list[Work], *, is_awaited: bool = False
+) -> list[Work]:
+    """Gives the top priority to the groups or steps that use the reserve of a full node. Behind the
+    backlog, they would fill the reserve before the first of them had run."""
+    if not ((is_awaited or IS_FROM_JOB.get()) and services.room.is_short):
+        return works
+    jobs = Counter[str]()
+    for work in works:
+        jobs[work.spec.queue] += len(work.payloads) if isinstance(work, JobGroup) else 1
+    full = {queue for queue, count in jobs.items() if services.room.needs_reserve({queue: count})}
+    return [_most_urgent(work) if work.spec.queue in full else work for work in works]
+
+
+def _most_urgent(work: Work) -> Work:
+    spec = replace(work.spec, priority=PRIORITY_MIN)
+    if isinstance(work, MixedGroup):
+        return replace(work, spec=spec, priorities=bytes([PRIORITY_MIN]) * len(work.priorities))
+    return replace(work, spec=spec)
 
 
 def quotas_of(services: Services, jobs: int, jobs_by_queue: Mapping[str, int]) -> list[QuotaDemand]:
@@ -156,7 +185,8 @@ def _room_error(
     services: Services, queue: str, count: int, is_awaited: bool
 ) -> ProblemError | None:
     """Asks the proposer's gate in advance, so that a batch loses only the jobs of this queue."""
-    error = services.room.refusal(NEW_JOBS, {queue: count}, is_awaited=is_awaited)
+    is_from_job = is_awaited or IS_FROM_JOB.get()
+    error = services.room.refusal(NEW_JOBS, {queue: count}, is_from_job=is_from_job)
     if isinstance(error, NoRoom) and error.large_queue:
         text = f"{error}. Queue {without_tenant(queue)!r} has a large part of the jobs"
         return ProblemError(error.code, text)

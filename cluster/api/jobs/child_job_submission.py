@@ -20,7 +20,7 @@ from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.errors import ProblemError, enforce_rules, problem_from_rejection
 from cluster.api.http.request_body_decoding import BodyDecoder
-from cluster.api.jobs.admission import admit_call, count_by_queue, quotas_of
+from cluster.api.jobs.admission import admit_call, ahead_of_backlog, count_by_queue, quotas_of
 from cluster.api.jobs.declared_task_defaults import with_defaults
 from cluster.api.jobs.description_and_metadata import notes_of
 from cluster.api.jobs.job_dependencies import LOOKUP_TRIES_MAX, with_resolved_dependencies
@@ -128,6 +128,7 @@ async def _call_command(services: Services, move: wire.Move) -> Call:
     _inherit(services, parse_job_id(move.job_id), request)
     groups = [single_job_group(request.job, services.clock.now_ms(), settings)]
     admit_call(services, groups[0].spec.queue)
+    groups = ahead_of_backlog(services, groups, is_awaited=True)
     await scope_unique_keys(services, groups)
     linked = await with_resolved_dependencies(services, groups[0], {})
     wait = Wait(move.wait, bytes(move.name), 0, (), move.began)

@@ -155,7 +155,9 @@ async def save_steps(call: ApiRequest[wire.MovesRequest, Query]) -> wire.MovesAn
                 if problem.code not in CAPACITY_ERRORS or not _is_already_saved(
                     services, job_id, move
                 ):
-                    answers[position] = wire.MoveAnswer(problem.code, problem.detail)
+                    # The workers' protocol lacks `disk_full`, and would take it for permanent.
+                    refusal = "overloaded" if problem.code == "disk_full" else problem.code
+                    answers[position] = wire.MoveAnswer(refusal, problem.detail)
                     rejected_jobs.add(job_id)
                 continue
             if job_id in rejected_jobs:

@@ -25,7 +25,7 @@ from cluster.api.errors import ProblemError, problem_from_rejection, require_lev
 from cluster.api.http.client_disconnect import while_connected
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.job_rendering import time_field
-from cluster.api.jobs.admission import admit, count_by_queue, quotas_of
+from cluster.api.jobs.admission import admit, ahead_of_backlog, count_by_queue, quotas_of
 from cluster.api.jobs.description_and_metadata import notes_of
 from cluster.api.jobs.job_dependencies import with_resolved_dependencies
 from cluster.api.jobs.keys_across_queues import keys_span_queues
@@ -225,8 +225,9 @@ async def _submit_or_send(
         else:
             admit(services, count_by_queue([group]))
             quotas = quotas_of(services, 1, count_by_queue([group]))
+            groups = ahead_of_backlog(services, [group])
             addressed = replace(
-                command, queue=group.spec.queue, groups=[group], keys=keys, notes=notes
+                command, queue=group.spec.queue, groups=groups, keys=keys, notes=notes
             )
         async with services.quota_reservations.reserved(quotas):
             result = await services.proposer.propose(addressed)

@@ -24,7 +24,7 @@ from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.endpoint_framework import Header
 from cluster.api.errors import ProblemError, problem_from_rejection
 from cluster.api.http.idempotency import idempotency_key
-from cluster.api.jobs.admission import admit, count_by_queue, quotas_of
+from cluster.api.jobs.admission import admit, ahead_of_backlog, count_by_queue, quotas_of
 from cluster.api.jobs.attach_keys_and_metadata import KeysOrNotes, key_and_note_commands
 from cluster.api.jobs.job_dependencies import submit_linked
 from cluster.api.jobs.keys_across_queues import match_in_other_queues
@@ -92,7 +92,9 @@ class AtomicBatchKey(IdempotencyKey):
 
 
 NO_KEY = IdempotencyKey()
-CAPACITY_ERRORS = frozenset({"queue_full", "memory_full", "too_busy", "quota_exceeded"})
+CAPACITY_ERRORS = frozenset(
+    {"queue_full", "memory_full", "disk_full", "too_busy", "quota_exceeded"}
+)
 PART_JOBS = 1_000
 # The work that a bulk request may cause per second under full load, in the unit of `cancel_cost`.
 # This is 2 % of what two slow cores can do.
@@ -249,6 +251,7 @@ async def submit_admitted(
     steps: AdvanceFunctions | None = None,
 ) -> Submitted:
     """Creates already admitted jobs in one command. Small submissions may share a command."""
+    groups = ahead_of_backlog(services, groups)
     jobs_by_queue = count_by_queue(groups)
     if len(groups) > PART_JOBS:
         await asyncio.sleep(0)  # Admission has just scanned the groups too, so yield.
@@ -335,7 +338,11 @@ async def earlier_result(services: Services, key: IdempotencyKey) -> Submitted |
     if isinstance(key, AtomicBatchKey):  # An empty submission would use up this key.
         return earlier_local_result(services, key)
     probe = SubmitJobs([], key.key, key.fingerprint, 0)
-    result: Result = await services.proposer.propose(probe)
+    result: Result | None
+    if services.storage.fork_brake.is_on:  # The refusal must not wait for the snapshot.
+        result = find_prior_result(services.raft.state, probe)
+    else:
+        result = await services.proposer.propose(probe)
     if isinstance(result, Submitted) and result.replayed and result.count + len(result.ids or ()):
         return result
     return None

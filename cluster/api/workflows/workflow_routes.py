@@ -29,7 +29,7 @@ from cluster.api.errors import ProblemError, problem_from_rejection, require_lev
 from cluster.api.http.client_disconnect import while_connected
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.job_rendering import output_json, pending_reason, time_field
-from cluster.api.jobs.admission import admit, reserve_job_quota
+from cluster.api.jobs.admission import admit, ahead_of_backlog, reserve_job_quota
 from cluster.api.jobs.job_dependencies import require_links_level
 from cluster.api.jobs.job_options import to_ms
 from cluster.api.jobs.keys_in_shared_queues import separated_workflow
@@ -120,6 +120,7 @@ async def submit_workflow(call: ApiRequest[wire.WorkflowRequest, Query]) -> web.
     plans = await TimeSlicer(services.clock).run(build_step_plans(request, services.settings, fill))
     plans = storable_plans(services.raft.feature_level, with_requested_waits(services, plans))
     require_supported_features(services, request, plans)
+    plans = ahead_of_backlog(services, plans)
     queues = (plan.spec.queue for plan in plans if plan.has_job)
     if request.key and (job := SENDING_JOB.get()):
         job.has_own_keys = True

@@ -144,6 +144,27 @@ class NoSpace(msgspec.Struct, tag=30, array_like=True, frozen=True):
     term: Natural
 
 
+# The next three messages belong to `snapshots/turns.py`. They are sent only to a peer whose `meta`
+# has TAKES_TURNS.
+
+
+class TurnRequest(msgspec.Struct, tag=31, array_like=True, frozen=True):
+    """Asks for the turn to take a snapshot. It is repeated until it is granted."""
+
+    ticket: Natural
+
+
+class TurnGrant(msgspec.Struct, tag=32, array_like=True, frozen=True):
+    ticket: Natural
+
+
+class SnapshotStatus(msgspec.Struct, tag=33, array_like=True, frozen=True):
+    """Says whether the sender pauses for a snapshot, and whether it writes a scheduled backup."""
+
+    is_paused: bool = False
+    is_backing_up: bool = False
+
+
 class ReadPing(msgspec.Struct, tag=13, array_like=True, frozen=True):
     """A leader asks whether it still leads in `term`; `seq` names the round."""
 
@@ -258,6 +279,9 @@ RaftMessage = (
     | SnapshotChunk
     | SnapshotReply
     | NoSpace
+    | TurnRequest
+    | TurnGrant
+    | SnapshotStatus
     | ReadPing
     | ReadPong
     | ReadIndexRequest

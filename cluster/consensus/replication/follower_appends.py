@@ -8,6 +8,7 @@ itself.
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import msgspec
@@ -63,6 +64,7 @@ class AppendHandler:
     )
 
     def __post_init__(self) -> None:
+        self.has_room_for_backlog: Callable[[], bool] = lambda: False  # see `SnapshotTurns`
         self._keeps_matching = self.guards.on("a2_keep_matching")
         self._backs_up_by_term = self.guards.on("c7_whole_term")
 
@@ -97,7 +99,11 @@ class AppendHandler:
         if plan.reset_to is not None:
             reply = AppendReply(message.term, message.seq, plan.reset_to, True, False)
             self.send_queue.send_when_durable(peer, reply)
-        elif self.applier.backlog_end and self.applier.is_behind():
+        elif (
+            self.applier.backlog_end
+            and self.applier.is_behind()
+            and not self.has_room_for_backlog()
+        ):
             # Acknowledging less closes the leader's window, so the backlog cannot fill this node.
             self._answer_heartbeat(peer, message, min(plan.matched, self.engine.applied_index))
         elif message.count:

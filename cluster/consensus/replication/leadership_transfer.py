@@ -125,8 +125,9 @@ def _lag_of(core: RaftCore, target: str) -> int:
 
 
 def _is_log_applied(core: RaftCore) -> bool:
-    """Return whether the whole log is applied, so that no proposal would end as unknown."""
-    return core.engine.applied_index >= core.journal.last_index
+    """Return whether the whole log is applied, so that no proposal would end as unknown. A leader
+    that pauses for a snapshot cannot wait for that."""
+    return core.pauses_for_snapshot() or core.engine.applied_index >= core.journal.last_index
 
 
 async def _until(condition: Callable[[], bool]) -> None:

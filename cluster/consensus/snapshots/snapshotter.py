@@ -14,7 +14,7 @@ import asyncio
 import contextlib
 import logging
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from cluster.consensus.io_interfaces import RaftHost
@@ -34,6 +34,7 @@ from cluster.consensus.raft_protocol import RaftCore
 from .file import SnapshotFile, write_snapshot_file
 from .forked_child import BackgroundWork
 from .store import TEMP_SUFFIX, SnapshotStore
+from .turns import SnapshotTurns
 
 logger = logging.getLogger("quorate.consensus.snapshotter")
 
@@ -47,6 +48,7 @@ LEADER_INTERVAL_FACTOR = (
 # it normally gets. That size grows with the snapshot, as does the time that a transfer takes.
 LOG_BYTES_FACTOR = 4
 LOG_MEMORY_FACTOR = 3  # The same bound for `log_memory_bytes`, as small entries cannot be spilled.
+OVERDUE_FACTOR = 2  # At this multiple of `log_memory_bytes`, a snapshot is taken out of turn.
 HUNG_AFTER_S = 60.0  # The child is killed if its file has not grown for this long.
 CHECK_INTERVAL_S = 1.0
 HISTORY_WAIT_S = 60.0
@@ -69,7 +71,10 @@ class Snapshotter:
         store: SnapshotStore,
         disk: Disk,
         host: RaftHost,
+        *,
+        meta_of: Callable[[str], Mapping[str, str]] = lambda peer: {},
     ) -> None:
+        self.turns = SnapshotTurns(core, machine, meta_of)
         self._core = core
         self._machine = machine
         self._store = store
@@ -198,7 +203,7 @@ class Snapshotter:
                 task.cancel()
 
     def _start(self) -> asyncio.Task[int]:
-        self._task = asyncio.create_task(self._take_snapshot())
+        self._task = asyncio.create_task(self._take_in_turn())
         self._task.add_done_callback(self._on_snapshot_done)
         return self._task
 
@@ -214,6 +219,16 @@ class Snapshotter:
         if not self._closing:
             self._core.counters.snapshots_failed += 1
             logger.error("this node could take no snapshot: %s", error)
+
+    async def _take_in_turn(self) -> int:
+        async with self.turns.turn(self._is_overdue):
+            return await self._take_snapshot()
+
+    def _is_overdue(self) -> bool:
+        """Return whether the log takes too much disk space or memory to wait for other nodes."""
+        core = self._core
+        memory = core.journal.grown_memory_bytes(self.newest.index if self.newest else 0)
+        return self._is_short or 0 < OVERDUE_FACTOR * core.config.log_memory_bytes <= memory
 
     async def _take_snapshot(self) -> int:
         core = self._core

@@ -14,6 +14,7 @@ from itertools import count
 from typing import Any
 
 import msgspec
+from celery._state import get_current_worker_task
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu import compression, serialization
 from kombu.exceptions import KombuError
@@ -179,7 +180,7 @@ def submit(
         _sending[tag] = lock
         try:
             if not is_ordinary or not _submit_small(cluster, job, headers):
-                cluster.request("POST", "/v1/broker/messages", job, headers=headers)
+                _post(cluster, "/v1/broker/messages", job, headers)
         finally:
             _sending.pop(tag, None)
 
@@ -191,10 +192,15 @@ def wait_until_sent(tag: str) -> None:
         lock.release()
 
 
+def _post(cluster: Cluster, path: str, body: object, headers: dict[str, str]) -> bytes:
+    is_from_job = get_current_worker_task() is not None
+    return cluster.request("POST", path, body, headers=headers, is_from_job=is_from_job)
+
+
 def _submit_small(cluster: Cluster, job: dict[str, Any], headers: dict[str, str]) -> bool:
     """Submits a job through the nodes' fastest route. Returns False if it is too large for that."""
     try:
-        body = cluster.request("POST", "/v1/jobs/batch", [job], headers=headers)
+        body = _post(cluster, "/v1/jobs/batch", [job], headers)
         if errors := msgspec.json.decode(body)["errors"]:
             raise kombu_error(error_from_problem(0, errors[0]))
     except Refused as error:

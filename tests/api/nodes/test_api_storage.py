@@ -474,3 +474,29 @@ async def test_a_replay_counts_the_steps_of_the_workflows_that_it_resumes(
         assert len(tables.jobs) == 10
         await node.services.storage.measure()
         node.services.vitals.memory.reserved = 0
+
+
+async def test_a_snapshot_refuses_the_large_backlog_before_it_pauses(api, node, use, fork):
+    await api("POST", "/v1/jobs/batch", SMALL)
+    brake, small = node.services.storage.fork_brake, {"name": "t", "queue": "small"}
+    use(130)
+    await asyncio.sleep(1)
+    assert not brake.is_on
+    assert (await api("POST", "/v1/jobs", {"name": "t"})).code == "memory_full"
+    assert (await api("POST", "/v1/jobs", {"name": "t"}, X_Quorate_From_Job="true")).status == 201
+    assert (await api("POST", "/v1/jobs", small)).status == 201
+    fork.cancel()
+    await asyncio.sleep(0)
+    await api.submit()
+
+
+async def test_the_status_and_a_metric_show_a_pause(api, use, fork):
+    use(150)
+    await asyncio.sleep(1)
+    assert "applies no writes" in " ".join((await api.get("/v1/cluster"))["warnings"])
+    assert "quorate_snapshot_paused 1" in await (await api.client.get("/metrics")).text()
+    from_job = await api("POST", "/v1/jobs", {"name": "t"}, X_Quorate_From_Job="true")
+    assert from_job.code == "memory_full"
+    fork.cancel()
+    await asyncio.sleep(0)
+    assert "applies no writes" not in " ".join((await api.get("/v1/cluster"))["warnings"])
