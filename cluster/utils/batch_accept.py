@@ -12,6 +12,9 @@ import errno
 import socket
 from collections.abc import Callable
 
+from quorate.wire.fork_safety import fork_lock
+from quorate.wire.parent_only_descriptors import PARENT_ONLY_SOCKETS
+
 PAUSE_S = 0.1
 OUT_OF_RESOURCES = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
@@ -55,7 +58,9 @@ class BatchAcceptor:
         for _ in range(self._batch_max):
             try:
                 self._require_room()
-                accepted, address = self._listening.accept()
+                with fork_lock():
+                    accepted, address = self._listening.accept()
+                    PARENT_ONLY_SOCKETS.add(accepted)
             except BlockingIOError:
                 return
             except OSError as error:

@@ -10,9 +10,12 @@ import socket
 import ssl
 from collections.abc import Callable
 from functools import partial
+from typing import Any
 
 from cluster.utils.batch_accept import OUT_OF_RESOURCES, BatchAcceptor
 from cluster.vitals import file_descriptors
+from quorate.wire.fork_safety import fork_lock
+from quorate.wire.parent_only_descriptors import PARENT_ONLY_SOCKETS
 
 log = logging.getLogger("quorate.api")
 
@@ -40,9 +43,10 @@ class ApiListener:
         )
         bound_port: int = server.sockets[0].getsockname()[1]
         if hasattr(server.sockets[0], "dup"):
-            with contextlib.closing(server):  # It was needed only to resolve and bind.
-                for bound in server.sockets:
-                    self._listen(bound.dup())
+            with contextlib.closing(server):  # It was needed only to find the addresses.
+                addresses = [(bound.family, bound.getsockname()) for bound in server.sockets]
+            for family, address in addresses:
+                self._listen(family, address)
         else:  # A simulated network has no descriptors.
             self._sockets.callback(server.close)
             await server.start_serving()
@@ -57,10 +61,12 @@ class ApiListener:
                 handshake.cancel()
             await asyncio.gather(*self._handshakes, return_exceptions=True)
 
-    def _listen(self, listening: socket.socket) -> None:
+    def _listen(self, family: int, address: tuple[Any, ...]) -> None:
+        with fork_lock():
+            listening = socket.create_server(address, family=family, backlog=BACKLOG)
+            PARENT_ONLY_SOCKETS.add(listening)
         self._sockets.enter_context(listening)
         listening.setblocking(False)
-        listening.listen(BACKLOG)
         acceptor = BatchAcceptor(
             listening,
             BATCH_MAX,

@@ -18,6 +18,8 @@ from typing import Protocol
 
 from cluster.consensus.public_types import DiskAccount
 from quorate.wire.disk_sync import sync_file, sync_file_data
+from quorate.wire.fork_safety import fork_lock
+from quorate.wire.parent_only_descriptors import PARENT_ONLY_LOCKS
 
 IOV_PARTS_MAX = 512  # below IOV_MAX (1,024) everywhere
 FULL_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT})
@@ -166,17 +168,20 @@ class OsFileSystem:
         sync_file_data(descriptor)
 
     def lock(self, path: Path) -> int:
-        descriptor = self.open(path, OpenMode.LOCK)
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError:
-            os.close(descriptor)
-            raise
+        with fork_lock():
+            descriptor = self.open(path, OpenMode.LOCK)
+            try:
+                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except OSError:
+                os.close(descriptor)
+                raise
+            PARENT_ONLY_LOCKS.add(descriptor)
         return descriptor
 
     def unlock(self, descriptor: int) -> None:
         # A child that was forked a moment ago has not closed its copies yet.
         fcntl.flock(descriptor, fcntl.LOCK_UN)
+        PARENT_ONLY_LOCKS.discard(descriptor)
         os.close(descriptor)
 
     def free_bytes(self, folder: Path) -> int:

@@ -16,6 +16,8 @@ import socket
 from cluster.consensus.counters import RaftCounters
 from cluster.consensus.public_types import ConsensusStartError
 from cluster.utils.batch_accept import OUT_OF_RESOURCES, BatchAcceptor, OnAccept
+from quorate.wire.fork_safety import fork_lock
+from quorate.wire.parent_only_descriptors import PARENT_ONLY_SOCKETS
 
 logger = logging.getLogger("quorate.consensus.listener")
 
@@ -63,7 +65,9 @@ class RaftListener:
             )
             family, kind, protocol, _, address = infos[0]
             self._refuse_exposure(str(address[0]))
-            self._socket = socket.socket(family, kind, protocol)
+            with fork_lock():
+                self._socket = socket.socket(family, kind, protocol)
+                PARENT_ONLY_SOCKETS.add(self._socket)
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             self._socket.setblocking(False)
             self._socket.bind(address)

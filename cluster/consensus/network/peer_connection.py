@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, cast
 import msgspec
 
 from cluster.consensus.members.refused_connection_messages import REPORTED_REASONS
+from quorate.wire.parent_only_descriptors import PARENT_ONLY_SOCKETS
 
 from .message_format import (
     EMPTY_BLOB,
@@ -116,9 +117,17 @@ class PeerLink(asyncio.Protocol):
         sock = self._transport.get_extra_info("socket")
         if sock is None:
             return
+        PARENT_ONLY_SOCKETS.add(self)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if hasattr(socket, "TCP_USER_TIMEOUT"):  # Linux
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNACKNOWLEDGED_MAX_MS)
+
+    def fileno(self) -> int:
+        """Return the descriptor of the connection, or -1 if it has none."""
+        if self._transport is None or self.state is LinkState.CLOSED:
+            return -1
+        sock = None if self._transport.is_closing() else self._transport.get_extra_info("socket")
+        return sock.fileno() if sock is not None and hasattr(sock, "fileno") else -1
 
     def data_received(self, data: bytes) -> None:
         mesh = self._mesh
