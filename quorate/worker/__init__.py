@@ -41,7 +41,7 @@ from ..clients.connection.tls import TlsFiles, TlsPath
 from ..clients.durations import Duration, to_seconds
 from ..clients.job_tenant import serving
 from ..clients.large_outputs import LargeOutputStore
-from ..clients.transport import parse_node_urls
+from ..clients.transport import Transport, parse_node_urls
 from ..errors import QuorateError
 from ..executors import BUILT_IN, JobLimits, Sandbox, Tools, added_tasks, executors_for
 from ..executors.command import kill_groups, require_limits
@@ -181,6 +181,7 @@ class Worker:
     _reports_usage = True
     _start_variables: StartVariables  # Only a worker with an application has them.
     _announcer: VersionAnnouncer | None = None  # Companions share that of their worker.
+    _transports: Sequence[Transport] = ()  # An embedded node adds its peers to them.
     restarts = False  # The program can restart itself when a function hangs.
     _owns_pools = False  # The process pools of jobs end with this worker.
 
@@ -358,12 +359,15 @@ class Worker:
             with serving(self.queues):
                 await self._serve(handle_signals)
 
+    @property
+    def _plain_kind(self) -> Kind:
+        return "process" if self.processes else "thread"
+
     async def _serve(self, handle_signals: bool) -> None:
         watchdog = self.make_watchdog()
         tools = self._tools(watchdog)
         tasks = self.app.tasks.values() if self.app is not None else ()
-        plain_kind: Kind = "process" if self.processes else "thread"
-        executors = self.make_executors(tasks, tools, plain=plain_kind, without=self.without)
+        executors = self.make_executors(tasks, tools, plain=self._plain_kind, without=self.without)
         outbox = ReportQueue(has_price=tools.measures)
         runner = self._runner = self.make_runner(executors, outbox, self.slots)
         tools.release_slots, tools.slotless = runner.release_slots, outbox.measures.put_slotless
@@ -372,6 +376,7 @@ class Worker:
         runner.resolve_references, runner.store_large_output = outputs.fill, outputs.keep
         runner.costs = costs = CostReporter(self.nodes, self._credentials)
         runner.steps = steps = StepLink(self.nodes, self._credentials, outbox.steps, outputs.keep)
+        self._transports = (secrets.transport, costs._transport, steps._transport)
         labels = dict(self.labels)
         steps.release = self.labels.get(RELEASE_LABEL) or steps.release
         self._prepare_runner(runner, watchdog)

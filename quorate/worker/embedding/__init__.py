@@ -1,8 +1,8 @@
 """Runs a node inside your own service: `async with quorate.embedded(app): ...`.
 
-`Embedded` starts a node, a client and a worker, and stops them in reverse order. Of the processes
-that share a data folder, only the holder of its lock hosts the node (see data_folder.py). The
-others connect to it, and one of them takes over when the holder exits.
+`Embedded` starts a supervisor, points the application at the node and starts a worker. It stops
+them in reverse order. Of the processes that share a data folder, only one hosts the node at a time
+(see supervisor.py).
 """
 
 from __future__ import annotations
@@ -13,15 +13,18 @@ import contextlib
 import logging
 import os
 import threading
-from collections.abc import Sequence
+from collections.abc import Coroutine, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Literal, Self
 
 from ...clients.durations import Duration
 from ...clients.sync import LoopThread
 from ...errors import QuorateError
+from ...wire.fork_safety import ProcessLock
 from .. import DEFAULT_GRACE_SECONDS, ResultsUndelivered, Worker
-from .data_folder import DataFolder
+from .data_folder import DataFolder, Status
+from .health import certificate_failure
+from .supervisor import Supervisor
 
 if TYPE_CHECKING:
     from ...application.app import Scheduler
@@ -30,8 +33,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("quorate.embedded")
 
-POLL_SECONDS = 0.1  # between checks whether this process must take the node over
-ADDRESS_WAIT_SECONDS = 10.0  # how long the hosting process may take to publish its address
+CERTIFICATE_CHECK_SECONDS = 5.0
 
 
 class Embedded:
@@ -39,11 +41,17 @@ class Embedded:
 
     Attributes:
         url: The URL of the node's API.
-        failure: Why the node or the worker has stopped unexpectedly, or None.
+        failure: Why the node or this process's worker does not work, or None. All processes that
+            share the node report its failure, until it works again.
     """
 
     def __init__(
-        self, app: Scheduler, given: dict[str, Any], work: dict[str, Any] | None, *, thread: bool
+        self,
+        app: Scheduler,
+        given: dict[str, Any],
+        work: dict[str, Any] | None,
+        *,
+        thread: bool | Literal["node"],
     ) -> None:
         self.app = app
         self.url = ""
@@ -52,11 +60,13 @@ class Embedded:
         self.failure: str | None = None
         self._node_settings = given
         self._worker_options = work
-        self._wants_thread = thread
+        self._wants_node_thread = thread == "node"
+        self._wants_thread = bool(thread) and not self._wants_node_thread
         self._thread: LoopThread | None = None
-        self._data_folder: DataFolder | None = None
+        self._parts = contextlib.AsyncExitStack()
         self._worker_task: asyncio.Task[None] | None = None
-        self._watch_tasks: list[asyncio.Task[None]] = []
+        self._failures: dict[str, str | None] = {}  # The current failure of each part.
+        self._failures_lock = ProcessLock()  # The node may have its own thread.
         self._replaced_clients: list[Client] = []
         self._end_future: concurrent.futures.Future[str | None] = concurrent.futures.Future()
 
@@ -77,7 +87,7 @@ class Embedded:
 
     async def ended(self) -> str | None:
         """Waits, on any event loop, until the node or the worker has stopped. Returns the reason
-        for a failure, or None after a requested stop."""
+        for a failure, or None after a requested stop. After a recovery, it waits again."""
         return await asyncio.shield(asyncio.wrap_future(self._end_future))
 
     async def ready(self, timeout: Duration = 30.0) -> None:
@@ -88,8 +98,11 @@ class Embedded:
         from ...clients.client import Client
         from ...clients.durations import to_seconds
 
-        seconds, key = to_seconds(timeout), self.app.key
-        async with Client(self.url, retry_seconds=seconds, follow_members=False, key=key) as client:
+        seconds = to_seconds(timeout)
+        tls = self.app.client.transport.credentials.tls.options()
+        async with Client(
+            self.url, retry_seconds=seconds, follow_members=False, key=self.app.key, **tls
+        ) as client:
             try:
                 await client.transport.request("GET", "/readyz")
             except QuorateError as error:
@@ -132,82 +145,125 @@ class Embedded:
     async def _open(self) -> None:
         """Starts or joins the node, and starts the worker. Raises NodeStartError or
         SettingsError."""
-        self._end_future, self.failure = concurrent.futures.Future(), None
-        data_folder = self._data_folder = DataFolder(self._node_settings)
-        if data_folder.take():
-            await self._host_node(data_folder)
+        self._end_future = concurrent.futures.Future()
+        self._failures = {"node": None, "certificate": None, "worker": None}
+        self.failure = None
+        changed = asyncio.Event()
+        async with contextlib.AsyncExitStack() as parts:
+            supervisor = await self._start_supervisor(parts, changed)
+            parts.push_async_callback(self._close_clients)
+            self._point_app_at(supervisor.status)
+            parts.push_async_callback(self._stop_worker)
+            self._start_worker()
+            parts.push_async_callback(
+                _cancel, asyncio.create_task(self._follow(supervisor, changed))
+            )
+            self._parts = parts.pop_all()
+
+    async def _close(self) -> None:
+        """Stops all parts, even after an error, and releases the lock for the next process."""
+        await self._parts.aclose()
+        self._end(None)
+
+    async def _start_supervisor(
+        self, parts: contextlib.AsyncExitStack, changed: asyncio.Event
+    ) -> Supervisor:
+        loop = asyncio.get_running_loop()
+
+        def on_change() -> None:
+            self.node = supervisor.node
+            self._report("node", supervisor.status.failure)
+            if not loop.is_closed():
+                loop.call_soon_threadsafe(changed.set)
+
+        supervisor = Supervisor(DataFolder(self._node_settings), on_change, self._end)
+        thread = None
+        if self._wants_node_thread:
+            thread = LoopThread(_nothing)
+            parts.callback(thread.stop)
+        parts.push_async_callback(lambda: _run_on(thread, supervisor.stop()))
+        await _run_on(thread, supervisor.start())
+        return supervisor
+
+    # -- addresses -------------------------------------------------------------------------------
+
+    async def _follow(self, supervisor: Supervisor, changed: asyncio.Event) -> None:
+        """Gives the application and the worker the current addresses of the node and its peers."""
+        while True:
+            changed.clear()
+            status = supervisor.status
+            try:
+                if status.url != self.url:
+                    self._point_app_at(status)
+                    await self._stop_worker()
+                    self._start_worker()
+                self._add_fallbacks(status.fallback_urls)
+                await self._check_certificate(status)
+            except ValueError as error:  # The node's authority cannot be loaded.
+                self._report("certificate", str(error))
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(CERTIFICATE_CHECK_SECONDS if status.https else None):
+                    await changed.wait()
+
+    def _point_app_at(self, status: Status) -> None:
+        replaced = self.app.client
+        if not replaced.transport.credentials.tls.ca:
+            self.app._tls_ca = status.tls_ca
+        self.app.use_nodes([status.url, *status.fallback_urls])
+        self._replaced_clients.append(replaced)
+        self.url = status.url
+
+    def _add_fallbacks(self, urls: list[str]) -> None:
+        """Extends the lists in place, because new clients would end the calls in progress."""
+        new_urls = [url for url in urls if url not in self.app.nodes]
+        node_lists = [self.app.nodes, self.app.client.transport.nodes]
+        if (blocking := self.app._sync) is not None:
+            node_lists.append(blocking[0].transport.nodes)
+        if self.worker is not None:
+            node_lists += [self.worker.nodes, *(each.nodes for each in self.worker._transports)]
+        for nodes in node_lists:
+            nodes += [url for url in new_urls if url not in nodes]
+
+    async def _close_clients(self) -> None:
+        """Closes the clients first, because the node would wait for their open requests."""
+        await self.app.close()
+        for client in self._replaced_clients:
+            await client.close()
+        self._replaced_clients.clear()
+
+    # -- health ----------------------------------------------------------------------------------
+
+    async def _check_certificate(self, status: Status) -> None:
+        tls = self.app.client.transport.credentials.tls
+        with contextlib.suppress(OSError):  # The supervisor reports a node that is down.
+            failure = await certificate_failure(status.url, tls.context()) if status.https else None
+            self._report("certificate", failure)
+
+    def _report(self, part: str, failure: str | None) -> None:
+        """Records the failure of a part, or with None its recovery."""
+        with self._failures_lock():
+            if failure == self._failures[part]:
+                return
+            self._failures[part] = failure
+            self.failure = next(filter(None, self._failures.values()), None)
+            if self.failure is None and self._end_future.done():
+                self._end_future = concurrent.futures.Future()
+        if failure is None:
+            log.warning("Quorate's %s works again", part)
         else:
-            self._use_url(await self._wait_for_address(data_folder))
-            self._watch(self._follow_host(data_folder))
-        self._start_worker()
+            log.error("%s", failure)
 
-    async def _wait_for_address(self, data_folder: DataFolder) -> str:
-        for _ in range(round(ADDRESS_WAIT_SECONDS / POLL_SECONDS)):
-            if (url := data_folder.url()) is not None:
-                return url
-            await asyncio.sleep(POLL_SECONDS)
-        raise TimeoutError(
-            f"another process has locked {data_folder.folder} to host the embedded node, but has "
-            "not written the node's address there: that process is stuck or about to exit"
-        )
+    def _end(self, reason: str | None) -> None:
+        with self._failures_lock():
+            if not self._end_future.done():
+                self._end_future.set_result(reason)
 
-    async def _host_node(self, data_folder: DataFolder) -> None:
-        """Starts the node in this process."""
-        from ...node import Node
-
-        try:
-            node = Node(data_folder.settings())
-            url = data_folder.url()
-            assert url is not None
-            self._use_url(url)
-            await node.start()
-        except BaseException:
-            data_folder.release()
-            raise
-        self.node = node
-        self._watch(self._await_end(node))
-
-    async def _await_end(self, node: Node) -> None:
-        reason = await node.ended()
-        if reason is not None:
-            self._fail(f"the node stopped: {reason}")
-
-    async def _follow_host(self, data_folder: DataFolder) -> None:
-        """Stays connected to the node that another process hosts, and reconnects if its URL
-        changes. When that process exits, this process starts hosting the node."""
-        while not data_folder.take():
-            await asyncio.sleep(POLL_SECONDS)
-            url = data_folder.url()
-            if url is not None and url != self.url:  # its old port was taken meanwhile
-                self._use_url(url)
-                await self._stop_worker()
-                self._start_worker()
-        log.info(
-            "this process hosts the node from now on (the embedded node that the processes share)"
-        )
-        try:
-            await self._host_node(data_folder)
-        except Exception as error:
-            self._fail(f"the node could not start here: {error}")
-
-    def _use_url(self, url: str) -> None:
-        if url != self.url:
-            self._replaced_clients.append(self.app.client)
-            self.app.use_nodes(url)
-            self.url = url
-
-    def _watch(self, work: Any) -> None:
-        self._watch_tasks.append(asyncio.get_running_loop().create_task(work))
-
-    def _fail(self, reason: str) -> None:
-        if self.failure is None and not self._end_future.done():
-            self.failure = reason
-            log.error("%s", reason)
-            self._end_future.set_result(reason)
+    # -- the worker ------------------------------------------------------------------------------
 
     def _start_worker(self) -> None:
         if self._worker_options is not None:
-            self.worker = Worker(self.app, nodes=self.url, **self._worker_options)
+            self.worker = Worker(self.app, **self._worker_options)
+            self._report("worker", None)
             self._worker_task = asyncio.get_running_loop().create_task(
                 self._run_worker(self.worker)
             )
@@ -218,40 +274,24 @@ class Embedded:
         except ResultsUndelivered as undelivered:  # the whole service may be stopping
             log.warning("%s", undelivered)
         except Exception as error:
-            self._fail(f"the worker stopped: {error}")
+            reason = f"the worker stopped: {error}"
+            self._report("worker", reason)
+            self._end(reason)
 
     async def _stop_worker(self) -> None:
         if self.worker is not None and self._worker_task is not None:
             self.worker.stop()
-            await self._worker_task
+            await asyncio.shield(self._worker_task)
         self.worker = self._worker_task = None
 
-    async def _close(self) -> None:
-        """Stops all parts, even after an error, and releases the lock for the next process."""
-        assert self._data_folder is not None
-        async with contextlib.AsyncExitStack() as stack:
-            stack.callback(self._data_folder.release)
-            stack.push_async_callback(self._close_node)
-            stack.push_async_callback(self._close_clients)
-            await self._stop_worker()
-        if not self._end_future.done():
-            self._end_future.set_result(None)
 
-    async def _close_clients(self) -> None:
-        """Closes the clients first, because the node would wait for their open requests."""
-        await self.app.close()
-        for client in self._replaced_clients:
-            await client.close()
-        self._replaced_clients.clear()
+async def _run_on(thread: LoopThread | None, work: Coroutine[Any, Any, None]) -> None:
+    await (work if thread is None else asyncio.wrap_future(thread.submit(work)))
 
-    async def _close_node(self) -> None:
-        watch_tasks, self._watch_tasks = self._watch_tasks, []
-        for task in watch_tasks:
-            task.cancel()
-        await asyncio.gather(*watch_tasks, return_exceptions=True)
-        if self.node is not None:
-            await self.node.stop()
-            self.node = None
+
+async def _cancel(task: asyncio.Task[None]) -> None:
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)
 
 
 async def _nothing() -> None:
@@ -282,7 +322,8 @@ def embedded(
     processes: int | None = None,
     queues: Sequence[str] | None = None,
     grace: Duration = DEFAULT_GRACE_SECONDS,
-    thread: bool = False,
+    thread: bool | Literal["node"] = False,
+    without: Sequence[str] = (),
 ) -> Embedded:
     """Runs a node, a client and a worker inside this program, and points `app` at that node.
 
@@ -298,14 +339,18 @@ def embedded(
         data: The data folder, "data" by default. Processes with the same folder share one node.
         settings: The node's complete settings, instead of `data` and the environment.
         worker: Whether this process runs jobs.
-        thread: Uses a separate thread and event loop, for hosts whose handlers block their loop.
+        thread: For `async with` in a host that blocks its loop. "node" moves only the node to
+            another thread and event loop. True also moves the worker, and so your async tasks.
+        without: Built-in tasks that the worker does not run, such as `["command"]`.
 
     Returns:
         An `Embedded`, which starts with `async with`, `with` or `start()`.
 
     Raises:
-        ValueError: Both `data` and `settings` were given.
+        ValueError: Both `data` and `settings` were given, or `thread` is invalid.
     """
+    if isinstance(thread, str) and thread != "node":
+        raise ValueError(f'thread must be False, True or "node", not {thread!r}')
     if settings is None:
         from ...node import Settings
 
@@ -316,7 +361,13 @@ def embedded(
         node_settings = {name: getattr(settings, name) for name in settings.__struct_fields__}
     else:
         raise ValueError("embedded() got both data= and settings=: put data into settings= instead")
-    worker_options = {"slots": slots, "processes": processes, "queues": queues, "grace": grace}
+    worker_options = {
+        "slots": slots,
+        "processes": processes,
+        "queues": queues,
+        "grace": grace,
+        "without": without,
+    }
     return Embedded(app, node_settings, worker_options if worker else None, thread=thread)
 
 
