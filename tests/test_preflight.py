@@ -37,7 +37,7 @@ async def refusal(data: Path, store: str = "") -> str:
 
 
 async def test_a_folder_of_another_node_is_left_alone(tmp_path: Path) -> None:
-    theirs = new_identity(bytes(16), "127.0.0.1:1", ("127.0.0.1:1",))
+    theirs = new_identity(bytes(16), "127.0.0.1:1", ("127.0.0.1:1", "127.0.0.1:2"))
     (tmp_path / IDENTITY_FILE).write_bytes(encode_identity(theirs))
     assert "belongs to node 127.0.0.1:1" in await refusal(tmp_path)
     assert {path.name for path in tmp_path.iterdir()} == {IDENTITY_FILE, LOCK_FILE}

@@ -22,6 +22,7 @@ from .log.data_folder_lock_and_checks import DataFolder
 from .log.journal import Journal, LogSpiller, ReadAhead
 from .log.recovery import RecoveredLog, read_journal, truncate_and_sync
 from .log.segments import JournalBatch, SegmentFiles
+from .members.address_change import check_address, record_address, stored_members
 from .members.current_configuration import MemberTracker
 from .members.data_folder_identity import (
     FolderIdentity,
@@ -29,6 +30,7 @@ from .members.data_folder_identity import (
     derive_handshake_key,
     new_identity,
 )
+from .members.founding_guard import FoundingGuard, check_founding, peers_to_ask
 from .members.member_list import NO_MEMBERS, MemberList, VoterStatus
 from .members.refused_connection_messages import explain_refusal
 from .members.run_membership_change import RETRY_S, change_members
@@ -205,6 +207,7 @@ class Consensus:
         self._disk: HostDisk | None = None
         self._mesh: HostNetwork | None = None
         self._folder: DataFolder | None = None
+        self._founding_guard: FoundingGuard | None = None
         self._snapshotter: Snapshotter | None = None
         self._receiver: SnapshotReceiver | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -233,6 +236,9 @@ class Consensus:
         self._mesh = self._host.open_network(config, key, self._counters, self.wake)
         storage = self._host.storage
         self._folder = DataFolder(storage, config.data_dir, config.node_id)
+        answers = {}
+        if isinstance(self._mesh, Mesh):
+            answers = await self._mesh.ask(peers_to_ask(config, self._folder))
         self._mesh.bind()
         try:
             identity = self._folder.open()
@@ -240,6 +246,7 @@ class Consensus:
                 identity = new_identity(await self._mesh.introduce(), config.node_id, ())
             elif identity is None:
                 identity = new_identity(cluster_id_of(key, members), config.node_id, members)
+            check_founding(config, self._folder, identity.cluster, answers)
             self.cluster_id, self.folder_id = identity.cluster_id, identity.folder_id
             self._mesh.identify(identity.cluster, identity.folder_id)
             await self._recover(identity)
@@ -267,6 +274,8 @@ class Consensus:
             return recovered, snapshot
 
         recovered, snapshot = await self._host.offload(read)
+        newest_members = stored_members(identity, recovered, store, snapshot)
+        check_address(config, identity, newest_members)
         folder.prepare()
         store.remove_unfinished()
         await self._host.offload(
@@ -302,6 +311,7 @@ class Consensus:
         journal.read_ahead = ReadAhead(self._read_in_thread)
         if guards.on("b3_align"):
             align_journal(journal, snapshot)
+        record_address(config.node_id, identity, newest_members, journal)
         keep_from = journal.trailing_index(
             applied_index, config.trailing_entries, config.trailing_bytes
         )
@@ -329,7 +339,13 @@ class Consensus:
             self._on_network_event,
         )
         self._warn_if_peers_differ(core.member_tracker)
-        self._receiver = SnapshotReceiver(store, self._verify, core.snapshot_arrived, guards)
+        self._attach_snapshots(core, store, snapshot)
+
+    def _attach_snapshots(
+        self, core: RaftCore, store: SnapshotStore, snapshot: SnapshotFile | None
+    ) -> None:
+        assert self._disk is not None
+        self._receiver = SnapshotReceiver(store, self._verify, core.snapshot_arrived, core.guards)
         installer = SnapshotInstaller(
             core.append_handler, self._machine, self._receiver, store, core.member_tracker
         )
@@ -351,6 +367,9 @@ class Consensus:
             fencing = EmptiedNodeFencing(core, identity, folder)
             self._mesh.complete_hello = fencing.complete_hello
             self._mesh.stop_if_replaced = fencing.stop_if_replaced
+            self._founding_guard = FoundingGuard(core, identity, folder)
+            self._mesh.on_other_cluster = self._founding_guard.on_other_cluster
+            self._mesh.has_leader = lambda: self.leader_id is not None
 
     async def stop(self) -> None:
         """Fail pending proposals, flush the journal and close everything. This is idempotent."""
@@ -630,7 +649,7 @@ class Consensus:
         precedence."""
         config = self._config
         stored_peers, configured_peers = set(member_tracker.peers_to_connect), set(config.peers)
-        if stored_peers and configured_peers != stored_peers and not config.join:
+        if member_tracker.current.members and configured_peers != stored_peers and not config.join:
             logger.warning(
                 "the members are %s, as recorded in this node's data folder; the peers "
                 "setting differs, and is used only at the first start",

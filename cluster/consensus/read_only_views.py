@@ -77,6 +77,20 @@ def other_clusters(consensus: Consensus) -> list[str]:
     return [*filter(core.doubts.is_other_cluster, peers)]
 
 
+def founding_warnings(consensus: Consensus) -> list[str]:
+    """Return warnings about peers that are not part of this cluster."""
+    if consensus._core is None or consensus._founding_guard is None:
+        return []
+    return consensus._founding_guard.warnings()
+
+
+def second_cluster_reason(consensus: Consensus) -> str:
+    """Return an explanation if this cluster was founded beside that of a peer, or ""."""
+    if consensus._core is None or consensus._founding_guard is None:
+        return ""
+    return consensus._founding_guard.second_cluster_reason()
+
+
 def applied_members(consensus: Consensus) -> MemberList:
     """Return the last configuration that this node applied. It is committed but may be stale."""
     core = consensus._core

@@ -11,6 +11,7 @@ from cluster.backup import BackupError
 from cluster.consensus import ConsensusConfig, ConsensusStartError, check_tls
 from cluster.consensus.log.data_folder_lock_and_checks import IDENTITY_FILE, DataFolder
 from cluster.consensus.log.file_system_interface import OS_FILES
+from cluster.consensus.members.address_change import check_address, read_members
 from cluster.consensus.members.data_folder_identity import decode_identity
 from cluster.settings import parse_address
 
@@ -72,19 +73,21 @@ def prepare_folder(config: ConsensusConfig) -> None:
         raise NodeStartError(
             f"cannot create data folder {config.data_dir}: {error.strerror}"
         ) from error
-    require_own_folder(config.data_dir, config.node_id)
+    require_own_folder(config)
 
 
-def require_own_folder(data: Path, node_id: str) -> None:
+def require_own_folder(config: ConsensusConfig) -> None:
     """Raise NodeStartError if the folder belongs to another node or is locked.
 
     This runs before the history database is opened, because opening it checkpoints the write-ahead
     log that a killed node left. Consensus repeats the check later and keeps the lock.
     """
-    folder = DataFolder(OS_FILES, data, node_id)
+    folder = DataFolder(OS_FILES, config.data_dir, config.node_id)
     try:
-        folder.open()
-    except ConsensusStartError as error:
+        identity = folder.open()
+        if identity is not None and identity.node_id != config.node_id:
+            check_address(config, identity, read_members(folder, identity))
+    except (ConsensusStartError, OSError) as error:
         raise NodeStartError(str(error)) from error
     finally:
         folder.close()

@@ -56,16 +56,17 @@ def is_lock(descriptor: int, folder: Path) -> bool:
 
 @pytest.mark.slow
 async def test_a_folder_in_use_or_of_somebody_else_is_refused(tmp_path: Path) -> None:
-    async with running(tmp_path, 1) as cluster:
+    async with running(tmp_path, 2) as cluster:
         await cluster.commit(b"one")
         config = cluster.nodes[0].config
         other = free_addresses(1)[0]
         assert "in use" in await refusal(replace(config, listen=other))
-        await cluster.nodes[0].consensus.stop()
+        await cluster.stop()
         before = sorted((p, p.read_bytes()) for p in tmp_path.rglob("*") if p.is_file())
         assert "belongs to node" in await refusal(replace(config, node_id=other, listen=other))
         after = sorted((p, p.read_bytes()) for p in tmp_path.rglob("*") if p.is_file())
         assert before == after
+        await cluster.restart(1)
         node = await cluster.restart(0)
         await until(lambda: node.machine.entries == [b"one"])
 

@@ -27,7 +27,7 @@ PART = re.compile(
     r"|^<!-- test: (?P<action>.*?) -->",
     re.MULTILINE | re.DOTALL,
 )
-PORTS = ("7001", "7002", "7003", "8001", "8002", "8003")
+PORTS = ("7001", "7002", "7003", "7004", "8001", "8002", "8003")
 
 
 def commands(page: str, ports: dict[str, int]) -> Iterator[str]:
@@ -95,5 +95,5 @@ def test_the_tutorial(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_single_node_is_restored(tmp_path: Path) -> None:
+def test_a_single_node_is_restored_and_grows_to_three(tmp_path: Path) -> None:
     follow("docs/run/single-node.md", tmp_path)

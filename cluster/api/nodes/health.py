@@ -12,6 +12,7 @@ from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.consensus.network.certificate_files import expiry_warnings
 from cluster.consensus.network.tls import TlsContexts
+from cluster.consensus.read_only_views import founding_warnings, second_cluster_reason
 from cluster.machine import views
 from cluster.machine.alerts.channels import channels
 from quorate.wire.health import HealthAnswer
@@ -43,6 +44,7 @@ def _store_warnings(services: Services) -> list[str]:
 def node_warnings(services: Services) -> list[str]:
     """Returns this node's warnings for operators, one sentence each."""
     return [
+        *founding_warnings(services.raft.consensus),
         *access_warnings(services),
         *secret_warnings(services),
         *_certificate_warnings(services),
@@ -125,6 +127,10 @@ def readiness_checks(services: Services) -> dict[str, str]:
         )
     if services.cells is not None and services.cells.is_replaced:
         checks["not_replaced"] = "another cluster has replaced this cell"
+    if reason := second_cluster_reason(services.raft.consensus):
+        # Do not reveal the members' addresses to a caller without a key.
+        is_public = PRINCIPAL.get() == UNAUTHENTICATED
+        checks["one_cluster"] = "a peer serves another cluster" if is_public else reason
     return checks
 
 

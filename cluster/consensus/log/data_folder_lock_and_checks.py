@@ -1,8 +1,7 @@
 """Locks and validates a node's data folder.
 
-Only one process can use a folder at a time, and a folder belongs to one node permanently. Another
-node's folder is rejected without changes. `members/data_folder_identity.py` defines the identity
-file.
+Only one process can use a folder at a time. `members/data_folder_identity.py` defines the identity
+file, and `members/address_change.py` decides whether a node at another address may use the folder.
 """
 
 from __future__ import annotations
@@ -40,6 +39,7 @@ DIVERGED_FILE = (
 )
 FENCED_FILE = "fenced"  # Exists if a failover has left this node behind; holds a `FenceMark`.
 REPLACED_FILE = "replaced"  # Exists if this node's address belongs to another cluster; says why.
+MUST_JOIN_FILE = "must-join"  # Holds the address of a peer that belongs to another cluster.
 
 
 class FenceMark(msgspec.Struct):
@@ -162,9 +162,29 @@ class DataFolder:
             reason = f"this node is fenced, because {path} exists: see docs/run/regions.md"
         raise ConsensusStartError(reason)
 
+    def peer_to_join(self) -> str:
+        """Return the peer whose cluster has kept this node from founding its own, or ""."""
+        path = self.root / MUST_JOIN_FILE
+        if not self._storage.exists(path):
+            return ""
+        return self._storage.read(path).decode(errors="replace")
+
+    def record_peer_to_join(self, peer: str) -> None:
+        path = self.root / MUST_JOIN_FILE
+        try:
+            write_atomically(self._storage, path, peer.encode())
+        except OSError as error:
+            logger.error(
+                "%s cannot be written: %s. Restart this node only with --join", path, error
+            )
+
+    def forget_peer_to_join(self) -> None:
+        self._storage.remove(self.root / MUST_JOIN_FILE)
+        self._storage.sync_folder(self.root)
+
     def check_content(self, recovered: RecoveredLog, snapshot: SnapshotFile | None) -> None:
         """Raise ConsensusStartError if the journal or identity file of a used folder is missing."""
-        if self._has_identity():
+        if self.has_identity():
             if not recovered.segments:
                 # The term and vote are lost, so this node could vote twice.
                 raise ConsensusStartError(
@@ -191,9 +211,11 @@ class DataFolder:
     def initialize(
         self, identity: FolderIdentity, files: SegmentFiles, preamble: list[bytes]
     ) -> None:
-        """Complete a first start by creating the journal and writing the identity file."""
-        if self._has_identity():
+        """Complete a first start by creating the journal and writing the identity file. After a
+        change of address, rewrite that file."""
+        if self.has_identity() and identity.node_id == self._node_id:
             return
+        identity = msgspec.structs.replace(identity, node_id=self._node_id)
         sync_path(self._storage, self.root)
         try:
             if files.is_empty:
@@ -205,7 +227,7 @@ class DataFolder:
                 "another folder"
             ) from error
 
-    def _has_identity(self) -> bool:
+    def has_identity(self) -> bool:
         return self._storage.exists(self.root / IDENTITY_FILE)
 
     def close(self, disk_closed: Future[None] | None = None) -> None:
@@ -224,7 +246,7 @@ class DataFolder:
             await asyncio.wait([asyncio.wrap_future(self._disk_closed)], timeout=CLOSE_TIMEOUT_S)
 
     def _read_identity(self) -> FolderIdentity | None:
-        if not self._has_identity():
+        if not self.has_identity():
             return None
         path = self.root / IDENTITY_FILE
         try:
@@ -233,9 +255,4 @@ class DataFolder:
             raise ConsensusStartError(
                 f"the node's identity file {path} is unreadable ({error}); restore it from a backup"
             ) from error
-        if identity.node_id != self._node_id:
-            raise ConsensusStartError(
-                f"data folder {self.root} belongs to node {identity.node_id}, this is "
-                f"{self._node_id}; choose this node's own folder"
-            )
         return identity

@@ -191,6 +191,8 @@ class Mesh:
         self.arrived = wake
         self.complete_hello: Callable[[Hello, str], Hello] = lambda hello, peer: hello
         self.stop_if_replaced: Callable[[Hello], bool] = lambda hello: False
+        self.on_other_cluster: Callable[[str, Hello], None] = lambda peer, hello: None
+        self.has_leader: Callable[[], bool] = lambda: False
         self.certificates: TlsContexts | None = None
         self.node_id = config.node_id
         self.counters = counters
@@ -202,10 +204,30 @@ class Mesh:
 
     def bind(self) -> None:
         """Takes the port without accepting yet; ConsensusStartError says what is wrong."""
-        config = self._config
-        if config.tls is not None:
-            self.certificates = TlsContexts(config.tls, config.node_id)
+        self._load_certificates()
         self._listener.bind()
+
+    def _load_certificates(self) -> None:
+        config = self._config
+        if config.tls is not None and self.certificates is None:
+            self.certificates = TlsContexts(config.tls, config.node_id)
+
+    async def ask(self, peers: tuple[str, ...]) -> dict[str, Hello | None]:
+        """Dial each peer once, and return its `Hello`, or None if it does not answer. Call this
+        before `bind`, or nodes that start together would wait for each other's answers."""
+        self._load_certificates()
+        answers = await asyncio.gather(*map(self._ask, peers))
+        return dict(zip(peers, answers, strict=True))
+
+    async def _ask(self, peer: str) -> Hello | None:
+        link = await self._dial(peer)
+        if link is None:
+            return None
+        try:
+            await asyncio.wait([link.closed], timeout=self.handshake_timeout_s)
+        finally:
+            link.close("")
+        return link.hello
 
     def release(self) -> None:
         """Close the port that `bind` opened, because a later step of start-up has failed."""
@@ -342,6 +364,7 @@ class Mesh:
             self._boot_id,
             config.meta,
             self._incarnation,
+            has_leader=self.has_leader(),
         )
 
     def rejection_reason(self, link: PeerLink) -> str:
@@ -355,8 +378,11 @@ class Mesh:
             return self._learn_cluster_id(hello)
         if self.stop_if_replaced(hello):
             return OTHER_INCARNATION
+        if not hello.cluster_id:
+            return "introduction"
         if hello.cluster_id != self._cluster_id:
-            return "other_cluster" if hello.cluster_id else "introduction"
+            self.on_other_cluster(link.dialed_peer or hello.node_id, hello)
+            return "other_cluster"
         if hello.node_id == self.node_id:
             return "this_node_itself" if hello.boot_id == self._boot_id else "same_id_twice"
         if refusal := self.reason_to_refuse(hello.node_id, hello.folder_id, hello.incarnation):

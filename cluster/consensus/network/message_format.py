@@ -49,6 +49,7 @@ class Hello(msgspec.Struct, tag=1, array_like=True, frozen=True):
     # A dialling node sets these two, for `regions/emptied_node_fencing.py`.
     leads_generation: Natural = 0  # 0 unless the sender is the leader.
     is_left_out: bool = False  # A failover has left the dialled address out.
+    has_leader: bool = False  # For `members/founding_guard.py`.
 
 
 class Ping(msgspec.Struct, tag=2, array_like=True, frozen=True):

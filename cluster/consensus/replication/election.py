@@ -95,6 +95,7 @@ class Election(RaftComponent):
         is_voter = self._member_tracker.is_voter and (
             generation_of(engine.term) <= self._member_tracker.current.generation
         )
+        is_voter = is_voter and not self._is_at_former_sole_voters_address()
         if not is_voter or not self._space.may_campaign() or now() < self.campaigns_from:
             self._transfer_requested = self._won_pre_vote = False
             engine.rearm()  # Non-voters and nodes with a full disk do not campaign.
@@ -120,6 +121,15 @@ class Election(RaftComponent):
         engine.rearm()
         engine.forget_leader()  # After a full timeout, the leader is unknown.
         self._start_pre_vote()
+
+    def _is_at_former_sole_voters_address(self) -> bool:
+        """Return whether this node is catching up on entries from a time when another data folder
+        at its address was the only voter. No peer could keep it from winning that election."""
+        tracker = self._member_tracker
+        node_id = self._config.node_id
+        return tracker.is_only_voter and bool(
+            tracker.current.refusal(node_id, self._network.folder(node_id))
+        )
 
     def is_sticky(self) -> bool:
         """Return whether a leader was active within the minimum election timeout. On the leader,

@@ -221,6 +221,17 @@ def test_a_configuration_counts_from_its_place_in_the_log(make: MakeWorld) -> No
     assert world.core.member_tracker.quorum == 2 and world.network.peers == ("b:1", "c:1")
 
 
+def test_a_new_node_at_the_address_of_a_former_sole_member_never_campaigns(make: MakeWorld) -> None:
+    """While it catches up, the newest configuration in its log has no voter but its address."""
+    world = make(join=True)
+    world.network.folders["a:1"] = "new"
+    world.connect("b:1")
+    alone = with_bound_folders(initial_members(["a:1"]), {"a:1": "old"})
+    world.append("b:1", 5, (1, 0), (config_entry(alone), 2, 1))
+    world.pass_time(3)
+    assert (world.engine.role(), world.engine.term) == (Role.FOLLOWER, 5)
+
+
 def test_a_node_that_is_no_voter_never_campaigns(make: MakeWorld) -> None:
     world = make(entries=[(b"\x00x", 2, 1)], term=1)
     world.connect("b:1", "c:1")

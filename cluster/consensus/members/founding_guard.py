@@ -1,0 +1,153 @@
+"""Keeps new nodes from founding a second cluster beside the one that a peer belongs to.
+
+A new node asks its peers before it writes its identity, and watches them until it has had a leader.
+If a peer belongs to another cluster, the node stops. It records that peer in its data folder,
+because a supervisor may restart the node while the peer is down.
+
+A majority of new nodes that cannot reach the peer does found a cluster. Both clusters may then hold
+acknowledged jobs, so neither stops. Both warn, and the cluster that lacks a founder is not ready.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+
+from cluster.consensus.log.data_folder_lock_and_checks import MUST_JOIN_FILE, DataFolder
+from cluster.consensus.network.message_format import Hello
+from cluster.consensus.public_types import ConsensusConfig, ConsensusStartError
+from cluster.consensus.pysyncobj_patches import now
+from cluster.consensus.raft_protocol import RaftCore
+
+from .data_folder_identity import FolderIdentity, cluster_id_of, derive_handshake_key
+from .rejected_by_peers import REJECTION_VALID_S
+
+HOW_TO_MERGE = "see docs/run/members.md, two clusters by mistake"
+
+
+def peers_to_ask(config: ConsensusConfig, folder: DataFolder) -> tuple[str, ...]:
+    """Return the peers whose answers `check_founding` needs. A member asks nobody."""
+    if folder.has_identity():
+        peer = folder.peer_to_join()
+        return (peer,) if peer else ()
+    return () if config.join else config.peers
+
+
+def check_founding(
+    config: ConsensusConfig,
+    folder: DataFolder,
+    cluster_id: bytes,
+    answers: Mapping[str, Hello | None],
+) -> None:
+    """Raise ConsensusStartError if a peer belongs to another cluster, or did so when it last
+    answered."""
+    recorded_peer = folder.peer_to_join()
+    for peer, hello in answers.items():
+        if hello is None:
+            if peer == recorded_peer:
+                raise ConsensusStartError(_how_to_join(config, folder, peer))
+        elif hello.cluster_id != cluster_id and _has_had_leader(hello):
+            folder.record_peer_to_join(peer)
+            raise ConsensusStartError(_how_to_join(config, folder, peer))
+    if recorded_peer:
+        folder.forget_peer_to_join()
+
+
+def _has_had_leader(hello: Hello) -> bool:
+    return hello.incarnation != ""
+
+
+def _how_to_join(config: ConsensusConfig, folder: DataFolder, peer: str) -> str:
+    first_step = f"move {folder.root} away, " if folder.has_identity() else ""
+    return (
+        f"the peer {peer} already belongs to another cluster, so this node does not found a second "
+        f"one. To join that cluster, {first_step}start this node with `--join --peers {peer}` "
+        f"(or QUORATE_JOIN=true), and run `quorate cluster add {config.node_id}`. If that cluster "
+        f"no longer exists, delete {folder.root / MUST_JOIN_FILE}"
+    )
+
+
+class FoundingGuard:
+    """Tracks the peers of a running node that belong to another cluster."""
+
+    def __init__(self, core: RaftCore, identity: FolderIdentity, folder: DataFolder) -> None:
+        self._core = core
+        self._folder = folder
+        key = derive_handshake_key(core.config.cluster_secret)
+        # After a restore or a split, it is normal that some peers are still in the old cluster.
+        self._began_empty = identity.cluster == cluster_id_of(key, identity.members)
+        self._last_hellos: dict[str, tuple[float, Hello]] = {}
+
+    def on_other_cluster(self, peer: str, hello: Hello) -> None:
+        core = self._core
+        tracker = core.member_tracker
+        if not _has_had_leader(hello) or peer not in (*tracker.others, *core.config.peers):
+            return
+        self._last_hellos[peer] = (now(), hello)
+        is_founding = self._began_empty and not tracker.log_incarnation and core.journal.is_blank
+        if is_founding and peer in tracker.others and not core.halted:
+            self._folder.record_peer_to_join(peer)
+            reason = _how_to_join(core.config, self._folder, peer)
+            asyncio.get_running_loop().call_soon(core.fail, reason)
+
+    def second_cluster_reason(self) -> str:
+        """Return why this cluster must get no traffic, or ""."""
+        if not self._began_empty:
+            return ""
+        for peer, hello in self._in_other_clusters().items():
+            if hello.has_leader and peer in self._absent_founders():
+                return (
+                    f"this cluster was founded without its peer {peer}, which serves another "
+                    f"cluster, so jobs and schedules can run twice: {HOW_TO_MERGE}"
+                )
+        return ""
+
+    def warnings(self) -> list[str]:
+        if reason := self.second_cluster_reason():
+            return [reason]
+        strangers = self._in_other_clusters()
+        found = [
+            f"the peer {peer} belongs to another cluster, so jobs and schedules can run twice: "
+            f"{HOW_TO_MERGE}"
+            for peer in strangers
+            if not self._core.regions.is_in_use  # The region monitor has its own advice.
+        ]
+        found += [
+            f"the member {peer} has never joined this cluster: start it with the same peers and "
+            f"secret. If it already has data, {HOW_TO_MERGE}"
+            for peer in self._absent_founders()
+            if peer not in strangers
+        ]
+        return found + self._sole_member_warnings()
+
+    def _sole_member_warnings(self) -> list[str]:
+        config = self._core.config
+        members = self._core.member_tracker.current
+        never_added = sorted(set(config.peers) - {peer for peer, _ in members.removed})
+        if members.ids != (config.node_id,) or members.generation or not never_added:
+            return []
+        return [
+            "this node is the only member of its cluster, because peers counts only at the first "
+            f"start: start {', '.join(never_added)} with --join, and run `quorate cluster add` "
+            "for each, or remove the setting"
+        ]
+
+    def _in_other_clusters(self) -> dict[str, Hello]:
+        return {
+            peer: hello
+            for peer, (heard_at, hello) in self._last_hellos.items()
+            if now() - heard_at < REJECTION_VALID_S and not self._core.network.epoch(peer)
+        }
+
+    def _absent_founders(self) -> list[str]:
+        """Return the initial members that have never acknowledged an entry. A member that is added
+        later is bound to its data folder before it votes."""
+        tracker = self._core.member_tracker
+        if not tracker.log_incarnation:
+            return []
+        unbound = {member.id for member in tracker.current.members if not member.folder}
+        return [
+            peer
+            for peer in tracker.voters
+            if peer in unbound and not self._core.network.epoch(peer)
+        ]
