@@ -1,0 +1,77 @@
+"""One embedded node gets two more, in the right way and in the wrong ways."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+from region_site import until
+
+from cluster.api.nodes.health import failing_checks
+from quorate import Client, Scheduler, embedded
+from quorate.node import Node, NodeStartError, Settings
+from quorate.testing import free_port
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def machines(tmp_path: Path) -> list[dict[str, Any]]:
+    peers = tuple(f"127.0.0.1:{free_port()}" for _ in range(3))
+    return [
+        {
+            "listen": address,
+            "http": f"127.0.0.1:{free_port()}",
+            "data": tmp_path / str(number),
+            "peers": peers,
+            "cluster_secret": "a long enough shared secret",
+        }
+        for number, address in enumerate(peers)
+    ]
+
+
+async def submit_alone(data: Path) -> str:
+    app = Scheduler(name="shop")
+    async with embedded(app, data=data) as node, Client(node.url) as client:
+        return (await client.submit("simulate", key="order-7", delay="1d")).id
+
+
+async def test_an_embedded_node_moves_and_grows(machines: list[dict[str, Any]]) -> None:
+    old, *new = machines
+    job_id = await submit_alone(old["data"])
+    async with AsyncExitStack() as stack:
+        first = embedded(Scheduler(name="shop"), settings=Settings(**old))
+        async with first, Client(old["http"]) as client:
+            for machine in new:
+                with pytest.raises(NodeStartError, match="QUORATE_JOIN"):
+                    await stack.enter_async_context(
+                        embedded(Scheduler(name="shop"), settings=Settings(**machine))
+                    )
+                joining = embedded(Scheduler(name="shop"), settings=Settings(**machine, join=True))
+                await stack.enter_async_context(joining)
+                await client.members.add(machine["listen"])
+                await joining.ready()
+        async with Client([machine["http"] for machine in new]) as client:
+            assert (await client.submit("simulate", key="other", delay="1d")).id != job_id
+            assert (await client.submit("simulate", key="order-7", delay="1d")).id == job_id
+
+
+async def test_two_clusters_show_in_status_and_readiness(machines: list[dict[str, Any]]) -> None:
+    await submit_alone(machines[0]["data"])
+    old, *new = nodes = [Node(Settings(**machine)) for machine in machines]
+    try:
+        await asyncio.gather(*(node.start() for node in new))
+        await until(lambda: not any(failing_checks(node.services) for node in new))
+        await old.start()
+        await until(lambda: all("one_cluster" in failing_checks(node.services) for node in new))
+        await until(lambda: not failing_checks(old.services))
+        for node in nodes:
+            async with Client(node.settings.http, follow_members=False) as client:
+                status = await client.cluster()
+            assert status["ready"] == (node is old)
+            assert "two clusters by mistake" in " ".join(status["warnings"])
+    finally:
+        await asyncio.gather(*(node.stop() for node in nodes))
