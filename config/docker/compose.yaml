@@ -3,7 +3,7 @@
 #
 #     openssl rand -base64 32 > config/docker/cluster_secret
 #     echo "qrt_0_$(openssl rand -hex 32)" > config/docker/admin_key
-#     docker compose -f config/docker/compose.yaml up --build
+#     docker compose -f config/docker/compose.yaml -f config/docker/recommended.yaml up --build
 #     quorate submit simulate --wait --nodes http://127.0.0.1:8001 --key-file config/docker/admin_key
 
 x-node: &node
@@ -44,7 +44,7 @@ services:
     ports: ["127.0.0.1:8003:8000"]
     volumes: ["n3:/data"]
 
-  # To run your own tasks, use an image that contains them and the command `worker tasks:app`.
+  # To run your own tasks, use an image that contains them and the command `worker tasks:app --no-command`.
   worker:
     image: quorate
     command: ["worker", "--grace-seconds", "5"]

@@ -12,6 +12,7 @@ kind: TriggerAuthentication
 metadata: {name: quorate}
 spec:
   secretTargetRef:
+    # Prefer a separate key: quorate access create monitoring --role viewer
     - {parameter: apiKey, name: quorate, key: admin_key}
 ---
 apiVersion: keda.sh/v1alpha1

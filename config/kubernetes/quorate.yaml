@@ -3,6 +3,10 @@
 #     kubectl create secret generic quorate --from-literal=cluster_secret="$(openssl rand -base64 32)" \
 #       --from-literal=admin_key="qrt_0_$(openssl rand -hex 32)"
 #     kubectl apply -f config/kubernetes/quorate.yaml
+#     kubectl set env statefulset/quorate QUORATE_TEXT_REFERENCES=false
+#
+# The last command keeps text from your users from referring to a stored secret (docs/run/access.md). The setting is
+# not in this file, so that applying a newer file does not change it in an existing cluster.
 #
 # The API requires the admin key, which workers also use. Prefer a separate key: quorate access create workers --role worker
 
@@ -38,6 +42,7 @@ kind: StatefulSet
 metadata: {name: quorate}
 spec:
   serviceName: quorate
+  # Changing this number adds no member. See docs/run/members.md.
   replicas: 3
   # A node is ready only when a majority runs, so the nodes must start together.
   podManagementPolicy: Parallel
@@ -105,7 +110,7 @@ spec:
       enableServiceLinks: false
       containers:
         - name: worker
-          # To run your own tasks, use an image that contains them and the command `worker tasks:app`.
+          # To run your own tasks, use an image that contains them and the command `worker tasks:app --no-command`.
           image: quorate
           args: ["worker", "--grace-seconds", "25"]
           env:

@@ -3,9 +3,12 @@ rule_files: [quorate.rules.yml]
 scrape_configs:
   - job_name: quorate
     static_configs:
-      - targets: ["10.0.0.1:8001", "10.0.0.2:8001", "10.0.0.3:8001"]
+      - targets: ["n1.quorate.internal:8000", "n2.quorate.internal:8000", "n3.quorate.internal:8000"]
     # If access control is on, use an API key with the role viewer:
     # authorization: {credentials_file: /etc/prometheus/quorate.key}
+    # If the nodes use https:
+    # scheme: https
+    # tls_config: {ca_file: /etc/prometheus/quorate-ca.crt}
 
   - job_name: quorate-workers # quorate worker --metrics 0.0.0.0:9464
     static_configs:

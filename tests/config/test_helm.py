@@ -72,7 +72,10 @@ def helm(*words: str, values: str = "") -> subprocess.CompletedProcess[str]:
 @cache
 def render(values: str = "") -> dict[str, Any]:
     """The resources by `kind/name`."""
-    done = helm("template", "quorate", values=values)
+    return resources_of(helm("template", "quorate", values=values))
+
+
+def resources_of(done: subprocess.CompletedProcess[str]) -> dict[str, Any]:
     assert done.returncode == 0, done.stderr
     documents = filter(None, yaml.safe_load_all(done.stdout))
     return {f"{each['kind']}/{each['metadata']['name']}": each for each in documents}
@@ -303,10 +306,12 @@ def test_the_notes_of_a_cell_name_the_pools_that_serve_no_tenant() -> None:
 
 async def upgrade(path: str, installed: Any, values: str) -> subprocess.CompletedProcess[str]:
     """Renders the chart against a stand-in for Kubernetes that has one resource."""
-    answers = {f"/apis/apps/v1/namespaces/shop/{path}": installed}
+    api = "api/v1" if path.startswith(("configmaps/", "secrets/")) else "apis/apps/v1"
+    answers = {f"/{api}/namespaces/shop/{path}": installed}
     groups = {
         "v1": ("ConfigMap", "Secret", "Service"),
         "apps/v1": ("Deployment", "StatefulSet"),
+        "batch/v1": ("Job",),
         "policy/v1": ("PodDisruptionBudget",),
     }
     for group, kinds in groups.items():
@@ -318,7 +323,7 @@ async def upgrade(path: str, installed: Any, values: str) -> subprocess.Complete
     answers["/apis"] = {
         "groups": [
             {"name": name, "versions": [{"groupVersion": f"{name}/v1", "version": "v1"}]}
-            for name in ("apps", "policy")
+            for name in ("apps", "batch", "policy")
         ]
     }
 
@@ -376,6 +381,45 @@ async def test_an_upgrade_never_fails_halfway_on_a_scaled_pool(
     done = await upgrade("deployments/quorate-worker-default", scaled, values)
     assert done.returncode == is_refused, done.stderr
     assert ("Set pools.default.replicas=external" in done.stderr) == is_refused
+
+
+OWN_KEYS = yaml.safe_dump({"keys": yaml.safe_load(EVERYTHING)["keys"]})
+
+
+@pytest.mark.parametrize(
+    ("values", "is_on"),
+    [("", False), ("nodes: {settings: {text_references: true}}", True), (OWN_KEYS, True)],
+    ids=["new", "chosen", "rendered for a cluster that may exist"],
+)
+def test_only_a_new_cluster_turns_text_references_off(
+    values: str, is_on: bool, tmp_path: Path
+) -> None:
+    assert settings_of(render(values), 0, tmp_path).text_references == is_on
+
+
+async def test_an_installation_with_its_own_keys_turns_text_references_off(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("KUBECACHEDIR", str(tmp_path))
+    done = await upgrade("secrets/vault", {"apiVersion": "v1", "kind": "Secret"}, OWN_KEYS)
+    assert not settings_of(resources_of(done), 0, tmp_path).text_references
+
+
+@pytest.mark.parametrize("was_on", [False, True])
+@pytest.mark.parametrize(
+    ("release", "values"), [("quorate", ""), ("first", "cell: {name: c2, home: first}")]
+)
+async def test_upgrades_and_further_cells_keep_text_references(
+    release: str, values: str, was_on: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("KUBECACHEDIR", str(tmp_path))
+    installed = deepcopy(render()["ConfigMap/quorate-members"])
+    if was_on:
+        installed["data"] = {"count": "3", "initialCount": "3"}
+    done = await upgrade(f"configmaps/{release}-members", installed, OWN_KEYS + values)
+    resources = resources_of(done)
+    assert settings_of(resources, 0, tmp_path).text_references == was_on
+    assert ("textReferences" in resources["ConfigMap/quorate-members"]["data"]) != was_on
 
 
 def test_a_pool_that_a_script_scales_has_no_replicas() -> None:

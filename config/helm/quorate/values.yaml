@@ -27,6 +27,7 @@ nodes:
   # The pods start with their volumes and keys, but run no node, so that you can restore a backup.
   maintenance: false
   # Node settings, named as in config/dev.toml. For example: {history_retention_days: 7}
+  # A new installation turns text_references off, and an upgrade leaves it as it was.
   settings: {}
   storage:
     size: 20Gi
@@ -99,7 +100,7 @@ workers:
   image: "" # A full image reference that contains your tasks. The default is the nodes' image.
   app: "" # module:name of your Scheduler. Without it, workers run only the built-in tasks.
   queues: []
-  args: [] # More arguments for `quorate worker`, for example [--slots, 4].
+  args: [] # More arguments for `quorate worker`, for example [--slots, 4, --no-command].
   # How long running jobs may continue after the pod was told to stop.
   graceSeconds: 25
   # A key with the role worker. Without it, workers use the first admin key.

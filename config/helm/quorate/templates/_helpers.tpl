@@ -67,6 +67,23 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- min .Values.nodes.count ($recorded.initialCount | default .Values.nodes.initialCount | default .Values.nodes.count) -}}
 {{- end -}}
 
+{{/*
+"off" if the chart turns text_references off, or else empty. The installation decides, and the
+ConfigMap records the decision. A further cell follows its home. Without access to the cluster, every
+rendering looks like an installation, so it counts as one only if it generates the encryption key.
+*/}}
+{{- define "quorate.textReferences" -}}
+{{- $recorded := include "quorate.recorded" . | fromJson -}}
+{{- $ownKey := .Values.keys.encryptionKey.existingSecret -}}
+{{- if $recorded -}}
+{{- get $recorded "textReferences" -}}
+{{- else if .Values.cell.home -}}
+{{- lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-members" .Values.cell.home) | dig "data" "textReferences" "" -}}
+{{- else if and .Release.IsInstall (not .Values.nodes.initialCount) -}}
+{{- if or (not $ownKey) (lookup "v1" "Secret" .Release.Namespace $ownKey) }}off{{ end -}}
+{{- end -}}
+{{- end -}}
+
 {{/* What all nodes must agree on in order to talk to each other. */}}
 {{- define "quorate.transport" -}}
 API TLS {{ if .Values.tls.api.existingSecret }}on{{ else }}off{{ end }}, Raft TLS {{ if .Values.tls.raft.existingSecret }}on{{ else }}off{{ end }}

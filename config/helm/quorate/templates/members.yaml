@@ -5,6 +5,7 @@ node count does not restart the running nodes. A node reads `peers` and `join` a
 {{- $name := include "quorate.name" . -}}
 {{- $count := int .Values.nodes.count -}}
 {{- $initial := int (include "quorate.initialCount" .) -}}
+{{- $textReferences := include "quorate.textReferences" . -}}
 {{- $addresses := list -}}
 {{- range until $count -}}
 {{- $addresses = append $addresses (printf "%s-%d.%s:7001" $name . (include "quorate.domain" $)) -}}
@@ -22,9 +23,15 @@ metadata:
 data:
   count: {{ quote $count }}
   initialCount: {{ quote $initial }}
+  {{- with $textReferences }}
+  textReferences: {{ quote . }}
+  {{- end }}
   {{- range $ordinal := until $count }}
   {{- $joins := or (ge $ordinal $initial) (has (toString $ordinal) (toStrings $.Values.nodes.rejoin)) }}
   {{ $name }}-{{ $ordinal }}.toml: |
     join = {{ $joins }}
     peers = {{ ternary $addresses (slice $addresses 0 $initial) $joins | toJson }}
+    {{- if $textReferences }}
+    text_references = false
+    {{- end }}
   {{- end }}
