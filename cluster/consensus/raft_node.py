@@ -344,7 +344,7 @@ class Consensus:
     def _attach_snapshots(
         self, core: RaftCore, store: SnapshotStore, snapshot: SnapshotFile | None
     ) -> None:
-        assert self._disk is not None
+        assert self._disk is not None and self._mesh is not None
         self._receiver = SnapshotReceiver(store, self._verify, core.snapshot_arrived, core.guards)
         installer = SnapshotInstaller(
             core.append_handler, self._machine, self._receiver, store, core.member_tracker

@@ -41,7 +41,7 @@ async def test_a_port_in_use_is_named(tmp_path: Path, flag: str) -> None:
 
 
 async def test_a_data_folder_of_another_node_is_refused(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path, nodes=1) as cluster:
+    async with LocalCluster(tmp_path, nodes=3) as cluster:
         data = cluster.nodes[0].data
     before = sorted(path.name for path in data.rglob("*"))
     code, errors = await run_node(*addresses(), "--data", str(data))
