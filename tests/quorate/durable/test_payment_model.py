@@ -8,7 +8,9 @@ exactly if it was charged and then really failed or was cancelled.**
   So does whoever restarts an order that was refunded, cancelled or purged.
 * An order has really failed if its code raised an error at the furthest point that the order had
   reached. An error before that point comes from changed code. Under `on_error="stop"`, a bug is no
-  failure anywhere.
+  failure anywhere. An order has also failed if its customer withdraws at a wait that it began at
+  its furthest point, and it was not shipped since. Meanwhile, a release without that wait may have
+  run added work further down.
 * A refund is due if the charge ran with an undo, unless the operator has given it up with
   `--no-clean-up`, `--accept-changes`, `--failed-steps keep --from` or a purge.
 * No order is shipped for a refunded charge, and the provider always gets the same arguments for it.
@@ -25,8 +27,6 @@ A failure prints the order's record, the source of each release, and the history
 """
 
 from __future__ import annotations
-
-from collections.abc import Iterator
 
 import pytest
 
@@ -54,10 +54,6 @@ from tests.quorate.observed_nodes import ObservedCluster, simulation
 # They have a replay with a merged payload, a lost undo, a renamed exception, and a patched charge.
 TELLING_SEEDS = [0, 5, 25, 36]
 SEEDS = dict.fromkeys([*TELLING_SEEDS, *range(3_000)])
-KNOWN_FAILURES = {
-    1395: "The customer withdraws, and is rightly refunded. But a release that then stopped had "
-    "passed an added question further down, so the audit blames the error on changed code.",
-}
 
 
 class Audit:
@@ -75,6 +71,7 @@ class Audit:
         self._is_untraced = False  # Nothing was saved before or after the last try.
         self._progress = (0, False)
         self._failed_at: int | None = None
+        self._waits: set[int] = set()  # Begun at the furthest point, since any shipment.
         self._is_cancelled = False
         self._price: Priced | None = None
 
@@ -98,13 +95,15 @@ class Audit:
                 self._standing.discard(charge)
             case Shipped():
                 self._require(bool(self._standing), "shipped although it is refunded")
+                self._waits.clear()
             case Priced():
                 self._require(self._price in (None, entry), "priced with other arguments")
                 self._price = entry
             case Reached(place, has_passed):
                 self._reach((place, has_passed))
             case Raised(place, _, may_fail):
-                if may_fail and (place, False) >= self._progress:
+                is_withdrawn = place - 1 in self._waits
+                if may_fail and (is_withdrawn or (place, False) >= self._progress):
                     self._failed_at = place
             case Requested():
                 self._request(entry)
@@ -114,6 +113,9 @@ class Audit:
             self.faults.append(fault)
 
     def _reach(self, point: tuple[int, bool]) -> None:
+        place, has_passed = point
+        if not has_passed and point >= self._progress:
+            self._waits.add(place)
         self._progress = max(self._progress, point)
         if self._failed_at is not None and (self._failed_at, True) <= point:
             self._failed_at = None
@@ -173,6 +175,7 @@ CODE = ChargeCode(("charge",), has_undo=True)
 PAID: list[Entry] = [Charged(1, CODE), Tried(1, CODE), Answered(1), Reached(300, has_passed=True)]
 SHIPPED: list[Entry] = [*PAID, Shipped("home"), Reached(600, has_passed=True)]
 REFUNDED: list[Entry] = [*PAID, Raised(600, "OSError", may_fail=True), Refunded(1), Confirmed(1)]
+WITHDRAWN: list[Entry] = [Raised(501, "NonRetryable", may_fail=True), Refunded(1)]
 RETRY = Requested("retry", restarts=True)
 CANCEL = Requested("cancel", cancels=True)
 
@@ -185,6 +188,9 @@ CANCEL = Requested("cancel", cancels=True)
         ([*PAID, RETRY, Charged(2, CODE)], "completed", "charged again"),
         ([*SHIPPED, Raised(400, "OSError", may_fail=True), Refunded(1)], "failed", "neither"),
         ([*PAID, Raised(400, "OSError", may_fail=False), Refunded(1)], "failed", "neither"),
+        ([*PAID, Reached(500, False), Reached(520, True), *WITHDRAWN], "failed", ""),
+        ([*PAID, Reached(500, False), *SHIPPED[-2:], *WITHDRAWN], "failed", "neither"),
+        ([*SHIPPED, Reached(500, False), *WITHDRAWN], "failed", "neither"),
         ([*PAID, CANCEL], "cancelled", "cancelled without its refund"),
         ([*PAID[:2], CANCEL], "cancelled", "cancelled without its refund"),
         ([*REFUNDED, RETRY, Shipped("home")], "completed", "shipped although"),
@@ -198,20 +204,10 @@ def test_the_audit_finds_each_fault(record: list[Entry], status: str, fault: str
     assert fault in "".join(faults)
 
 
-def _cases() -> Iterator[object]:
-    for case in first(len(TELLING_SEEDS), SEEDS):
-        seed = case if isinstance(case, int) else case.values[0]
-        if reason := KNOWN_FAILURES.get(seed):
-            xfail = pytest.mark.xfail(reason=reason, raises=AssertionError, strict=True)
-            yield pytest.param(seed, marks=[pytest.mark.nightly, xfail])
-        else:
-            yield case
-
-
 @pytest.mark.slow
 # A simulated kill cannot close the coroutine of a job that has not begun.
 @pytest.mark.filterwarnings("ignore:coroutine 'AttemptTasks.* was never awaited")
-@pytest.mark.parametrize("seed", [*_cases()])
+@pytest.mark.parametrize("seed", first(len(TELLING_SEEDS), SEEDS))
 @simulation(**SETTINGS)
 async def test_a_history_of_payments(cluster: ObservedCluster, seed: int) -> None:
     shop = Shop(cluster, seed)
