@@ -61,12 +61,11 @@ MESSAGES: dict[Cause, str] = {
         "compensated, add `--failed-steps repeat` (`failed_steps` in the API). To start afresh "
         "with new keys, use `quorate jobs clone {job} --payload JSON`."
     ),
-    "own_ending": (
-        "Job {job} ended by its own decision or a deadline, so its last steps, such as {name!r}, "
-        "may have compensated earlier work. With another payload it would go on as if that work "
-        "still stood. Look at `quorate jobs steps {job}`. If nothing was compensated, add "
-        "`--failed-steps repeat` (`failed_steps` in the API). To start afresh with new keys, use "
-        "`quorate jobs clone {retried} --payload JSON`."
+    "lost_keys": (
+        "The call {name!r} of job {job} completed before feature level 15, and its idempotency "
+        "keys are not known. With another payload it would repeat its effects. To keep its result, "
+        "add `--keep-steps` (`keep_steps` in the API). To start afresh with new keys, use `quorate "
+        "jobs clone {retried} --payload JSON`."
     ),
     "compensated": (
         "The called job {job} ran further steps after {name!r} had failed, which may have "

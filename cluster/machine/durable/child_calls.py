@@ -35,6 +35,7 @@ from cluster.machine.durable.resumed_calls import follow_rename, outcome_of, res
 from cluster.machine.durable.step_journal import (
     ENDED,
     JOB_UNSUCCESSFUL,
+    SEEDED_MARK,
     Call,
     CallUndo,
     CancelledCall,
@@ -240,13 +241,14 @@ def _replace_failure_record(state: State, row: Function, called: Called, outcome
     """Replace the failure record of a call that has since been retried and completed. When the
     failed caller is retried, it continues with that result."""
     handled_records = records_before_last_step(row) if state.level >= LEVEL_12 else 0
+    mark = SEEDED_MARK if state.level >= LEVEL_15 else 0
     records = tuple(
         replace(
             each,
             kind=ENDED,
             value=outcome,
             at_ms=state.now_ms,
-            event_number=REPAIRED_MARK * (n < handled_records),
+            event_number=REPAIRED_MARK if n < handled_records else mark,
         )
         if each.kind == JOB_UNSUCCESSFUL and each.name == called.wait.name
         else each

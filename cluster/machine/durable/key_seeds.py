@@ -10,19 +10,16 @@ only if no earlier release can have begun their first step.
 
 from __future__ import annotations
 
-from hashlib import blake2b
-
-from msgspec import msgpack
-
-from cluster.machine.applications.tables import WorkerVersions, application_of
+from cluster.machine.applications.tables import DEPLOYS_MAX, WorkerVersions, application_of
 from cluster.machine.durable.child_call_table import CALLS
+from cluster.machine.durable.earlier_calls import Origin, call_origin, seed_of
 from cluster.machine.durable.step_journal import (
     CANCELLED,
     ENDED,
     ENDING_MARK,
     FAILED,
+    CallSeed,
     Function,
-    Repair,
     Wait,
 )
 from cluster.machine.durable.steps_kept_on_retry import is_failure, is_undo
@@ -34,8 +31,6 @@ from cluster.machine.tables import Job
 from cluster.machine.workflows.table import WORKFLOWS
 from quorate.wire.durable import default_key_seed
 
-Origin = tuple[object, ...]
-
 
 def key_seed_of(state: State, job: Job, watchers: list[JobWatcher]) -> str:
     """Return the seed for a running job that has no journal yet, or "" if its id has to do."""
@@ -44,7 +39,7 @@ def key_seed_of(state: State, job: Job, watchers: list[JobWatcher]) -> str:
     if not _is_of_named_application(state, job):
         return ""
     origin = _origin_of(state, job, watchers)
-    return "" if origin is None else blake2b(msgpack.encode(origin), digest_size=16).hexdigest()
+    return "" if origin is None else seed_of(origin)
 
 
 def remember_call(caller: Function, wait: Wait, job: Job, function: Function) -> None:
@@ -55,7 +50,7 @@ def remember_call(caller: Function, wait: Wait, job: Job, function: Function) ->
         caller.call_seeds.pop(wait.stable_name, None)
         return
     seed = function.key_seed or default_key_seed(job.id, job.created_ms)
-    caller.call_seeds[wait.stable_name] = wait.name, seed
+    caller.call_seeds[wait.stable_name] = CallSeed(wait.name, seed)
 
 
 def _may_have_compensated(function: Function) -> bool:
@@ -76,7 +71,8 @@ def _seed_of_repeated_call(state: State, job: Job, watchers: list[JobWatcher]) -
         if caller is not None and caller.call_seeds:
             called = state.tables.callers.get(watcher.id).calls[job.id]
             if called.is_own and (known := caller.call_seeds.pop(called.wait.stable_name, None)):
-                return known[1]
+                was_named = known.named_seed and _was_named(state, job, known.created_ms)
+                return known.named_seed if was_named else known.seed
     return ""
 
 
@@ -107,9 +103,19 @@ def _origin_of_run(state: State, schedule_id: str, run_id: int, nominal_ms: int)
 
 
 def _is_of_named_application(state: State, job: Job) -> bool:
+    return any(at_ms <= job.created_ms for at_ms in _deploy_times(state, job))
+
+
+def _was_named(state: State, job: Job, then_ms: int) -> bool:
+    """Return whether the job's application existed then. A full list has lost earlier deploys."""
+    times = _deploy_times(state, job)
+    return len(times) == DEPLOYS_MAX or any(at_ms <= then_ms for at_ms in times)
+
+
+def _deploy_times(state: State, job: Job) -> list[int]:
     worker = state.tables[WorkerVersions].find(job.worker_id)
     row = None if worker is None else state.tables.applications.find(application_of(worker.version))
-    return row is not None and any(each.at_ms <= job.created_ms for each in row.deploys)
+    return [] if row is None else [each.at_ms for each in row.deploys]
 
 
 def _origin_of_call(state: State, job: Job, caller_id: int) -> Origin | None:
@@ -117,9 +123,7 @@ def _origin_of_call(state: State, job: Job, caller_id: int) -> Origin | None:
     caller, row = state.tables.jobs.get(caller_id), state.tables.functions.find(caller_id)
     if caller is None or row is None or not called.is_own or called.is_abandoned:
         return None
-    name = called.wait.stable_name
-    cancelled = (row.repair or Repair()).times_cancelled(name)
-    return CALLS, row.key_seed or (caller.id, caller.created_ms), row.restarts, name, cancelled
+    return call_origin(caller, row, called.wait.stable_name, row.restarts)
 
 
 def _origin_in_workflow(state: State, job: Job, watcher: JobWatcher) -> Origin | None:

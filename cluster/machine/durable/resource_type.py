@@ -57,6 +57,8 @@ RESOURCE_TYPE = ResourceType(
             "Repair.earlier_rounds",
             "Repair.payload_release",
             "Repair.keeps_steps",
+            "Repair.last_steps",
+            "Repair.has_old_keys",
             "Repeated.kept",
         ),
     },

@@ -21,7 +21,7 @@ from cluster.machine.durable.retry_obstacles import (
     would_repeat_effects,
 )
 from cluster.machine.durable.step_journal import ENDED, JOB_UNSUCCESSFUL, Call, Function, Wait
-from cluster.machine.durable.steps_kept_on_retry import REPEAT, has_unfinished_undo
+from cluster.machine.durable.steps_kept_on_retry import has_unfinished_undo
 from cluster.machine.durable.wakeups import durable_functions, end_wait
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs.dead_letters import (
@@ -61,7 +61,7 @@ def follow_rename(state: State, row: Function, move: Call) -> None:
 
     for name in move.other_names:
         if row.call_seeds and (known := row.call_seeds.pop(name, None)):
-            row.call_seeds[move.wait.stable_name] = move.wait.name, known[1]
+            row.call_seeds[move.wait.stable_name] = replace(known, name=move.wait.name)
     if (caller := state.tables.callers.find(row.job_id)) is not None:
         for job_id, called in caller.calls.items():
             if called.has_failed:
@@ -156,7 +156,5 @@ def _retry(
         return False
     if has_unfinished_undo(child):
         command = RetryFunctions(command.job_ids, release="")
-    else:
-        command = replace(command, failed_steps=REPEAT)
     revive_dead_letter(state, letter, command, effects, spec)
     return True

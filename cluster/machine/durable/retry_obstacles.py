@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 from msgspec.structs import replace
 
 from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14, LEVEL_15
+from cluster.machine.durable.earlier_calls import calls_without_seeds
 from cluster.machine.durable.step_journal import (
     CANCELLED,
     COMPLETED,
@@ -19,13 +20,12 @@ from cluster.machine.durable.step_journal import (
     Wait,
 )
 from cluster.machine.durable.steps_kept_on_retry import (
-    FAILURE_KINDS,
     KEEP,
     REFUSE,
     REPEAT,
+    has_keys_outside_steps,
     has_unfinished_undo,
     is_cancelled,
-    is_completed_undo,
     is_failure,
     is_repaired,
     is_undo,
@@ -47,7 +47,7 @@ Cause = Literal[
     "repaired",
     "compensated",
     "old_keys",
-    "own_ending",
+    "lost_keys",
 ]
 
 
@@ -117,49 +117,28 @@ def _obstacle_to_repeating(
 
 def obstacle_to_old_keys(state: State, job_id: int, failed_steps: int) -> RetryObstacle | None:
     """Return why a new payload cannot simply repeat all steps with their old keys. Another system
-    would ignore a step that other steps have compensated for."""
+    would ignore a step that other steps have compensated for. If no record shows the use of a key,
+    the worker finds that out; see `Repair.last_steps`."""
     row = state.tables.functions.find(job_id)
     if row is None or state.level < LEVEL_15:
         return None
     if obstacle := _unfinished_undo(row):  # Only a retry from a step gives it up.
         return obstacle
-    if failed_steps == REFUSE and (obstacle := _possible_compensation(row)):
+    if obstacle := _call_with_lost_keys(row):
+        return obstacle
+    has_keys = row.has_used_key() or has_keys_outside_steps(row) or any(calls_without_seeds(row))
+    if failed_steps == REFUSE and has_keys and (obstacle := _possible_compensation(row)):
         return obstacle._replace(cause="old_keys")
     for call, child in _functions_to_continue(state, row, REPEAT):
-        if obstacle := obstacle_of_child(state, child):
+        if obstacle := obstacle_of_child(state, child) or _call_with_lost_keys(child):
             return obstacle._replace(call=call.name)
     return None
 
 
-def obstacle_to_new_payload(state: State, job_id: int, failed_steps: int) -> RetryObstacle | None:
-    """Return a step that may have compensated earlier work before the function ended itself. With
-    another payload, the function would go on as if that work still stood."""
-    row = state.tables.functions.find(job_id)
-    if row is None or state.level < LEVEL_15 or failed_steps != REFUSE:
-        return None
-    if obstacle := _own_ending(row):
-        return obstacle
-    for call, child in _functions_to_continue(state, row, REPEAT):
-        if obstacle := _own_ending(child):
-            return obstacle._replace(call=call.name)
-    return None
-
-
-def _own_ending(row: Function) -> RetryObstacle | None:
-    """A function that ends with a failed step has not had the chance to compensate for it. Steps
-    that were undone run again with new keys, and a single step has nothing to compensate."""
-    steps = [each for each in row.records if not (is_undo(each) or each.is_note)]
-    tried = [each for each in steps if each.kind in FAILURE_KINDS and not each.event_number]
-    results = [each for each in steps if each.is_result and not is_undone(each)]
-    completed = {each.name for each in results}
-    has_failed_step = any(each.name not in completed for each in tried)
-    if has_failed_step and row.cancellation() is None:
-        return None
-    undone = sum(map(is_completed_undo, row.records))
-    is_call = any(each.kind == ENDED for each in results)
-    if not results or (len(results) - undone < 2 and not is_call):
-        return None
-    return RetryObstacle("own_ending", row.job_id, results[-1].name)
+def _call_with_lost_keys(row: Function) -> RetryObstacle | None:
+    lost = (record for record, is_known in calls_without_seeds(row) if not is_known)
+    record = next(lost, None)
+    return None if record is None else RetryObstacle("lost_keys", row.job_id, record.name)
 
 
 def obstacle_of_child(state: State, row: Function) -> RetryObstacle | None:

@@ -57,6 +57,7 @@ SELF_SAVED_KINDS = frozenset(
 # retry keeps. RANDOM_MARK, which is within the limits, marks a value that no payload has caused.
 UNDO_MARK, ENDING_MARK, KEY_MARK, LASTING_MARK, RANDOM_MARK = 3, 4, 5, 6, 7
 NOTE_MARKS = (ENDING_MARK, KEY_MARK, LASTING_MARK)
+SEEDED_MARK = 8  # A call has completed from level 15 on, so `call_seeds` has its seed, if any.
 EVENTS_MAX = 20  # event names per wait
 LARGE_VALUE_BYTES = 256  # From this length on, a node keeps the value of a record on disk.
 ROW_BYTES = 200  # overhead of a record or wait, in addition to its texts
@@ -160,6 +161,16 @@ class CallUndo(Struct, array_like=True, frozen=True, gc=False):
     job_id: int
 
 
+class CallSeed(Struct, array_like=True, frozen=True, gc=False):
+    """The key seed of the job of the call `name`. If the seed was recovered, the job had
+    `named_seed` instead if its application had a name at `created_ms`."""
+
+    name: bytes
+    seed: str
+    named_seed: str = ""
+    created_ms: int = 0
+
+
 class Repair(Struct, array_like=True, frozen=True, gc=False):
     """What restarts, stopped replays and operators have done to a function.
 
@@ -182,6 +193,7 @@ class Repair(Struct, array_like=True, frozen=True, gc=False):
       A suspension then does not end `unchecked`, because the function may be repeating a wait.
     * `keeps_steps`: after a new payload, whether the completed steps were kept. A failed call that
       now has another payload is retried in the same way.
+    * `last_steps`, `has_old_keys`: see `StepsAnswer`.
     """
 
     key_round: int | None = None
@@ -197,6 +209,8 @@ class Repair(Struct, array_like=True, frozen=True, gc=False):
     earlier_rounds: tuple[tuple[int, int], ...] = ()
     payload_release: str | None = None
     keeps_steps: bool | None = None
+    last_steps: tuple[bytes, ...] = ()
+    has_old_keys: bool = False
 
     def times_cancelled(self, name: bytes) -> int:
         return self.cancelled_calls.get(crc32(name), 0)
@@ -233,7 +247,7 @@ class Function(Struct, array_like=True, gc=False):
     repair: Repair | None = None  # This and the next fields are set from feature level 14 on.
     key_seed: str = ""
     awaited: dict[int, tuple[str, ...]] | None = None
-    call_seeds: dict[bytes, tuple[bytes, str]] | None = None
+    call_seeds: dict[bytes, CallSeed] | None = None
 
     def note_repair(self, **changes: Any) -> None:
         self.repair = replace(self.repair or Repair(), **changes)

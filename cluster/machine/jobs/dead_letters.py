@@ -22,10 +22,10 @@ from cluster.machine.base.schedule_timing_types import Count, Id, Ms
 from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
 from cluster.machine.base.yielding_generators import as_yielding
 from cluster.machine.command_results import PerJobCodes, Rejected, Result
+from cluster.machine.durable.earlier_calls import recover_call_seeds
 from cluster.machine.durable.retry_obstacles import (
     RetryObstacle,
     find_obstacle,
-    obstacle_to_new_payload,
     obstacle_to_old_keys,
 )
 from cluster.machine.durable.steps_kept_on_retry import (
@@ -285,13 +285,9 @@ def obstacle_of(state: State, job_id: int, command: RetryJobs) -> RetryObstacle 
     has_new_payload = command.changes.payload is not None
     if repeats_all_steps(command):
         obstacle = find_obstacle(state, job_id, failed_steps, command.job_ids, 0)
-        obstacle = obstacle or obstacle_to_old_keys(state, job_id, failed_steps)
-    else:
-        keep_count = command.keeps if not has_new_payload or state.level >= LEVEL_15 else 0
-        obstacle = find_obstacle(state, job_id, failed_steps, command.job_ids, keep_count)
-    if obstacle is None and has_new_payload and command.keeps is None:
-        return obstacle_to_new_payload(state, job_id, failed_steps)
-    return obstacle
+        return obstacle or obstacle_to_old_keys(state, job_id, failed_steps)
+    keep_count = command.keeps if not has_new_payload or state.level >= LEVEL_15 else 0
+    return find_obstacle(state, job_id, failed_steps, command.job_ids, keep_count)
 
 
 def repeats_all_steps(command: RetryJobs) -> bool:
@@ -342,6 +338,8 @@ def revive_dead_letter(
     if command.changes.payload is not None:
         job.payload = command.changes.payload
     if job.id in tables.functions.by_job:
+        if state.level >= LEVEL_15:
+            recover_call_seeds(job, tables.functions.by_job[job.id])
         options = command if isinstance(command, RetryFunctions) else RetryFunctions([])
         trim_for_retry(
             state,

@@ -1,0 +1,232 @@
+"""A retry with another payload needs no choice, unless an old key may stand for refunded work."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+from shop_releases import Shop, open_shop
+
+from quorate import Context, NonRetryable
+from quorate.errors import Conflict
+from quorate.testing import free_port
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(params=["shop", pytest.param(None, marks=pytest.mark.extended)])
+async def shop(request: pytest.FixtureRequest) -> AsyncIterator[Shop]:
+    async with open_shop(request.param) as found:
+        found.options = {"max_retries": 0}
+        yield found
+
+
+async def check(address: str) -> None:
+    if address == "bad":
+        raise NonRetryable("no such address")
+
+
+async def start(shop: Shop, order: Any, child: Any) -> Any:
+    app = shop.app(order)
+    app.task(name="child", max_retries=0)(child)
+    await shop.site.start(app, release="1")
+    return app
+
+
+@pytest.mark.parametrize("keep_steps", [False, True])
+async def test_an_exception_after_several_steps_needs_no_choice(
+    shop: Shop, keep_steps: bool
+) -> None:
+    async def order(address: str, ctx: Context) -> None:
+        await shop.step("charge")
+        await ctx.sleep("settle", 1)
+        await asyncio.gather(shop.step("reserve"), shop.step("mail"))
+        await check(address)
+        await shop.step("ship")
+
+    await shop.begin(order, payload="bad")
+    await shop.retry(payload="home", keep_steps=keep_steps)
+    await shop.job.result(timeout=10)
+    assert len({*shop.keys["charge"]}) == 1
+
+
+@pytest.mark.parametrize("form", ["in a step", "outside steps"])
+async def test_a_function_without_keys_starts_afresh(shop: Shop, form: str) -> None:
+    async def note(text: str) -> None:
+        shop.done.append(text)
+
+    async def order(address: str, ctx: Context) -> None:
+        await ctx.run("book", note, "book")
+        try:
+            await (ctx.run("check", check, address) if form == "in a step" else check(address))
+        except NonRetryable:
+            await ctx.run("cancel", note, "cancel")
+            raise
+        await ctx.run("ship", note, "ship")
+
+    await shop.begin(order, payload="bad")
+    await shop.retry(payload="home")
+    await shop.job.result(timeout=10)
+    assert shop.done == ["book", "cancel", "book", "ship"]
+
+
+def refunding(shop: Shop, form: str) -> Any:
+    async def ship(address: str) -> None:
+        await check(address)
+        await shop.effect("ship")
+
+    async def order(address: str, ctx: Context) -> None:
+        if form == "uuid":
+            await ctx.run("charge", str, await ctx.uuid())
+        elif form == "charge in a call":
+            await ctx.call("charge", "child", "charge")
+        else:
+            await shop.step("charge")
+        await ctx.sleep("settle", 1)
+        if address == "bad" and form != "handler":
+            try:
+                await shop.wait(timeout=60 if form == "deadline" else 1)
+            finally:
+                await shop.step("refund")
+            await check(address)
+        try:
+            if form != "return":
+                await ctx.run("ship", ship, address)
+        except NonRetryable:
+            await shop.step("refund")
+            raise
+
+    return order
+
+
+@pytest.mark.parametrize("keep_steps", [False, True])
+@pytest.mark.parametrize(
+    "form", ["raised", "return", "handler", "deadline", "uuid", "charge in a call", "called"]
+)
+async def test_an_order_that_was_refunded_by_hand_is_not_shipped(
+    shop: Shop, form: str, keep_steps: bool
+) -> None:
+    async def caller(address: str, ctx: Context) -> None:
+        await ctx.call("order", "child", address)
+
+    async def child(name: str, ctx: Context) -> None:
+        await shop.step(name)
+
+    order = refunding(shop, form)
+    app = await (start(shop, caller, order) if form == "called" else start(shop, order, child))
+    shop.job = await app.submit("order", "bad", total_timeout=4)
+    await asyncio.sleep(6)
+    assert shop.done[-1] == "refund"
+    with suppress(Conflict):
+        await shop.retry(payload="home", keep_steps=keep_steps)
+    await asyncio.sleep(5)
+    if len({*shop.keys.get("charge", ())}) < 2:  # Without a name, a failed call gets a new job.
+        assert "ship" not in shop.done
+        assert await shop.job.status() != "completed"
+
+
+@pytest.mark.parametrize("count", [2, pytest.param(60, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("has_refund", [False, True])
+async def test_a_function_of_calls_stops_only_if_it_leaves_out_its_last_one(
+    shop: Shop, has_refund: bool, count: int
+) -> None:
+    async def child(name: str, ctx: Context) -> None:
+        await shop.step(name)
+
+    async def order(address: str, ctx: Context) -> None:
+        for number in range(count):
+            await ctx.call(("charge", number), "child", "charge")
+        if has_refund and address == "bad":
+            await ctx.call("refund", "child", "refund")
+        await check(address)
+        await shop.step("ship")
+
+    shop.job = await (await start(shop, order, child)).submit("order", "bad")
+    await asyncio.sleep(5)
+    await shop.retry(payload="home")
+    await asyncio.sleep(5)
+    assert ("ship" in shop.done, len({*shop.keys["charge"]})) == (not has_refund, count)
+
+
+@pytest.mark.parametrize("form", ["raised", "handler"])
+@pytest.mark.parametrize("is_chosen_first", [False, True])
+async def test_the_operator_can_say_that_nothing_was_refunded(
+    shop: Shop, form: str, is_chosen_first: bool
+) -> None:
+    await shop.begin(refunding(shop, form), payload="bad")
+    await asyncio.sleep(5)
+    await shop.retry(payload="home", failed_steps="repeat" if is_chosen_first else "refuse")
+    if not is_chosen_first:
+        assert "'refund'" in await shop.why()
+        await shop.retry(accept_changes=True)
+    await shop.job.result(timeout=10)
+    assert (shop.done[-1], len({*shop.keys["charge"]})) == ("ship", 1)
+
+
+@pytest.mark.parametrize("options", [{}, {"payload": "depot"}])
+async def test_a_further_retry_remembers_the_refund(shop: Shop, options: dict[str, Any]) -> None:
+    outages = ["", "bad", ""]
+
+    async def order(address: str, ctx: Context) -> None:
+        await ctx.run("connect", lambda: check(outages.pop()))
+        await refunding(shop, "raised")(address, ctx)
+
+    await shop.begin(order, payload="bad")
+    await asyncio.sleep(5)
+    await shop.retry(payload="home")
+    await shop.retry(**options)
+    await asyncio.sleep(5)
+    assert "ship" not in shop.done
+    assert "'refund'" in await shop.why()
+
+
+@pytest.mark.parametrize("retries", [0, 1, 2])
+@pytest.mark.parametrize("name", ["shop", None])
+async def test_a_call_from_before_level_15_is_charged_once(
+    tmp_path: Path, name: str | None, retries: int
+) -> None:
+    keys = []
+
+    async def pay(ctx: Context) -> None:
+        await ctx.run("charge", lambda: keys.append(ctx.step_key))
+
+    async def order(address: str, ctx: Context) -> None:
+        await ctx.sleep("basket", 3)
+        await ctx.call("pay", "child")
+        await ctx.run("ship", check, address)
+
+    node = {"data": tmp_path, "listen": f"127.0.0.1:{free_port()}"}
+    async with open_shop(name, **node, feature_level_max=14) as shop:
+        shop.job = await (await start(shop, order, pay)).submit("order", "bad")
+        job_id = shop.job.id
+        await asyncio.sleep(5)
+        for _ in range(retries):
+            await shop.retry()
+    async with open_shop(name, **node) as shop:
+        shop.job = (await start(shop, order, pay)).handle(job_id)
+        await asyncio.sleep(5)
+        is_unknown = retries == 2
+        if is_unknown:
+            with pytest.raises(Conflict, match="--keep-steps"):
+                await shop.retry(payload="home")
+        await shop.retry(payload="home", keep_steps=is_unknown)
+        await shop.job.result(timeout=10)
+    assert keys == keys[:1] * (1 if is_unknown else 2)
+
+
+async def test_a_call_of_a_plain_task_has_no_keys_to_lose(shop: Shop) -> None:
+    async def order(address: str, ctx: Context) -> None:
+        await ctx.sleep("basket", 3)
+        await ctx.call("depot", "child", "depot")
+        await check(address)
+
+    shop.job = await (await start(shop, order, check)).submit("order", "bad")
+    await asyncio.sleep(5)
+    await shop.retry()
+    await shop.retry()
+    await shop.retry(payload="home")
+    await shop.job.result(timeout=10)
