@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import struct
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,3 +17,10 @@ def entries_of(name: str) -> Iterator[bytes]:
         (length,) = struct.unpack_from("<I", data, at)
         yield data[at + 4 : at + 4 + length]
         at += 4 + length
+
+
+def runs_of(name: str) -> Iterator[list[bytes]]:
+    """Yields the entries of each run. Runs begin with an empty state, so their ids overlap."""
+    entries = entries_of(name)
+    for end in json.loads((GOLDEN / f"{name}.json").read_text()):
+        yield [next(entries) for _ in range(end["entries"])]

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from golden_logs import GOLDEN, LOGS, entries_of
+from golden_logs import GOLDEN, LOGS, runs_of
 from hypothesis import HealthCheck, given, settings
 from machine_moves import batch_of
 from machine_replicas import Script, book, dump
@@ -124,16 +124,20 @@ NEWEST_LOGS_FIRST = sorted(LOGS, key=lambda name: -int(name.removeprefix("level-
 def test_golden_logs_and_snapshots_lead_to_the_same_with_blocks(
     monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    states = []
-    for jobs_min in (2, NEVER):
-        monkeypatch.setattr(blocks, "BLOCK_JOBS_MIN", jobs_min)
-        state = snapshot.load([(GOLDEN / f"{name}.snapshot").read_bytes()])
-        for entry in entries_of(name):
-            book(state, entry)
-            invariants.check_invariants(state)
-        states.append(state)
-    assert states[0].digest == states[1].digest
-    assert shown(states[0]) == shown(states[1])
+    runs = [(dump(State()), entries) for entries in runs_of(name)]
+    # The first run imports no jobs, whose ids are free only in the state of their own run.
+    runs.append(((GOLDEN / f"{name}.snapshot").read_bytes(), runs[0][1]))
+    for start, entries in runs:
+        states = []
+        for jobs_min in (2, NEVER):
+            monkeypatch.setattr(blocks, "BLOCK_JOBS_MIN", jobs_min)
+            state = snapshot.load([start])
+            for entry in entries:
+                book(state, entry)
+                invariants.check_invariants(state)
+            states.append(state)
+        assert states[0].digest == states[1].digest
+        assert shown(states[0]) == shown(states[1])
 
 
 def block_entries(state: State) -> tuple[list[bytes], list[BlockEntry]]:
