@@ -15,7 +15,7 @@ import inspect
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 from msgspec import Raw, Struct
@@ -35,7 +35,17 @@ from ..wire.parsing.encoded_attributes import (
 from .context import CURRENT
 from .current_in_code import names_current
 from .parameter_fields import declared_parameters, default_value
-from .restored_values import Change, apply_change, as_json, changes_of, restored
+from .restored_values import (
+    DICT,
+    Change,
+    TypeName,
+    apply_change,
+    as_json,
+    changes_of,
+    restored,
+    undeclared_types,
+    with_types,
+)
 
 if TYPE_CHECKING:
     from .function_signatures import Signature
@@ -52,6 +62,7 @@ class SavedArguments(Struct, omit_defaults=True):
     changes: list[Change] = []
     whole: str = ""
     is_complete: bool = False
+    type_names: list[TypeName] = []
 
 
 class Fixed(Struct):
@@ -60,6 +71,14 @@ class Fixed(Struct):
     payload: bytes
     arguments: dict[str, Any]
     unsaved: SavedArguments | None = None
+    type_names: list[TypeName] = []
+
+
+class _Bound(NamedTuple):
+    """The JSON of bound arguments, and the types that their annotations do not tell."""
+
+    json: dict[str, Any]
+    type_names: list[TypeName]
 
 
 class ArgumentFixer:
@@ -88,27 +107,37 @@ class ArgumentFixer:
         whole = self._whole_parameter(payload) if saved is None else saved.whole
         arguments = _by_name(payload, whole)
         kept = [each for each in (saved.changes if saved else ()) if apply_change(arguments, each)]
+        type_names = saved.type_names if saved else []
         if is_valid and not (saved and saved.is_complete):
-            bound_json = self._as_json(self._signature.bind(payload))
+            bound = self._as_json(self._signature.bind(payload))
             for each in kept:
-                apply_change(bound_json, each._replace(is_default=False))
+                apply_change(bound.json, each._replace(is_default=False))
+            replaced = {*_inside(kept, bound.type_names)}
+            others = [each for each in bound.type_names if each not in replaced]
+            bound = _Bound(bound.json, _inside(kept, type_names) + others)
         else:
-            bound_json = self._as_json(self._bind_fixed(Fixed(payload, arguments)))
-        fixed = self._with_changes(Fixed(payload, arguments), bound_json, kept, whole)
+            bound = self._as_json(self._bind_fixed(Fixed(payload, arguments, None, type_names)))
+        fixed = self._with_changes(Fixed(payload, arguments), bound, kept, whole)
         return replace(fixed, unsaved=None) if fixed.unsaved == saved else fixed
 
-    def _with_changes(
-        self, fixed: Fixed, bound_json: dict[str, Any], kept: list[Change], whole: str
-    ) -> Fixed:
-        new = [*changes_of(fixed.arguments, bound_json)]
+    def _with_changes(self, fixed: Fixed, bound: _Bound, kept: list[Change], whole: str) -> Fixed:
+        new = [*changes_of(fixed.arguments, bound.json)]
         for each in new:
             apply_change(fixed.arguments, each)
+        changed = {*_inside(kept + new, bound.type_names)}
+        fixed.type_names = [each for each in bound.type_names if each[1] != DICT or each in changed]
         if kept or new or self._has_validators:
-            fixed.unsaved = _savable(kept + new, whole, fixed.payload)
+            fixed.unsaved = _savable(kept + new, whole, fixed.payload, fixed.type_names)
         return fixed
 
-    def _as_json(self, bound: dict[str, Any]) -> dict[str, Any]:
-        return {name: as_json(value) for name, value in self._with_defaults(bound).items()}
+    def _as_json(self, bound: dict[str, Any]) -> _Bound:
+        found = _Bound({}, [])
+        for name, value in self._with_defaults(bound).items():
+            found.json[name] = as_json(value)
+            if name in self._parameters and found.json[name] is not msgspec.UNSET:
+                with suppress(RecursionError):  # A field that has no JSON may lead into a cycle.
+                    found.type_names.extend([*undeclared_types(self._kind(name), value, (name,))])
+        return found
 
     def for_new_payload(self, payload: bytes, saved: SavedArguments) -> SavedArguments:
         """Keeps only what cannot have been derived from the old payload: the defaults of
@@ -121,7 +150,7 @@ class ArgumentFixer:
             for each in saved.changes
             if each.is_default and each.path[-1] in (self._factories if each.path[1:] else optional)
         ]
-        return SavedArguments(changes, self._whole_parameter(payload))
+        return SavedArguments(changes, self._whole_parameter(payload), type_names=saved.type_names)
 
     def is_urgent(self, unsaved: SavedArguments) -> bool:
         """Whether another attempt of the same code would get other arguments."""
@@ -166,7 +195,7 @@ class ArgumentFixer:
             get_context()._unsaved_arguments = partial(self._unsaved, payload, bound_json)
         return bound
 
-    def _unsaved(self, payload: bytes, bound_json: dict[str, Any] | None) -> SavedArguments | None:
+    def _unsaved(self, payload: bytes, bound_json: _Bound | None) -> SavedArguments | None:
         """The function may have modified its arguments by now, so they are bound again."""
         if bound_json is None:
             try:
@@ -179,9 +208,9 @@ class ArgumentFixer:
         ).unsaved
 
     def _bind_fixed(self, fixed: Fixed) -> dict[str, Any]:
+        sent = with_types(fixed.arguments, fixed.type_names)
         with suppress(Exception):  # The arguments were valid when the job began.
-            return self._corrected(self._signature.bind(fixed.payload), fixed.arguments)
-        sent = fixed.arguments
+            return self._corrected(self._signature.bind(fixed.payload), sent)
         unknown = sent.keys() - self._parameters.keys() - {"job"}
         for name, parameter in self._parameters.items():
             if name not in sent and parameter.default is parameter.empty:
@@ -201,6 +230,7 @@ class ArgumentFixer:
 
     def _kind(self, name: str) -> Any:
         kind = self._parameters[name].annotation
+        kind = Any if kind is inspect.Parameter.empty else kind
         return types.item_type(kind, 0) if self._is_batch else kind
 
     def _with_defaults(self, bound: dict[str, Any]) -> dict[str, Any]:
@@ -220,12 +250,14 @@ class _Encoded(Struct, array_like=True):
     rest: bytes
 
     def decoded(self) -> Fixed:
-        rest = msgspec.json.decode(self.rest, type=tuple[dict[str, Any], SavedArguments | None])
+        rest = msgspec.json.decode(
+            self.rest, type=tuple[dict[str, Any], SavedArguments | None, list[TypeName]]
+        )
         return Fixed(self.payload, *rest)
 
 
 def encode_fixed(fixed: Fixed) -> bytes:
-    rest = msgspec.json.encode((fixed.arguments, fixed.unsaved))
+    rest = msgspec.json.encode((fixed.arguments, fixed.unsaved, fixed.type_names))
     text = FIXED + msgspec.msgpack.encode(_Encoded(bytes(fixed.payload), rest))
     if isinstance(fixed.payload, PayloadWithSecrets):
         return PayloadWithSecrets(text, fixed.payload.stored, fixed.payload.by_name)
@@ -242,7 +274,18 @@ def _by_name(payload: bytes, whole: str) -> dict[str, Any]:
     return value if isinstance(value, dict) else {}
 
 
-def _savable(changes: list[Change], whole: str, payload: bytes) -> SavedArguments | None:
+def _inside(changes: list[Change], type_names: list[TypeName]) -> list[TypeName]:
+    paths = {each.path for each in changes}
+    return [
+        (path, name)
+        for path, name in type_names
+        if any(path[: end + 1] in paths for end in range(len(path)))
+    ]
+
+
+def _savable(
+    changes: list[Change], whole: str, payload: bytes, type_names: list[TypeName]
+) -> SavedArguments | None:
     """What a validator makes of a secret may be secret too. And in a large payload, most changes
     only write a value in another form."""
     secrets = payload.secrets if isinstance(payload, PayloadWithSecrets) else ()
@@ -252,8 +295,10 @@ def _savable(changes: list[Change], whole: str, payload: bytes) -> SavedArgument
         for each in changes
         if each.is_default and not any(text in msgspec.json.encode(each.value) for text in texts)
     ]
-    options = [] if secrets else [SavedArguments(changes, whole, is_complete=True)]
-    options.append(SavedArguments(defaults, whole))
+    options = (
+        [] if secrets else [SavedArguments(changes, whole, is_complete=True, type_names=type_names)]
+    )
+    options.append(SavedArguments(defaults, whole, type_names=_inside(defaults, type_names)))
     fitting = (each for each in options if len(msgspec.json.encode(each)) < STEP_BYTES_MAX // 2)
     return next(fitting, None)
 

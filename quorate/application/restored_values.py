@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterator
 from contextlib import suppress
-from copy import copy
+from copy import copy, deepcopy
 from datetime import date, datetime
 from typing import Any, NamedTuple
 
@@ -18,7 +18,7 @@ from msgspec import UNSET
 from ..clients import payloads
 from ..clients.custom_codecs import STARS, is_pydantic_model, to_plain
 from ..clients.values import type_structure as types
-from ..clients.values.markers import TYPE, name_of
+from ..clients.values.markers import INPUT_TYPES, TYPE, name_of
 from ..errors import PayloadInvalid
 
 MASKED = msgspec.json.decode(STARS)
@@ -31,6 +31,8 @@ TIMELESS = {
 }
 
 Path = tuple[str | int, ...]
+TypeName = tuple[Path, str]  # The type of a part, by its name in `INPUT_TYPES`, or DICT.
+DICT = "dict"  # Unlike a record, a saved dict gets no new keys from later code.
 
 
 class Change(NamedTuple):
@@ -39,6 +41,44 @@ class Change(NamedTuple):
     path: Path
     value: Any
     is_default: bool
+
+
+class _Text(str):
+    """The JSON of a value of the type `kind`, which its annotation does not tell."""
+
+    __slots__ = ("kind",)
+    kind: Any
+
+
+class _Array(list[Any]):
+    """Like `_Text`."""
+
+    kind: Any
+
+
+class _Dict(dict[str, Any]):
+    """The JSON of a dict that was saved as a whole."""
+
+
+def with_types(arguments: dict[str, Any], type_names: list[TypeName]) -> dict[str, Any]:
+    """Returns a copy of the JSON from which `restored` makes these parts with their types."""
+    arguments = deepcopy(arguments) if type_names else arguments
+    for path, name in type_names:
+        with suppress(LookupError, TypeError):  # A user's serializer may have moved the part.
+            parent: Any = arguments
+            for key in path[:-1]:
+                parent = parent[key]
+            if name == DICT and isinstance(parent[path[-1]], dict):
+                parent[path[-1]] = _Dict(parent[path[-1]])
+                continue
+            part = {str: _Text, list: _Array}[type(parent[path[-1]])](parent[path[-1]])
+            part.kind = INPUT_TYPES[name]
+            parent[path[-1]] = part
+    return arguments
+
+
+def _encode(wanted: Any) -> bytes:
+    return msgspec.json.encode(wanted, enc_hook=str)
 
 
 def as_json(value: Any) -> Any:
@@ -105,17 +145,25 @@ def apply_change(sent: Any, change: Change) -> bool:
 def restored(kind: Any, wanted: Any, value: Any = UNSET) -> Any:
     """Returns a value of the annotation `kind` whose JSON is `wanted`. It keeps as much as possible
     of `value`, which today's code has decoded. Raises PayloadInvalid if the types do not match."""
+    if Any in types.members_of(kind) and isinstance(wanted, _Text | _Array):
+        kind = wanted.kind
+        value = value if isinstance(value, kind) else UNSET
+    elif (
+        kind is Any and isinstance(value, tuple(INPUT_TYPES.values())) and as_json(value) != wanted
+    ):
+        value = UNSET
     if value is UNSET:
         value = _decoded(kind, wanted)
     changes = () if value is UNSET else changes_of(wanted, as_json(value))
     paths = [each.path for each in changes if not each.is_default]
+    paths += _lost_types(kind, wanted, value)
     if value is not UNSET and not paths:
         return value
     if (corrected := _corrected(kind, wanted, value, paths)) is not UNSET:
         return corrected
     if wanted is None:
         return None
-    members = (type(value),) if kind is Any and value is not None else types.members_of(kind)
+    members = (type(value), Any) if kind is Any and value is not None else types.members_of(kind)
     marked = wanted.get(TYPE) if isinstance(wanted, dict) else None
     for member in sorted(members, key=lambda each: not _has_name(each, marked)):
         with suppress(Exception):  # The constructor of a user's class may raise anything.
@@ -125,24 +173,69 @@ def restored(kind: Any, wanted: Any, value: Any = UNSET) -> Any:
     return value
 
 
+def _lost_types(kind: Any, wanted: Any, value: Any, path: Path = ()) -> Iterator[Path]:
+    """Yields the parts that have lost their saved type or keys."""
+    if isinstance(wanted, _Text | _Array) and not isinstance(value, wanted.kind):
+        if Any in types.members_of(kind):
+            yield path
+    elif isinstance(wanted, _Dict) and type(value) is dict and value.keys() != wanted.keys():
+        yield path
+    elif isinstance(wanted, dict | list):
+        saved = wanted if isinstance(wanted, dict) else dict(enumerate(wanted))
+        for key, part_kind, part in _parts(types.member_for(kind, value), value):
+            yield from _lost_types(part_kind, saved.get(key), part, (*path, key))
+
+
+def undeclared_types(kind: Any, value: Any, path: Path) -> Iterator[TypeName]:
+    """Yields the types that neither the JSON nor the annotation tells, the innermost first."""
+    if value is None or type(value) in (str, int, float, bool):
+        return
+    member = types.member_for(kind, value)
+    for key, part_kind, part in _parts(member, value):
+        yield from undeclared_types(part_kind, part, (*path, key))
+    names = (name for name, cls in INPUT_TYPES.items() if isinstance(value, cls))
+    if member is Any and (name := next(names, "")):
+        yield path, name
+    elif type(value) is dict and all(type(key) is str for key in value):
+        yield path, DICT
+
+
+def _parts(kind: Any, value: Any) -> Iterator[tuple[str | int, Any, Any]]:
+    """Yields the JSON key, the annotation and the value of each part of a container or record."""
+    if type(value) in (dict, list, tuple, set, frozenset):
+        for key, part in value.items() if type(value) is dict else enumerate(value):
+            yield str(key) if type(value) is dict else key, types.item_type(kind, key), part
+    elif types.is_record(type(value)):
+        model_fields = getattr(type(value), "model_fields", {})
+        for name, key, field_kind in types.fields_of(type(value)).values():
+            alias = getattr(model_fields.get(name), "serialization_alias", None)
+            yield alias or key, field_kind, getattr(value, name, None)
+
+
 def _has_name(kind: Any, name: str | None) -> bool:
     return types.is_record(kind) and name_of(types.origin_of(kind)) == name
 
 
 def _decoded(kind: Any, wanted: Any) -> Any:
     try:
-        return payloads.decoder_for(kind, "an argument")(msgspec.json.encode(wanted))
+        return payloads.decoder_for(kind, "an argument")(_encode(wanted))
     except Exception:  # A user's validator may raise anything.
         return UNSET
 
 
 def _corrected(kind: Any, wanted: Any, value: Any, paths: list[Path]) -> Any:
-    """Returns a copy of a record or list in which the parts at `paths` are restored, or UNSET for
-    other values."""
+    """Returns a copy of a record, list or dict in which the parts at `paths` are restored, or UNSET
+    for other values."""
     member = types.member_for(kind, value)
     if type(value) is list and isinstance(wanted, list) and len(value) == len(wanted):
         pairs = enumerate(zip(wanted, value, strict=True))
         return [restored(types.item_type(member, index), *pair) for index, pair in pairs]
+    are_dicts = type(value) is dict and isinstance(wanted, dict)
+    if are_dicts and (isinstance(wanted, _Dict) or value.keys() == wanted.keys()):
+        return {
+            key: restored(types.item_type(member, key), part, value.get(key, UNSET))
+            for key, part in wanted.items()
+        }
     if not (types.is_record(type(value)) and isinstance(wanted, dict)):
         return UNSET
     if types.is_root_model(type(value)):
@@ -168,12 +261,13 @@ def _unvalidated(kind: Any, wanted: Any) -> Any:
         return _record(origin, values)
     if types.is_mapping(kind) and isinstance(wanted, dict):
         keys = _decoded(dict.__class_getitem__((types.key_type(kind), Any)), wanted)
-        return {key: restored(types.item_type(kind, key), part) for key, part in keys.items()}
+        pairs = zip(keys, wanted.values(), strict=True)
+        return {key: restored(types.item_type(kind, key), part) for key, part in pairs}
     if origin in types.ARRAYS and isinstance(wanted, list):
         items = (restored(types.item_type(kind, index), part) for index, part in enumerate(wanted))
         return types.ARRAYS[origin](items)
     kind = TIMELESS.get(getattr(kind, "__name__", ""), kind)
-    return payloads.decoder_for(kind, "an argument")(msgspec.json.encode(wanted))
+    return payloads.decoder_for(kind, "an argument")(_encode(wanted))
 
 
 def _fields(kind: Any, wanted: dict[str, Any]) -> Iterator[tuple[str, Any, Any]]:

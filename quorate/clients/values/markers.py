@@ -47,7 +47,7 @@ VALUE = "$quorate_value"
 INPUT = "$quorate_input"
 _PLAIN_INPUT = "JSON"
 # The types that a validator can get although its annotation does not name them.
-_INPUT_TYPES: dict[str, type] = {
+INPUT_TYPES: dict[str, type] = {
     each.__name__: each
     for each in (Decimal, UUID, datetime, date, time, timedelta, bytes, tuple, set, frozenset, Path)
 }
@@ -172,7 +172,7 @@ def with_input_type(value: Any, raw: Raw) -> bytes:
     """Marks JSON that a validator must get as `value`: see validator_inputs.py."""
     if is_plain(value):
         return _join({INPUT: _PLAIN_INPUT, VALUE: raw})
-    names = (name for name, cls in _INPUT_TYPES.items() if isinstance(value, cls))
+    names = (name for name, cls in INPUT_TYPES.items() if isinstance(value, cls))
     is_container = isinstance(value, _CONTAINERS) and not is_plain([*value])
     return _join({INPUT: "" if is_container else next(names, ""), VALUE: raw})
 
@@ -311,7 +311,7 @@ class _Reader(msgspec.Struct, frozen=True):
 
     def _read_input(self, kind: Any, fields: dict[str, Raw]) -> Any:
         name = msgspec.json.decode(fields[INPUT], type=str)
-        sent_type = Any if name == _PLAIN_INPUT else _INPUT_TYPES.get(name, kind)
+        sent_type = Any if name == _PLAIN_INPUT else INPUT_TYPES.get(name, kind)
         value = _READER.read(sent_type, fields.get(VALUE, b"null"))
         return pydantic_reader(kind, from_json=False)(value) if self.validates else value
 

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 from pathlib import Path
 from typing import Annotated, Any
 from uuid import UUID, uuid4
@@ -283,6 +284,38 @@ async def test_a_clone_with_a_payload_binds_it_anew(shop: Shop) -> None:
     await shop.jobs.clone(shop.job.id, from_step="ship", payload={"cents": 5})
     await asyncio.sleep(2)
     assert (seen, shop.done) == ([900, 500], ["charge", "ship", "ship"])
+
+
+@pytest.mark.parametrize("is_field", [False, True])
+@pytest.mark.parametrize(
+    "later", [None, {}, {"fee": 2, "text": Decimal(1), "parts": [[]], "tax": 1}]
+)
+async def test_values_without_an_annotation_keep_their_types(
+    shop: Shop, later: dict[str, Any] | None, is_field: bool
+) -> None:
+    seen: list[Any] = []
+
+    def make() -> dict[str, Any]:
+        if seen and later is not None:
+            return later
+        return {"fee": Decimal("1.50"), "text": "1.50", "parts": [(uuid4(), datetime.now(UTC))]}
+
+    class Bill(BaseModel):
+        terms: dict[str, Any] = Field(default_factory=make)
+
+    async def order(
+        payment: Any,
+        ctx: Context,
+        terms: dict[str, Any] = Field(default_factory=make),  # noqa: B008
+    ) -> None:
+        seen.append(payment.terms if is_field else terms)
+        await shop.wait()
+
+    await begin_over_http(shop, taking(Bill, order), {"payment": {}})
+    await shop.send()
+    assert (seen[0]["fee"], seen[0]["text"]) == (Decimal("1.50"), "1.50")
+    assert [*map(type, seen[0]["parts"][0])] == [UUID, datetime]
+    assert len(seen) > 1 and all(each == seen[0] for each in seen)
 
 
 async def test_the_test_kit_fixes_the_arguments_too() -> None:
