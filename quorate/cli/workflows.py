@@ -84,7 +84,9 @@ def add(verbs: Subparsers) -> None:
         "--failed", action="store_true", help="rerun only the failed steps (the default)"
     )
     selection_group.add_argument(
-        "--all", action="store_true", help="rerun every step, including completed ones"
+        "--all",
+        action="store_true",
+        help="rerun every step, including completed ones, with new idempotency keys",
     )
 
 
@@ -96,9 +98,12 @@ def add_rerun_options(parser: ArgumentParser) -> None:
         dest="steps",
         metavar="STEP",
         action="append",
-        help="rerun this step and all steps that depend on it; may be repeated",
+        help="rerun this step and all steps that depend on it, with new idempotency keys; "
+        "may be repeated",
     )
-    selection_group.add_argument("--all", action="store_true", help="rerun every step")
+    selection_group.add_argument(
+        "--all", action="store_true", help="rerun every step, with new idempotency keys"
+    )
     for flag, text in (
         ("--failed", "start only from steps that failed or were cancelled"),
         ("--no-downstream", "do not rerun later steps that have already run"),

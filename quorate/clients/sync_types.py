@@ -761,7 +761,7 @@ class SyncWorkflows:
         """Reruns the steps that did not complete and their dependents, or all steps if `failed_only` is False."""
         ...
     def rerun(self, workflow_id: str, *steps: str, downstream: bool=True, only_failed: bool=False, ignore_missing: bool=False, dry_run: bool=False, graph: Graph | None=None) -> RerunAnswer:
-        """Clears steps so that they run again, and returns which steps were cleared. The workflow may be running or finished. Running jobs of the cleared steps are cancelled."""
+        """Clears steps so that they run again, and returns which steps were cleared. The workflow may be running or finished. Running jobs of the cleared steps are cancelled. A cleared durable function gets new idempotency keys, unless `only_failed` continues its job."""
         ...
     def mark(self, workflow_id: str, step: str, status: Literal['completed', 'skipped']='completed', *, output: Any=..., allow_partial: bool | None=None) -> WorkflowView:
         """Ends a step as completed or skipped without running it, and lets the workflow continue. Pass `output` if a later step reads the completed step's result. Pass `allow_partial` if later steps may continue with only the completed items of a step with `each`. By default, a later step may receive their summary, unless the application is strict."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
 from difflib import get_close_matches
 from functools import partial
 from typing import Any, TypeVar
@@ -40,6 +41,7 @@ from cluster.api.workflows.workflow_routes import (
     render_workflow,
     require_supported_features,
 )
+from cluster.history import HistoryError
 from cluster.machine.applications.resource_type import ChooseGraphs
 from cluster.machine.applications.tables import ChosenGraphs
 from cluster.machine.base.feature_levels import LEVEL_13
@@ -58,6 +60,7 @@ from cluster.machine.workflows.commands import (
     parse_ref,
 )
 from cluster.machine.workflows.dag_index import Graph
+from cluster.machine.workflows.failed_functions import failed_functions
 from cluster.machine.workflows.graph_replacement import new_plans, with_graph
 from cluster.machine.workflows.job_tags import results_tag
 from cluster.machine.workflows.step_readiness import PAYLOAD_BYTES_MAX
@@ -445,6 +448,10 @@ async def _rerun(
         _require_changeable(services, workflow, indexes)
         cleared = {*range(len(after.plans))} - change.kept.keys() if change else set(indexes)
         warnings += _blocked_steps(after, cleared)
+        failed = {*indexes} if command.only_failed else ()
+        continued = failed_functions(services.raft.state, workflow, failed, after.plans)
+        renewed = {*indexes} - {each.old_index for each in continued}
+        warnings += await _renewed_keys(services, workflow, renewed, reads_history=not runs)
         ids = [after.plans[index].id for index in sorted(cleared)]
         running = [
             workflow.plans[index].id for index in indexes if workflow.steps[index].state == RUNNING
@@ -491,6 +498,26 @@ def _blocked_steps(workflow: Workflow, cleared: set[int]) -> Iterator[str]:
                     f"{workflow.plans[edge.step].id} is {lifecycle.STATUS[state]} and is not rerun."
                 )
                 break
+
+
+async def _renewed_keys(
+    services: Services, workflow: Workflow, indexes: set[int], *, reads_history: bool
+) -> list[str]:
+    """Returns a warning for each of these steps that is known to have run as a durable function.
+    The runs of a schedule have the same steps, so one look at the history serves a whole range."""
+    warnings = []
+    for index in sorted(indexes):
+        job_id = workflow.steps[index].job_id
+        function = services.raft.state.tables.functions.find(job_id)
+        if function is None and job_id and reads_history:
+            with suppress(HistoryError):
+                function = await services.history.step_journals.find(job_id)
+        if function is not None and function.may_have_effects():
+            warnings.append(
+                f"Step {workflow.plans[index].id} of workflow {workflow.id} is a durable function. "
+                "The rerun gives it new idempotency keys, so it repeats its effects."
+            )
+    return warnings
 
 
 def _sources(workflow: Workflow, indexes: Collection[int]) -> set[int]:

@@ -271,7 +271,8 @@ class Workflows(Resource[WorkflowView]):
         graph: Graph | None = None,
     ) -> RerunAnswer:
         """Clears steps so that they run again, and returns which steps were cleared. The workflow
-        may be running or finished. Running jobs of the cleared steps are cancelled.
+        may be running or finished. Running jobs of the cleared steps are cancelled. A cleared
+        durable function gets new idempotency keys, unless `only_failed` continues its job.
 
         Args:
             *steps: The ids of the steps to rerun. Without any, every step runs again.

@@ -465,10 +465,31 @@ async def test_a_rerun_of_failed_steps_continues_a_function(
     run = await (await start(has_audit=False)).submit()
     await asyncio.sleep(2)
     await start(has_audit=has_new_graph)
-    await shop.site.client.workflows.rerun(run.id, only_failed=True)
+    assert not (await shop.site.client.workflows.rerun(run.id, only_failed=True)).warnings
     await asyncio.sleep(2)
     assert (shop.done, charges(shop)) == (["charge", "charge", "report"], 1)
     assert (await shop.site.client.workflows.get(run.id)).status == "completed"
+
+
+@pytest.mark.parametrize("timeouts", [0, 1])
+async def test_a_rerun_from_an_upstream_step_says_that_it_renews_keys(
+    shop: Shop, timeouts: int
+) -> None:
+    async def quote() -> None:
+        pass
+
+    app = shop.app(quote)
+    flow = app.workflow("sale")
+    first = flow.task(name="quote")(quote)
+    flow.task(name="pay", max_retries=0, after=first)(paying(shop, "charge", timeouts=timeouts))
+    await shop.site.start(app, release="1")
+    run = await flow.submit()
+    await asyncio.sleep(2)
+    for dry_run in (True, False):
+        (warning,) = (await run.rerun("quote", dry_run=dry_run)).warnings
+        assert "Step order " in warning and "new idempotency keys" in warning
+    await asyncio.sleep(2)
+    assert charges(shop) == 2
 
 
 async def test_a_retry_from_an_earlier_step_keeps_the_patch_of_a_begun_step(shop: Shop) -> None:
