@@ -68,11 +68,12 @@ def with_types(arguments: dict[str, Any], type_names: list[TypeName]) -> dict[st
             parent: Any = arguments
             for key in path[:-1]:
                 parent = parent[key]
-            if name == DICT and isinstance(parent[path[-1]], dict):
-                parent[path[-1]] = _Dict(parent[path[-1]])
-                continue
-            part = {str: _Text, list: _Array}[type(parent[path[-1]])](parent[path[-1]])
-            part.kind = INPUT_TYPES[name]
+            part = parent[path[-1]]
+            if name == DICT and isinstance(part, dict):
+                part = _Dict(part)
+            elif isinstance(part, str | list):
+                part = _Text(part) if isinstance(part, str) else _Array(part)
+                part.kind = INPUT_TYPES[name]
             parent[path[-1]] = part
     return arguments
 
@@ -206,8 +207,9 @@ def _parts(kind: Any, value: Any) -> Iterator[tuple[str | int, Any, Any]]:
         for key, part in value.items() if type(value) is dict else enumerate(value):
             yield str(key) if type(value) is dict else key, types.item_type(kind, key), part
     elif types.is_record(type(value)):
-        model_fields = getattr(type(value), "model_fields", {})
-        for name, key, field_kind in types.fields_of(type(value)).values():
+        cls: Any = type(value)
+        model_fields = getattr(cls, "model_fields", {})
+        for name, key, field_kind in types.fields_of(cls).values():
             alias = getattr(model_fields.get(name), "serialization_alias", None)
             yield alias or key, field_kind, getattr(value, name, None)
 
