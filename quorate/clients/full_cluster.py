@@ -49,8 +49,9 @@ class RoomWait:
     async def pause(self, refusal: QuorateError) -> None:
         """Sleeps while other jobs use the slot. Raises `refusal` if the job has been stopped,
         because nothing else would end the wait of a thread."""
-        senders = SHARING_JOBS.get() or [CURRENT.get(None)]
-        jobs = [get_context() for get_context in senders if get_context is not None]
+        current = CURRENT.get(None)
+        senders = SHARING_JOBS.get() or ([] if current is None else [current])
+        jobs = [get_context() for get_context in senders]
         with ExitStack() as waits:
             for job in jobs:
                 job.waits(+1)

@@ -434,7 +434,9 @@ class Transport:
             outcome = _Failure(error, False, getattr(error, "retry_after", None))
         if isinstance(outcome, _Failure):
             self._detour = None
-            self._switch_from(node, is_silent=not outcome.error.status)
+            # That refusal is the leader's, so another node would only forward it.
+            if outcome.error.code != "memory_full":
+                self._switch_from(node, is_silent=not outcome.error.status)
         else:
             if node != self._compared_node or self._addresses.avoided:
                 self._note_answer(node, path)

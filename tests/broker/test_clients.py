@@ -16,7 +16,9 @@ import pytest
 
 pytest.importorskip("celery")
 
-from celery import exceptions
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+from celery import Celery, exceptions
 from celery.app.task import Context
 from celery.result import ResultSet
 from kombu import Connection
@@ -277,3 +279,27 @@ def test_tenants_with_keys_and_tls(tmp_path: Path) -> None:
                     wrong.send_task("echo", retry=False)
     finally:
         thread.stop()
+
+
+async def test_a_running_task_asks_for_the_reserve_of_a_full_cluster() -> None:
+    from_jobs = list[str | None]()
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        if request.path != "/v1/jobs/batch":
+            return web.json_response({"items": [], "ready": 0})
+        from_jobs.append(request.headers.get("X-Quorate-From-Job"))
+        if len(from_jobs) < 3:
+            return web.json_response({"code": "memory_full"}, status=503)
+        return web.json_response({"ids": ["1"], "errors": []}, status=201)
+
+    async with RawTestServer(answer) as server:
+        app = Celery(
+            broker=f"quorate://127.0.0.1:{server.port}?retry_seconds=0", set_as_current=False
+        )
+
+        @app.task(shared=False)
+        def invoice() -> None:
+            app.send_task("mail", retry=False)
+
+        await asyncio.to_thread(invoice.apply, throw=True)
+    assert from_jobs[:3] == [None, "true", "true"]

@@ -79,6 +79,7 @@ from cluster.api.jobs.tenant_placement import placed, resolve_address
 from cluster.api.jobs.unique_key_scoping import unique_key_holders
 from cluster.api.jobs.write_route_helpers import (
     CAPACITY_ERRORS,
+    FROM_JOB,
     IDEMPOTENCY_KEY,
     KEY_TTL,
     earlier_result,
@@ -143,7 +144,7 @@ TIME_DEPENDENT_ERRORS = CAPACITY_ERRORS | {"validation"}
         ExtraResponse(200, wire.JobView, "`unique_key` was already taken by this existing job"),
         ExtraResponse(200, ForgottenJob, "The job that took `unique_key` is no longer kept"),
     ),
-    headers=(IDEMPOTENCY_KEY, KEY_TTL),
+    headers=(IDEMPOTENCY_KEY, KEY_TTL, FROM_JOB),
     problems=("queue_full", "conflict", "idempotency_mismatch"),
 )
 async def submit_job(call: ApiRequest[JobRequest, Query]) -> web.StreamResponse:

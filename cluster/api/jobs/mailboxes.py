@@ -43,6 +43,7 @@ from cluster.api.jobs.request_to_job_groups import payload_of, single_job_group
 from cluster.api.jobs.tenant_placement import placed, resolve_address
 from cluster.api.jobs.unique_key_scoping import queue_of_finished, unique_key_holders
 from cluster.api.jobs.write_route_helpers import (
+    FROM_JOB,
     IDEMPOTENCY_KEY,
     KEY_NUMBER,
     KEY_TTL,
@@ -76,7 +77,7 @@ SEND_ROUTE_OPTIONS: dict[str, Any] = {
     "need": SUBMIT_JOBS,
     "answer": wire.SentMessage,
     "status": 201,
-    "headers": (IDEMPOTENCY_KEY, KEY_TTL),
+    "headers": (IDEMPOTENCY_KEY, KEY_TTL, FROM_JOB),
     "forward_timeout_s": 330.0,
     "problems": (
         "unknown_job", "job_ended", "mailbox_closed", "mailbox_full", "feature_level",

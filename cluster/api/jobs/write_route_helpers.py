@@ -46,6 +46,7 @@ from cluster.machine.jobs.keys.outbox_deduplication import NUMBERED_PREFIX, numb
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_prior_result
 from cluster.machine.jobs.links.commands import DatedGroup, LinkedGroup
 from cluster.machine.jobs.storage.bulk_request_costs import ROW_COST, cancel_cost
+from quorate.wire.cluster_identity import FROM_JOB_HEADER
 from quorate.wire.jobs import JobRequest
 from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX, PRINTABLE
 
@@ -60,6 +61,11 @@ KEY_TTL = Header(
     "X-Quorate-Key-TTL",
     "Seconds for which the key is remembered.",
     Annotated[float, Meta(gt=0)],
+)
+FROM_JOB = Header(
+    FROM_JOB_HEADER,
+    "`true` says that a running job sends the request, which may then use the reserve of a full "
+    "cluster. Jobs that need the reserve get priority 1.",
 )
 KEY_NUMBER = Header(
     "X-Quorate-Key-Number",

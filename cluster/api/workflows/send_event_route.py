@@ -24,6 +24,7 @@ from cluster.api.jobs.name_validation import check_label
 from cluster.api.jobs.request_to_job_groups import payload_of
 from cluster.api.jobs.unique_key_scoping import queue_of_finished
 from cluster.api.jobs.write_route_helpers import (
+    FROM_JOB,
     IDEMPOTENCY_KEY,
     KEY_NUMBER,
     KEY_TTL,
@@ -63,7 +64,7 @@ SHORTER_TTL_ADVICE = (
     need=SUBMIT_JOBS,
     answer=wire.SentEvent,
     path_parameters={"name": PrintableLabel},
-    headers=(IDEMPOTENCY_KEY, KEY_TTL, JOB),
+    headers=(IDEMPOTENCY_KEY, KEY_TTL, FROM_JOB, JOB),
     problems=("conflict", "feature_level", "queue_full", "idempotency_mismatch"),
 )
 async def send_event(call: ApiRequest[wire.EventRequest, Query]) -> web.Response:

@@ -42,6 +42,7 @@ from cluster.api.jobs.lookup_and_listing import (
 from cluster.api.jobs.request_to_job_groups import logical_time_of
 from cluster.api.jobs.tenant_placement import placed
 from cluster.api.jobs.write_route_helpers import (
+    FROM_JOB,
     IDEMPOTENCY_KEY,
     KEY_TTL,
     earlier_result_if_full,
@@ -109,7 +110,7 @@ class WorkflowsQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
     other_responses=(
         ExtraResponse(200, wire.WorkflowView, "The existing workflow that already has this `key`"),
     ),
-    headers=(IDEMPOTENCY_KEY, KEY_TTL),
+    headers=(IDEMPOTENCY_KEY, KEY_TTL, FROM_JOB),
     problems=("queue_full", "idempotency_mismatch", "feature_level"),
 )
 async def submit_workflow(call: ApiRequest[wire.WorkflowRequest, Query]) -> web.Response:
@@ -120,7 +121,7 @@ async def submit_workflow(call: ApiRequest[wire.WorkflowRequest, Query]) -> web.
     plans = await TimeSlicer(services.clock).run(build_step_plans(request, services.settings, fill))
     plans = storable_plans(services.raft.feature_level, with_requested_waits(services, plans))
     require_supported_features(services, request, plans)
-    plans = ahead_of_backlog(services, plans)
+    plans = tuple(ahead_of_backlog(services, [*plans]))
     queues = (plan.spec.queue for plan in plans if plan.has_job)
     if request.key and (job := SENDING_JOB.get()):
         job.has_own_keys = True

@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.actors.dispatch.deployed_graphs import MissingStepMonitor
+from cluster.actors.dispatch.queues import lanes
 from cluster.actors.storage import account, space_duties
 from cluster.actors.storage.account import StorageAccount
 from cluster.actors.storage.space_duties import RETRIES_DIVISOR, TRICKLE_SECONDS, GrowthThrottle
@@ -228,3 +229,20 @@ async def test_the_periodic_scan_of_workflows_waits_for_a_snapshot_that_lacks_me
     brake.is_on = False
     await asyncio.sleep(1)
     assert len(read) == 100
+
+
+@virtual
+async def test_holding_a_backlog_reads_only_its_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    read = set[int]()
+    monkeypatch.setattr(lanes, "ENTRIES_READ_MAX", 5)
+    monkeypatch.setattr(lanes, "_started_ms_of", lambda entry: read.add(entry.id))
+    rig = FullRig()
+    worker_id, sink = await rig.start("default")
+    await rig.fill(0.5)
+    for _ in range(40):
+        await rig.submit(1)
+    await rig.fill(0.92)
+    await rig.fill(0.5)
+    assert read == {*range(36, 41)}
+    await rig.work(worker_id, sink, retry_in_ms=0)
+    assert [job.job_id for job in sink.jobs if job.attempt == 1] == [*range(1, 41)]

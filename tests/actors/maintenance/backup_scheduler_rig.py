@@ -28,6 +28,7 @@ DIGEST = 7  # the state's digest after every entry
 class FakeConsensus:
     cluster_id = CLUSTER.hex()
     term = 1
+    _core = None
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder

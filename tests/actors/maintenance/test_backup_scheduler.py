@@ -18,6 +18,7 @@ from cluster.backup import open_backup_file
 from cluster.backup.layout_and_retention import OWNER_FILE, FolderOwner
 from cluster.backup.log_archive import LogArchiveWriter, archived_log_files, read_entries
 from cluster.backup.object_store import ObjectStoreFolder
+from cluster.consensus.network.message_format import SnapshotStatus
 
 
 @pytest.fixture(autouse=True)
@@ -323,3 +324,19 @@ async def test_a_failover_starts_a_new_folder_that_only_the_founders_own(tmp_pat
     assert rig.files() == before
     assert '"folders":["c"]' in (new / "life.json").read_text()
     assert len([*new.glob("full-*.tar")]) == 1
+
+
+async def test_a_new_leader_leaves_a_backup_to_the_node_that_has_begun_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    statuses = {"former leader": SnapshotStatus(is_paused=True, is_backing_up=True)}
+    name = "cluster.actors.maintenance.backup_scheduler.snapshot_statuses"
+    monkeypatch.setattr(name, lambda consensus: statuses)
+    rig = Rig(tmp_path, 1, "abc")
+    rig.raft.is_leader = True
+    await rig.turn()
+    assert not rig.backup_folder.full_backups()
+    statuses.clear()  # That node has crashed.
+    await asyncio.sleep(3)
+    await rig.turn()
+    assert len(rig.backup_folder.full_backups()) == 1

@@ -272,7 +272,11 @@ async def test_the_document_says_what_the_decoder_enforces(api):
     text = job["properties"]["on_conflict"]["description"]
     assert all(f"{value}: " in text for value in job["properties"]["on_conflict"]["enum"])
     submit = document["paths"]["/v1/jobs"]["post"]
-    assert {p["name"] for p in submit["parameters"]} == {"Idempotency-Key", "X-Quorate-Key-TTL"}
+    assert {p["name"] for p in submit["parameters"]} == {
+        "Idempotency-Key",
+        "X-Quorate-Key-TTL",
+        "X-Quorate-From-Job",
+    }
     own = {"200", "201", "409", "413", "422", "429", "default"}
     assert own | {"400", "401", "403", "415", "503", "504"} == set(submit["responses"])
     assert {"Location", "Idempotency-Replayed"} < submit["responses"]["201"]["headers"].keys()

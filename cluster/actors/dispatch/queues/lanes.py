@@ -9,8 +9,8 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
-from itertools import compress
-from operator import attrgetter, not_
+from itertools import filterfalse
+from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from cluster.machine.jobs import lifecycle
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
 
 READY = lifecycle.READY
+ENTRIES_READ_MAX = 50_000
 STALE_ROWS_MIN = 1_024  # below this a compaction is not worth it
 
 RESUME_PRIORITY_BOOST = (
@@ -235,21 +236,37 @@ class Lane(Line):
         return part
 
     def move_new_jobs(self, other: Lane) -> None:
-        """Append to `other` the jobs that have never started. This reads each entry only once,
-        because there may be millions."""
+        """Append to `other` the jobs that have never started. Retries join a level at its end, so
+        this reads only that. Reading millions of entries would cost the node its leadership."""
+        kept: list[tuple[float, list[QueueEntry]]] = []
         for priority, entries in self.levels:
-            are_started = [*map(bool, map(_started_ms_of, entries))]
-            new = [*compress(entries, map(not_, are_started))]
-            if not new:
-                continue
-            started = [*compress(entries, are_started)]
+            if isinstance(entries, deque) and len(entries) > ENTRIES_READ_MAX:
+                last = [entries.pop() for _ in range(ENTRIES_READ_MAX)][::-1]
+            else:
+                last = [*entries]
+                entries.clear()
+            started = [*filter(_started_ms_of, last)]
+            entries.extend(filterfalse(_started_ms_of, last))
+            self._job_count -= sum([entry.live for entry in started])
+            kept.append((priority, started))
+        requeued = self._requeued
+        self.move_all(other)
+        for priority, started in kept:
+            self.add_all(priority, started)
+            self._requeued |= requeued.intersection(map(id, started))
+
+    def move_all(self, other: Lane) -> None:
+        """Append all jobs to `other`, which has the same order."""
+        total = len(other) + len(self)
+        for priority, entries in self.levels:
+            if isinstance(entries, deque):
+                other._level_to_append(priority).extend(entries)
+            else:  # A level that is sorted by deadline.
+                other.add_all(priority, [*entries])
             entries.clear()
-            entries.extend(started)
-            length_before = len(other)
-            other.add_all(priority, new)
-            self._job_count -= len(other) - length_before
-            if self._requeued:
-                self._requeued.difference_update(map(id, new))
+        other._job_count = total
+        self._job_count = 0
+        self._requeued = set()
         if self.news is not None:
             self.news.append(self)
 

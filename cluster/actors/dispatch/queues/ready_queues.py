@@ -243,7 +243,7 @@ class ReadyQueues:
         """Put the held jobs back, behind the retries that are due."""
         while self._held:
             key, held = self._held.popitem()
-            held.move_new_jobs(self._lane(key))
+            held.move_all(self._lane(key))
 
     def stopped_queues(self) -> set[str]:
         """Return the queues that have held jobs, and admit none of them now."""

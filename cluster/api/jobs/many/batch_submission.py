@@ -38,6 +38,7 @@ from cluster.api.jobs.many.batch_body import (
 )
 from cluster.api.jobs.request_to_job_groups import group_jobs
 from cluster.api.jobs.write_route_helpers import (
+    FROM_JOB,
     IDEMPOTENCY_KEY,
     KEY_NUMBER,
     KEY_TTL,
@@ -98,7 +99,7 @@ LAST_DIGITS = [f"{n:03}" for n in range(1_000)]
         ),
     ),
     media=("application/json", "application/x-ndjson", "application/msgpack"),
-    headers=(IDEMPOTENCY_KEY, KEY_TTL, KEY_NUMBER, PREFER),
+    headers=(IDEMPOTENCY_KEY, KEY_TTL, FROM_JOB, KEY_NUMBER, PREFER),
     problems=("queue_full", "idempotency_mismatch"),
 )
 async def submit_batch(call: ApiRequest[None, Query]) -> web.Response:
