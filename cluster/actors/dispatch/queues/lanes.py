@@ -256,12 +256,13 @@ class Lane(Line):
             self._requeued |= requeued.intersection(map(id, started))
 
     def move_all(self, other: Lane) -> None:
-        """Append all jobs to `other`, which has the same order."""
+        """Append all jobs to `other`."""
+        has_same_order = getattr(self, "order", None) == getattr(other, "order", None)
         total = len(other) + len(self)
         for priority, entries in self.levels:
-            if isinstance(entries, deque):
+            if has_same_order and isinstance(entries, deque):
                 other._level_to_append(priority).extend(entries)
-            else:  # A level that is sorted by deadline.
+            else:  # The entries may have to be sorted by deadline.
                 other.add_all(priority, [*entries])
             entries.clear()
         other._job_count = total
