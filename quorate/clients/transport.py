@@ -20,7 +20,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal
 
 import aiohttp
 from yarl import URL
@@ -41,13 +41,14 @@ from ..wire.parsing import secret_references_in_requests as markers
 from ..wire.parsing.env_value_cleanup import strip_quotes
 from ..wire.parsing.retry_after import retry_after_seconds
 from ..wire.request_meanings import MEANING_HEADER
-from . import payloads, secret_reference
+from . import hedging, payloads, secret_reference
 from .connection import spreading, sync_async_bridge
 from .connection.addresses import NodeAddresses, TwoClustersError, is_url
-from .connection.blocking_sockets import SocketPool
+from .connection.blocking_sockets import OnSilence, SocketPool
 from .connection.credentials import Credentials
 from .connection.default_retry_duration import RETRY_SECONDS, default_seconds
 from .connection.event_loop_local import LoopLocal
+from .connection.failed_try import FailedTry
 from .connection.host_rotation import UNAVAILABLE, RotatingConnector
 from .connection.http1 import NOT_SENT, Response, Timeout, target_of
 from .connection.member_discovery import (
@@ -91,6 +92,8 @@ ATTEMPT_TIMEOUT_SECONDS = 10.0
 SLOWEST_BYTES_PER_SECOND = 200_000  # The slowest network that the timeout allows for.
 BATCH_PATH = "/v1/jobs/batch"
 SUBMISSION_PATHS = ("/v1/jobs", BATCH_PATH)
+# A request with a longer timeout is a long poll, an upload or slow work.
+HEDGED_SECONDS_MAX = ATTEMPT_TIMEOUT_SECONDS + hedging.BODY_BYTES_MAX / SLOWEST_BYTES_PER_SECOND
 KEY_MARGIN_SECONDS = 300.0
 KEY_TTL_MAX_SECONDS = 999_999_999  # The nodes have a lower limit of their own.
 # Refused before anything was written to the log, so any request may be repeated.
@@ -127,16 +130,6 @@ def parse_node_urls(nodes: str | Sequence[str] | None) -> list[str]:
     return list(dict.fromkeys(urls))
 
 
-class _Failure(NamedTuple):
-    """Why one try gave no answer, and whether the request may have been applied."""
-
-    error: QuorateError
-    may_have_applied: bool
-    wait_seconds: float | None = None
-    is_timeout: bool = False
-    is_from_node: bool = False
-
-
 class _ClosedDuringWrite(ClosedMeanwhile, OutcomeUnknown):
     """The client was closed while the outcome of a write was unknown."""
 
@@ -152,6 +145,7 @@ class Transport:
     acts_for_jobs = True  # Whether a request from inside a job acts for that job's tenant.
     _mode = UNCHANGED  # A `Scheduler` sets the mode of its transport.
     _key_meanings = ""  # If set, it replaces the meanings of unique keys that the mode gives.
+    _hedges = True  # The test kit, which has no network, turns this off.
     _detour: spreading.Detour | None = None
     _omits_contracts_until = 0.0  # It is set after a cluster has refused the contract of a job.
 
@@ -181,6 +175,7 @@ class Transport:
         self._sockets = SocketPool(self.credentials)
         self._discovery_thread: DiscoveryThread | None = None
         self._first_call = threading.Lock()  # The first blocking call takes it for good.
+        self._hedge_budget = hedging.HedgeBudget()
         self._is_closed = False
         self._has_responded = False  # Once a node has responded, the TLS probe is skipped.
         # The size limit of one batch request. It shrinks after a node or proxy refuses one.
@@ -211,7 +206,7 @@ class Transport:
             self._discovery_thread = DiscoveryThread(self, self.credentials, self._addresses)
         return self._sockets
 
-    def _connect(self) -> LoopConnections:
+    def _connect(self, *, discovers: bool = True) -> LoopConnections:
         connector = RotatingConnector(self._sockets.rotation)
         session = aiohttp.ClientSession(
             connector=connector,
@@ -222,7 +217,7 @@ class Transport:
                 connector.track_failures,
             ),
         )
-        needs_discovery = self._follow_members and self._discovery_thread is None
+        needs_discovery = discovers and self._follow_members and self._discovery_thread is None
         discovery = DiscoveryTask(self, session, self._addresses) if needs_discovery else None
         return LoopConnections(session, self.credentials, discovery, self._sockets.rotation)
 
@@ -305,6 +300,7 @@ class Transport:
         is_from_job: bool = False,
         waited_seconds: float = 0.0,
         poll_body: Callable[[], bytes] | None = None,
+        may_arrive_late: bool = False,
     ) -> Response:
         """Sends a request, retrying across nodes, and returns the first successful response.
 
@@ -320,6 +316,8 @@ class Transport:
             waited_seconds: The part of `retry_seconds` that the caller has already used.
             poll_body: For a long poll whose length is in its body, builds the body of each retry
                 with `poll_seconds`. The query parameter `wait` is shortened automatically.
+            may_arrive_late: Whether a copy of this write is harmless even after the caller's later
+                requests. Such a write is hedged, as are reads and submissions of jobs.
 
         Raises:
             Unavailable: No node handled the request within `retry_seconds`.
@@ -340,6 +338,14 @@ class Transport:
         retries = _Retries(self, method, replayable, answer_seconds, waited_seconds)
         if method == "POST" and "Idempotency-Key" not in request_headers:
             request_headers |= _idempotency_headers(path, retries.seconds + answer_seconds)
+        is_hedged = (
+            self._hedges
+            and replayable
+            and (path in SUBMISSION_PATHS or method == "GET" or may_arrive_late)
+            and answer_seconds <= HEDGED_SECONDS_MAX
+            and "wait" not in query
+            and len(body or b"") <= hedging.BODY_BYTES_MAX
+        )
         sent_at = retries.begun_at
         while True:
             if self._poll_limit is not None and "wait" in query:
@@ -350,6 +356,7 @@ class Transport:
             outcome = await self._send_and_track_node(
                 node, method, path, body=body, query=query, head=request_headers,
                 timeout=retries.timeout, is_repeated=retries.unknown_outcome is not None,
+                is_hedged=is_hedged,
             )  # fmt: skip
             if isinstance(outcome, Response):
                 return outcome
@@ -384,7 +391,9 @@ class Transport:
         limit = self._poll_limit
         return wanted if limit is None or time.monotonic() > limit[1] else min(wanted, limit[0])
 
-    def _shorten_polls(self, failure: _Failure, held_seconds: float, wanted_seconds: float) -> None:
+    def _shorten_polls(
+        self, failure: FailedTry, held_seconds: float, wanted_seconds: float
+    ) -> None:
         """If a long poll was cut off, limits the next ones to half the time that it lasted."""
         was_cut_off = failure.may_have_applied and not (failure.is_from_node or failure.is_timeout)
         if was_cut_off and POLL_MIN_SECONDS <= held_seconds / 2 < wanted_seconds:
@@ -414,11 +423,18 @@ class Transport:
         head: Mapping[str, str],
         timeout: Timeout,
         is_repeated: bool,
-    ) -> Response | _Failure:
+        is_hedged: bool,
+    ) -> Response | FailedTry:
         try:
-            outcome = await self._send_once(
-                node, method, path, body=body, query=query, head=head, timeout=timeout
-            )
+            if is_hedged:
+                options = {"body": body, "query": query, "head": head, "timeout": timeout}
+                hedged = hedging.HedgedTry(self, node, method, path, options)
+                outcome = await hedged.send()
+                node = hedged.node
+            else:
+                outcome = await self._send_once(
+                    node, method, path, body=body, query=query, head=head, timeout=timeout
+                )
         except ClientClosed as error:
             if is_repeated or (method != "GET" and isinstance(error, ClosedMeanwhile)):
                 raise _ClosedDuringWrite from None
@@ -431,8 +447,8 @@ class Transport:
                 raise
             if error.status not in (404, 408, 429):  # These may pass, as when a proxy reloads.
                 raise _still_unknown(error, "its answer was lost") from error
-            outcome = _Failure(error, False, getattr(error, "retry_after", None))
-        if isinstance(outcome, _Failure):
+            outcome = FailedTry(error, False, getattr(error, "retry_after", None))
+        if isinstance(outcome, FailedTry):
             self._detour = None
             # That refusal is the leader's, so another node would only forward it.
             if outcome.error.code != "memory_full":
@@ -487,6 +503,10 @@ class Transport:
         """Reports that `node` did not respond to a request that bypassed `request`."""
         self._switch_from(node, is_silent=True)
 
+    def _least_used_node(self, used: list[str]) -> str:
+        """Returns the address for a copy of a request that has been sent to those in `used`."""
+        return min(self._addresses.in_turn(time.monotonic()), key=used.count)
+
     def _switch_from(self, node: str, *, is_silent: bool) -> None:
         """Records a failure of `node`, and switches to the next node if `node` is still in use."""
         now = time.monotonic()
@@ -510,17 +530,22 @@ class Transport:
         query: Mapping[str, str],
         head: Mapping[str, str],
         timeout: Timeout,
-    ) -> Response | _Failure:
+        pool: SocketPool | LoopConnections | None = None,
+        on_silence: OnSilence | None = None,
+    ) -> Response | FailedTry:
         if self._compares and node != self._compared_node and not self._is_detour(node):
             head = {**head, COMPARE_HEADER: "1"}
         try:
-            if not is_blocking():
-                response = await self._loop_connections().ask(
+            pool = pool or (self._open_sockets() if is_blocking() else self._loop_connections())
+            if isinstance(pool, LoopConnections):
+                response = await pool.ask(
                     method, node, path, body=body, query=query, head=head, timeout=timeout
                 )
             else:
                 target = target_of(path, query)
-                response = self._open_sockets().ask(method, node, target, body, head, timeout)
+                response = pool.ask(
+                    method, node, target, body, head, timeout, on_silence=on_silence
+                )
             if response.headers.get(PAYLOADS_HEADER) == "hidden":
                 self.hides_payloads = True
             if WARNINGS_HEADER in response.headers:
@@ -529,7 +554,7 @@ class Transport:
             message = f"cannot reach {node}: {error}"
             if "CERTIFICATE_VERIFY_FAILED" in message and not self.credentials.tls.ca:
                 message += ". For a private authority, set tls_ca, --tls-ca or QUORATE_TLS_CA"
-            return _Failure(Unavailable(message), may_have_applied=False)
+            return FailedTry(Unavailable(message), may_have_applied=False)
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             if is_blocking() and not isinstance(error, aiohttp.ClientError):
                 raise  # The pool wraps its own errors, so this one is the caller's.
@@ -538,9 +563,9 @@ class Transport:
             )
             if not (self._has_responded or is_timeout) and await speaks_tls(node):
                 message = f"{node} speaks https: write https://{node.partition('://')[2]}"
-                return _Failure(Unavailable(message), may_have_applied=False)
+                return FailedTry(Unavailable(message), may_have_applied=False)
             text = str(error) or type(error).__name__
-            return _Failure(
+            return FailedTry(
                 Unavailable(f"{node} gave no answer: {text}"),
                 may_have_applied=True,
                 is_timeout=is_timeout,
@@ -556,8 +581,9 @@ class Transport:
             self._compared_node = node
             head = {name: value for name, value in head.items() if name != COMPARE_HEADER}
             return await self._send_once(
-                node, method, path, body=body, query=query, head=head, timeout=timeout
-            )
+                node, method, path, body=body, query=query, head=head, timeout=timeout,
+                pool=pool, on_silence=on_silence,
+            )  # fmt: skip
         return _classify_error(response, path)
 
     async def _compare(self, node: str) -> bool:
@@ -617,7 +643,7 @@ class _Retries:
             min(answer_seconds, first_seconds + self.poll_seconds), connect_seconds
         )
 
-    def after_failure(self, node: str, failure: _Failure, took_seconds: float) -> float:
+    def after_failure(self, node: str, failure: FailedTry, took_seconds: float) -> float:
         """Returns the pause before the next try, or raises the request's error if time is up."""
         timeout, errors, node_count = self.timeout, self._error_by_node, len(self._nodes)
         self.tries += 1
@@ -695,7 +721,7 @@ def _still_unknown(refusal: QuorateError, earlier: object) -> OutcomeUnknown:
     return error
 
 
-def _polled_seconds(failure: _Failure, took_seconds: float, timeout: Timeout) -> float:
+def _polled_seconds(failure: FailedTry, took_seconds: float, timeout: Timeout) -> float:
     """Returns how much of a failed try was a normal long poll instead of an outage. A try that
     timed out counts as an outage, because the node may have been down all along."""
     has_arrived = failure.may_have_applied or failure.error.status
@@ -727,7 +753,7 @@ def error_from_response(response: Response) -> Exception:
         return error
 
 
-def _classify_error(response: Response, path: str = "") -> _Failure:
+def _classify_error(response: Response, path: str = "") -> FailedTry:
     """Raises the error of a response if it is final, and returns it as a failure if retryable."""
     try:
         problem = response.json()
@@ -753,7 +779,7 @@ def _classify_error(response: Response, path: str = "") -> _Failure:
     if not isinstance(error, Unavailable):
         error = Unavailable(str(error), status=response.status)
     may_have_applied = problem.get("code") not in NOT_APPLIED_CODES
-    return _Failure(error, may_have_applied, retry_after, is_from_node=is_from_node)
+    return FailedTry(error, may_have_applied, retry_after, is_from_node=is_from_node)
 
 
 def _pause_seconds(tries: int, node_count: int, retry_after: float | None) -> float:

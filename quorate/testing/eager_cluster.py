@@ -216,6 +216,7 @@ class FakeCluster:
         client.has_outbox = False
         client._mode = client.transport._mode = self._mode
         patches = (
+            (client.transport, "_hedges", False),
             (client.transport, "_send_once", self._handle_request),
             (client.transport, "request", partial(self._request, client.transport.request)),
             (client.transport, "close", lambda: _ready(None)),  # it has no connections

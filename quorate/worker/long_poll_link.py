@@ -315,7 +315,7 @@ class PollLink:
             body = msgspec.structs.replace(body, cpu_cores=usage[0], memory_bytes=usage[1])
         try:
             response = await self._transport.request(
-                "POST", self._path("heartbeat"), msgspec.json.encode(body)
+                "POST", self._path("heartbeat"), msgspec.json.encode(body), may_arrive_late=True
             )
         except ValidationError:
             if usage is not None:  # A node of an earlier release: repeat the heartbeat without it.
@@ -339,7 +339,7 @@ class PollLink:
         wake_durable_functions(
             runner.running, [(int(item.job_id), item.attempt) for item in instructions.woken]
         )
-        if instructions.tell_again:
+        if instructions.tell_again or response.is_repeated:  # The leader asks only once.
             reports.stream_chunks.resend()
             runner.resend_reports()
         if instructions.drain:
@@ -480,7 +480,9 @@ class PollLink:
 
     async def _put(self, job_id: int, report: Report) -> None:
         path = f"/v1/jobs/{job_id}/{VERBS[type(report)]}"
-        response = await self._transport.request_briefly("PUT", path, msgspec.json.encode(report))
+        response = await self._transport.request_briefly(
+            "PUT", path, msgspec.json.encode(report), may_arrive_late=isinstance(report, Ending)
+        )
         if response.status != 204:
             raise ProxyAnswered(f"a proxy answered a report with HTTP status {response.status}")
 

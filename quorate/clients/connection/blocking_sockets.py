@@ -14,7 +14,7 @@ import ssl
 import sys
 import weakref
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from time import monotonic
 
@@ -44,6 +44,10 @@ RECEIVE_BYTES = 64 << 10
 SLACK_SECONDS = 0.02  # Setting a timeout is a system call, so one that is this close is kept.
 EARLY_ANSWER_SECONDS = 0.5
 
+# The seconds without a response after which to call the function. It returns the seconds until its
+# next call, or raises an exception to abandon the request.
+OnSilence = tuple[float, Callable[[], float]]
+
 
 class Connection:
     """A blocking HTTP/1.1 connection to a node, which sends one request at a time."""
@@ -69,7 +73,14 @@ class Connection:
             return not select.select([self.socket], [], [], 0)[0]
         return not self._poll.poll(0)
 
-    def exchange(self, request: bytes, seconds: float, deadline: float, bytes_max: int) -> Response:
+    def exchange(
+        self,
+        request: bytes,
+        seconds: float,
+        deadline: float,
+        bytes_max: int,
+        on_silence: OnSilence | None,
+    ) -> Response:
         """Sends a request and reads its response. Raises OSError and ValueError."""
         if abs(seconds - self._timeout_seconds) > SLACK_SECONDS:
             self._set_timeout(seconds)
@@ -83,12 +94,29 @@ class Connection:
         else:
             if len(request) > RECEIVE_BYTES:
                 self._set_timeout(deadline - monotonic())
-        while (response := self.parser.feed(data := self.socket.recv(RECEIVE_BYTES))) is None:
+        if on_silence is not None and self.parser.is_reusable:
+            data = self._receive_first(on_silence, deadline)
+        else:
+            data = self.socket.recv(RECEIVE_BYTES)
+        while (response := self.parser.feed(data)) is None:
             bytes_max -= len(data)
             if bytes_max < 0:
                 raise ValueError("the node's response is too long")
             self._set_timeout(deadline - monotonic())
+            data = self.socket.recv(RECEIVE_BYTES)
         return response
+
+    def _receive_first(self, on_silence: OnSilence, deadline: float) -> bytes:
+        seconds, call = on_silence
+        while True:
+            begun_at = monotonic()
+            self._set_timeout(min(seconds, deadline - begun_at))
+            try:
+                return self.socket.recv(RECEIVE_BYTES)
+            except TimeoutError as error:
+                is_due = monotonic() - begun_at > 0.9 * self._timeout_seconds - SLACK_SECONDS
+                reraise_if_from_caller(error, may_time_out=is_due)
+            seconds = call()
 
     def _set_timeout(self, seconds: float) -> None:
         if seconds <= 0:
@@ -118,6 +146,8 @@ class SocketPool:
         body: bytes | None,
         head: Mapping[str, str],
         timeout: Timeout,
+        *,
+        on_silence: OnSilence | None = None,
     ) -> Response:
         """Sends a request and follows redirects. Raises NotConnectedError if nothing was sent,
         ClosedMeanwhile, and otherwise an `aiohttp.ClientError`."""
@@ -125,7 +155,7 @@ class SocketPool:
         for _ in range(REDIRECTS_MAX):
             origin = origin_of(node)
             request = origin.request(method, target, head, key, body)
-            response = self._exchange(node, origin, request, timeout)
+            response = self._exchange(node, origin, request, timeout, on_silence)
             if response.status not in REDIRECTS or "Location" not in response.headers:
                 return response
             current_url = URL(node + target, encoded=True)
@@ -143,7 +173,14 @@ class SocketPool:
             "node's address and any proxy"
         )
 
-    def _exchange(self, node: str, origin: Origin, request: bytes, timeout: Timeout) -> Response:
+    def _exchange(
+        self,
+        node: str,
+        origin: Origin,
+        request: bytes,
+        timeout: Timeout,
+        on_silence: OnSilence | None,
+    ) -> Response:
         if self._pid != os.getpid():  # Servers such as uWSGI fork without Python's fork hooks.
             self._forget_parent()
         now, seconds = monotonic(), timeout.total
@@ -160,7 +197,9 @@ class SocketPool:
         try:
             if self._is_closed:
                 raise ClosedMeanwhile
-            response = connection.exchange(request, seconds, deadline, self._response_bytes_max)
+            response = connection.exchange(
+                request, seconds, deadline, self._response_bytes_max, on_silence
+            )
             is_reusable = connection.parser.is_reusable and len(idle) < IDLE_MAX
             if response.status in UNAVAILABLE:
                 self.rotation.failed(origin.host_and_port, connection.address)

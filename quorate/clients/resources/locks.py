@@ -83,6 +83,13 @@ class Locks(Pageable[LockView], Readable[LockView]):
         """Extends the lease to `ttl` from now. Raises Conflict if `owner` has lost the lock."""
         return await self._put(name, LockRenewal(owner, ttl_seconds=to_seconds(ttl)))
 
+    async def _keep(self, name: str, owner: str, ttl_seconds: float) -> None:
+        """Renews a lease whose TTL never changes, so that a late copy cannot shorten it."""
+        body = encode_payload(LockRenewal(owner, ttl_seconds=ttl_seconds))
+        path = self._item_path(name)
+        response = await self._transport.request("PUT", path, body, may_arrive_late=True)
+        read(response.body, LockView, "PUT")
+
     async def release(self, name: str, owner: str) -> None:
         """Releases the lock to the next waiter. Raises Conflict if `owner` does not hold it."""
         try:
@@ -438,9 +445,10 @@ class _Lease:
             sent_at = loop.time()
             try:
                 async with asyncio.timeout_at(lease_expires_at):
-                    await self._locks.renew(self.name, self._owner, ttl=self._ttl_seconds)
+                    await self._locks._keep(self.name, self._owner, self._ttl_seconds)
             except (QuorateError, TimeoutError) as error:
-                if not isinstance(error, Conflict) and loop.time() < lease_expires_at:
+                is_over = isinstance(error, Conflict | TimeoutError)  # A timer may fire early.
+                if not is_over and loop.time() < lease_expires_at:
                     continue
                 self._is_lost = True
                 for user in [*self._users]:

@@ -157,7 +157,10 @@ class Workflows(Resource[WorkflowView]):
         """Sends the request, and sends it again without a field that an older node rejects."""
         try:
             return await self._transport.request(
-                "POST", "/v1/workflows", escape_placeholders(payloads.encode_payload(body))
+                "POST",
+                "/v1/workflows",
+                escape_placeholders(payloads.encode_payload(body)),
+                may_arrive_late=True,
             )
         except QuorateError as error:
             if (

@@ -12,7 +12,7 @@ from observed_nodes import ObservedNode
 from quorate import Client, ClientClosed, OutcomeUnknown, Unavailable
 from quorate.clients.connection.event_loop_local import LoopLocal
 from quorate.clients.submission_batching import BatchingSubmitter
-from quorate.clients.transport import Response, Transport, _Failure
+from quorate.clients.transport import FailedTry, Response, Transport
 from quorate.clients.wait_for_many import LONG_POLLS_MAX
 from quorate.testing.simulation.virtual_time_loop import run_virtual
 
@@ -89,20 +89,20 @@ class Silence(Transport):
     """A transport whose nodes accept connections and never answer. Use it with virtual time."""
 
     def __init__(
-        self, retry_seconds: float, *, first: _Failure | None = None, try_seconds: float = 600.0
+        self, retry_seconds: float, *, first: FailedTry | None = None, try_seconds: float = 600.0
     ) -> None:
         super().__init__("http://127.0.0.1:1", retry_seconds=retry_seconds)
         self.totals: list[float] = []
         self._first = first
         self._try_seconds = try_seconds
 
-    async def _send_and_track_node(self, *args: object, **options: object) -> Response | _Failure:
+    async def _send_and_track_node(self, *args: object, **options: object) -> Response | FailedTry:
         total = options["timeout"].total  # type: ignore[attr-defined]
         self.totals.append(total)
         if self._first is not None and len(self.totals) == 1:
             return self._first
         await asyncio.sleep(min(total, self._try_seconds))
-        return _Failure(Unavailable("no answer"), may_have_applied=True)
+        return FailedTry(Unavailable("no answer"), may_have_applied=True)
 
 
 async def seconds_of(transport: Transport, answer_seconds: float = 10.0) -> float:
@@ -152,16 +152,16 @@ class Outage(Transport):
         super().__init__("http://127.0.0.1:1", retry_seconds=retry_seconds)
         self._away_seconds, self._status, self._back_at = away_seconds, status, 0.0
 
-    async def _send_and_track_node(self, *args: object, **options: object) -> Response | _Failure:
+    async def _send_and_track_node(self, *args: object, **options: object) -> Response | FailedTry:
         loop = asyncio.get_running_loop()
         if not self._back_at:
             await asyncio.sleep(19)
             self._back_at = loop.time() + self._away_seconds
-            return _Failure(
+            return FailedTry(
                 Unavailable("gone", status=self._status), may_have_applied=not self._status
             )
         if loop.time() < self._back_at:
-            return _Failure(Unavailable("cannot reach it"), may_have_applied=False)
+            return FailedTry(Unavailable("cannot reach it"), may_have_applied=False)
         return Response(200, {}, b"")
 
 
@@ -181,7 +181,7 @@ def test_an_outage_during_a_long_poll_gets_the_full_retry_time(
 
 @pytest.mark.parametrize("rest", ["; nothing was applied", ". Nothing was changed. Try again."])
 def test_a_refusal_is_reported_rather_than_a_later_timeout(rest: str) -> None:
-    refused = _Failure(Unavailable(f"no quorum{rest}", status=503), may_have_applied=False)
+    refused = FailedTry(Unavailable(f"no quorum{rest}", status=503), may_have_applied=False)
 
     async def ask() -> None:
         with pytest.raises(Unavailable, match="no quorum"):
@@ -197,7 +197,7 @@ def test_a_refusal_is_reported_rather_than_a_later_timeout(rest: str) -> None:
 
 
 def test_a_last_try_that_is_cut_short_hides_no_better_reason() -> None:
-    refused = _Failure(Unavailable("cannot reach it"), may_have_applied=False)
+    refused = FailedTry(Unavailable("cannot reach it"), may_have_applied=False)
 
     async def ask() -> None:
         with pytest.raises(Unavailable, match="cannot reach it"):

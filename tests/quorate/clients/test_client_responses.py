@@ -325,7 +325,8 @@ async def test_waiters_beyond_the_limit_share_a_poll_and_inherit_long_polls(
         [*"32"],
         [*"45"],
     ]
-    reads = [each for each in canned.requests if each.route.startswith("GET")]
+    # The first read of each job counts, because a slow read is hedged.
+    reads = [each for each in reversed(canned.requests) if each.route.startswith("GET")]
     assert {
         each.route[-1]: (round(each.at), round(float(each.query.get("wait", 0)))) for each in reads
     } == {

@@ -11,7 +11,7 @@ import pytest
 
 from quorate import Client, Conflict, NotFound, OutcomeUnknown, Unavailable
 from quorate.cli import main
-from quorate.clients.transport import Response, Transport, _Failure
+from quorate.clients.transport import FailedTry, Response, Transport
 from quorate.testing import local_node
 
 STEPS = [{"id": "a", "name": "t"}]
@@ -30,7 +30,7 @@ class Wire:
             outcome = await ask(transport, node, method, path, **more)
             if self.loses and method != "GET" and isinstance(outcome, Response):
                 self.loses -= 1
-                return _Failure(Unavailable("the answer was lost"), may_have_applied=True)
+                return FailedTry(Unavailable("the answer was lost"), may_have_applied=True)
             return outcome
 
         monkeypatch.setattr(Transport, "_send_once", lossy)
@@ -113,7 +113,7 @@ async def test_a_job_that_started_may_have_been_changed_before(
             return await ask(transport, node, method, path, **more)
         await ask(transport, node, method, path, **more)
         await job.cancel()
-        return _Failure(Unavailable("the answer was lost"), may_have_applied=True)
+        return FailedTry(Unavailable("the answer was lost"), may_have_applied=True)
 
     monkeypatch.setattr(Transport, "_send_once", begun)
     with pytest.raises(OutcomeUnknown, match="may have been changed"):

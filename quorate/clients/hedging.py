@@ -1,0 +1,262 @@
+"""Hedged requests: after a second of silence, a copy of a request goes out on a new connection.
+
+One address may lead to many nodes, of which one is frozen. The client cannot tell that from a slow
+cluster, so the original request stays open, and the first success counts. `HedgeBudget` limits the
+load that copies add to a slow cluster.
+
+A node may handle the losing request after the call has returned. Only requests for which that is
+harmless are hedged: see `Transport.request`.
+
+The original runs in the caller's task or thread. Each copy has a task or thread of its own, and
+shares only its `outcome`, which the caller polls.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import copy_context
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from ..errors import ClientClosed, QuorateError, Unavailable
+from .connection.blocking_sockets import SocketPool
+from .connection.failed_try import FailedTry
+from .connection.http1 import Response, Timeout, origin_of
+from .connection.per_loop_connections import LoopConnections
+from .connection.sync_async_bridge import is_blocking, now, sleep
+
+if TYPE_CHECKING:
+    from .transport import Transport
+
+SILENCE_SECONDS = 1.0
+SHORT_SILENCE_SECONDS = 0.5  # For a try with less than SHORT_TRY_SECONDS, as in a web server.
+SHORT_TRY_SECONDS = 4.0
+POLL_SECONDS = 0.02
+OPEN_COPIES_MAX = 3
+BODY_BYTES_MAX = 100_000
+TOKENS_MAX = 10.0
+TOKENS_PER_REQUEST = 0.1
+
+Outcome = Response | FailedTry | QuorateError  # The last is a final refusal.
+
+
+class HedgeBudget:
+    """A client's token bucket. A copy takes a token, which is refunded if copying has helped.
+    Threads use no lock, because a lost update only allows one copy more or less."""
+
+    tokens = TOKENS_MAX
+
+    def add(self, tokens: float) -> None:
+        self.tokens = min(self.tokens + tokens, TOKENS_MAX)
+
+
+@dataclass
+class _Copy:
+    node: str
+    sent_at: float
+    outcome: Outcome | None = None
+
+
+class _CopyWonError(Exception):
+    """Ends a blocking wait for the original request."""
+
+
+class HedgedTry:
+    """One try of a request, with its copies. `node` is finally the address that has answered."""
+
+    _timer: asyncio.TimerHandle
+
+    def __init__(
+        self, transport: Transport, node: str, method: str, path: str, options: dict[str, Any]
+    ) -> None:
+        """`options` are the keyword arguments of `Transport._send_once`."""
+        self.node = node
+        self._transport = transport
+        self._method = method
+        self._path = path
+        self._options = options
+        self._timeout: Timeout = options["timeout"]
+        is_short = self._timeout.total < SHORT_TRY_SECONDS
+        self._silence_seconds = SHORT_SILENCE_SECONDS if is_short else SILENCE_SECONDS
+        self._begun_at = now()
+        self._copies: list[_Copy] = []
+        self._cancels: list[Callable[[], object]] = []
+        self._ip_address = transport._sockets.rotation.current(origin_of(node).host_and_port)
+
+    async def send(self) -> Response | FailedTry:
+        """Returns the outcome of the try, or raises its refusal."""
+        self._transport._hedge_budget.add(TOKENS_PER_REQUEST)
+        try:
+            try:
+                outcome = await (self._wait_in_thread() if is_blocking() else self._wait_on_loop())
+            except QuorateError as refusal:
+                if not self._copies or isinstance(refusal, ClientClosed):
+                    raise
+                outcome = refusal
+            if self._copies:
+                outcome = await self._settle(outcome)
+        finally:
+            for cancel in self._cancels:
+                cancel()
+        if isinstance(outcome, QuorateError):
+            raise outcome
+        assert outcome is not None
+        return outcome
+
+    # -- the original, whose outcome is None if a copy has won -------------------------------------
+
+    async def _wait_on_loop(self) -> Outcome | None:
+        interrupt = asyncio.timeout(None)
+        loop = asyncio.get_running_loop()
+        self._timer = loop.call_later(self._silence_seconds, self._poll_on_loop, interrupt)
+        try:
+            async with interrupt:
+                return await self._transport._send_once(
+                    self.node, self._method, self._path, **self._options
+                )
+        except TimeoutError:
+            if not interrupt.expired():
+                raise
+            return None
+        finally:
+            self._timer.cancel()
+
+    def _poll_on_loop(self, interrupt: asyncio.Timeout) -> None:
+        try:
+            seconds = self._poll()
+        except _CopyWonError:
+            interrupt.reschedule(0)
+        else:
+            loop = asyncio.get_running_loop()
+            self._timer = loop.call_later(seconds, self._poll_on_loop, interrupt)
+
+    async def _wait_in_thread(self) -> Outcome | None:
+        on_silence = self._silence_seconds, self._poll
+        try:
+            return await self._transport._send_once(
+                self.node, self._method, self._path, **self._options, on_silence=on_silence
+            )
+        except _CopyWonError:
+            return None
+
+    def _poll(self) -> float:
+        """Sends a copy if one is due, and returns the seconds until the next call."""
+        if self._winner() is not None:
+            raise _CopyWonError
+        if self._is_copy_due():
+            self._start_copy()
+        # Thousands of requests may wait for a token.
+        return POLL_SECONDS if self._copies else self._silence_seconds / 4
+
+    # -- copies ------------------------------------------------------------------------------------
+
+    def _seconds_left(self) -> float:
+        return self._begun_at + self._timeout.total - now()
+
+    def _is_copy_due(self) -> bool:
+        if self._transport._hedge_budget.tokens < 1 or self._transport._is_closed:
+            return False
+        if self._copies and now() - self._copies[-1].sent_at < self._silence_seconds:
+            return False
+        outcomes = [copy.outcome for copy in self._copies]
+        if any(isinstance(outcome, QuorateError) for outcome in outcomes):
+            return False
+        return outcomes.count(None) < OPEN_COPIES_MAX and self._seconds_left() > POLL_SECONDS
+
+    def _start_copy(self) -> None:
+        transport = self._transport
+        transport._hedge_budget.tokens -= 1
+        rotation = transport._sockets.rotation
+        host = origin_of(self.node).host_and_port
+        self._ip_address = self._ip_address or rotation.current(host)
+        rotation.failed(host, self._ip_address)
+        used = [self.node, *(copy.node for copy in self._copies)]
+        copy = _Copy(transport._least_used_node(used), now())
+        if is_blocking():
+            sockets = SocketPool(transport.credentials)
+            sockets.rotation = rotation
+            self._cancels.append(sockets.close)
+            arguments = self._send_copy_in_thread, copy, sockets
+            thread = threading.Thread(
+                target=copy_context().run, args=arguments, name="quorate-hedge", daemon=True
+            )
+            try:
+                thread.start()
+            except RuntimeError:  # Calls work even where no thread can start.
+                return
+        else:
+            self._cancels.append(asyncio.create_task(self._send_copy_on_loop(copy)).cancel)
+        self._copies.append(copy)
+
+    def _send_copy_in_thread(self, copy: _Copy, sockets: SocketPool) -> None:
+        with suppress(StopIteration):
+            self._send_copy(copy, sockets).send(None)
+
+    async def _send_copy_on_loop(self, copy: _Copy) -> None:
+        connections = self._transport._connect(discovers=False)
+        try:
+            await self._send_copy(copy, connections)
+        finally:
+            await connections.close()
+
+    async def _send_copy(self, copy: _Copy, pool: SocketPool | LoopConnections) -> None:
+        """Sends a copy through a new pool, because idle connections may lead to the frozen node."""
+        timeout = Timeout(max(self._seconds_left(), POLL_SECONDS), self._timeout.connect)
+        options = {**self._options, "timeout": timeout, "pool": pool}
+        try:
+            copy.outcome = await self._transport._send_once(
+                copy.node, self._method, self._path, **options
+            )
+        except QuorateError as refusal:
+            copy.outcome = refusal
+
+    # -- the outcome -------------------------------------------------------------------------------
+
+    def _winner(self) -> _Copy | None:
+        for copy in self._copies:
+            if isinstance(copy.outcome, Response):
+                return copy
+            # A refusal of a write says nothing about the other copies, and a proxy's about none.
+            is_refused = isinstance(copy.outcome, QuorateError) and _is_from_node(copy.outcome)
+            if is_refused and self._method == "GET":
+                return copy
+        return None
+
+    async def _settle(self, outcome: Outcome | None) -> Outcome | None:
+        """Combines the outcome of the original with those of its copies."""
+        if self._method != "GET" and not _may_have_applied(outcome):
+            await self._wait_for_copies()
+            if any(_may_have_applied(copy.outcome) for copy in self._copies):
+                error = Unavailable(f"{self.node} gave no answer to a copy of the request")
+                outcome = FailedTry(error, may_have_applied=True)
+        if not isinstance(outcome, Response) and (winner := self._winner()) is not None:
+            outcome = winner.outcome
+            if now() - winner.sent_at < self._silence_seconds:  # The cluster is not slow.
+                self._transport._hedge_budget.add(len(self._copies) + 1)
+                if winner.node != self.node:
+                    self._transport.leave(self.node)
+            self.node = winner.node
+        if isinstance(outcome, Response) and self._method != "GET":
+            return outcome._replace(is_repeated=True)
+        return outcome
+
+    async def _wait_for_copies(self) -> None:
+        """Gives the open copies as much time as the original has taken."""
+        until = now() + min(now() - self._begun_at, self._seconds_left())
+        while now() < until and self._winner() is None:
+            if all(copy.outcome is not None for copy in self._copies):
+                return
+            await sleep(POLL_SECONDS)
+
+
+def _is_from_node(refusal: QuorateError) -> bool:
+    return not (isinstance(refusal, Unavailable) or refusal.code.startswith("http_"))
+
+
+def _may_have_applied(outcome: Outcome | None) -> bool:
+    if isinstance(outcome, FailedTry):
+        return outcome.may_have_applied
+    return not isinstance(outcome, QuorateError)
