@@ -9,6 +9,8 @@ import asyncio
 import logging
 import random
 import time
+from functools import partial
+from math import inf
 from typing import Any, NamedTuple
 
 import aiohttp
@@ -17,7 +19,12 @@ import msgspec
 from ..clients.connection.addresses import NodeAddresses, NodeReport, TwoClustersError
 from ..clients.connection.credentials import is_auth_failure
 from ..clients.connection.host_rotation import HostRotation, RotatingConnector
-from ..clients.connection.member_discovery import chosen_report, read_cluster_body, session_get
+from ..clients.connection.member_discovery import (
+    LEADER_HEADER,
+    chosen_report,
+    read_cluster_body,
+    session_get,
+)
 from ..clients.texts.secret_masking import mask_urls
 from ..errors import WorkerRefused
 from ..wire import decoders, frames
@@ -27,6 +34,7 @@ from ..wire.parsing import trace_ids as traces
 from .connection_failure_logging import OutageLog
 from .frame_decoding import CAPABILITIES, decode_frame
 from .function_wakeups import wake_durable_functions
+from .hedged_handshakes import first_answer
 from .link_interface import LEAVE_SECONDS, KeyRefused, LinkLost, LinkParts
 from .worker_labels import current_labels
 
@@ -37,7 +45,11 @@ BACKOFF_FIRST_SECONDS = 0.05
 BACKOFF_MAX_SECONDS = 2.0
 STOPPING_BACKOFF_MAX_SECONDS = 0.25  # A stopping worker has only seconds to find the leader.
 DOUBT_SECONDS = 0.5
-RELAY = "X-Quorate-Relay"  # asks a node to pass the stream on to the leader
+# Asks a node to pass the stream on to the leader. The response has it if the node does so.
+RELAY = "X-Quorate-Relay"
+HANDSHAKE_TRIES = 2  # Each reaches the leader, which a returning fleet may saturate.
+PINGS_PER_TTL = 10
+UNANSWERED_PINGS_MAX = 2
 NOT_LEADER_STATUS = 503
 FRAME_BYTES_MAX = 64 * 1024 * 1024
 TRANSIENT_ERRORS = frozenset({"try_again", "not_leader", "no_quorum", "overloaded", "draining"})
@@ -60,6 +72,9 @@ class WebSocketLink:
         self._received_at = 0.0
         self._sent_at = 0.0
         self._heartbeat_due = False
+        self._ping_due = False
+        self._silent_rounds = 0  # of `_check_relay`, since the last frame or pong
+        self._left_relay_at = -inf
         self._node_supports_usage = False  # Nodes of earlier releases do not.
         self._usage: tuple[float, int | None] | None = None  # a reading that is not sent yet
         self._draining = False
@@ -139,24 +154,22 @@ class WebSocketLink:
         socket = await self._connect(route)
         try:
             await self._register(socket, route.url)
-            await self._exchange_frames(socket, route)
+            headers = socket._response.headers  # aiohttp has no public access to them.
+            if route.is_relayed:  # The leader may have changed since the worker asked.
+                route = route._replace(leader=headers.get(LEADER_HEADER, route.leader).rstrip("/"))
+            self._finder.connected(route)
+            await self._exchange_frames(socket, route, has_relay=RELAY in headers)
         finally:
             self._parts.reports.steps.close()
             self._close(socket)
 
     async def _connect(self, route: LeaderRoute) -> aiohttp.ClientWebSocketResponse:
-        assert self._session is not None
         url = route.url
+        tries = HANDSHAKE_TRIES if route.is_relayed else 1
         try:
             # A paused or unreachable node must not hold us: another one leads by now.
             async with asyncio.timeout(CONNECT_SECONDS):
-                return await self._session.ws_connect(
-                    f"{url}/v1/workers/stream",
-                    protocols=(frames.SUBPROTOCOL,),
-                    max_msg_size=FRAME_BYTES_MAX,
-                    timeout=aiohttp.ClientWSTimeout(ws_close=1.0),
-                    headers={RELAY: "1"} if route.is_relayed else None,
-                )
+                return await first_answer(partial(self._handshake, route), tries, self._close)
         except aiohttp.WSServerHandshakeError as error:
             if is_auth_failure(error.status, error.headers):
                 raise KeyRefused(url) from error
@@ -171,6 +184,17 @@ class WebSocketLink:
             self._finder.missed(route.leader)
             raise
 
+    async def _handshake(self, route: LeaderRoute) -> aiohttp.ClientWebSocketResponse:
+        assert self._session is not None
+        return await self._session.ws_connect(
+            f"{route.url}/v1/workers/stream",
+            protocols=(frames.SUBPROTOCOL,),
+            max_msg_size=FRAME_BYTES_MAX,
+            timeout=aiohttp.ClientWSTimeout(ws_close=1.0),
+            headers={RELAY: "1"} if route.is_relayed else None,
+            autoping=False,  # Otherwise aiohttp hides the pongs.
+        )
+
     def _close(self, socket: aiohttp.ClientWebSocketResponse) -> None:
         """Closes the socket in the background, because a silent node would not answer the
         handshake."""
@@ -180,7 +204,7 @@ class WebSocketLink:
 
     def _take_leader_hint(self, error: aiohttp.WSServerHandshakeError) -> None:
         """Takes the leader's address from a follower's refusal, if it has one."""
-        leader = error.headers.get("X-Quorate-Leader", "") if error.headers else ""
+        leader = error.headers.get(LEADER_HEADER, "") if error.headers else ""
         if leader.startswith("http"):
             self._finder.hint = leader.rstrip("/")
 
@@ -235,7 +259,7 @@ class WebSocketLink:
         parts.on_registered()
 
     async def _exchange_frames(
-        self, socket: aiohttp.ClientWebSocketResponse, route: LeaderRoute
+        self, socket: aiohttp.ClientWebSocketResponse, route: LeaderRoute, *, has_relay: bool
     ) -> None:
         loop = asyncio.get_running_loop()
         tasks = [
@@ -244,6 +268,8 @@ class WebSocketLink:
             loop.create_task(self._watch(route)),
             loop.create_task(self._check_leader(route.leader)),
         ]
+        if has_relay:
+            tasks.append(loop.create_task(self._check_relay()))
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -258,7 +284,13 @@ class WebSocketLink:
     ) -> from_node.Incoming | None:
         """Reads the next frame, or None for an unknown type. Raises LinkLost if the node is
         gone."""
-        message = await socket.receive()
+        while True:
+            message = await socket.receive()
+            self._silent_rounds = 0
+            if message.type is aiohttp.WSMsgType.PING:
+                await socket.pong(message.data)
+            elif message.type is not aiohttp.WSMsgType.PONG:
+                break
         if message.type is not aiohttp.WSMsgType.BINARY:
             # A node that could not deregister the worker sends `moved` or `error` first.
             self._has_left = self._bye_sent and message.type is aiohttp.WSMsgType.CLOSE
@@ -333,6 +365,9 @@ class WebSocketLink:
             if (usage := self._usage) is not None:
                 self._usage = None
                 await socket.send_bytes(frames.encode(from_worker.Usage(*usage)))
+            if self._ping_due:
+                self._ping_due = False
+                await socket.ping()
             if self._heartbeat_due:
                 self._heartbeat_due = False
                 await socket.send_bytes(frames.encode(from_worker.Heartbeat()))
@@ -374,9 +409,27 @@ class WebSocketLink:
             ):
                 self._usage = usage
                 self._parts.reports.wake.set()
-            if loop.time() - self._sent_at >= self._ttl_seconds / 4:
+            # If a relay freezes, the worker has only the rest of the TTL to find another node.
+            if route.is_relayed or loop.time() - self._sent_at >= self._ttl_seconds / 4:
                 self._heartbeat_due = True
                 self._parts.reports.wake.set()
+
+    async def _check_relay(self) -> None:
+        """Reconnects if the node that relays the stream is frozen. That node answers pings itself,
+        so a slow leader causes no reconnection."""
+        loop = asyncio.get_running_loop()
+        while True:
+            await asyncio.sleep(max(self._ttl_seconds / PINGS_PER_TTL, DOUBT_SECONDS))
+            self._silent_rounds += 1  # Unlike seconds, rounds do not pass in a blocked loop.
+            # A pong may also wait behind a large frame, which then gets a whole TTL the next time.
+            may_leave = loop.time() - self._left_relay_at > self._ttl_seconds
+            if self._silent_rounds > UNANSWERED_PINGS_MAX and may_leave:
+                self._left_relay_at = loop.time()
+                raise LinkLost(
+                    "the node that relays the stream is silent, so the worker connects again"
+                )
+            self._ping_due = True
+            self._parts.reports.wake.set()
 
     async def _check_leader(self, url: str) -> None:
         """Asks other nodes who leads when this node is silent although a response is due.
@@ -409,6 +462,8 @@ class WebSocketLink:
 CONNECT_SECONDS = 3.0
 SECOND_OPINION_SECONDS = 1.0
 OUT_OF_REACH_SECONDS = 30.0
+RELAY_TRIES = 3
+RELAY_FAILURES_MAX = 15  # After this many in a row, all addresses are equal again.
 
 
 class LeaderRoute(NamedTuple):
@@ -442,12 +497,17 @@ class LeaderFinder:
     """Finds the leader among the configured nodes and the members that the cluster named last.
 
     If a node has redirected the worker, that `hint` is used once instead of asking.
+
+    A worker whose stream was relayed reconnects through the same address. Behind a firewall, each
+    try of a member's own address would cost seconds of the worker's TTL.
     """
 
     def __init__(self, nodes: list[str], *, has_tls_files: bool = False) -> None:
         self._requires_tls = has_tls_files and all(node.startswith("https:") for node in nodes)
         self.addresses = NodeAddresses(nodes)
         self.hint: str | None = None
+        self._relay: str | None = None
+        self._relay_failures = 0
         self.session: aiohttp.ClientSession | None = None
         self._unreachable_until: dict[
             str, float
@@ -456,6 +516,8 @@ class LeaderFinder:
     async def leader(self) -> LeaderRoute:
         """Returns a route to the leader. Raises LinkLost if no node answers."""
         hint, self.hint = self.hint, None
+        if self._relay is not None and self._relay not in self.addresses.superseded:
+            return await self._relayed_route(self._relay)
         if hint and not self._is_unreachable(hint) and hint not in self.addresses.superseded:
             return LeaderRoute(hint, hint)
         reachable: str | None = None
@@ -479,6 +541,29 @@ class LeaderFinder:
         # This node knows no leader, but may have become the leader when the worker connects.
         return LeaderRoute(reachable, reachable)
 
+    async def _relayed_route(self, relay: str) -> LeaderRoute:
+        """Returns a route through `relay`, or else through one other node that answers quickly."""
+        self._relay_failures += 1  # until `connected` is called
+        if self._relay_failures >= RELAY_FAILURES_MAX:
+            self._relay = None
+        others = [node for node in self._nodes_by_preference() if node != relay]
+        error_type: type[LinkLost] = ClusterUnreachable
+        for node in [relay, *others[:1]]:
+            seconds = CONNECT_SECONDS if node == relay else SECOND_OPINION_SECONDS
+            try:
+                leader = await self._ask_for_leader(node, seconds)
+            except (aiohttp.ClientError, TimeoutError, OSError, ValueError):
+                continue
+            if leader is not None:
+                return LeaderRoute(node, leader)
+            error_type = LinkLost
+        raise error_type(f"the worker finds no leader through {mask_urls(relay)}")
+
+    def connected(self, route: LeaderRoute) -> None:
+        """Records the route over which the worker has registered."""
+        self._relay = route.url if route.is_relayed else None
+        self._relay_failures = 0
+
     def missed(self, leader: str) -> None:
         """Marks the leader's advertised address as unreachable for a while."""
         self._unreachable_until[leader] = time.monotonic() + OUT_OF_REACH_SECONDS
@@ -498,6 +583,7 @@ class LeaderFinder:
         except (KeyRefused, aiohttp.ClientError, TimeoutError, OSError, ValueError):
             self.missed(leader)
             return False
+        self._relay = None
         return True
 
     async def another_leads(self, url: str) -> bool:
@@ -505,8 +591,9 @@ class LeaderFinder:
         others = [node for node in self._nodes_by_preference() if node.rstrip("/") != url]
         if not others:
             return False
+        seconds = CONNECT_SECONDS if self._relay else SECOND_OPINION_SECONDS
         try:
-            leader = await self._ask_for_leader(others[0], SECOND_OPINION_SECONDS)
+            leader = await self._ask_for_leader(self._relay or others[0], seconds)
         except (KeyRefused, aiohttp.ClientError, TimeoutError, OSError, ValueError):
             return False
         if leader is None or leader == url:
@@ -523,8 +610,10 @@ class LeaderFinder:
         return self.addresses.in_turn(now, nodes)
 
     async def _ask_for_leader(self, node: str, seconds: float) -> str | None:
+        is_only_way = node == self._relay or self.addresses.nodes == [node]
+        fetch = partial(self._fetch_cluster_view, node, seconds)
         try:
-            view = await self._fetch_cluster_view(node, seconds)
+            view = await first_answer(fetch, RELAY_TRIES if is_only_way else 1)
         except (aiohttp.ClientError, TimeoutError, OSError, ValueError):
             self.addresses.record_failure(node, time.monotonic(), is_silent=True)
             raise

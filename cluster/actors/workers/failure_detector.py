@@ -212,6 +212,8 @@ class FailureDetector(Actor):
         if session.has_exited:
             return session.grace_ms
         grace_ms = self._return_ms if session.is_awaited else session.grace_ms
+        if session.is_indirect:  # The proxy may have closed the connection, and not the worker.
+            grace_ms = max(grace_ms, self._ttl_ms)
         return max(grace_ms, self._registry.returning.grace_ms(session, self._ttl_ms))
 
     async def _check_sessions(self) -> None:

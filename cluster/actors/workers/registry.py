@@ -167,6 +167,7 @@ class WorkerRegistry:
         sink: WorkerSink,
         *,
         reclaims: bool = False,
+        is_indirect: bool = False,
     ) -> tuple[int, Attempts]:
         """Register or reconnect a worker. Return its id, and the attempts in `running` that it no
         longer owns. With `reclaims`, a worker that was declared lost keeps the attempts whose jobs
@@ -196,6 +197,7 @@ class WorkerRegistry:
             old.sink.close_moved(self._raft.leader_http)
         # The session gets its sink last, so that nothing is sent before the registration response.
         session = Session(worker_id, None, self._clock.monotonic_ms(), self._grace_ms)
+        session.is_indirect = is_indirect
         self.add(session)
         while True:  # More assignments may commit during each release.
             held = self.held_attempts(worker_id)

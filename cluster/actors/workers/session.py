@@ -33,6 +33,7 @@ class Session:
         "has_culprit",
         "has_exited",
         "is_awaited",
+        "is_indirect",
         "is_last",
         "is_reserved",
         "key_id",
@@ -60,6 +61,7 @@ class Session:
         self.check_slot: int | None = None  # see `LivenessTimers`
         self.is_awaited = False  # It is lost, but has time to return to its last attempts.
         self.has_exited = False  # The watchdog has seen the worker's process end.
+        self.is_indirect = False  # Its connection passes through a proxy or another node.
         self.is_last = False  # Gets jobs only when other workers are full. See `Deprioritiser`.
         self.is_reserved = False  # Reserved for a single job. See `Quarantine`.
         self.has_culprit = False  # The watchdog has identified the job that blocks this worker.

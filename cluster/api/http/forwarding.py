@@ -432,6 +432,7 @@ async def relay_websocket(
         raise ProblemError("not_leader", f"the leader cannot be reached: {error}") from None
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(leader_socket.close)
+        worker_socket.headers[RELAY_HEADER] = "1"
         await worker_socket.prepare(request)
         stack.push_async_callback(worker_socket.close)
         relays = [

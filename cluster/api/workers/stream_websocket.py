@@ -31,6 +31,7 @@ from cluster.api.access.queue_scope import may_see_worker, require_this_cell, se
 from cluster.api.access.role_permissions import WORK
 from cluster.api.endpoint_framework import HANDLER_STATE, SERVICES, ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError
+from cluster.api.http.forwarding import RELAY_HEADER
 from cluster.api.http.turn_limit import TurnLimit
 from cluster.api.jobs.lookup_and_listing import parse_worker_id
 from cluster.api.jobs.output_limits import OutputChecker
@@ -60,6 +61,7 @@ REPORTS_AT_ONCE = 1_000  # progress or log items handled between yields
 DONE_AT_ONCE = 16_384  # the most results that our workers send in one frame
 RESULTS_WAITING_MAX = 20_000  # items; beyond this the socket is not read
 ELSEWHERE_MS = 1_000  # the delay of a job that this worker is too old to resume
+INDIRECT_HEADERS = (RELAY_HEADER, "X-Forwarded-For", "Forwarded")  # from a worker or its proxy
 
 KEYRING: web.AppKey[Keyring] = web.AppKey("keyring", Keyring)
 CONNECTIONS: web.AppKey[set[Any]] = web.AppKey("connections", set[Any])
@@ -139,6 +141,7 @@ class WorkerConnection:
         self._registry = services.registry
         self._socket = socket
         self._address = request.remote or ""
+        self._is_indirect = any(name in request.headers for name in INDIRECT_HEADERS)
         self._keyring = request.app[KEYRING]
         self._credential = request_api_key(request.headers)
         self._prefix = PRINCIPAL.get().prefix
@@ -386,6 +389,7 @@ class WorkerConnection:
             running,
             self,
             reclaims=self._runs_celery or wire.RETURNS in offer.speaks,
+            is_indirect=self._is_indirect,
         )
         self._registry.note_api_key(self.worker_id, PRINCIPAL.get().id)
         self._committer = ResultCommitter(
