@@ -27,6 +27,7 @@ from .connection.failed_try import FailedTry
 from .connection.http1 import Response, Timeout, origin_of
 from .connection.per_loop_connections import LoopConnections
 from .connection.sync_async_bridge import is_blocking, now, sleep
+from .full_cluster import NO_ROOM_CODES
 
 if TYPE_CHECKING:
     from .transport import Transport
@@ -162,7 +163,7 @@ class HedgedTry:
         if self._copies and now() - self._copies[-1].sent_at < self._silence_seconds:
             return False
         outcomes = [copy.outcome for copy in self._copies]
-        if any(isinstance(outcome, QuorateError) for outcome in outcomes):
+        if any(map(_is_refusal, outcomes)):
             return False
         return outcomes.count(None) < OPEN_COPIES_MAX and self._seconds_left() > POLL_SECONDS
 
@@ -254,6 +255,13 @@ class HedgedTry:
 
 def _is_from_node(refusal: QuorateError) -> bool:
     return not (isinstance(refusal, Unavailable) or refusal.code.startswith("http_"))
+
+
+def _is_refusal(outcome: Outcome | None) -> bool:
+    """Returns whether the cluster would refuse a further copy too."""
+    if isinstance(outcome, FailedTry):
+        return outcome.error.code in (*NO_ROOM_CODES, "overloaded")
+    return isinstance(outcome, QuorateError)
 
 
 def _may_have_applied(outcome: Outcome | None) -> bool:

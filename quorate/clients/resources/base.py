@@ -59,6 +59,7 @@ class Resource(Generic[V]):
         replayable: bool = True,
         headers: Mapping[str, str] | None = None,
         answer_seconds: float = ATTEMPT_TIMEOUT_SECONDS,
+        may_arrive_late: bool = False,
     ) -> T:
         """Sends `body` as JSON through `Transport.request`, and decodes the response as `view`."""
         encoded = None if body is None else payloads.encode_payload(self._with_items(body))
@@ -70,6 +71,7 @@ class Resource(Generic[V]):
             headers=headers,
             replayable=replayable,
             answer_seconds=answer_seconds,
+            may_arrive_late=may_arrive_late,
         )
         return read(response.body, view, method)
 

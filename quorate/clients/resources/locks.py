@@ -85,10 +85,8 @@ class Locks(Pageable[LockView], Readable[LockView]):
 
     async def _keep(self, name: str, owner: str, ttl_seconds: float) -> None:
         """Renews a lease whose TTL never changes, so that a late copy cannot shorten it."""
-        body = encode_payload(LockRenewal(owner, ttl_seconds=ttl_seconds))
-        path = self._item_path(name)
-        response = await self._transport.request("PUT", path, body, may_arrive_late=True)
-        read(response.body, LockView, "PUT")
+        body = LockRenewal(owner, ttl_seconds=ttl_seconds)
+        await self._request(LockView, "PUT", self._item_path(name), body, may_arrive_late=True)
 
     async def release(self, name: str, owner: str) -> None:
         """Releases the lock to the next waiter. Raises Conflict if `owner` does not hold it."""

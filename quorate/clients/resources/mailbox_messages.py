@@ -102,7 +102,9 @@ class Messages(Resource[MessageView]):
             body |= {"task": _task_name(to), "unique_key": to.key, "queue": to.queue}
         else:
             path = path_of("jobs", _id_of(to), "messages")
-        return await self._request(SentMessage, "POST", path, body, headers=headers)
+        return await self._request(
+            SentMessage, "POST", path, body, headers=headers, may_arrive_late=True
+        )
 
     async def _submit_or_send(
         self, job: JobRequest, body: dict[str, Any], headers: dict[str, str] | None
@@ -114,7 +116,7 @@ class Messages(Resource[MessageView]):
         while True:
             try:
                 sent = await self._request(
-                    SentMessage, "POST", "/v1/messages", body, headers=headers
+                    SentMessage, "POST", "/v1/messages", body, headers=headers, may_arrive_late=True
                 )
                 break
             except MailboxClosed as error:

@@ -229,7 +229,9 @@ class Templates(CrudResource[TemplateView]):
             None if delay is None else to_seconds(delay),
         )  # fmt: skip
         path = self._item_path(name, "submit")
-        response = await self._transport.request("POST", path, payloads.encode_payload(body))
+        response = await self._transport.request(
+            "POST", path, payloads.encode_payload(body), may_arrive_late=True
+        )
         created = read(response.body, dict[str, Any], "POST")
         client = self._client
         if "steps" in created:

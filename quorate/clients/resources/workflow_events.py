@@ -47,4 +47,6 @@ class Events(Resource[SentEvent]):
         headers = {"Idempotency-Key": uuid4().hex}
         if body.logical_time is not None:
             headers[JOB_HEADER] = CURRENT.get()().job_id
-        return await self._request(SentEvent, "POST", self._item_path(name), body, headers=headers)
+        return await self._request(
+            SentEvent, "POST", self._item_path(name), body, headers=headers, may_arrive_late=True
+        )

@@ -194,7 +194,9 @@ def wait_until_sent(tag: str) -> None:
 
 def _post(cluster: Cluster, path: str, body: object, headers: dict[str, str]) -> bytes:
     is_from_job = get_current_worker_task() is not None
-    return cluster.request("POST", path, body, headers=headers, is_from_job=is_from_job)
+    return cluster.request(
+        "POST", path, body, headers=headers, is_from_job=is_from_job, may_arrive_late=True
+    )
 
 
 def _submit_small(cluster: Cluster, job: dict[str, Any], headers: dict[str, str]) -> bool:
