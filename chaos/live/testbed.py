@@ -116,7 +116,7 @@ class MemoryCgroup:
         paths = {controllers: path.strip("/") for _, controllers, path in entries}
         self._is_v1 = "memory" in paths
         own = CGROUPS / "memory" / paths["memory"] if self._is_v1 else CGROUPS / paths.get("", "")
-        self._folder = own / f"quorate-{os.getpid()}"
+        self._folder = own / f"quorate-{os.getpid()}-{id(self):x}"
 
     def __enter__(self) -> Self:
         limit = "memory.limit_in_bytes" if self._is_v1 else "memory.max"

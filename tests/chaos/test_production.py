@@ -13,8 +13,10 @@ import pytest
 from chaos.live.processes import ROOT
 from chaos.live.production import ledger
 from chaos.live.production.deploys import Deploys
+from chaos.live.production.full import Full
 from chaos.live.production.installation import install
-from chaos.live.production.rig import Application, find_nginx
+from chaos.live.production.nginx import find_nginx
+from chaos.live.production.rig import Application
 from chaos.live.production.upgrade import Upgrade
 from chaos.live.production.year import Year, growth_faults
 from chaos.live.testbed import NotPossibleError
@@ -25,7 +27,7 @@ NIGHTLY = [pytest.mark.nightly, pytest.mark.timeout(1_800)]
 BEFORE_NAMES: dict[str, Application] = {"0.2.0": "plain", "0.3.0": "strict"}
 
 
-async def faults_of(scenario: Deploys | Upgrade | Year, folder: Path) -> list[str]:
+async def faults_of(scenario: Deploys | Full | Upgrade | Year, folder: Path) -> list[str]:
     try:
         find_nginx()
         faults = await scenario.run(folder, install(ROOT, folder / "venv"))
@@ -86,6 +88,14 @@ async def test_small_nodes_run_for_a_year_without_an_operator(folder: Path) -> N
     """The volumes are smaller than those of the command, so that the year takes under 30
     minutes."""
     assert await faults_of(Year(volume_mb=1024, volumes=5), folder) == []
+
+
+@pytest.mark.counts_work
+@pytest.mark.real
+@pytest.mark.nightly
+@pytest.mark.timeout(1_200)
+async def test_a_full_cluster_drains_behind_nginx(folder: Path) -> None:
+    assert await faults_of(Full(), folder) == []
 
 
 @pytest.mark.parametrize(

@@ -5,5 +5,5 @@
 As in the manual, the shop is a named application, and the nodes start from `config/production.toml`
 with API keys and TLS. `installation` builds the wheels and the environment, and `rig` runs the
 processes. The tasks write their side effects to the `ledger`, which the cluster knows nothing
-about. `deploys`, `upgrade` and `year` are the scenarios.
+about. `deploys`, `upgrade`, `full` and `year` are the scenarios.
 """

@@ -5,6 +5,7 @@
     python -m chaos.live.production upgrade ../older-checkout
     python -m chaos.live.production --application plain upgrade ../checkout-of-0.2.0
     python -m chaos.live.production year
+    python -m chaos.live.production full
 
 After a failure, the exit code is 1, and the folder with the logs and the ledger is kept.
 """
@@ -24,8 +25,10 @@ from typing import get_args
 
 from chaos.live.processes import ROOT
 from chaos.live.production.deploys import Deploys
+from chaos.live.production.full import Full
 from chaos.live.production.installation import install
-from chaos.live.production.rig import Application, find_nginx
+from chaos.live.production.nginx import find_nginx
+from chaos.live.production.rig import Application
 from chaos.live.production.upgrade import Upgrade
 from chaos.live.production.year import Year
 from chaos.live.testbed import NotPossibleError
@@ -73,6 +76,11 @@ def _parser() -> argparse.ArgumentParser:
     upgrade = scenarios.add_parser("upgrade", help="upgrade nodes and workers under load")
     upgrade.add_argument("earlier", type=Path, help="a checkout of the release to start with")
     upgrade.set_defaults(scenario=lambda args: Upgrade(args.earlier, args.application))
+    full = scenarios.add_parser("full", help="fill, freeze and drain nodes; needs root privileges")
+    full.set_defaults(scenario=lambda args: Full(args.memory_mb))
+    full.add_argument(
+        "--memory-mb", type=positive, default=Full.memory_mb, help="the cgroup of each node"
+    )
     year = scenarios.add_parser("year", help="a year on small nodes; needs root privileges")
     year.set_defaults(scenario=_year)
     for flag, meaning in {

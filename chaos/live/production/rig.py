@@ -7,7 +7,6 @@ import itertools
 import mmap
 import os
 import secrets
-import shutil
 import ssl
 import sys
 from collections.abc import AsyncIterator, Mapping, Sequence
@@ -20,10 +19,10 @@ import aiohttp
 
 from chaos.live.judge.health import equal_digests
 from chaos.live.processes import Child, LocalCluster, free_ports, loopback_places
-from chaos.live.production.certificates import HOST_NAME, Certificates
+from chaos.live.production import nginx
+from chaos.live.production.certificates import Certificates
 from chaos.live.production.installation import shipped_settings
 from chaos.live.production.ledger import Ledger
-from chaos.live.testbed import NotPossibleError
 from quorate import Client
 from quorate.children import Process, stop_children
 from quorate.wire.tenants import Quotas
@@ -34,33 +33,6 @@ Application = Literal["named", "strict", "plain"]
 TENANTS = ("red", "blue")  # The payloads of red are encrypted.
 NODE = Path(__file__).with_name("cloud_node.py")
 PATIENCE_S = 120.0
-NGINX_CONFIG = """
-daemon off; master_process off; pid nginx.pid;
-events {{}}
-http {{
-  access_log off; client_max_body_size 16m; client_body_buffer_size 2m;
-  client_body_temp_path tmp; proxy_temp_path tmp; fastcgi_temp_path tmp;
-  uwsgi_temp_path tmp; scgi_temp_path tmp;
-  upstream nodes {{ {servers} keepalive 16; }}
-  server {{
-    listen 127.0.0.1:{port} ssl;
-    ssl_certificate {certificate}; ssl_certificate_key {key};
-    location / {{
-      proxy_pass https://nodes; proxy_http_version 1.1;
-      proxy_ssl_verify on; proxy_ssl_trusted_certificate {ca}; proxy_ssl_name {host_name};
-      proxy_set_header Connection ""; proxy_set_header Host $http_host;
-    }}
-  }}
-}}
-"""
-
-
-def find_nginx() -> str:
-    """Returns the path of nginx. Raises NotPossibleError if this machine cannot run the rig."""
-    nginx = shutil.which("nginx") or shutil.which("/usr/sbin/nginx")
-    if nginx is None or sys.platform != "linux":
-        raise NotPossibleError("the production rig needs Linux and nginx (apt install nginx-light)")
-    return nginx
 
 
 class Rig(LocalCluster):
@@ -70,6 +42,11 @@ class Rig(LocalCluster):
     paths, and add the files of secrets and certificates. An upgrade keeps the earlier file."""
 
     poll_s = 0.2
+    tasks_module = "shop.tasks"
+    web_module = "shop.web"
+    # If set, the shop trusts only the proxy's certificate, so it cannot use a node's own address.
+    reaches_only_proxy = False
+    proxy: Child
 
     def __init__(
         self,
@@ -113,6 +90,11 @@ class Rig(LocalCluster):
         for node in self.nodes:
             node.argv += self._certificates.issue(node)
             node.url = f"https://{node.http}"
+        self._proxy_certificates = self._certificates
+        if self.reaches_only_proxy:
+            (folder / "proxy").mkdir()
+            self._proxy_certificates = Certificates(folder / "proxy", programs)
+            self._proxy_certificates.issue(self.nodes[0])
 
     async def _launch_installed(
         self, argv: Sequence[str], log_path: Path, inherited: Mapping[str, str]
@@ -129,7 +111,7 @@ class Rig(LocalCluster):
             "SHOP_FOLDER": str(self.folder),
             "SHOP_APPLICATION": self.application,
             "QUORATE_NODES": f"https://127.0.0.1:{self._proxy_port}",
-            ca_variable: str(self._certificates.ca),
+            ca_variable: str(self._proxy_certificates.ca),
         }
         argv = [str(self.programs / "python") if word == sys.executable else word for word in argv]
         with log_path.open("ab") as log:
@@ -164,19 +146,12 @@ class Rig(LocalCluster):
             yield
 
     async def _start_proxy(self) -> None:
-        certificate = self._certificates.of(self.nodes[0])
-        text = NGINX_CONFIG.format(
-            servers=" ".join(f"server {node.http};" for node in self.nodes),
-            port=self._proxy_port,
-            certificate=certificate,
-            key=certificate.with_suffix(".key"),
-            ca=self._certificates.ca,
-            host_name=HOST_NAME,
+        certificate = self._proxy_certificates.of(self.nodes[0])
+        nodes = [node.http for node in self.nodes]
+        argv = nginx.configure(
+            self.folder, self._proxy_port, nodes, certificate, self._certificates.ca
         )
-        config = self.folder / "nginx.conf"
-        config.write_text(text)
-        proxy = [find_nginx(), "-e", "stderr", "-p", str(self.folder), "-c", str(config)]
-        await self.start_process("nginx", *proxy)
+        self.proxy = await self.start_process("nginx", *argv)
 
     async def start_web(self, name: str) -> None:
         """Starts a web server for each tenant, which takes all further requests."""
@@ -186,7 +161,7 @@ class Rig(LocalCluster):
         (port,) = free_ports(1)
         web = f"gunicorn --preload --workers 2 --threads 4 --bind 127.0.0.1:{port}"
         key = f"--env=QUORATE_KEY_FILE={tenant}.key"
-        await self.start_process(f"{name}-{tenant}", *web.split(), key, "shop.web")
+        await self.start_process(f"{name}-{tenant}", *web.split(), key, self.web_module)
         await self.until(lambda: self._is_listening(port), "gunicorn")
         self._web_ports[tenant] = port
 
@@ -232,8 +207,10 @@ class Rig(LocalCluster):
         shared = ["--queues", queues, "--key-file", "worker.key", "--no-command"]
         # The grace period is that of Kubernetes, and far longer than any task.
         flags = (*shared, "--grace-seconds", "30", *flags)
+        if self.reaches_only_proxy:
+            flags += ("--nodes", f"https://127.0.0.1:{self._proxy_port}")
         name = f"w{next(self._worker_numbers)}"
-        return await self.worker(name, "shop.tasks:app", slots, flags)
+        return await self.worker(name, f"{self.tasks_module}:app", slots, flags)
 
     async def stop_worker(self, worker: Child) -> None:
         if not worker.is_running:

@@ -28,6 +28,9 @@ CHECK_INTERVAL_S = 15.0
 _HEAD_END_BYTES = len(HEAD_END)
 _GET = ord("G")
 _SUBMISSION = f"POST {JOBS_PATH}".encode()
+# With `config/nginx/quorate.conf`, this precedes each request.
+_HEALTH_CHECK = b"HEAD /livez HTTP/1.1\r\nHost: quorate\r\n\r\n"
+_HEALTHY = b"HTTP/1.1 200 OK\r\n\r\n"
 
 # Sends the response to a request. None hands the request to the ordinary server instead.
 ReplyCallback = Callable[[bytes | None], None]
@@ -149,6 +152,10 @@ class FastConnection(asyncio.Protocol):
     def _start_request(self) -> None:
         """Starts the first request in the buffer, or returns if its body is incomplete."""
         received = self._received
+        if received == _HEALTH_CHECK:
+            self._request_length = len(received)
+            self._send_response(_HEALTHY)
+            return
         head_end = received.find(HEAD_END, 0, HEAD_BYTES_MAX)
         if head_end <= 0:
             self._hand_over()

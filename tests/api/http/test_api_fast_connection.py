@@ -329,3 +329,12 @@ def test_the_fast_parser_extracts_a_bearer_token() -> None:
     plain = parse_submission_head(head + b"Bearer qrt_1f_2e")
     assert plain is not None and (plain.length, plain.credential) == (7, "qrt_1f_2e")
     assert parse_submission_head(head + b"Basic YTpi") is None
+
+
+async def test_a_health_check_of_nginx_keeps_the_connection_fast(served: Served) -> None:
+    client = await served.connect()
+    client.send(b"HEAD /livez HTTP/1.1\r\nHost: quorate\r\n\r\n")
+    assert await client.head() == (200, {})
+    client.send(post())
+    assert (await client.answer())[0] == 201
+    assert served.acceptor.submitted_total == 1
