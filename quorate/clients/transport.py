@@ -673,7 +673,7 @@ class _Retries:
         return backoff
 
     async def after_failure_in_job(
-        self, node: str, failure: _Failure, took_seconds: float, headers: dict[str, str]
+        self, node: str, failure: FailedTry, took_seconds: float, headers: dict[str, str]
     ) -> float:
         """Does what `after_failure` does for a job's submission, and changes `headers` to ask for
         the reserve. Each refusal by a full cluster starts the retry time again."""
