@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import re
 import signal
 import sys
 import time
@@ -57,8 +58,7 @@ class Full:
             for node, cgroup in zip(rig.nodes, cgroups, strict=True):
                 if kills := cgroup.kills():
                     rig.faults.append(f"the kernel killed {kills} processes of {node.name}")
-                lines = node.log_text().splitlines()
-                rig.faults += [f"{node.name}: {line}" for line in lines if " is lost: " in line]
+                rig.faults += re.findall(r".*worker w\d+ is lost.*", node.log_text())
         return rig.faults
 
 
@@ -86,7 +86,7 @@ class Operator:
             for node in rig.nodes:
                 await self._freeze(node)
             await self._phase("nginx stopped", self._restart_proxy())
-            await self._phase("starting to drain", rig.start_worker("billing", slots=64))
+            await self._phase("starting to drain", self._start_draining())
             await self._phase("nginx stopped", self._restart_proxy())
             await self._freeze(await rig.leader())
             await self._phase("draining", self._drain())
@@ -190,6 +190,12 @@ class Operator:
         print(f"full after {answers.count('accepted') * BATCH} invoices")
         if "accepted" not in answers:
             self._rig.faults.append("the cluster accepted no invoice: raise --memory-mb")
+
+    async def _start_draining(self) -> None:
+        await self._rig.start_worker("billing", slots=64)
+        expected = self._rig.ledger.expected
+        accepted = [order for order, effects in expected.items() if effects == INVOICED]
+        await self._until_effect(accepted[:1], "invoice")
 
     async def _drain(self) -> None:
         async def is_drained() -> bool:
