@@ -15,17 +15,20 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
+
+import msgspec
 
 from ..errors import ClientClosed, QuorateError, Unavailable
 from .connection.blocking_sockets import SocketPool
 from .connection.failed_try import FailedTry
 from .connection.http1 import Response, Timeout, origin_of
 from .connection.per_loop_connections import LoopConnections
+from .connection.silence import AbandonedError
 from .connection.sync_async_bridge import is_blocking, now, sleep
 from .full_cluster import NO_ROOM_CODES
 
@@ -61,106 +64,69 @@ class _Copy:
     outcome: Outcome | None = None
 
 
-class _CopyWonError(Exception):
-    """Ends a blocking wait for the original request."""
+class HedgedTry(msgspec.Struct):
+    """One try of a request, with its copies. `node` is finally the address that has answered.
+    Nearly every request creates one, and a `Struct` makes that cheap."""
 
-
-class HedgedTry:
-    """One try of a request, with its copies. `node` is finally the address that has answered."""
-
-    _timer: asyncio.TimerHandle
-
-    def __init__(
-        self, transport: Transport, node: str, method: str, path: str, options: dict[str, Any]
-    ) -> None:
-        """`options` are the keyword arguments of `Transport._send_once`."""
-        self.node = node
-        self._transport = transport
-        self._method = method
-        self._path = path
-        self._options = options
-        self._timeout: Timeout = options["timeout"]
-        is_short = self._timeout.total < SHORT_TRY_SECONDS
-        self._silence_seconds = SHORT_SILENCE_SECONDS if is_short else SILENCE_SECONDS
-        self._begun_at = now()
-        self._copies: list[_Copy] = []
-        self._cancels: list[Callable[[], object]] = []
-        self._ip_address = transport._sockets.rotation.current(origin_of(node).host_and_port)
+    _transport: Transport
+    node: str
+    _method: str
+    _path: str
+    _body: bytes | None
+    _query: Mapping[str, str]
+    _head: Mapping[str, str]
+    _timeout: Timeout
+    silence_seconds: float = SILENCE_SECONDS
+    _begun_at: float = msgspec.field(default_factory=now)
+    _copies: list[_Copy] = msgspec.field(default_factory=list)
+    # A connection calls `on_silence` outside of the caller's context.
+    _context: Context = msgspec.field(default_factory=copy_context)
+    _cancels: list[Callable[[], object]] = msgspec.field(default_factory=list)
 
     async def send(self) -> Response | FailedTry:
         """Returns the outcome of the try, or raises its refusal."""
-        self._transport._hedge_budget.add(TOKENS_PER_REQUEST)
+        if self._transport._hedge_budget.tokens < TOKENS_MAX:
+            self._transport._hedge_budget.add(TOKENS_PER_REQUEST)
+        if self._timeout.total < SHORT_TRY_SECONDS:
+            self.silence_seconds = SHORT_SILENCE_SECONDS
         try:
-            try:
-                outcome = await (self._wait_in_thread() if is_blocking() else self._wait_on_loop())
-            except QuorateError as refusal:
-                if not self._copies or isinstance(refusal, ClientClosed):
-                    raise
-                outcome = refusal
-            if self._copies:
-                outcome = await self._settle(outcome)
+            outcome = await self._transport._send_once(
+                self.node, self._method, self._path, body=self._body, query=self._query,
+                head=self._head, timeout=self._timeout, listener=self,
+            )  # fmt: skip
+        except AbandonedError:
+            return await self._settle(None)
+        except QuorateError as refusal:
+            if not self._copies or isinstance(refusal, ClientClosed):
+                raise
+            return await self._settle(refusal)
+        else:
+            return await self._settle(outcome) if self._copies else outcome
         finally:
             for cancel in self._cancels:
                 cancel()
-        if isinstance(outcome, QuorateError):
-            raise outcome
-        assert outcome is not None
-        return outcome
 
-    # -- the original, whose outcome is None if a copy has won -------------------------------------
-
-    async def _wait_on_loop(self) -> Outcome | None:
-        interrupt = asyncio.timeout(None)
-        loop = asyncio.get_running_loop()
-        self._timer = loop.call_later(self._silence_seconds, self._poll_on_loop, interrupt)
-        try:
-            async with interrupt:
-                return await self._transport._send_once(
-                    self.node, self._method, self._path, **self._options
-                )
-        except TimeoutError:
-            if not interrupt.expired():
-                raise
-            return None
-        finally:
-            self._timer.cancel()
-
-    def _poll_on_loop(self, interrupt: asyncio.Timeout) -> None:
-        try:
-            seconds = self._poll()
-        except _CopyWonError:
-            interrupt.reschedule(0)
-        else:
-            loop = asyncio.get_running_loop()
-            self._timer = loop.call_later(seconds, self._poll_on_loop, interrupt)
-
-    async def _wait_in_thread(self) -> Outcome | None:
-        on_silence = self._silence_seconds, self._poll
-        try:
-            return await self._transport._send_once(
-                self.node, self._method, self._path, **self._options, on_silence=on_silence
-            )
-        except _CopyWonError:
-            return None
-
-    def _poll(self) -> float:
-        """Sends a copy if one is due, and returns the seconds until the next call."""
+    def on_silence(self) -> float | None:
+        """Sends a copy if one is due, and abandons the original once a copy has won."""
         if self._winner() is not None:
-            raise _CopyWonError
+            return None
         if self._is_copy_due():
             self._start_copy()
         # Thousands of requests may wait for a token.
-        return POLL_SECONDS if self._copies else self._silence_seconds / 4
+        return POLL_SECONDS if self._copies else self.silence_seconds / 4
 
     # -- copies ------------------------------------------------------------------------------------
 
     def _seconds_left(self) -> float:
         return self._begun_at + self._timeout.total - now()
 
+    def _last_sent_at(self) -> float:
+        return self._copies[-1].sent_at if self._copies else self._begun_at
+
     def _is_copy_due(self) -> bool:
         if self._transport._hedge_budget.tokens < 1 or self._transport._is_closed:
             return False
-        if self._copies and now() - self._copies[-1].sent_at < self._silence_seconds:
+        if self._copies and now() - self._last_sent_at() < self.silence_seconds:
             return False
         outcomes = [copy.outcome for copy in self._copies]
         if any(map(_is_refusal, outcomes)):
@@ -171,9 +137,7 @@ class HedgedTry:
         transport = self._transport
         transport._hedge_budget.tokens -= 1
         rotation = transport._sockets.rotation
-        host = origin_of(self.node).host_and_port
-        self._ip_address = self._ip_address or rotation.current(host)
-        rotation.failed(host, self._ip_address)
+        rotation.leave_current(origin_of(self.node).host_and_port, self._last_sent_at(), now())
         used = [self.node, *(copy.node for copy in self._copies)]
         copy = _Copy(transport._least_used_node(used), now())
         if is_blocking():
@@ -189,7 +153,8 @@ class HedgedTry:
             except RuntimeError:  # Calls work even where no thread can start.
                 return
         else:
-            self._cancels.append(asyncio.create_task(self._send_copy_on_loop(copy)).cancel)
+            task = asyncio.create_task(self._send_copy_on_loop(copy), context=self._context)
+            self._cancels.append(task.cancel)
         self._copies.append(copy)
 
     def _send_copy_in_thread(self, copy: _Copy, sockets: SocketPool) -> None:
@@ -206,11 +171,11 @@ class HedgedTry:
     async def _send_copy(self, copy: _Copy, pool: SocketPool | LoopConnections) -> None:
         """Sends a copy through a new pool, because idle connections may lead to the frozen node."""
         timeout = Timeout(max(self._seconds_left(), POLL_SECONDS), self._timeout.connect)
-        options = {**self._options, "timeout": timeout, "pool": pool}
         try:
             copy.outcome = await self._transport._send_once(
-                copy.node, self._method, self._path, **options
-            )
+                copy.node, self._method, self._path, body=self._body, query=self._query,
+                head=self._head, timeout=timeout, pool=pool,
+            )  # fmt: skip
         except QuorateError as refusal:
             copy.outcome = refusal
 
@@ -226,8 +191,8 @@ class HedgedTry:
                 return copy
         return None
 
-    async def _settle(self, outcome: Outcome | None) -> Outcome | None:
-        """Combines the outcome of the original with those of its copies."""
+    async def _settle(self, outcome: Outcome | None) -> Response | FailedTry:
+        """Combines the outcome of the original, if it has one, with those of its copies."""
         if self._method != "GET" and not _may_have_applied(outcome):
             await self._wait_for_copies()
             if any(_may_have_applied(copy.outcome) for copy in self._copies):
@@ -235,13 +200,16 @@ class HedgedTry:
                 outcome = FailedTry(error, may_have_applied=True)
         if not isinstance(outcome, Response) and (winner := self._winner()) is not None:
             outcome = winner.outcome
-            if now() - winner.sent_at < self._silence_seconds:  # The cluster is not slow.
+            if now() - winner.sent_at < self.silence_seconds:  # The cluster is not slow.
                 self._transport._hedge_budget.add(len(self._copies) + 1)
                 if winner.node != self.node:
                     self._transport.leave(self.node)
             self.node = winner.node
         if isinstance(outcome, Response) and self._method != "GET":
             return outcome._replace(is_repeated=True)
+        if isinstance(outcome, QuorateError):
+            raise outcome
+        assert outcome is not None
         return outcome
 
     async def _wait_for_copies(self) -> None:

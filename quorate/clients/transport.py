@@ -44,7 +44,7 @@ from ..wire.request_meanings import MEANING_HEADER
 from . import hedging, payloads, secret_reference
 from .connection import spreading, sync_async_bridge
 from .connection.addresses import NodeAddresses, TwoClustersError, is_url
-from .connection.blocking_sockets import OnSilence, SocketPool
+from .connection.blocking_sockets import SocketPool
 from .connection.credentials import Credentials
 from .connection.default_retry_duration import RETRY_SECONDS, default_seconds
 from .connection.event_loop_local import LoopLocal
@@ -65,6 +65,7 @@ from .connection.per_loop_connections import (
     same_method_middleware,
 )
 from .connection.signal_exceptions import reraise_if_from_caller
+from .connection.silence import SilenceListener
 from .connection.sync_async_bridge import is_blocking
 from .connection.url_paths import path_of
 from .current_job import CURRENT
@@ -87,6 +88,7 @@ PART_BYTES_MAX = 4 * 1024 * 1024
 TIMER_SLACK_SECONDS = 0.1  # by which a timeout may come early
 BACKOFF_FIRST_SECONDS = 0.05
 BACKOFF_MAX_SECONDS = 1.0
+LAST_TRY_SECONDS = 0.25
 CONNECT_TIMEOUT_SECONDS = 3.0
 ATTEMPT_TIMEOUT_SECONDS = 10.0
 SLOWEST_BYTES_PER_SECOND = 200_000  # The slowest network that the timeout allows for.
@@ -427,8 +429,7 @@ class Transport:
     ) -> Response | FailedTry:
         try:
             if is_hedged:
-                options = {"body": body, "query": query, "head": head, "timeout": timeout}
-                hedged = hedging.HedgedTry(self, node, method, path, options)
+                hedged = hedging.HedgedTry(self, node, method, path, body, query, head, timeout)
                 outcome = await hedged.send()
                 node = hedged.node
             else:
@@ -531,7 +532,7 @@ class Transport:
         head: Mapping[str, str],
         timeout: Timeout,
         pool: SocketPool | LoopConnections | None = None,
-        on_silence: OnSilence | None = None,
+        listener: SilenceListener | None = None,
     ) -> Response | FailedTry:
         if self._compares and node != self._compared_node and not self._is_detour(node):
             head = {**head, COMPARE_HEADER: "1"}
@@ -539,13 +540,12 @@ class Transport:
             pool = pool or (self._open_sockets() if is_blocking() else self._loop_connections())
             if isinstance(pool, LoopConnections):
                 response = await pool.ask(
-                    method, node, path, body=body, query=query, head=head, timeout=timeout
-                )
+                    method, node, path, body=body, query=query, head=head, timeout=timeout,
+                    listener=listener,
+                )  # fmt: skip
             else:
                 target = target_of(path, query)
-                response = pool.ask(
-                    method, node, target, body, head, timeout, on_silence=on_silence
-                )
+                response = pool.ask(method, node, target, body, head, timeout, listener=listener)
             if response.headers.get(PAYLOADS_HEADER) == "hidden":
                 self.hides_payloads = True
             if WARNINGS_HEADER in response.headers:
@@ -582,7 +582,7 @@ class Transport:
             head = {name: value for name, value in head.items() if name != COMPARE_HEADER}
             return await self._send_once(
                 node, method, path, body=body, query=query, head=head, timeout=timeout,
-                pool=pool, on_silence=on_silence,
+                pool=pool, listener=listener,
             )  # fmt: skip
         return _classify_error(response, path)
 
@@ -652,7 +652,10 @@ class _Retries:
         self._deadline += polled
         self._poll_used_seconds += polled
         backoff = _pause_seconds(self.tries, node_count, failure.wait_seconds)
-        remaining_seconds = self._deadline - sync_async_bridge.now() - backoff
+        remaining_seconds = self._deadline - sync_async_bridge.now()
+        if not failure.is_from_node and LAST_TRY_SECONDS < remaining_seconds <= backoff:
+            backoff = remaining_seconds - LAST_TRY_SECONDS  # A proxy may be back by then.
+        remaining_seconds -= backoff
         # Keep the earlier error if the last try had hardly any time.
         errors[node] = (timeout.total < timeout.connect and errors.get(node)) or str(failure.error)
         if failure.error.status:

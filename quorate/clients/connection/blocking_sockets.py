@@ -14,7 +14,7 @@ import ssl
 import sys
 import weakref
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from time import monotonic
 
@@ -37,16 +37,14 @@ from .http1 import (
     require_same_method,
 )
 from .signal_exceptions import reraise_if_from_caller
+from .silence import AbandonedError, SilenceListener
 
 IDLE_MAX = 64  # Connections that are kept for one node.
 REDIRECTS_MAX = 10
 RECEIVE_BYTES = 64 << 10
 SLACK_SECONDS = 0.02  # Setting a timeout is a system call, so one that is this close is kept.
 EARLY_ANSWER_SECONDS = 0.5
-
-# The seconds without a response after which to call the function. It returns the seconds until its
-# next call, or raises an exception to abandon the request.
-OnSilence = tuple[float, Callable[[], float]]
+UNBLOCKED_BYTES = 4096  # An idle socket takes this much without blocking.
 
 
 class Connection:
@@ -79,9 +77,11 @@ class Connection:
         seconds: float,
         deadline: float,
         bytes_max: int,
-        on_silence: OnSilence | None,
+        listener: SilenceListener | None,
     ) -> Response:
         """Sends a request and reads its response. Raises OSError and ValueError."""
+        if listener is not None and len(request) <= UNBLOCKED_BYTES:
+            seconds = min(seconds, listener.silence_seconds)  # This saves two system calls.
         if abs(seconds - self._timeout_seconds) > SLACK_SECONDS:
             self._set_timeout(seconds)
         try:
@@ -94,8 +94,8 @@ class Connection:
         else:
             if len(request) > RECEIVE_BYTES:
                 self._set_timeout(deadline - monotonic())
-        if on_silence is not None and self.parser.is_reusable:
-            data = self._receive_first(on_silence, deadline)
+        if listener is not None and self.parser.is_reusable:
+            data = self._receive_first(listener, deadline)
         else:
             data = self.socket.recv(RECEIVE_BYTES)
         while (response := self.parser.feed(data)) is None:
@@ -106,17 +106,20 @@ class Connection:
             data = self.socket.recv(RECEIVE_BYTES)
         return response
 
-    def _receive_first(self, on_silence: OnSilence, deadline: float) -> bytes:
-        seconds, call = on_silence
-        while True:
+    def _receive_first(self, listener: SilenceListener, deadline: float) -> bytes:
+        seconds: float | None = listener.silence_seconds
+        while seconds is not None:
             begun_at = monotonic()
-            self._set_timeout(min(seconds, deadline - begun_at))
+            seconds = min(seconds, deadline - begun_at)
+            if seconds != self._timeout_seconds:
+                self._set_timeout(seconds)
             try:
                 return self.socket.recv(RECEIVE_BYTES)
             except TimeoutError as error:
-                is_due = monotonic() - begun_at > 0.9 * self._timeout_seconds - SLACK_SECONDS
+                is_due = monotonic() - begun_at > 0.9 * seconds - SLACK_SECONDS
                 reraise_if_from_caller(error, may_time_out=is_due)
-            seconds = call()
+            seconds = listener.on_silence()
+        raise AbandonedError
 
     def _set_timeout(self, seconds: float) -> None:
         if seconds <= 0:
@@ -147,7 +150,7 @@ class SocketPool:
         head: Mapping[str, str],
         timeout: Timeout,
         *,
-        on_silence: OnSilence | None = None,
+        listener: SilenceListener | None = None,
     ) -> Response:
         """Sends a request and follows redirects. Raises NotConnectedError if nothing was sent,
         ClosedMeanwhile, and otherwise an `aiohttp.ClientError`."""
@@ -155,7 +158,7 @@ class SocketPool:
         for _ in range(REDIRECTS_MAX):
             origin = origin_of(node)
             request = origin.request(method, target, head, key, body)
-            response = self._exchange(node, origin, request, timeout, on_silence)
+            response = self._exchange(node, origin, request, timeout, listener)
             if response.status not in REDIRECTS or "Location" not in response.headers:
                 return response
             current_url = URL(node + target, encoded=True)
@@ -179,7 +182,7 @@ class SocketPool:
         origin: Origin,
         request: bytes,
         timeout: Timeout,
-        on_silence: OnSilence | None,
+        listener: SilenceListener | None,
     ) -> Response:
         if self._pid != os.getpid():  # Servers such as uWSGI fork without Python's fork hooks.
             self._forget_parent()
@@ -198,7 +201,7 @@ class SocketPool:
             if self._is_closed:
                 raise ClosedMeanwhile
             response = connection.exchange(
-                request, seconds, deadline, self._response_bytes_max, on_silence
+                request, seconds, deadline, self._response_bytes_max, listener
             )
             is_reusable = connection.parser.is_reusable and len(idle) < IDLE_MAX
             if response.status in UNAVAILABLE:

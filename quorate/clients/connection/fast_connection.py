@@ -16,10 +16,12 @@ from typing import cast
 from .credentials import Credentials
 from .host_rotation import UNAVAILABLE, HostRotation
 from .http1 import IDLE_SECONDS, REDIRECTS, AnswerLostError, Response, ResponseParser, origin_of
+from .silence import AbandonedError, SilenceListener
 
 BODY_BYTES_MAX = 256 << 10  # The limit of a node's fast connections.
 CONNECTIONS_MAX = 8  # Further concurrent requests use the aiohttp session.
 OPEN_SECONDS = 1.0
+EARLY_SECONDS = 0.001  # A timer may fire a rounding error early, again and again.
 AVOID_SECONDS = 300.0  # How long to use only aiohttp for a node after a fast connection failed.
 
 
@@ -37,6 +39,8 @@ class FastClientConnection(asyncio.Protocol):
         self.used_at = 0.0
         self.address: str | None = None  # Set if the host name has several addresses.
         self._deadline = 0.0
+        self._listener: SilenceListener | None = None
+        self._due_at = 0.0  # the deadline, or the next call of the listener
         # The timeout timer outlives its request, so that the next request can reuse it.
         self._timer: asyncio.TimerHandle | None = None
 
@@ -44,15 +48,22 @@ class FastClientConnection(asyncio.Protocol):
     def is_open(self) -> bool:
         return self._transport is not None and not self._transport.is_closing()
 
-    async def ask(self, request: bytes, seconds: float) -> Response:
+    async def ask(
+        self, request: bytes, seconds: float, listener: SilenceListener | None = None
+    ) -> Response:
         """Sends a request and returns the response. On AnswerLostError or TimeoutError, the
         connection is closed."""
         assert self._transport is not None
         loop = asyncio.get_running_loop()
         response: asyncio.Future[Response] = loop.create_future()
-        self._response_future, self._deadline = response, loop.time() + seconds
-        if self._timer is None or self._timer.when() > self._deadline:
-            self._set_timer(self._deadline)
+        now = loop.time()
+        self._response_future = response
+        self._listener = listener
+        self._due_at = self._deadline = now + seconds
+        if listener is not None and listener.silence_seconds < seconds:
+            self._due_at = now + listener.silence_seconds
+        if self._timer is None or self._timer.when() > self._due_at:
+            self._set_timer(self._due_at)
         self._transport.write(request)
         try:
             return await response
@@ -60,7 +71,7 @@ class FastClientConnection(asyncio.Protocol):
             self.close()
             raise
         finally:
-            self._response_future = None
+            self._response_future = self._listener = None
 
     def _set_timer(self, deadline: float) -> None:
         self._cancel_timer()
@@ -75,12 +86,18 @@ class FastClientConnection(asyncio.Protocol):
 
     def _check_deadline(self) -> None:
         self._timer = None
-        if self._response_future is None:
+        if self._response_future is None or self._response_future.done():
             return
-        if asyncio.get_running_loop().time() < self._deadline:
-            self._set_timer(self._deadline)
-        else:
+        now = asyncio.get_running_loop().time()
+        if now + EARLY_SECONDS < self._due_at:
+            self._set_timer(self._due_at)
+        elif self._listener is None or self._due_at >= self._deadline:
             self._fail_request(TimeoutError())
+        elif (seconds := self._listener.on_silence()) is None:
+            self._fail_request(AbandonedError())
+        else:
+            self._due_at = min(now + seconds, self._deadline)
+            self._set_timer(self._due_at)
 
     def close(self) -> None:
         if self._transport is not None:
@@ -157,6 +174,8 @@ class FastConnectionPool:
         body: bytes | None,
         head: Mapping[str, str],
         seconds: float,
+        *,
+        listener: SilenceListener | None = None,
     ) -> Response | None:
         """Sends a request. Returns None, without sending, if the caller must use aiohttp instead.
         Raises AnswerLostError and TimeoutError."""
@@ -169,11 +188,11 @@ class FastConnectionPool:
         try:
             if not connection.is_open and not await self._open(connection, node):
                 return None
-            response = await connection.ask(request, seconds)
+            response = await connection.ask(request, seconds, listener)
         except NotPlainError:
             self._avoid(node)
             raise
-        except (AnswerLostError, TimeoutError):
+        except (AnswerLostError, AbandonedError, TimeoutError):
             self._leave(node, connection)
             raise
         finally:
@@ -244,7 +263,7 @@ class FastConnectionPool:
     def _close_idle(self) -> None:
         """Closes expired idle connections, even if the user never closes the client."""
         self._timer, loop = None, asyncio.get_running_loop()
-        now = loop.time() + 0.001  # A timer may fire a rounding error early, again and again.
+        now = loop.time() + EARLY_SECONDS
         while self._idle and self._idle[0].used_at + IDLE_SECONDS <= now:
             self._idle.pop(0).close()
         if self._idle:

@@ -25,6 +25,7 @@ class HostRotation:
 
     def __init__(self) -> None:
         self._addresses: dict[Host, list[str]] = {}
+        self._left_at: dict[Host, float] = {}
 
     def in_turn(self, host: Host, resolved: Iterable[str]) -> list[str]:
         """Records the result of a DNS lookup, and returns it in the order in which to connect."""
@@ -44,6 +45,13 @@ class HostRotation:
         if address in (addresses := self._addresses.get(host, [])):
             index = addresses.index(address)
             self._addresses[host] = addresses[index:] + addresses[:index]
+
+    def leave_current(self, host: Host, sent_at: float, now: float) -> None:
+        """Moves to the next address for a silent request, unless another request has done so since
+        this one was sent."""
+        if self._left_at.get(host, sent_at) <= sent_at:
+            self._left_at[host] = now
+            self.failed(host, self.current(host))
 
     def failed(self, host: Host, address: str | None) -> None:
         self._addresses[host] = sorted(self._addresses.get(host, ()), key=lambda a: a == address)

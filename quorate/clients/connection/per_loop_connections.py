@@ -13,6 +13,7 @@ from .fast_connection import FastConnectionPool
 from .host_rotation import HostRotation
 from .http1 import REDIRECTS, AnswerLostError, Response, Timeout, require_same_method
 from .member_discovery import DiscoveryTask
+from .silence import SilenceListener, report_silence
 
 SUBMIT_PATH = "/v1/jobs/batch"
 
@@ -45,17 +46,22 @@ class LoopConnections:
         query: Mapping[str, str],
         head: Mapping[str, str],
         timeout: Timeout,
+        listener: SilenceListener | None = None,
     ) -> Response:
         """Sends one request and returns the whole response. Raises aiohttp's exceptions."""
         is_submission = method == "POST" and path == SUBMIT_PATH and not query
         if is_submission:
-            response = await self._fast_pool.ask(method, node, path, body, head, timeout.total)
+            response = await self._fast_pool.ask(
+                method, node, path, body, head, timeout.total, listener=listener
+            )
             if response is not None:
                 return response
         client_timeout = aiohttp.ClientTimeout(total=timeout.total, sock_connect=timeout.connect)
-        async with self.session.request(
+        request = self.session.request(
             method, node + path, data=body, params=query, headers=head, timeout=client_timeout
-        ) as http_response:
+        )
+        sending = request if listener is None else report_silence(request, listener)
+        async with await sending as http_response:
             response = Response(
                 http_response.status, http_response.headers, await http_response.read()
             )

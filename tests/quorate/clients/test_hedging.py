@@ -21,9 +21,13 @@ BATCH = "POST jobs/batch"
 FULL = problem(429, "queue_full")
 
 
-@pytest.fixture
-async def client(canned: CannedNode) -> AsyncIterator[Client]:
+@pytest.fixture(params=["session", "fast connection"])
+async def client(canned: CannedNode, request: pytest.FixtureRequest) -> AsyncIterator[Client]:
     async with Client(canned.url, follow_members=False) as client:
+        if request.param == "fast connection":  # It is used after the first submission.
+            canned.on(BATCH, b"ids")
+            await submit(client)
+            canned.requests.clear()
         yield client
 
 
@@ -142,6 +146,7 @@ async def test_a_cancelled_call_sends_no_more_copies(canned: CannedNode, client:
 
 
 @pytest.mark.real
+@pytest.mark.parametrize("client", ["fast connection"], indirect=True)
 @BOTH
 @pytest.mark.parametrize("answered", [0, 1], ids=["first", "copy"])
 async def test_either_connection_may_answer(
@@ -162,3 +167,13 @@ async def test_either_connection_may_answer(
     canned.on(BATCH, answer_one)
     assert (await call(client, submit(client), is_blocking)).body == b"ids"
     assert connections[0] is not connections[1]
+
+
+@pytest.mark.usefixtures("in_web_server")
+async def test_a_call_uses_its_time_while_a_proxy_restarts(
+    canned: CannedNode, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("random.uniform", max)  # The sixth pause would pass the deadline.
+    canned.on(BATCH, Reply(status=502))
+    asyncio.get_running_loop().call_later(1.7, canned.on, BATCH, b"ids")
+    assert (await submit(client)).body == b"ids"
