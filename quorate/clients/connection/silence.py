@@ -24,6 +24,7 @@ async def report_silence(response: Awaitable[T], listener: SilenceListener) -> T
     """Awaits a response that has no timer of its own for the listener. Raises AbandonedError."""
     loop = asyncio.get_running_loop()
     interrupt = asyncio.timeout(None)
+    timer: asyncio.TimerHandle
 
     def report() -> None:
         nonlocal timer
