@@ -7,6 +7,7 @@ import shutil
 import threading
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -157,6 +158,21 @@ async def test_each_process_of_a_refused_replica_reports_it(
         await until(lambda: all(host.failure for host in refused))
         assert all("--join" in str(host.failure) for host in refused)
         assert not any(host.failure for host in members)
+
+
+@pytest.mark.slow
+async def test_handshakes_that_fail_while_the_node_starts_are_no_failure(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings = settings_in(tmp_path, peers=(address(), address()))
+    async with embedded(application(), settings=settings, worker=False) as host:
+        assert host.node is not None
+        consensus = host.node.raft.consensus
+        peers = [replace(peer, refusal="the TLS handshake failed") for peer in consensus.peers()]
+        monkeypatch.setattr(consensus, "peers", lambda: peers)
+        await asyncio.sleep(4)
+        assert host.failure is None
+        await until(lambda: host.failure)
 
 
 @pytest.mark.slow

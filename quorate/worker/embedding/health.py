@@ -11,10 +11,13 @@ if TYPE_CHECKING:
     from ...node import Node
 
 HANDSHAKE_SECONDS = 2.0
+LEADERLESS_SECONDS = 10.0  # On a busy machine, the first handshakes of a healthy node can time out.
 
 
 def refusal_by_peers(node: Node) -> str | None:
     """Returns a message if so many voters refuse the node that the rest are no majority."""
+    if node.leader_watch.leaderless_s() < LEADERLESS_SECONDS:
+        return None
     voters = node.raft.voters()
     refusals = [
         f"{peer.id} ({peer.refusal})"
