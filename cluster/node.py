@@ -65,7 +65,7 @@ from cluster.backup.known_destinations_file import Destinations, record_destinat
 from cluster.backup.node_interface import BackupSource
 from cluster.clock import Clock, GuardedClock, SystemClock, elapsed_ms, host_id
 from cluster.consensus import ConsensusConfig, ConsensusStartError, TransferError
-from cluster.consensus.read_only_views import observe_timer
+from cluster.consensus.read_only_views import observe_timer, second_cluster_reason
 from cluster.consensus.snapshots.new_cluster_from_member import adopt_successor
 from cluster.history import History
 from cluster.history.retention.policy import Retention
@@ -567,6 +567,12 @@ class Node:
         """
         await self._ended.wait()
         return self.failure
+
+    def _reason_for_repair(self) -> str | None:
+        """Return why this node must get no traffic until an operator acts, although it runs."""
+        if self.raft.has_diverged:
+            return "this node's state differs from a majority's (runbook: nodes that differ)"
+        return second_cluster_reason(self.raft.consensus) or None
 
     def _fail(self, reason: str) -> None:
         """Handle a fatal consensus error. The replica leaves Raft at once, as if it had crashed,

@@ -136,6 +136,7 @@ async def test_a_takeover_at_another_address_moves_the_worker(tmp_path: Path) ->
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("secret", [None, "another secret that is long enough"])
 async def test_each_process_of_a_refused_replica_reports_it(
     tmp_path: Path, secret: str | None
@@ -158,6 +159,24 @@ async def test_each_process_of_a_refused_replica_reports_it(
         await until(lambda: all(host.failure for host in refused))
         assert all("--join" in str(host.failure) for host in refused)
         assert not any(host.failure for host in members)
+
+
+@pytest.mark.slow
+async def test_the_nodes_of_a_second_cluster_report_it(tmp_path: Path) -> None:
+    peers = (address(), address(), address())
+    old = embedded(application(), settings=settings_in(tmp_path / "0", listen=peers[0]))
+    async with old:
+        await old.ready()
+    second, third = (
+        embedded(application(), settings=settings_in(tmp_path / own, listen=own, peers=peers))
+        for own in peers[1:]
+    )
+    async with second, third:
+        await second.ready()
+        async with old:
+            await until(lambda: second.failure and third.failure)
+            assert "can run twice" in str(second.failure)
+            assert old.failure is None
 
 
 @pytest.mark.slow

@@ -142,7 +142,8 @@ class Supervisor:
                 self._publish(replace(self.status, failure=failure))
             else:
                 earlier_failure = None
-                self._publish(replace(self.status, failure=None, peers=self._peers_of(node)))
+                failure = node._reason_for_repair()
+                self._publish(replace(self.status, failure=failure, peers=self._peers_of(node)))
 
     def _peers_of(self, node: Node) -> dict[str, str]:
         """Returns the other members' URLs. A member that is down keeps its last URL."""
