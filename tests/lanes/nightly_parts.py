@@ -89,6 +89,7 @@ def all_parts() -> list[Part]:
         Part("year", [rig, "-k", "for_a_year"], runs_alone=True),
         *in_shards(2, Part("live-regions", ["tests/chaos/test_live_regions.py"])),
         *in_shards(2, Part("live-splits", ["tests/chaos/test_live_splits.py"])),
+        Part("embedded", ["tests/chaos/test_production_embedded.py"]),
         *in_shards(4, Part("recovery", [recovery])),
         *in_shards(3, Part("quarters", [quarters])),
         *in_shards(2, Part("scaling", [scaling])),
