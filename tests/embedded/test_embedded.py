@@ -125,7 +125,7 @@ def test_a_program_that_closes_nothing_exits_cleanly_while_jobs_run(tmp_path: Pa
     ended = subprocess.run(
         [sys.executable, "host.py"],
         cwd=tmp_path,
-        env=os.environ | path,
+        env=os.environ | path | {"QUORATE_LOOP_STALL_WARN_MS": "20000"},
         capture_output=True,
         text=True,
         timeout=120,
