@@ -71,8 +71,11 @@ class Release:
     @property
     def _declared_charge_names(self) -> tuple[str, ...]:
         renames = [each for each in _at(self, CHARGE).declarations if "renamed" in each]
-        old_names = {each.split("'")[1] for each in renames}
-        return tuple(sorted(self.charge_names | old_names))
+        names = self.charge_names
+        for old, new in (each.split("'")[1::2] for each in reversed(renames)):
+            if new in names:  # Otherwise the declaration does not lead to this step.
+                names.add(old)
+        return tuple(sorted(names))
 
     def function(self, orders: Mapping[int, Order]) -> Callable[..., Any]:
         used = (Context, Expired, Field, Invalid, NonRetryable, SyncContext, UUID, uuid4)
