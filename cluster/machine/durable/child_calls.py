@@ -294,9 +294,12 @@ def cancel_open_calls(
 def cancel_calls(
     state: State, caller: int, caller_outcome: str, effects: Effects
 ) -> Yielding[None]:
-    """Cancel the calls of this caller that have not ended."""
+    """Cancel the calls of this caller that have not ended. A failed call that an operator has
+    retried outlasts the caller's failure, as it does if the retry comes after that failure."""
     row = state.tables.callers.find(caller)
     live_ids = [i for i in row.calls if i in state.tables.jobs] if row is not None else []
+    if row is not None and state.level >= LEVEL_15 and caller in state.tables.dead:
+        live_ids = [i for i in live_ids if not row.calls[i].is_resumable]
     for count, job_id in enumerate(live_ids, 1):
         assert row is not None
         _cancel(state, row, job_id, caller_outcome, effects)

@@ -194,11 +194,12 @@ class StepJournal(Struct, eq=False, dict=True):
             later = (each for each in calls if each.began > last.number and each.kind != "sleep")
             if last.restarts != answer.restarts or any(each.name != last.of for each in later):
                 self.in_handler = None
+        self.restarts = answer.restarts
         if answer.restarts:
             self._drop_undone_steps()
         if self.begun or self.later_names:
             self._add_begun_steps()
-        self.restarts, self.holds = answer.restarts, answer.holds
+        self.holds = answer.holds
         self.room_pause_seconds = answer.room_pause_seconds
 
     def _note_history(self, answer: StepsAnswer) -> None:
@@ -239,7 +240,7 @@ class StepJournal(Struct, eq=False, dict=True):
         for key, start in [*self.begun.items()]:
             use = getattr(self.key_uses.get(key), "key", None)
             has_used_key = use and use.times_undone == self.times_undone.get(undo_key(key), 0)
-            if not (has_used_key or self.interrupted_after is not None):
+            if not (has_used_key or self._was_cut_short(key, start)):
                 del self.begun[key]
             elif key not in self.saved:
                 self.saved[key] = StepView(
@@ -250,6 +251,15 @@ class StepJournal(Struct, eq=False, dict=True):
                 earlier = min(old_key, new_key, key=lambda key: self.saved[key].number)
                 if self.saved[earlier].status == "retrying":
                     del self.saved[earlier]
+
+    def _was_cut_short(self, key: bytes, start: SavedInterruption) -> bool:
+        """A start without an outcome proves that, unless a retry may have dropped the outcome."""
+        if key not in self.saved and key not in self.decisions:
+            if start.restarts == self.restarts:
+                return True
+            if any(each.number > start.number for each in self.patches):
+                return False  # Only a job without a begun step takes a patch.
+        return self.interrupted_after is not None
 
     def _drop_undone_steps(self) -> None:
         """Makes a retried job repeat the steps that were undone, unless it continues its undos."""

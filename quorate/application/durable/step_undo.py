@@ -77,8 +77,9 @@ class Undos:
     def note_start(self, call: OpenCall) -> None:
         """Records what a replay must know about this call even if it does not reach it."""
         function, error = self._function, call.handled
-        if call.has_undo and call.key not in function.journal.with_undo:
-            function.decisions.add_start(HAS_UNDO, call.key)
+        begins_again = function.journal.restarts and call.result is None
+        if call.has_undo and (begins_again or call.key not in function.journal.with_undo):
+            function.decisions.add_start(HAS_UNDO, call.key).restarts = function.journal.restarts
         if not isinstance(error, Exception) or call.kind in ("sleep", "value") or not call.is_brief:
             return
         if not (self._refuses_retries and self.may_compensate(call)):

@@ -52,7 +52,8 @@ from tests.quorate.durable.payment_operator import UNFINISHED
 from tests.quorate.observed_nodes import ObservedCluster, simulation
 
 # They have a replay with a merged payload, a lost undo, a renamed exception, and a patched charge.
-TELLING_SEEDS = [0, 5, 25, 36]
+# The last two have a charge that a kill cuts short, and a call retried before its caller fails.
+TELLING_SEEDS = [0, 5, 25, 36, 2033, 2077]
 SEEDS = dict.fromkeys([*TELLING_SEEDS, *range(3_000)])
 
 
