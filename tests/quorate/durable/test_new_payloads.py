@@ -230,3 +230,13 @@ async def test_a_call_of_a_plain_task_has_no_keys_to_lose(shop: Shop) -> None:
     await shop.retry()
     await shop.retry(payload="home")
     await shop.job.result(timeout=10)
+
+
+async def test_the_last_step_is_found_if_names_are_encrypted(tmp_path: Path) -> None:
+    key_file = tmp_path / "keys"
+    key_file.write_text(f"default={'ab' * 32}\n")
+    key_file.chmod(0o600)
+    async with open_shop("shop", encryption_key_file=key_file) as shop:
+        shop.options = {"max_retries": 0}
+        await shop.site.client.access.encrypt("default")
+        await test_an_exception_after_several_steps_needs_no_choice(shop, keep_steps=False)
