@@ -195,7 +195,8 @@ def _save_outcome(state: State, row: Caller, job: Job, outcome: bytes, effects: 
     if function is None:
         return
     waits = [wait for wait in function.waits if wait.awaited_job == job.id]
-    if state.level >= LEVEL_15 and (kind == ENDED or (waits and called.is_named)):
+    is_needed = called.is_named and (waits or called.has_failed)
+    if state.level >= LEVEL_15 and (kind == ENDED or is_needed):
         ended = (each for child, each in reversed(effects.functions_ended) if child.id == job.id)
         child_function = durable_functions(state).find(job.id) or next(ended, None)
         if child_function is not None and called.is_own:
@@ -323,6 +324,8 @@ def _cancel(state: State, row: Caller, job_id: int, caller_outcome: str, effects
     reason = f"job {row.job_id}, which called it, {caller_outcome}"
     if job is not None and function is not None and state.level >= LEVEL_14:
         _note_half_done(state, function, called)
+        if function.call_seeds:  # An earlier failure has left it, but the job may now compensate.
+            function.call_seeds.pop(called.wait.stable_name, None)
     if job is not None and not begin_clean_up(state, job, reason, effects):
         if may_need_undo and job.state == lifecycle.RUNNING:
             ask_to_stop(state, job, effects)

@@ -52,8 +52,8 @@ from tests.quorate.durable.payment_operator import UNFINISHED
 from tests.quorate.observed_nodes import ObservedCluster, simulation
 
 # They have a replay with a merged payload, a lost undo, a renamed exception, and a patched charge.
-# The last two have a charge that a kill cuts short, and a call retried before its caller fails.
-TELLING_SEEDS = [0, 5, 25, 36, 2033, 2077]
+# The last three have a charge that a kill cuts short, and calls that are retried by hand.
+TELLING_SEEDS = [0, 5, 25, 36, 2033, 2077, 2381]
 SEEDS = dict.fromkeys([*TELLING_SEEDS, *range(3_000)])
 
 
