@@ -25,6 +25,7 @@ from ..clients.custom_codecs import is_pydantic_field, is_pydantic_model
 from ..clients.payloads import PayloadWithSecrets
 from ..clients.values import type_structure as types
 from ..errors import PayloadInvalid
+from ..wire import decoders
 from ..wire.durable import STEP_BYTES_MAX
 from ..wire.parsing.encoded_attributes import (
     EXPLICIT_NULL,
@@ -184,7 +185,7 @@ class ArgumentFixer:
         """Takes the place of `Signature.bind`."""
         get_context = CURRENT.get(None) if self.may_be_durable else None
         if payload[:1] == FIXED:
-            fixed = msgspec.msgpack.decode(payload[1:], type=_Encoded).decoded()
+            fixed = decoders.decode_msgpack(payload[1:], type=_Encoded).decoded()
             if get_context is not None:
                 get_context()._unsaved_arguments = lambda: fixed.unsaved
             return self._bind_fixed(fixed)
@@ -250,7 +251,7 @@ class _Encoded(Struct, array_like=True):
     rest: bytes
 
     def decoded(self) -> Fixed:
-        rest = msgspec.json.decode(
+        rest = decoders.decode(
             self.rest, type=tuple[dict[str, Any], SavedArguments | None, list[TypeName]]
         )
         return Fixed(self.payload, *rest)

@@ -8,6 +8,7 @@ from typing import NamedTuple
 import msgspec
 
 from ..errors import PayloadInvalid
+from ..wire import decoders
 from ..wire.durable import StepView
 from ..wire.durable_values import ADDED, ARGUMENTS
 from .durable.recorded_cancels_and_timeouts import SavedInterruption, interruption_of
@@ -30,7 +31,7 @@ def past_of(record: SavedInterruption | None, *, is_durable: bool, has_new_paylo
         return Past(None, is_durable, has_new_payload)
     if record.source is None:  # The job is a clone with a payload of its own.
         return Past(None, is_durable, has_new_payload=True)
-    return Past(msgspec.convert(record.source, SavedArguments), is_durable, has_new_payload)
+    return Past(decoders.convert(record.source, SavedArguments), is_durable, has_new_payload)
 
 
 async def read_past(store: Store) -> Past:

@@ -52,6 +52,7 @@ from cluster.machine.mailboxes.delivery import is_receive
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
 from cluster.machine.views import JobView
 from cluster.state_memory.spilling import load_spilled
+from quorate.wire import decoders
 from quorate.wire.durable import STEP_BYTES_MAX, name_text
 from quorate.wire.durable_values import ADDED, ARGUMENTS, HAS_UNDO, RENAMED, FunctionDecision
 from quorate.wire.jobs import TimelineEvent
@@ -204,7 +205,7 @@ async def other_names(services: Services, job_id: int, name: bytes) -> tuple[byt
     for record in await load_spilled(renames):
         value = decrypt_payload(services, bytes(record.value))
         with suppress(msgspec.DecodeError):  # Any worker may save a record of this name.
-            rename = msgspec.json.decode(value, type=Rename)
+            rename = decoders.decode(value, type=Rename)
             pairs.append((msgspec.json.encode(rename.of), msgspec.json.encode(rename.source)))
     found = [name]
     for known in found:
