@@ -118,6 +118,15 @@ class BufferedStream:
         """Return the number of the last chunk received from this attempt."""
         return self._last_numbers.get(attempt, 0)
 
+    def first_attempt_from(self, attempt: int) -> int:
+        """Return the first attempt from `attempt` on whose chunks were received, or 0."""
+        return next((each for each in self._last_numbers if each >= attempt), 0)
+
+    @property
+    def last_attempt(self) -> int:
+        """The latest attempt whose chunks were received, or 0."""
+        return next(reversed(self._last_numbers), 0)
+
     def _append(
         self,
         item: PiecesItem,
@@ -203,7 +212,7 @@ class BufferedStream:
                     return position
         # The attempt has ended. A bare id is no event, but the reader remembers it.
         if position < self.last:
-            if self._last_numbers.get(position[0]) != position[1]:
+            if position != (self.last_attempt, self.last_chunk_number(self.last_attempt)):
                 events += _event(b"gap", b"p%d.%d%b" % (*self.last, id_suffix), b'{"pieces":null}')
             events += b"id: p%d.%d%b\n\n" % (*self.last, id_suffix)
         return self.last
@@ -213,9 +222,8 @@ class BufferedStream:
         (attempt, number), (next_attempt, next_number) = position, following
         if attempt == next_attempt or next_number != 1:
             return attempt == next_attempt and next_number == number + 1
-        if position == STREAM_START:
-            return next_attempt == min(self._last_numbers)
-        return number == 0 or self._last_numbers.get(attempt) == number
+        is_at_end = self.last_chunk_number(attempt) == number
+        return is_at_end and self.first_attempt_from(attempt + 1) == next_attempt
 
     def void_at_end(self, attempt: int) -> bool:
         """Return whether the chunks sent outside of steps are obsolete. Such code runs again in
@@ -237,6 +245,9 @@ class StreamBuffers:
         self._chunk_counts: dict[
             int, dict[int, int]
         ] = {}  # By job and attempt, how many pieces it sent.
+        self._dropped: dict[int, int] = {}  # By job, the last attempt in its dropped buffer.
+        self._dropped_up_to_id = 0  # `_dropped` no longer lists all jobs up to this id.
+        self._first_new_id = 0  # Jobs from this id on were submitted to this leader.
         self._size = 0
         self._readers: dict[int, set[asyncio.Event]] = {}
         self._readers_count = 0
@@ -336,8 +347,15 @@ class StreamBuffers:
                 return
 
     def _forget(self, key: StreamKey) -> None:
-        if (stream := self._streams.pop(key, None)) is not None:
-            self._size -= stream.size
+        if (stream := self._streams.pop(key, None)) is None:
+            return
+        self._size -= stream.size
+        job_id = key if isinstance(key, int) else key[0]
+        self._dropped[job_id] = max(stream.last_attempt, self._dropped.get(job_id, 0))
+        if len(self._dropped) > JOBS_MAX:
+            oldest_id = next(iter(self._dropped))
+            del self._dropped[oldest_id]
+            self._dropped_up_to_id = max(self._dropped_up_to_id, oldest_id)
 
     # -- readers ---------------------------------------------------------------------------------
 
@@ -362,6 +380,20 @@ class StreamBuffers:
     def chunk_counts_of(self, job_id: int) -> Mapping[int, int]:
         """Return the chunk count of each of the job's recently ended attempts."""
         return self._chunk_counts.get(job_id, {})
+
+    def may_have_dropped(self, job_id: int, attempt: int) -> bool:
+        """Return whether a dropped buffer may have had chunks of this attempt or a later one."""
+        if job_id in self._dropped:
+            return self._dropped[job_id] >= attempt
+        return job_id <= self._dropped_up_to_id
+
+    def is_after_election(self, at_ms: int) -> bool:
+        """Return whether a log entry with this time is certain to be from this leader."""
+        return at_ms > self._leads_since_ms
+
+    def has_seen_submission(self, job_id: int, created_ms: int) -> bool:
+        """Return whether the job was submitted to this leader."""
+        return job_id >= self._first_new_id and created_ms >= self._leads_since_ms
 
     def has_led_since(self, at_ms: int) -> bool:
         """Return whether this node was already the leader at `at_ms`."""
@@ -407,6 +439,9 @@ class StreamBuffers:
     def _on_leadership(self, leads: bool) -> None:
         self._streams.clear()
         self._chunk_counts.clear()
+        self._dropped.clear()
+        self._dropped_up_to_id = 0
+        self._first_new_id = self._raft.state.next_job_id
         self._size = 0
         self._leads_since_ms = self._raft.state.now_ms
         if leads:

@@ -30,6 +30,7 @@ from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.jobs.job_routes import log_texts
 from cluster.api.jobs.lookup_and_listing import find_job, job_response, parse_job_id
+from cluster.api.jobs.silent_attempts import SilentAttempts, last_ended_attempt
 from cluster.machine.jobs import lifecycle
 from cluster.machine.views import JobView
 from quorate.wire.parsing.log_tail_diff import appended_text, end_cursor, text_after_cursor
@@ -69,7 +70,8 @@ class JobEvents:
     """Tracks what one client has received about one job, and builds the next events. Each event id
     holds the client's position in the chunks and logs, so any node can resume the stream."""
 
-    def __init__(self, last_id: str = "") -> None:
+    def __init__(self, services: Services, last_id: str = "") -> None:
+        self._services = services
         self._state: dict[str, Any] = {}
         self._progress: Any = None
         self._log_texts: dict[int, str] = {}
@@ -86,8 +88,9 @@ class JobEvents:
             self._log_positions, default=0
         )  # earlier logs were already sent
 
-    def new_events(self, services: Services, view: JobView) -> Iterator[bytes]:
+    def new_events(self, view: JobView) -> Iterator[bytes]:
         """Yields events for new state, progress and log text, and for the end of the job."""
+        services = self._services
         job = job_response(services, view)
         state = {name: getattr(job, name) for name in ("status", "reason", "attempt", "worker_id")}
         if state != self._state:
@@ -134,7 +137,9 @@ class JobEvents:
             id_ = (
                 b"p%d.%d%b" % (*self.place, id_) if self.place != STREAM_START else id_[1:] or b"0"
             )
-        return b"event: %b\nid: %b\ndata: %b\n\n" % (kind.encode(), id_, encode_json(data))
+        # Payloads and outputs keep their sender's indentation, and a line break would end the data.
+        line = decrypt_payload(self._services, encode_json(data)).translate(None, b"\r\n")
+        return b"event: %b\nid: %b\ndata: %b\n\n" % (kind.encode(), id_, line)
 
 
 def _is_number(text: str) -> bool:
@@ -168,7 +173,7 @@ async def follow_job(call: ApiRequest[None, FollowQuery]) -> web.StreamResponse:
     if last_id == END:  # Browsers keep reconnecting until they get a 204.
         return web.Response(status=204)
     await response.prepare(call.request)
-    writer = EventWriter(services, response, JobEvents(last_id))
+    writer = EventWriter(services, response, JobEvents(services, last_id), view)
     if call.query.pieces == "new" and not last_id:  # A reconnecting client resumes at its id.
         writer.skip_existing(view)
     with contextlib.suppress(ConnectionError, ProblemError):  # the client or the job is gone
@@ -191,10 +196,12 @@ class EventWriter:
         services: Services,
         response: web.StreamResponse,
         events: JobEvents,
+        view: JobView,
     ) -> None:
         self._services = services
         self._response = response
         self._events = events
+        self._attempts = SilentAttempts(services.live.streams, view)
         self._loop = asyncio.get_running_loop()
         self._last_write_s = self._loop.time()
 
@@ -212,8 +219,8 @@ class EventWriter:
                 else:
                     for text in [*self._final_events(view)] if has_ended else ():
                         await self._write(text)
-                    for text in self._events.new_events(services, view):
-                        await self._write(decrypt_payload(services, text))
+                    for text in self._events.new_events(view):
+                        await self._write(text)
                 if has_ended or loop.time() >= ends_s or services.draining:
                     return
                 if loop.time() - self._last_write_s >= KEEPALIVE_SECONDS:
@@ -223,8 +230,10 @@ class EventWriter:
 
     def skip_existing(self, view: JobView) -> None:
         """Skips the chunks that the job has sent so far."""
+        if ended := last_ended_attempt(view):
+            self._events.place = (ended + 1, 0)
         if (buffer := self._buffer_of(view)) is not None:
-            self._events.place = buffer.last
+            self._events.place = max(self._events.place, buffer.last)
 
     async def _follow(self, view: JobView, new_chunks: asyncio.Event, until_s: float) -> None:
         """Sends chunks as they arrive, until the next poll is due or the job ends."""
@@ -242,8 +251,33 @@ class EventWriter:
         self._last_write_s = self._loop.time()
 
     async def _write_chunks(self, view: JobView) -> None:
-        while text := self._advance_attempt(view) or self._next_chunks(view):
+        while (
+            text := self._advance_attempt(view)
+            or self._pass_unbuffered(view)
+            or self._next_chunks(view)
+        ):
             await self._write(text)
+
+    def _pass_unbuffered(self, view: JobView) -> bytes:
+        """Moves the client past ended attempts of which this node has no chunks. Returns a `gap`
+        unless they were silent. Otherwise a bare id saves the client a gap at the next leader."""
+        events = self._events
+        attempt, number = events.place
+        first = max(attempt, 1)
+        stop = last_ended_attempt(view) + 1
+        if number or first >= stop:
+            return b""
+        if (buffer := self._buffer_of(view)) is not None:
+            stop = min(stop, buffer.first_attempt_from(first) or stop)
+        if first == stop:
+            return b""
+        is_final = lifecycle.is_finished(view.state) and stop > view.attempt
+        if self._services.raft.is_leader and self._attempts.are_silent(view, range(first, stop)):
+            return b"" if is_final and not attempt else events.move_to((stop, 0))
+        if is_final and attempt == view.attempt and buffer is None:
+            return b""  # The worker may still resend the chunks; see `_final_events`.
+        events.place = (stop, 0)
+        return events.event("gap", {"pieces": None})
 
     def _advance_attempt(self, view: JobView) -> bytes:
         """If the client has every chunk of a finished attempt, returns an event id that moves it to
@@ -259,6 +293,10 @@ class EventWriter:
     def _next_chunks(self, view: JobView) -> bytes:
         buffer, (attempt, number) = self._buffer_of(view), self._events.place
         streams = self._services.live.streams
+        if buffer is not None and not number and view.state == lifecycle.RUNNING:
+            is_skipped = attempt <= view.attempt < buffer.first_attempt_from(attempt)
+            if is_skipped and not streams.is_after_election(view.started_ms):
+                return b""  # The next poll shows whether the attempt was lost with its chunks.
         if (
             buffer is not None
             and number

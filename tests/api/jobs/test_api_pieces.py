@@ -193,3 +193,69 @@ async def test_a_last_attempt_that_sends_nothing_leaves_no_gap(api, node, monkey
         node.services.live.streams.note_end(job_id, 2, 5)
     raw = (await api("GET", f"/v1/jobs/{job_id}/events", **{"Last-Event-ID": "p2.0"})).raw
     assert told(raw) == [("gap", {"pieces": None})] * has_sent + ["END"]
+
+
+GAP = ("gap", {"pieces": None})
+
+
+async def run_attempts(api, node, *sent: list[bytes], new_leader_before: int = 0) -> str:
+    """Runs a job with one attempt for each list of chunks, and returns the path of its events."""
+    job_id = int(await api.submit())
+    worker = await api.worker(slots=len(sent))  # It has no credit left for the next job.
+    streams = node.services.live.streams
+    for attempt, texts in enumerate(sent, 1):
+        if attempt == new_leader_before:
+            streams._on_leadership(True)
+        await asyncio.sleep(0.1)
+        await worker.take()
+        if texts:
+            streams.add_chunks(worker.id, [PiecesItem(job_id, attempt, 1, texts)])
+        if attempt < len(sent):
+            await node.services.proposer.propose(ReleaseJobs(worker.id, [job_id], [attempt]))
+    await node.registry.complete(worker.id, [job_id], [len(sent)], None, None)
+    return f"/v1/jobs/{job_id}/events"
+
+
+@pytest.mark.parametrize("remembered", [1, 100])
+async def test_a_late_reader_gets_a_gap_only_if_the_job_has_streamed(
+    api, node, monkeypatch, remembered
+):
+    monkeypatch.setattr(pieces, "RETENTION_S", 1.0)
+    monkeypatch.setattr(pieces, "JOBS_MAX", remembered)
+    streamed = [await run_attempts(api, node, [b"1"]), await run_attempts(api, node, [b"1"], [])]
+    silent = await run_attempts(api, node, [], [])
+    await asyncio.sleep(2)
+    for path in streamed:
+        assert told((await api("GET", path)).raw) == [GAP, "END"]
+        assert told((await api("GET", f"{path}?pieces=new")).raw) == ["END"]
+    assert told((await api("GET", silent)).raw) == ["END"]
+
+
+@pytest.mark.parametrize(
+    ("last_id", "expected"), [("0", [GAP, 3]), ("p2.0", [GAP, 3]), ("p3.0", [3])]
+)
+async def test_the_chunks_that_an_earlier_leader_had_are_a_gap(
+    api, node, monkeypatch, last_id, expected
+):
+    monkeypatch.setattr(pieces, "YOUNG_S", 0.0)
+    path = await run_attempts(api, node, [b"1"], [b"2"], [b"3"], new_leader_before=3)
+    raw = (await api("GET", path, **{"Last-Event-ID": last_id})).raw
+    assert told(raw) == [*expected, "END"]
+
+
+@pytest.mark.parametrize("last_id", ["0", "p1.1", "p2.0"])
+@pytest.mark.parametrize("kept", [[], [3]])
+async def test_an_evicted_attempt_is_a_gap(api, node, last_id, kept):
+    path = await run_attempts(api, node, [b"1"], [b"2"], [b"3"])
+    (buffer,) = node.services.live.streams._streams.values()
+    buffer.trim(buffer.size // 3 * len(kept))
+    assert told((await api("GET", path, **{"Last-Event-ID": last_id})).raw) == [GAP, *kept, "END"]
+
+
+async def test_indented_json_stays_on_one_line(api, node):
+    body = b'{"name": "simulate", "payload": {\r\n  "text": "a\\nb"\n}}'
+    job_id = (await api("POST", "/v1/jobs", body)).json["id"]
+    await api("POST", f"/v1/jobs/{job_id}/cancel")
+    raw = (await api("GET", f"/v1/jobs/{job_id}/events")).raw
+    last_line = raw.strip().splitlines()[-1]
+    assert msgspec.json.decode(last_line.removeprefix(b"data: "))["payload"] == {"text": "a\nb"}
