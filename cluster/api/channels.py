@@ -10,9 +10,7 @@ from urllib.parse import urlsplit
 
 from cluster.actors.alerts.actor_setup import build_sender
 from cluster.actors.alerts.notification_formats import (
-    SECRET_NOT_BASE64,
     IncidentMessage,
-    decode_webhook_secret,
 )
 from cluster.actors.alerts.notification_sender import NotDeliveredError, decrypted_channel
 from cluster.actors.alerts.notification_worker import delivery_command
@@ -36,6 +34,7 @@ from quorate.wire.base import Items
 from quorate.wire.channels import HTTP, SMTP, ChannelRequest, ChannelView, DeliveryView
 from quorate.wire.parsing.job_fields import Label
 from quorate.wire.parsing.substitute_secrets_in_urls import SmtpServer, fill_secrets_in_url
+from quorate.wire.webhook_signing import SECRET_NOT_BASE64, decode_webhook_secret
 
 REFERENCE = re.compile(r"secret://([A-Za-z0-9_-]{1,100})")
 WARNINGS_MAX = 5

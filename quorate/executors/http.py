@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import os
 import re
+import time
 from contextlib import suppress
 from hashlib import blake2b
 from typing import Any
+from urllib.parse import quote
 
 import msgspec
 
@@ -25,9 +27,11 @@ from ..wire.parsing import stored_secret_references as references
 from ..wire.parsing.nesting_depth import is_too_deep
 from ..wire.parsing.retry_after import retry_after_seconds
 from ..wire.parsing.substitute_secrets_in_urls import fill_secrets_in_url
+from ..wire.webhook_signing import decode_webhook_secret, signature_headers
 from .base import Executor, Tools, read_payload
 
 BODY_BYTES_MAX = 60 * 1024  # Of the response body in the output, as JSON. The cluster takes 64 KiB.
+LOCATION_CHARACTERS_MAX = 300  # Ten redirects fit into the rest of the output.
 
 
 # The 4xx statuses that are transient, and therefore retried.
@@ -70,6 +74,9 @@ class HttpPayload(msgspec.Struct, forbid_unknown_fields=True):
     body: str | None = None
     expect_status: int | list[int] | None = None
     job: Any = None  # the preceding job, which the cluster adds for a follow-up
+    send_job: bool = False  # whether to add `job` to the JSON body
+    follow_redirects: bool | None = None
+    signing_secret: str | None = None
 
     def __post_init__(self) -> None:
         if not self.url.lower().startswith(("http://", "https://")):
@@ -81,6 +88,34 @@ class HttpPayload(msgspec.Struct, forbid_unknown_fields=True):
                 raise ValueError(f"{name!r} is not a valid header name: write one like Accept")
         if self.body is not None and self.json is not msgspec.UNSET:
             raise ValueError("the request has two bodies: give json or body, not both")
+        if self.signing_secret is not None:
+            self.signing_secret = self.signing_secret.strip()
+            if not decode_webhook_secret(self.signing_secret):
+                raise ValueError(
+                    "signing_secret is not base64: generate one with `openssl rand -base64 24`"
+                )
+        if self.send_job:
+            self.json = self._json_with_job()
+
+    def _json_with_job(self) -> dict[str, Any]:
+        if self.job is None:
+            raise ValueError("send_job needs an ended job: use it in on_success or on_failure")
+        if self.method.upper() in ("GET", "HEAD"):
+            raise ValueError('send_job needs a request with a body: add "method": "POST"')
+        fields = {} if self.json is msgspec.UNSET else self.json
+        if self.body is not None or not isinstance(fields, dict) or "job" in fields:
+            raise ValueError(
+                "send_job adds the field `job` to the body: give an object without that field as "
+                "`json`, or no body"
+            )
+        return {**fields, "job": self.job}
+
+    @property
+    def follows(self) -> bool:
+        """Whether to follow redirects. With `expect_status`, a 3xx may be what is expected."""
+        if self.follow_redirects is None:
+            return self.expect_status is None
+        return self.follow_redirects
 
     def expects(self, status: int) -> bool:
         """Returns whether `status` means success."""
@@ -112,6 +147,7 @@ class Http(Executor):
             "Idempotency-Key": _idempotency_key(context.job_id, stored),
             "X-Quorate-Job": context.job_id,
             "X-Quorate-Attempt": str(context.attempt),
+            **_ended_job_headers(request.job),
         }
         if context.logical_time is not None:
             for name, value in context.logical_time.texts().items():
@@ -122,6 +158,9 @@ class Http(Executor):
         if request.json is not msgspec.UNSET:
             data = msgspec.json.encode(request.json)
             headers["Content-Type"] = "application/json"
+        if secret := request.signing_secret:
+            message_id = headers["Idempotency-Key"]
+            headers |= signature_headers(secret, message_id, int(time.time()), data or b"")
         headers.update(_headers_to_send(request.headers))
         method = request.method.upper()
         try:
@@ -131,7 +170,7 @@ class Http(Executor):
                 data=data,
                 headers=headers,
                 bytes_max=BODY_BYTES_MAX,
-                follows=request.expect_status is None,  # else a 3xx may be what is expected
+                follows=request.follows,
             )
         except NotAllowed as error:
             raise HttpRefused(mask_urls(f"{method} {request.url} failed: {error}")) from error
@@ -146,7 +185,27 @@ class Http(Executor):
         context.log(f"{request.method} {mask_urls(request.url)} -> {response.status}")
         if not request.expects(response.status):
             _raise_for_status(request, response)
-        return {"status": response.status, **_body_fields(response)}
+        output = {"status": response.status, **_body_fields(response)}
+        if response.redirects:
+            output["redirects"] = [
+                {"status": status, "location": _shown_location(location)}
+                for status, location in response.redirects
+            ]
+        return output
+
+
+def _ended_job_headers(job: Any) -> dict[str, str]:
+    """Returns the headers that tell the receiver of a follow-up which job has ended, and how."""
+    if not isinstance(job, dict):
+        return {}
+    values = {"X-Quorate-Ended-Job": job.get("id"), "X-Quorate-Ended-Status": job.get("status")}
+    return {name: quote(value) for name, value in values.items() if isinstance(value, str)}
+
+
+def _shown_location(location: str) -> str:
+    """Returns the target of a redirect without its query, which often has a token."""
+    address = mask_urls(re.split("[?#]", location)[0])
+    return quote(address, safe="/:@%[]!$&'()*+,;=", errors="replace")[:LOCATION_CHARACTERS_MAX]
 
 
 class _Address(msgspec.Struct):
@@ -196,6 +255,12 @@ def _idempotency_key(job_id: str, payload: bytes) -> str:
 def _raise_for_status(request: HttpPayload, response: Answer) -> None:
     status, excerpt = response.status, _decode_body(response)[:200]
     text = mask_urls(f"{request.method} {request.url} answered {status}: {excerpt}".rstrip(": "))
+    if 300 <= status < 400 and request.follow_redirects is False:
+        location = _shown_location(response.headers.get("Location", "nowhere"))
+        raise HttpRefused(
+            f"{request.method} {mask_urls(request.url)} was redirected with status {status} to "
+            f"{location}, and follow_redirects is false: check the URL and the credentials"
+        )
     if 400 <= status < 500 and status not in TRANSIENT_STATUSES:
         raise HttpRefused(text)
     raise HttpFailed(text, retry_after_seconds(response.headers.get("Retry-After")))

@@ -2,11 +2,6 @@
 
 from __future__ import annotations
 
-import base64
-import binascii
-import hashlib
-import hmac
-import re
 from datetime import UTC, datetime
 from typing import Any, NamedTuple, Protocol
 from urllib.parse import urlencode
@@ -15,11 +10,9 @@ import msgspec
 
 from cluster.machine.alerts.channels import Channel
 from cluster.machine.alerts.table import Alert, Incident, IncidentResponse
+from quorate.wire.webhook_signing import signature_headers
 
 PAGERDUTY_URL = "https://events.pagerduty.com/v2/enqueue"
-SECRET_PREFIX = "whsec_"
-BASE64 = re.compile(r"[A-Za-z0-9+/]+={0,2}")
-SECRET_NOT_BASE64 = "this secret is not base64, which Standard Webhooks libraries require"
 SUMMARY_CHARACTERS_MAX = 1_000
 TITLE_PREFIXES = {
     "firing": "Alert",
@@ -169,40 +162,9 @@ def _webhook(channel: Channel, message: ChannelMessage, now_ms: int) -> Outgoing
             "data": message.data,
         }
     )
-    seconds = str(now_ms // 1000)
-    headers = {
-        "Content-Type": "application/json",
-        "webhook-id": message.id,
-        "webhook-timestamp": seconds,
-    }
-    if channel.secret:
-        signed = f"{message.id}.{seconds}.".encode() + body
-        digests = [
-            hmac.digest(key, signed, hashlib.sha256) for key in _signing_keys(channel.secret)
-        ]
-        signatures = [f"v1,{base64.b64encode(digest).decode()}" for digest in digests]
-        headers["webhook-signature"] = " ".join(signatures)
+    headers = {"Content-Type": "application/json"}
+    headers |= signature_headers(channel.secret, message.id, now_ms // 1000, body)
     return OutgoingRequest(channel.url, headers, body)
-
-
-def decode_webhook_secret(secret: str) -> bytes:
-    """Decode a secret as Standard Webhooks libraries do: base64 with optional padding and an
-    optional `whsec_` prefix. Return empty bytes for a secret that most libraries reject."""
-    text = secret.removeprefix(SECRET_PREFIX)
-    try:
-        return base64.b64decode(text + "==") if BASE64.fullmatch(text) else b""
-    except binascii.Error:
-        return b""
-
-
-def _signing_keys(secret: str) -> list[bytes]:
-    """Return the signing keys. The secret's raw text may be a second key, for receivers that were
-    written for earlier releases."""
-    library = decode_webhook_secret(secret)
-    is_padded = (
-        secret.startswith(SECRET_PREFIX) and len(secret.removeprefix(SECRET_PREFIX)) % 4 == 0
-    )
-    return [key for key in (library, b"" if library and is_padded else secret.encode()) if key]
 
 
 def _slack(channel: Channel, message: ChannelMessage) -> tuple[str, Any]:

@@ -9,11 +9,9 @@ from collections.abc import Sequence
 from urllib.parse import unquote, urlsplit
 
 from cluster.actors.alerts.notification_formats import (
-    SECRET_NOT_BASE64,
     ChannelMessage,
     IncidentMessage,
     build_channel_request,
-    decode_webhook_secret,
 )
 from cluster.actors.payloads.command_encryption import decrypted_row
 from cluster.actors.payloads.encryption_at_rest import CannotEncrypt, Encryption
@@ -30,6 +28,7 @@ from quorate.wire.parsing.substitute_secrets_in_urls import (
     fill_secrets_in_url,
 )
 from quorate.wire.parsing.url_credential_masking import HIDDEN
+from quorate.wire.webhook_signing import SECRET_NOT_BASE64, decode_webhook_secret
 
 HTTP_TIMEOUT_S = 20.0
 MAIL_SECONDS = 900.0  # The total timeout for a mail server that responds, but slowly.

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, NamedTuple
 
-from cluster.actors.alerts.notification_formats import decode_webhook_secret
 from cluster.api.hooks.webhook_body_parsing import parse_webhook_body, repaired_text
+from quorate.wire.webhook_signing import decode_webhook_secret
 
 SIGNATURE_AGE_SECONDS_MAX = 300  # The tolerated age of a signature. Senders sign each retry again.
 Headers = Mapping[str, str]  # Header names are case-insensitive.

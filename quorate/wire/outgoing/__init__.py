@@ -56,6 +56,7 @@ class Answer(NamedTuple):
     body: bytes
     is_cut: bool
     charset: str  # As the response declares it.
+    redirects: tuple[tuple[int, str], ...] = ()  # The status and `Location` of each one followed.
 
 
 class Outgoing:
@@ -93,6 +94,7 @@ class Outgoing:
                 headers=headers,
                 timeout=timeout,
                 allow_redirects=follows,
+                skip_auto_headers=None if data else ("Content-Type",),
             ) as response:
                 body = await _read_body(response, bytes_max)
                 return Answer(
@@ -102,6 +104,11 @@ class Outgoing:
                     body[:bytes_max],
                     len(body) > bytes_max,
                     response.charset or "utf-8",
+                    tuple(
+                        (each.status, each.headers.get("Location", ""))
+                        for each in response.history
+                        if each is not response
+                    ),
                 )
         except aiohttp.TooManyRedirects as error:
             raise NotAllowed(

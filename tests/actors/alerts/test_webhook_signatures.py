@@ -12,13 +12,13 @@ import pytest
 from cluster.actors.alerts.notification_formats import (
     IncidentMessage,
     build_channel_request,
-    decode_webhook_secret,
 )
 from cluster.machine.alerts.channels import Channel
 from cluster.machine.alerts.table import Alert, Incident
 from quorate import Client
 from quorate.errors import ValidationError
 from quorate.testing import local_node
+from quorate.wire.webhook_signing import decode_webhook_secret
 from tests.outside.receivers import Hook, receiving
 
 KEY = b"24 bytes, as they advise"
