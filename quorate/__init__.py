@@ -23,6 +23,7 @@ from . import aliases
 
 if TYPE_CHECKING:
     from .application.app import Scheduler
+    from .application.argument_keys import Argument
     from .application.attempts.checkpoints import CheckpointTooLarge
     from .application.batch_task_option import Batch
     from .application.context import Context, current
@@ -102,6 +103,7 @@ _DEFINING_MODULES = {
     "Scheduler": "quorate.application.app",
     "Attached": "quorate.attached",
     "attach": "quorate.attached",
+    "Argument": "quorate.application.argument_keys",
     "Batch": "quorate.application.batch_task_option",
     "CheckpointTooLarge": "quorate.application.attempts.checkpoints",
     "ThreadStopped": "quorate.application.durable.interruptible_thread_call",
@@ -165,6 +167,7 @@ def __dir__() -> list[str]:
 __all__ = [
     "AccessDenied",
     "Answer",
+    "Argument",
     "Attached",
     "Batch",
     "BatchRefused",

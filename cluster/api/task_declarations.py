@@ -36,6 +36,7 @@ from cluster.api.jobs.declared_task_defaults import (
 from cluster.api.jobs.name_validation import check_label, validation_error
 from cluster.api.jobs.request_to_job_groups import callback_of
 from cluster.api.schedules.task_defaults_sync import sync_schedules_now
+from cluster.machine.base.feature_levels import LEVEL_15
 from cluster.machine.command_results import Rejected
 from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.state import State
@@ -156,7 +157,11 @@ def validated_options(
     check_label(task, "/tasks")
     if options == NO_OPTIONS:
         return options
+    if options.key_paths is not None:
+        require_level(services.raft.feature_level, LEVEL_15, "limit keys from arguments need")
     try:
+        for key in options.key_paths or ():
+            check_label(key, "/key_paths")
         if options.queue is not None:
             check_label(options.queue, "/queue")
             if not PRINCIPAL.get().sees(with_tenant(options.queue)):
@@ -178,7 +183,7 @@ def validated_options(
         keys = options.keys or {}
         costs = {key: cost for key, cost in (options.costs or {}).items() if key in keys}
         first_queue = served_queues(request.queues[:1])[0].removeprefix(PRINCIPAL.get().prefix)
-        fields = {**asdict(options), "queue": first_queue, "costs": costs}
+        fields = {**asdict(options), "queue": first_queue, "costs": costs, "key_paths": None}
         explicit_options = {name: value for name, value in fields.items() if value is not None}
         callback_of(CallbackRequest(name=task, **explicit_options), "", services.settings)
     except ProblemError as problem:
@@ -254,8 +259,8 @@ def _without_prefix(job: Any, prefix: str) -> Any:
         changes["queue"] = job.queue.removeprefix(prefix)
     if job.locks:
         changes["locks"] = [lock.removeprefix(prefix) for lock in job.locks]
-    for name in ("keys", "costs"):
-        if values := getattr(job, name):
+    for name in ("keys", "costs", "key_paths"):
+        if values := getattr(job, name, None):
             changes[name] = {key.removeprefix(prefix): value for key, value in values.items()}
     return replace(job, **changes)
 

@@ -242,8 +242,8 @@ class Scheduler:
             kind: Where the function runs. Defaults to "async" for an `async def`, else "thread".
             runs_in: Settings of the container, pod or engine, as in `kind="container",
                 runs_in={"image": "shop:4", "memory": "2GB"}`.
-            keys: Values may be functions of the job's arguments, as in `keys={"customer": lambda
-                page: page.customer}`.
+            keys: Values may name arguments, as in `keys={"customer": Argument("page.customer")}`.
+                They may also be functions of the job's arguments, which only the SDK can apply.
             costs: Values may be functions, as for `keys`.
             non_retryable: Exception classes that fail the job without a retry.
             batch: Calls the function once for many jobs. See `Batch`.

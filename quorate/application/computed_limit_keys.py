@@ -7,6 +7,7 @@ from typing import Any
 
 from ..errors import TaskDefinitionError
 from ..utils.lazy_annotations import header_of
+from .argument_keys import Argument
 
 COMPUTED = ("keys", "costs")
 Values = Mapping[str, Any]
@@ -61,6 +62,8 @@ def compute_keys(options: Values, arguments: Values, task: str) -> dict[str, Any
 
 
 def _evaluate(value: Any, arguments: Values, where: str) -> Any:
+    if isinstance(value, Argument):
+        return value(arguments)
     return value(**_select_arguments(value, arguments, where)) if callable(value) else value
 
 

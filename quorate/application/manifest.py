@@ -17,7 +17,7 @@ from ..clients.failure_rule import with_rule
 from ..clients.manifests_for_older_nodes import without_schemas
 from ..wire import applications as wire
 from .contracts import short_digest
-from .task_defaults import declarable_options
+from .task_defaults import manifest_options
 from .workflow_functions import ANY_INPUT, BuiltInStep, Flow, SubWorkflowStep, TaskStep
 
 if TYPE_CHECKING:
@@ -81,7 +81,7 @@ def _task(task: Task[Any]) -> wire.DeclaredTaskRequest:
         wire.ParameterRequest(name, short_digest(schema), is_optional, Raw(schema))
         for name, schema, is_optional in contract.parameters
     ]
-    options = _raw(declarable_options(task))
+    options = _raw(manifest_options(task))
     return wire.DeclaredTaskRequest(
         parameters, options, Raw(contract.result), contract.declared.text
     )

@@ -29,6 +29,7 @@ from ..wire.parsing.job_fields import CallbackRequest, LaterRequest
 from ..wire.parsing.name_validation import is_label
 from ..wire.parsing.stored_secret_references import MARK as SECRET_MARK
 from ..wire.schedule_logical_time import SAMPLE_TIME
+from .argument_keys import Argument
 from .computed_limit_keys import COMPUTED, require_mapping
 from .extra_keywords import mapping_type
 from .function_signatures import BATCH_RULE, is_context, parameters_of
@@ -53,6 +54,8 @@ def check_task(name: str, options: Mapping[str, Any]) -> None:
             if option in static_options:
                 values = require_mapping(static_options, option)
                 static_options[option] = {k: v for k, v in values.items() if not callable(v)}
+        if any(isinstance(cost, Argument) for cost in require_mapping(options, "costs").values()):
+            raise TypeError("Argument is only for keys: give a cost as a number or a function")
         require_release(options.get("release") or ANY)
         _check(_decode_job, {"name": name, **_api_fields(static_options)})
     except (PayloadInvalid, TypeError, ValueError) as error:

@@ -9,6 +9,7 @@ from ..clients.job_request_builder import option_fields
 from ..wire import decoders
 from ..wire.parsing.app_release_label import RELEASE_LABEL
 from ..wire.parsing.job_fields import TaskOptions
+from .argument_keys import Argument, payload_paths
 from .computed_limit_keys import COMPUTED
 
 if TYPE_CHECKING:
@@ -30,6 +31,20 @@ def declarable_options(task: Task[Any]) -> TaskOptions:
         del options["queue"]
     fields = decoders.decode(payloads.encode_payload(option_fields(options)), type=TaskOptions)
     _drop_releases(fields)
+    if task.framework_call is None:  # A framework has its own form of payload.
+        keys = task.options.get("keys", {}).items()
+        paths = {key: payload_paths(task, each) for key, each in keys if isinstance(each, Argument)}
+        fields.key_paths = paths or None
+    return fields
+
+
+def manifest_options(task: Task[Any]) -> TaskOptions:
+    """Like `declarable_options`, but also names the keys that the nodes cannot compute."""
+    fields = declarable_options(task)
+    computed: dict[str, list[list[str]]] = {
+        key: [] for key, each in task.options.get("keys", {}).items() if callable(each)
+    }
+    fields.key_paths = computed | (fields.key_paths or {}) or None
     return fields
 
 

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from msgspec import UNSET
+from msgspec import UNSET, Raw, json
 from msgspec.structs import replace
 
 from ..errors import QuorateError
 from ..wire.applications import DeclaredTaskRequest, VersionRequest
+from .strict_mode import warn_once
 
 T = TypeVar("T")
 V = TypeVar("V", bound=VersionRequest)
@@ -18,6 +19,19 @@ V = TypeVar("V", bound=VersionRequest)
 def without_schemas(task: DeclaredTaskRequest) -> DeclaredTaskRequest:
     parameters = [replace(each, schema=UNSET) for each in task.parameters]
     return replace(task, parameters=parameters, result=UNSET)
+
+
+def _without_key_paths(task: str, options: Raw) -> Raw:
+    fields = json.decode(options, type=dict[str, Raw])
+    if "key_paths" not in fields:
+        return options
+    if any(json.decode(fields.pop("key_paths")).values()):
+        warn_once(
+            f"the cluster is below feature level 15, so jobs of {task} that come over HTTP get no "
+            "limit keys from their arguments: upgrade the cluster, and restart the workers",
+            once_per=("no key paths", task),
+        )
+    return Raw(json.encode(fields))
 
 
 def has_contracts(request: VersionRequest) -> bool:
@@ -36,7 +50,9 @@ async def send_version(send: Callable[[V], Awaitable[T]], request: V) -> T:
         if not (is_unknown or error.code == "feature_level") or not has_contracts(request):
             raise
     tasks = {
-        name: replace(without_schemas(task), contract="")
+        name: replace(
+            without_schemas(task), contract="", options=_without_key_paths(name, task.options)
+        )
         for name, task in request.manifest.tasks.items()
     }
     request.manifest = replace(request.manifest, tasks=tasks)

@@ -275,11 +275,14 @@ def _all_refused(count: int, error: QuorateError) -> IdsAndErrors:
 
 
 def _warn(warnings: Sequence[str]) -> None:
-    """Logs the node's warnings about submitted jobs that no worker can take."""
+    """Logs the node's warnings about submitted jobs, each reason once."""
     for warning in warnings:  # job 17: it needs 9 gpu, ...
         job, _, reason = warning.partition(": ")
         if reason not in _warned and len(_warned) < WARNINGS_MAX:
             _warned.add(reason)
+            if not job.startswith("job "):
+                logger.warning("%s", warning)
+                continue
             logger.warning(
                 "%s was accepted, but waits because no worker can take it: %s", job, reason
             )

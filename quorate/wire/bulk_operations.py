@@ -133,7 +133,7 @@ class BatchError(Answer, omit_defaults=True):
 class BatchAnswer(Answer, omit_defaults=True):
     """The result of a batch. `ids` are in request order, with null for refused jobs. `existing`
     lists the indexes of jobs that already existed under their `unique_key`. `warnings` name jobs
-    that no registered worker can take."""
+    that no registered worker can take, unknown tasks and missing limit keys."""
 
     ids: list[str | None]
     errors: list[BatchError]

@@ -360,6 +360,13 @@ class JobView(Answer):
     metadata: dict[str, str] | None = None
     cost: Annotated[dict[str, Any], as_dict(CostAnswer)] | None = None
     contract: str | None = None
+    public_id: Annotated[
+        str | UnsetType, Meta(description="Only in the response to a submission: the public id.")
+    ] = UNSET
+    warnings: Annotated[
+        list[str] | UnsetType,
+        Meta(description="Only in the response to a submission: an unknown task or a missing key."),
+    ] = UNSET
 
     @property
     def finished(self) -> bool:

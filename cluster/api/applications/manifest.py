@@ -18,7 +18,7 @@ from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL, prefix_for_tenant
 from cluster.api.access.queue_scope import served_queues
 from cluster.api.access.tenant_name_prefixes import with_tenant
-from cluster.api.errors import ProblemError
+from cluster.api.errors import ProblemError, require_level
 from cluster.api.http.request_body_decoding import BodyDecoder, escape_pointer_segment
 from cluster.api.jobs.declared_task_defaults import DEFAULT_QUEUE, without_defaults
 from cluster.api.jobs.name_validation import check_label
@@ -144,6 +144,8 @@ async def outline_of(
     if services.raft.feature_level < LEVEL_15 and any(map(_has_contract, manifest.tasks.values())):
         detail = f"the contracts of tasks need feature level {LEVEL_15}"
         raise ProblemError("feature_level", detail, pointer="/manifest/tasks")
+    if any(each.key_paths is not None for each in declared.tasks.values()):
+        require_level(services.raft.feature_level, LEVEL_15, "limit keys from arguments need")
     tasks = {
         name: TaskCode(
             with_tenant(declared.tasks[name].queue or DEFAULT_QUEUE),

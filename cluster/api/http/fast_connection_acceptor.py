@@ -63,7 +63,7 @@ from cluster.api.jobs.fast_submission import (
     submit_batch,
 )
 from cluster.api.jobs.finished_job_peer_lookup import NotInLocalHistoryError
-from cluster.api.jobs.lookup_and_listing import fetch_job_response, live_job_response
+from cluster.api.jobs.lookup_and_listing import fetch_job_response, live_job_response, public_id_of
 from cluster.api.jobs.many.batch_submission import accepted_response, unique_keys_response
 from cluster.api.jobs.validated_options_cache import ValidatedOptions, ValidatedOptionsCache
 from cluster.api.jobs.write_route_helpers import submitted_ids
@@ -73,6 +73,7 @@ from cluster.api.merging.leader import MergeReceiver
 from cluster.history import HistoryError
 from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.jobs.single_submissions import SingleJob
+from quorate.wire.jobs import JobView
 
 log = logging.getLogger("quorate.api")
 
@@ -368,14 +369,12 @@ class Acceptor:
             self._history_lookups.add(task)
             task.add_done_callback(self._history_lookups.discard)
             return
-        reply(self._render(job_id, encode_json(job_view)))
+        reply(self._render(job_id, job_view))
 
     async def _respond_from_history(self, reply: ReplyCallback, job_id: int) -> None:
         """Responds for a job that has already ended and must be read from the history."""
         try:
-            reply(
-                self._render(job_id, encode_json(await fetch_job_response(self._services, job_id)))
-            )
+            reply(self._render(job_id, await fetch_job_response(self._services, job_id)))
         except (
             NotInLocalHistoryError,
             HistoryError,
@@ -384,8 +383,10 @@ class Acceptor:
         except Exception as error:
             reply(self._error_response(error))
 
-    def _render(self, job_id: int, body: bytes) -> bytes:
-        body = decrypt_payload(self._services, body)
+    def _render(self, job_id: int, job_view: JobView) -> bytes:
+        if public_id := public_id_of(self._services, job_id):
+            job_view = replace(job_view, public_id=public_id)
+        body = decrypt_payload(self._services, encode_json(job_view))
         headers = {**JSON_HEADERS, "Location": f"{JOBS_PATH}/{job_id}"}
         return http_response(201, headers, self._common_headers(), body)
 

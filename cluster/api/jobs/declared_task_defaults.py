@@ -41,13 +41,21 @@ from cluster.machine.task_declarations import Declaration, declarations, row_nam
 from cluster.machine.workers.remembered_pools import is_or_was_served
 from quorate.wire import decoders
 from quorate.wire.jobs import JobRequest
+from quorate.wire.key_paths import key_in
 from quorate.wire.parsing.encoded_attributes import ORIGIN_TAGS, queue_scoped_key, stored_key
-from quorate.wire.parsing.job_fields import TAGS_MAX, CallbackRequest, LaterRequest, TaskOptions
+from quorate.wire.parsing.job_fields import (
+    KEYS_MAX,
+    TAGS_MAX,
+    CallbackRequest,
+    KeyPaths,
+    LaterRequest,
+    TaskOptions,
+)
 
 R = TypeVar("R", bound=LaterRequest)
 
 DEFAULT_QUEUE = "default"
-OPTIONS = TaskOptions.__struct_fields__
+OPTIONS = tuple(name for name in TaskOptions.__struct_fields__ if name != "key_paths")
 FOLLOW_UPS = ("on_success", "on_failure")
 CHAIN_MAX = 3  # a follow-up job this many links from the first job gets no declared follow-ups
 JOBS_AT_ONCE = 100
@@ -318,6 +326,8 @@ def _changes(
     defaults = _declared_options(variant, prefix).copy()
     for name in given_options(request):
         defaults.pop(name, None)
+    if variant.options.key_paths and request.payload is not UNSET:
+        _add_keys_from_payload(request, _absent_keys(request, variant, prefix), defaults)
     for name in FOLLOW_UPS:
         follow_up = defaults.pop(name, None)
         if follow_up is None or not (may_extend and hasattr(request, name)):
@@ -332,12 +342,44 @@ def _changes(
     return changes | defaults
 
 
+def absent_keys(services: Services, request: Any) -> KeyPaths:
+    """Returns the keys that depend on the task's arguments and that the request lacks."""
+    if request.name is UNSET or request.command is not None:
+        return {}
+    tenant, _, variant = _resolve_declaration(services, request.name, request.queue or None)
+    if variant is None or not variant.options.key_paths:
+        return {}
+    prefix = prefix_for_tenant(tenant).removeprefix(PRINCIPAL.get().prefix)
+    return _absent_keys(request, variant, prefix)
+
+
+def needs_payload(services: Services, request: Any) -> bool:
+    """Returns whether the request's defaults depend on its payload, so no other job shares them."""
+    return any(absent_keys(services, request).values())
+
+
+def _absent_keys(request: Any, variant: DeclaredVariant, prefix: str) -> KeyPaths:
+    given = request.keys or ()
+    declared = variant.options.key_paths or {}
+    return {prefix + key: paths for key, paths in declared.items() if prefix + key not in given}
+
+
+def _add_keys_from_payload(request: Any, wanted: KeyPaths, defaults: dict[str, Any]) -> None:
+    """These keys join the request's own, so that a caller cannot drop them by accident."""
+    keys = {**(defaults.get("keys") or request.keys or {})}
+    for name, paths in wanted.items():
+        if len(keys) < KEYS_MAX and (value := key_in(bytes(request.payload), paths)):
+            keys[name] = value
+            defaults["keys"] = keys
+
+
 @lru_cache(maxsize=2_048)
 def _declared_options(variant: DeclaredVariant, prefix: str = "") -> dict[str, Any]:
     """Returns the declared options of a variant by name, except its queue. Do not change the
     result."""
     options = {name: value for name, value in asdict(variant.options).items() if value is not None}
     options.pop("queue", None)
+    options.pop("key_paths", None)
     return options | _prefixed(variant.options, prefix) if prefix else options
 
 
@@ -415,11 +457,12 @@ def batch_with_defaults(
         if take_payloads(jobs, NO_LIMIT) is not None:
             items = CompactBatch(jobs[0], payloads)
     if isinstance(items, CompactBatch):
-        if items.head.unique_key is None:
+        if items.head.unique_key is None and not needs_payload(services, items.head):
             items.head = with_defaults(services, items.head)
             return items
         items = [*items.as_requests()]
     previous_options: Any = None
+    is_per_job = False
     changes: dict[str, Any] = {}
     principal = PRINCIPAL.get()
     for position, job in enumerate(items):
@@ -441,6 +484,9 @@ def batch_with_defaults(
         )
         if options != previous_options:
             previous_options, changes = options, _changes(services, job, ())
+            is_per_job = needs_payload(services, job)
+        elif is_per_job:
+            changes = _changes(services, job, ())
         items[position] = _apply_changes(job, changes)
     return items
 
@@ -497,6 +543,8 @@ def spec_with_defaults(
 def _filled_spec(
     spec: JobSpec, explicit_options: frozenset[str], variant: DeclaredVariant | None, queue: str
 ) -> JobSpec | None:
+    if variant is not None and any((variant.options.key_paths or {}).values()):
+        return None
     defaults = {} if variant is None else _declared_options(variant)
     defaults = {name: value for name, value in defaults.items() if name not in explicit_options}
     tags = defaults.pop("tags", ())

@@ -28,6 +28,7 @@ from cluster.api.jobs.declared_task_defaults import (
 )
 from cluster.api.jobs.many.batch_body import GroupedBatch, decode_batch
 from cluster.api.jobs.request_to_job_groups import group_jobs
+from cluster.api.jobs.submission_warnings import warnings_of
 from cluster.api.jobs.uncontested_keys import uncontested_key
 from cluster.api.jobs.write_route_helpers import fingerprint_of
 from cluster.machine.base.yielding_generators import run_if_no_yield, run_to_end
@@ -80,6 +81,9 @@ def read_batch(services: Services, principal: Principal, body: bytes) -> Grouped
         return None  # The response may need warnings.
     if has_declarations(services) and not _fill_defaults(services, grouped):
         return None
+    for head in grouped.heads if services.raft.state.tables.applications.by_name else ():
+        if not head.contract and warnings_of(services, head):
+            return None
     for group in grouped.groups:
         if type(group) is not JobGroup:
             return None

@@ -75,6 +75,7 @@ from cluster.api.jobs.step_journal_queries import (
     has_diverged,
     records_before_step,
 )
+from cluster.api.jobs.submission_warnings import warnings_of
 from cluster.api.jobs.tenant_placement import placed, resolve_address
 from cluster.api.jobs.unique_key_scoping import unique_key_holders
 from cluster.api.jobs.write_route_helpers import (
@@ -152,12 +153,20 @@ async def submit_job(call: ApiRequest[JobRequest, Query]) -> web.StreamResponse:
     if request.schedule is not None:
         key = request_key(call.request, call.raw, services)
         return await schedule_routes.create_from_job(call, request, key)
-    return await submission_response(services, await submit_one_job(call, services.settings))
+    request = placed(services, request)
+    warnings = warnings_of(services, request)
+    result = await _submit_placed(call, request, services.settings)
+    return await submission_response(services, result, warnings=warnings)
 
 
 async def submit_one_job(call: ApiRequest[JobRequest, Query], limits: Settings) -> Submitted:
-    request, services = call.body, call.services
-    request = placed(services, request)
+    return await _submit_placed(call, placed(call.services, call.body), limits)
+
+
+async def _submit_placed(
+    call: ApiRequest[JobRequest, Query], request: JobRequest, limits: Settings
+) -> Submitted:
+    services = call.services
     key = request_key(call.request, call.raw, services, queues_named([request]))
     try:
         group = single_job_group(request, services.clock.now_ms(), limits)
@@ -173,7 +182,10 @@ async def submit_one_job(call: ApiRequest[JobRequest, Query], limits: Settings) 
 
 
 async def submission_response(
-    services: Services, result: Submitted, prefix: str = "/v1/jobs"
+    services: Services,
+    result: Submitted,
+    prefix: str = "/v1/jobs",
+    warnings: list[str] | None = None,
 ) -> web.Response:
     """Builds the response to a submission: 201 for a new job, or 200 for an existing job that holds
     the unique key. A repeated request gets the same status as the original."""
@@ -190,6 +202,8 @@ async def submission_response(
         raise AppliedButNotLocalError(headers["Location"], status, headers) from None
     except HistoryError:
         raise outcome_unknown() from None
+    public_id = public_id_of(services, job_id) or UNSET
+    job_view = replace(job_view, public_id=public_id, warnings=warnings or UNSET)
     return respond(job_view, status, headers)
 
 

@@ -43,6 +43,7 @@ from cluster.machine.views import JobFilter, JobView, MatchingSpecs
 from quorate.wire import decoders
 from quorate.wire import jobs as wire
 from quorate.wire.bulk_operations import JobFilterRequest
+from quorate.wire.public_ids import cipher_of
 
 T = TypeVar("T")
 
@@ -124,8 +125,6 @@ def job_id_of(text: str | int) -> int | None:
         return task_jobs[text]
     if len(text) != UUID_CHARACTERS:
         return None
-    from quorate.wire.public_ids import cipher_of
-
     secret = PUBLIC_ID_SECRET.get()
     return cipher_of(secret).number_of(text) if secret else None
 
@@ -219,8 +218,6 @@ def job_response(services: Services, view: JobView) -> wire.JobView:
 
 def public_id_of(services: Services, job_id: int) -> str | None:
     """Returns a job's public id, or None below feature level 14."""
-    from quorate.wire.public_ids import cipher_of
-
     secret = services.raft.state.public_id_secret
     return cipher_of(secret).get(job_id) if secret else None
 

@@ -25,6 +25,7 @@ from cluster.api.jobs.declared_task_defaults import (
     FOLLOW_UPS,
     declared_variants,
     default_queue,
+    needs_payload,
     with_defaults,
 )
 from cluster.api.jobs.keys_and_worker_requirements import requirements_of
@@ -63,8 +64,11 @@ def placed_batch(services: Services, items: Batch) -> Yielding[Batch]:
         return placed(services, item if type(item) is JobRequest else JobRequest(**asdict(item)))
 
     if isinstance(items, CompactBatch):
-        items.head = place(items.head)
-        return items
+        head = place(items.head)
+        if not needs_payload(services, head):
+            items.head = head
+            return items
+        items = [*items.as_requests()]
     for position, item in enumerate(items):
         yield
         try:

@@ -26,6 +26,7 @@ from cluster.api.jobs.admission import quotas_of
 from cluster.api.jobs.declared_task_defaults import (
     DeclaredVariants,
     are_defaults_cacheable,
+    needs_payload,
     queue_with_key,
     variants_for_unique_key,
     with_defaults,
@@ -37,6 +38,7 @@ from cluster.api.jobs.request_to_job_groups import (
     definition_payload,
     empty_group_for,
 )
+from cluster.api.jobs.submission_warnings import warnings_of
 from cluster.api.jobs.write_route_helpers import fingerprint_of
 from cluster.machine.commands import JobGroup
 from cluster.machine.jobs.keys.limit_key_table import JobKey
@@ -152,6 +154,8 @@ class ValidatedOptionsCache:
             type(options) is not JobGroup
             or (key_set and key_set.wants)
             or not principal.sees(queue)
+            or needs_payload(services, given)
+            or warnings_of(services, request)
         ):
             return None
         plan = ValidatedOptions(
@@ -185,6 +189,7 @@ class ValidatedOptionsCache:
         return (
             tables.keys.cache_token,  # It also changes when a snapshot replaces the state.
             tables[Declarations].writes,
+            tables.versions.writes,
             tables.applications.private_writes,
             tables.controls.queues.get(queue),
             principal.tenant and tables.tenants.find(principal.tenant),

@@ -5,7 +5,6 @@ It checks the same gates as the dispatcher, and reports what would open each clo
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from typing import Literal
 
@@ -27,6 +26,7 @@ from cluster.api.jobs.step_journal_queries import (
     has_diverged,
     is_suspended_for_capacity,
 )
+from cluster.api.jobs.submission_warnings import closest_name
 from cluster.machine import views
 from cluster.machine.access.tenant_task_names import tenant_task_name
 from cluster.machine.jobs import lifecycle, wait_reasons
@@ -79,7 +79,6 @@ STORED_ERRORS = {
     "its step was marked": "a user marked its workflow step as completed or skipped",
     "total_timeout_seconds passed": "the time limit of the whole job includes its waiting time",
 }
-NAMES_COMPARED_MAX = 100  # on each side of the name's position in sorted order
 
 
 @routes.add(
@@ -299,7 +298,7 @@ def _no_worker(services: Services, view: JobView) -> Obstacle:
                 f"; if its task was renamed, declare it with @app.task(name={name!r}) to run "
                 "these jobs"
             )
-        if closest := _closest_name(name, names):
+        if closest := closest_name(name, names):
             return Obstacle("no_worker", f"{text}; did you mean {closest}?", "yours")
         if worker_with_queue is not None:
             text += (
@@ -330,16 +329,6 @@ def _requirement_obstacle(services: Services, view: JobView) -> Obstacle | None:
 
 def _worker_label(worker: table.WorkerRow | table.WorkerView) -> str:
     return f"w{worker.id} ({worker.spec.name})"
-
-
-def _closest_name(name: str, names: set[str]) -> str:
-    """Returns the task name that is most similar to `name`, or "" if none is close."""
-    from difflib import get_close_matches
-
-    ordered = sorted(names)
-    at = bisect_left(ordered, name)
-    near = ordered[max(at - NAMES_COMPARED_MAX, 0) : at + NAMES_COMPARED_MAX]
-    return next(iter(get_close_matches(name, near, 1, 0.75)), "")
 
 
 def _resources_busy_text(view: JobView) -> str:

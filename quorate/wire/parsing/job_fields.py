@@ -93,6 +93,17 @@ Keys = Annotated[
         description='Keys that limits and fair sharing apply to, such as {"customer": "c42"}.',
     ),
 ]
+FieldPath = Annotated[list[Label], Meta(max_length=16)]
+KeyPaths = Annotated[
+    dict[PrintableLabel, Annotated[list[FieldPath], Meta(max_length=64)]],
+    Meta(
+        max_length=KEYS_MAX,
+        description=(
+            'Keys that are read from the payload, such as {"customer": [["page", "customer"]]}. '
+            "The first path with a string or number counts. Callers must send a key without paths."
+        ),
+    ),
+]
 Costs = Annotated[
     dict[Label, Annotated[int, Meta(ge=0, le=COUNT_MAX)]],
     Meta(description='How many units of a key\'s rate limit the job uses, such as {"api": 1500}.'),
@@ -259,10 +270,11 @@ class CallbackRequest(LaterRequest, forbid_unknown_fields=True, gc=False, kw_onl
 
 
 class TaskOptions(CommonOptions, omit_defaults=True):
-    """The defaults of a task's jobs. The fields are those of POST /v1/jobs."""
+    """The defaults of a task's jobs. Except for `key_paths`, they are fields of POST /v1/jobs."""
 
     queue: QueueName | None = None
     priority: Priority | None = None
     max_retries: Retries | None = None
     on_success: CallbackRequest | None = None
     on_failure: CallbackRequest | None = None
+    key_paths: KeyPaths | None = None

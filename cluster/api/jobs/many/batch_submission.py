@@ -37,6 +37,7 @@ from cluster.api.jobs.many.batch_body import (
     decode_batch,
 )
 from cluster.api.jobs.request_to_job_groups import group_jobs
+from cluster.api.jobs.submission_warnings import batch_warnings
 from cluster.api.jobs.write_route_helpers import (
     FROM_JOB,
     IDEMPOTENCY_KEY,
@@ -116,11 +117,12 @@ async def submit_batch(call: ApiRequest[None, Query]) -> web.Response:
         items = await slicer.run(placed_batch(services, items))
     elif has_declarations(services):
         items = await slicer.run(batch_with_defaults(services, items))
-    queues = queues_named([items.head] if isinstance(items, CompactBatch) else items)
+    heads = [items.head] if isinstance(items, CompactBatch) else items
+    warnings = await slicer.run(batch_warnings(services, heads))
+    queues = queues_named(heads)
     key = request_key(request, call.raw, services, queues)
     grouped = await slicer.run(group_jobs(items, services.clock.now_ms(), services.settings))
     admission_problems = await slicer.run(_refuse_overflow(services, grouped))
-    warnings: list[str] = []
     if isinstance(key, AtomicBatchKey):
         with _with_error_pointers(grouped, pointer):
             result = await submit_atomic(services, key, grouped, admission_problems)
@@ -140,7 +142,7 @@ async def submit_batch(call: ApiRequest[None, Query]) -> web.Response:
             # A queue filled up meanwhile. Reject its jobs and try again with the others.
             admission_problems += await slicer.run(_refuse_overflow(services, grouped))
         else:
-            warnings = _requirement_warnings(services, result, keys)
+            warnings += _requirement_warnings(services, result, keys)
             break
     else:
         earlier = await earlier_result(services, key)
