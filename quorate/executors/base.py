@@ -116,6 +116,7 @@ class Tools:
         self.is_leaving = False
         self._threads: ThreadPool | None = None
         self.http_to: AddressRules | None = None  # where the `http` task may connect
+        self._command_env: tuple[str, ...] = ()  # further variables that commands inherit
         self._outgoing: Outgoing | None = None
         self.containers = ContainerRules()  # the containers that jobs may start
         self.engines = Engines()  # the other external engines

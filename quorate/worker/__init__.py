@@ -69,6 +69,7 @@ from .served_tasks_and_queues import (
     application_of,
     default_queues,
     excluded_builtins,
+    inherited_variables,
     log_tasks,
     remove_orphaned_work,
     require_engines,
@@ -149,6 +150,7 @@ class Worker:
             cluster shows each such task as a separate worker with the same number of slots.
         http_to: Where the task `http` may connect: "any" (except cloud metadata addresses),
             "public", or comma-separated networks such as "10.2.0.0/16".
+        command_env: The names of the worker's environment variables that commands inherit.
         containers: The images, volumes and network that the task `container` may use.
         engines: Where the tasks `kubernetes`, `ray` and `dask` run.
         queues: The queues to serve. Defaults to "default" and all queues that the tasks name.
@@ -185,7 +187,7 @@ class Worker:
     restarts = False  # The program can restart itself when a function hangs.
     _owns_pools = False  # The process pools of jobs end with this worker.
 
-    def __init__(
+    def __init__(  # noqa: PLR0915 - one statement for each option
         self,
         app: Scheduler | None = None,
         *,
@@ -200,6 +202,7 @@ class Worker:
         without: Sequence[str] = (),
         built_in_queues: Mapping[str, Sequence[str]] | None = None,
         http_to: str = "any",
+        command_env: Sequence[str] = (),
         containers: ContainerRules | None = None,
         engines: Engines | None = None,
         queues: Sequence[str] | None = None,
@@ -244,6 +247,7 @@ class Worker:
             {*without, *queues_by_built_in},
         )
         self._http_to = AddressRules.parse(http_to)
+        self._command_env = inherited_variables(command_env)
         self.app = app
         self._mode = plain_mode()  # The application's mode replaces it, also in companions.
         self.nodes = parse_node_urls(app.nodes if nodes is None and app is not None else nodes)
@@ -305,6 +309,7 @@ class Worker:
             grace=self.grace_seconds,
         )
         companion._credentials, companion._http_to = self._credentials, self._http_to
+        companion._command_env = self._command_env
         companion._large_outputs, companion._sandbox = self._large_outputs, self._sandbox
         companion._reports_usage = False  # This worker already reports the process that both share.
         return companion
@@ -478,6 +483,7 @@ class Worker:
         tools._mode = self._mode
         tools.recycling, tools.measures = self.recycling, PRICE_LABEL in self.labels
         tools.log_prints, tools.http_to = self.log_prints, self._http_to
+        tools._command_env = self._command_env
         tools.limits, tools.sandbox = self.limits, self._sandbox
         tools.fork_server = self.fork_server
         tools.nodes = self.app.nodes if self.app is not None else []

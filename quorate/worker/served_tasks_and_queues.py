@@ -201,3 +201,16 @@ async def remove_orphaned_work(
     if any(getattr(each, "cleans_up_orphans", False) for each in executors):
         connect = partial(Transport, nodes, credentials=credentials)
         await extension_registry.hook("engines.end_leftovers")(executors, connect)
+
+
+def inherited_variables(names: Sequence[str]) -> tuple[str, ...]:
+    """Validates the option `command_env`. Raises ValueError."""
+    listed = (names,) if isinstance(names, str) else tuple(names)
+    for text in listed:
+        if text not in os.environ:
+            name = text.partition("=")[0]  # A value may be a secret.
+            raise ValueError(
+                f"commands cannot inherit the variable {name!r}: set it in the worker's "
+                "environment, and pass only its name to --command-env"
+            )
+    return listed

@@ -128,6 +128,13 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     _add_engine_options(parser)
     option(
         parser,
+        "--command-env",
+        action="append",
+        metavar="NAME",
+        help="a variable of the worker that commands inherit; may be given more than once",
+    )
+    option(
+        parser,
         "--http-to",
         default="any",
         help=(
@@ -348,6 +355,7 @@ def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
                 ],
                 built_in_queues=built_in_queues,
                 http_to=args.http_to,
+                command_env=args.command_env or (),
                 containers=_container_rules(args),
                 engines=_engine_settings(args),
                 queues=queues,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
 from base64 import b64decode
 from collections.abc import Iterable, Mapping
@@ -28,6 +29,7 @@ ZERO_TIME_PREFIX = "0001-"  # how Go writes a time that is not set
 OVERLAPS = {"allow": "allow_all", "forbid": "skip"}
 # For each field, the modulus and the offset with which Dkron replaces `~`.
 HASH_RANGES = ((60, 0), (60, 0), (24, 0), (28, 1), (12, 1), (7, 0))
+VARIABLE = re.compile(r"\$\{?([A-Za-z_]\w*)")
 
 
 def is_dkron(documents: Iterable[Document]) -> bool:
@@ -197,6 +199,10 @@ def _job_definition(job: Mapping[str, Any], assumptions: list[str]) -> dict[str,
     name, payload, seconds = readers[job["executor"]](config)
     if name == "command" and "ENV_JOB_NAME" in config["command"]:  # Dkron sets this variable.
         payload["env"] = {**payload.get("env", {}), "ENV_JOB_NAME": str(job["name"])}
+    if name == "command":
+        # Dkron lets programs run that a command starts in the background.
+        payload["env"] = {"QUORATE_BACKGROUND": "wait", **payload.get("env", {})}
+        assumptions.append(_environment_note(str(config["command"]), payload["env"]))
     if name == "http" and "expect_status" not in payload:
         assumptions.append(
             "an error status fails the job; without expectCode, Dkron accepts any status"
@@ -222,6 +228,16 @@ def _job_definition(job: Mapping[str, Any], assumptions: list[str]) -> dict[str,
     if not counts or min(count or 2 for count in counts) > 1:
         assumptions.append("runs on one worker, while Dkron runs it on every matching node")
     return body
+
+
+def _environment_note(command: str, own_variables: Mapping[str, str]) -> str:
+    """Every command gets this note, because a program may read variables that the line omits."""
+    note = (
+        "does not inherit the Dkron agent's environment: start the worker with --command-env NAME "
+        "for each variable that the command needs"
+    )
+    mentioned = sorted({*VARIABLE.findall(command)} - own_variables.keys())
+    return f"{note}; the command mentions {', '.join(mentioned)}" if mentioned else note
 
 
 def _timing(job: Mapping[str, Any], timezone: str, assumptions: list[str]) -> dict[str, Any]:

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from chaos.live.delegated.kubernetes import FakeKubernetes
+from quorate import Client, Worker
 from quorate.contrib.engines import base
 from quorate.contrib.engines.kubernetes.credentials import Access
 from quorate.contrib.engines.kubernetes.engine import KubernetesApi, KubernetesEngine
@@ -21,7 +22,7 @@ from quorate.contrib.importers.import_plan import (
     UnsupportedEntry,
 )
 from quorate.contrib.importers.yaml_documents import Document, json_documents, yaml_documents
-from quorate.testing import ContextStub
+from quorate.testing import ContextStub, local_node
 
 MANIFEST = """\
 apiVersion: v1
@@ -163,6 +164,9 @@ def job(name: str, schedule: str = "", **more: Any) -> dict[str, Any]:
     return {**common, "executor_config": {"command": f"echo '{name} x'"}, **more}
 
 
+WAIT = {"QUORATE_BACKGROUND": "wait"}
+
+
 def test_jobs_of_dkron_with_children_tags_and_requests() -> None:
     config = {
         "method": "POST", "url": "http://x/", "headers": '["A: b:c"]', "body": "{}",
@@ -187,10 +191,13 @@ def test_jobs_of_dkron_with_children_tags_and_requests() -> None:
     top = found["top"]
     assert (top["schedule"], top["timezone"]) == ("0 39 3 * * *", "Asia/Tokyo")
     assert (top["requires"], top["max_retries"], top["overlap"]) == ({"role": "web"}, 2, "skip")
-    assert top["payload"] == {"command": ["echo", "top x"]}
-    assert top["on_success"]["payload"] == {"command": "a | b", "env": {"A": "1", "B": "2"}}
+    assert top["payload"] == {"command": ["echo", "top x"], "env": WAIT}
+    assert top["on_success"]["payload"] == {"command": "a | b", "env": {"A": "1", "B": "2", **WAIT}}
     assert top["on_success"]["timeout_seconds"] == 3600
-    assert top["on_success"]["on_success"]["payload"] == {"command": ["echo", "last x"]}
+    assert top["on_success"]["on_success"]["payload"] == {
+        "command": ["echo", "last x"],
+        "env": WAIT,
+    }
     assert found["call"]["payload"] == {
         "url": "http://x/", "method": "POST", "headers": {"A": "b:c"}, "body": "{}",
         "expect_status": [200, 206],
@@ -368,7 +375,7 @@ def test_a_disabled_child_is_left_out_with_its_own_children() -> None:
     assert ("on_success" in entry.body, entry.body["overlap"]) == (False, "skip")
     assert any("off is disabled" in note for note in entry.assumptions)
     (entry,) = dkron_entries(*jobs, job("on", parent_job="top"))
-    assert entry.body["on_success"]["payload"] == {"command": ["echo", "on x"]}
+    assert entry.body["on_success"]["payload"] == {"command": ["echo", "on x"], "env": WAIT}
 
 
 def test_dkron_jobs_that_cannot_be_imported_are_named_with_their_lines() -> None:
@@ -401,5 +408,25 @@ def test_input_user_and_time_zone_of_a_dkron_job() -> None:
     assert cron.body["schedule"] == "38 38 2 15 3 0"  # The name's hash is ord("b") == 98.
     assert daily.body["requires"] == {"user": "ann"}
     assert daily.body["payload"] == {
-        "command": "cat $ENV_JOB_NAME", "stdin": "hi", "env": {"ENV_JOB_NAME": "a"},
+        "command": "cat $ENV_JOB_NAME", "stdin": "hi", "env": {"ENV_JOB_NAME": "a", **WAIT},
     }  # fmt: skip
+
+
+@pytest.mark.real
+async def test_a_dkron_command_gets_its_variables_and_awaits_its_programs(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("DATABASE_URL", "db")
+    monkeypatch.setenv("PRIVATE", "secret")
+    config = {"command": "(sleep 0.3; echo eu) & echo ${DATABASE_URL}$PRIVATE", "shell": "true"}
+    (entry,) = dkron_entries(job("a", "@daily", executor_config=config))
+    assert "mentions DATABASE_URL, PRIVATE" in entry.assumptions[0]
+    async with (
+        local_node() as url,
+        Client(url) as client,
+        Worker(nodes=[url], command_env=["DATABASE_URL"]),
+    ):
+        output = await (await client.submit("command", entry.body["payload"])).result()
+    assert sorted(output["stdout"].split()) == ["db", "eu"]
+    with pytest.raises(ValueError, match="'PRIVATE': set it"):
+        Worker(nodes=[url], command_env=["PRIVATE=secret"])
