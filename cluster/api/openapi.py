@@ -13,7 +13,7 @@ from cluster.api.endpoint_framework import HISTORY_HEADER, HISTORY_TEXT, Endpoin
 from cluster.api.errors import KINDS, PROBLEM_TYPE, Problem
 from cluster.api.http.minimal_http import INDEX_HEADER, LEADER_HEADER
 from quorate.wire.base import Answer, Items, Page, ReadAsDict
-from quorate.wire.cross_field_rules import FieldRules
+from quorate.wire.cross_field_rules import GIVEN, NULL, FieldRules
 from quorate.wire.durable import VALUE_TYPES
 
 # The order of the sections in /docs, most important first. Tags in neither list go in between.
@@ -324,7 +324,8 @@ def schemas_of(types: list[Any]) -> tuple[list[dict[str, Any]], dict[str, Any]]:
             # openapi-python-client would merge the fields of a rule without `anyOf` into the model,
             # and drop the model where their types differ.
             components[key]["allOf"] = [
-                rule if "anyOf" in rule else {"anyOf": [rule]} for rule in found
+                rule if "anyOf" in rule else {"anyOf": [rule]}
+                for rule in map(_without_null_types, found)
             ]
     names = {key: _finish_schema(schema, classes[key]) for key, schema in components.items()}
     _require_distinct(names)
@@ -337,6 +338,16 @@ def schemas_of(types: list[Any]) -> tuple[list[dict[str, Any]], dict[str, Any]]:
     renamed = _REFERENCED_NAME.sub(lambda found: names[found[0]], plain)
     result: tuple[list[dict[str, Any]], dict[str, Any]] = msgspec.json.decode(renamed)
     return result
+
+
+def _without_null_types(rule: Any) -> Any:
+    """Spells "is null" as "has no other type". openapi-fetch takes a field of type null for a
+    read-only field, and then refuses the request types that openapi-typescript has generated."""
+    if rule == NULL:
+        return {"not": {"type": GIVEN["type"]}}
+    if isinstance(rule, dict):
+        return {keyword: _without_null_types(value) for keyword, value in rule.items()}
+    return [*map(_without_null_types, rule)] if isinstance(rule, list) else rule
 
 
 def _structs(types: Iterable[Any]) -> set[type]:

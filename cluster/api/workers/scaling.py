@@ -22,24 +22,51 @@ from cluster.insight.scaling.slot_demand import SlotDemand
 from cluster.machine.workers.remembered_pools import PoolKey
 from cluster.machine.workers.table import WorkerRow
 from quorate.wire import scaling as wire
-from quorate.wire.parsing.pool_minimum_schedule import PoolMinimums, parse_pool_minimums
+from quorate.wire.parsing.pool_minimum_schedule import (
+    MINIMUMS_PATTERN,
+    PoolMinimums,
+    parse_pool_minimums,
+)
 
 POOLS_LISTED_MAX = 10  # the most pools that an error message lists
 
 routes = Routes("workers")
 
 
+Minimums = Annotated[
+    str,
+    Meta(
+        min_length=1,
+        max_length=2_000,
+        description=(
+            "The least number of workers by time of day: optional days, a period and a number. "
+            "Separate several minimums with semicolons."
+        ),
+        examples=["mon-fri 08:00-18:00=5; 00:00-24:00=1"],
+        extra_json_schema={"pattern": MINIMUMS_PATTERN},
+    ),
+]
+ZoneOfMinimums = Annotated[
+    str,
+    Meta(
+        min_length=1,
+        max_length=100,
+        description="The IANA time zone of `minimum`, and only valid with it. Default: UTC.",
+        examples=["Europe/Berlin"],
+    ),
+]
+
+
 class ScalingQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
     """`pool` selects one pool. `target_seconds` is the longest that a job should wait, and defaults
     to the cluster's setting. `worker_slots` is the number of slots per worker for pools that never
-    had a worker (default 16). `minimum` sets the least number of workers by time of day, as in
-    `mon-fri 08:00-18:00=5; 00:00-24:00=1`, in `timezone` (default UTC)."""
+    had a worker (default 16)."""
 
     pool: wire.PoolName | None = None
     target_seconds: Annotated[float, Meta(ge=1, le=wire.TARGET_SECONDS_MAX)] | None = None
     worker_slots: Annotated[int, Meta(ge=1, le=10_000)] | None = None
-    minimum: Annotated[str, Meta(min_length=1, max_length=2_000)] | None = None
-    timezone: Annotated[str, Meta(min_length=1, max_length=100)] | None = None
+    minimum: Minimums | None = None
+    timezone: ZoneOfMinimums | None = None
 
 
 async def pools_of(

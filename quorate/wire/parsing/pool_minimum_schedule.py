@@ -16,6 +16,9 @@ _TIME = r"(?:[01]?\d|2[0-3]):[0-5]\d"
 _PERIOD = re.compile(
     rf"(?:({_DAYS}(?:,{_DAYS})*) )?({_TIME})-({_TIME}|24:00) ?= ?(\d{{1,7}})", re.ASCII
 )
+# For the OpenAPI document. It matches every valid text, whatever its case and spaces.
+_ANY_PERIOD = rf"\s*(?:[A-Za-z,-]+\s+)?{_TIME}-(?:{_TIME}|24:00)\s*=\s*\d{{1,7}}\s*"
+MINIMUMS_PATTERN = f"^{_ANY_PERIOD}(?:;{_ANY_PERIOD})*$"
 
 
 class PoolMinimumPeriod(NamedTuple):

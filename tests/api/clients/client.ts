@@ -10,6 +10,14 @@ function check(holds: boolean, what: string): asserts holds {
   if (!holds) throw new Error(what);
 }
 
+// Values of the generated types compile, and not only literals.
+type Schemas = components["schemas"];
+export const senders = [
+  (body: Schemas["JobRequest"]) => client.POST("/v1/jobs", { body }),
+  (body: Schemas["WorkflowRequest"]) => client.POST("/v1/workflows", { body }),
+  (body: Schemas["ScheduleRequest"]) => client.POST("/v1/schedules", { body }),
+];
+
 const ids: string[] = [];
 for (const payload of [{ n: 1 }, null, "three"]) {
   const { data, error } = await client.POST("/v1/jobs", { body: { name: "nobody", payload } });
