@@ -54,7 +54,7 @@ def _generate(kind: Any, enclosing: tuple[Any, ...]) -> Schema:
 
 
 def _pydantic_schema(kind: Any) -> Schema:
-    """Models travel by the names of their fields, so the schema has no aliases."""
+    """Models travel by the names of their fields, unless they set `serialize_by_alias`."""
     with late_import():
         from pydantic import TypeAdapter
         from pydantic.json_schema import GenerateJsonSchema
@@ -63,7 +63,19 @@ def _pydantic_schema(kind: Any) -> Schema:
         def emit_warning(self, kind: Any, detail: str) -> None:
             """The user has not asked for this schema, so its gaps deserve no warning."""
 
+        def model_schema(self, schema: Any) -> Schema:
+            return _with_json_names(super().model_schema(schema), schema["cls"])
+
     return TypeAdapter(kind).json_schema(by_alias=False, schema_generator=Quiet)
+
+
+def _with_json_names(schema: Schema, model: Any) -> Schema:
+    keys = {name: field.key for name, field in types.fields_of(model).items()}
+    if properties := schema.get("properties"):
+        schema["properties"] = {keys.get(name, name): each for name, each in properties.items()}
+    if required := schema.get("required"):
+        schema["required"] = [keys.get(name, name) for name in required]
+    return schema
 
 
 def _custom_schema(kind: type) -> Schema:

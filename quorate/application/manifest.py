@@ -83,7 +83,11 @@ def _task(task: Task[Any]) -> wire.DeclaredTaskRequest:
     ]
     options = _raw(manifest_options(task))
     return wire.DeclaredTaskRequest(
-        parameters, options, Raw(contract.result), contract.declared.text
+        parameters,
+        options,
+        Raw(contract.result),
+        contract.declared.text,
+        has_framework_payload=task.framework_call is not None,
     )
 
 

@@ -35,6 +35,12 @@ def add(verbs: Subparsers) -> None:
     ):
         parser = add_client_command(verbs, name, work, text)
         parser.add_argument("name", help="the application's name")
+        if name == "show":
+            parser.add_argument(
+                "--contracts",
+                action="store_true",
+                help="print the JSON Schemas of the current tasks' payloads and results instead",
+            )
         if name == "pin":
             parser.add_argument(
                 "pinned",
@@ -100,6 +106,9 @@ async def _list(client: Client, args: Namespace) -> Printer:
 
 
 async def _show(client: Client, args: Namespace) -> Printer:
+    if args.contracts:
+        contracts = await client.apps.contracts(args.name)
+        return lambda _: print_json(to_dicts(contracts))
     app = await client.apps.get(args.name)
 
     def show(args: Namespace) -> None:

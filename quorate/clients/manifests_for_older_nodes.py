@@ -51,7 +51,10 @@ async def send_version(send: Callable[[V], Awaitable[T]], request: V) -> T:
             raise
     tasks = {
         name: replace(
-            without_schemas(task), contract="", options=_without_key_paths(name, task.options)
+            without_schemas(task),
+            contract="",
+            has_framework_payload=False,
+            options=_without_key_paths(name, task.options),
         )
         for name, task in request.manifest.tasks.items()
     }

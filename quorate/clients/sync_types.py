@@ -20,7 +20,7 @@ from quorate.clients.transport import Consistency
 from quorate.errors import HistoryAtRisk
 from quorate.wire.alerts import AlertView, IncidentView
 from quorate.wire.api_keys import AccessView, KeyView, NewKey, Role
-from quorate.wire.applications import AppView
+from quorate.wire.applications import AppView, ContractsView
 from quorate.wire.base import Page
 from quorate.wire.bulk_operations import ItemResult
 from quorate.wire.calendars import CalendarSummary, CalendarView
@@ -660,6 +660,9 @@ class SyncApps:
         ...
     def list(self, *, consistency: Consistency | None=None) -> Sequence[AppView]:
         """Returns all items, ordered by name."""
+        ...
+    def contracts(self, name: str, version: str | None=None) -> ContractsView:
+        """Returns the JSON Schemas of each task's payload and result. `version` is an id or a release, and defaults to the current version."""
         ...
     def retire(self, name: str, release: str | None=None) -> AppView:
         """Limits a release to the work that does not fit the current one. The default is all earlier releases. Raises Conflict for the current release, and before the first deploy."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar
+from typing import Annotated, Any, ClassVar
 
 from msgspec import UNSET, Meta, Raw, UnsetType, field
 
@@ -41,12 +41,14 @@ class ParameterRequest(Request):
 
 class DeclaredTaskRequest(Request):
     """A task's parameters, and its default options as in `POST /v1/tasks`. `result` is the JSON
-    Schema of its result. A `contract` says that its workers check whether arguments fit."""
+    Schema of its result. A `contract` says that its workers check whether arguments fit.
+    `has_framework_payload` says that a framework such as Celery wraps the arguments."""
 
     parameters: Annotated[list[ParameterRequest], Meta(max_length=200)] = []
     options: Raw = field(default_factory=lambda: Raw(b"{}"))
     result: Raw | UnsetType = UNSET
     contract: ContractText = ""
+    has_framework_payload: bool = False
 
 
 class DeclaredWorkflowRequest(Request):
@@ -127,6 +129,23 @@ class Announced(Answer):
     is_current: bool = False
     schedules: list[str] = []
     warnings: list[str] = []
+
+
+class TaskContractView(Answer):
+    """A task's declared queue, and self-contained JSON Schemas. A schema is null if the version has
+    not declared it. A task of Celery or Django has no schema of its payload."""
+
+    queue: str
+    payload_schema: dict[str, Any] | None = None
+    result_schema: dict[str, Any] | None = None
+
+
+class ContractsView(Answer):
+    """The contracts of one version's tasks, by task name."""
+
+    version: str
+    release: str | None = None
+    tasks: dict[str, TaskContractView] = {}
 
 
 class AppVersionView(Answer):

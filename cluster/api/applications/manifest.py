@@ -174,7 +174,11 @@ async def outline_of(
 
 def _has_contract(task: wire.DeclaredTaskRequest) -> bool:
     schemas = (task.result, *(each.schema for each in task.parameters))
-    return bool(task.contract) or any(each is not UNSET for each in schemas)
+    return (
+        bool(task.contract)
+        or task.has_framework_payload
+        or any(each is not UNSET for each in schemas)
+    )
 
 
 async def _call_digests(

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from typing import Any
+from typing import Annotated, Any
 
+from msgspec import Meta
 from msgspec.structs import replace
 
 from cluster.actors.applications.live_versions import active_workers
@@ -15,6 +16,7 @@ from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import OPERATE_TENANT, READ_TENANT, WORK
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.applications import deploying, releasing
+from cluster.api.applications.contract_views import contracts_view
 from cluster.api.applications.plan import plan_deploy
 from cluster.api.applications.release_views import bound_runs, release_views
 from cluster.api.applications.task_defaults import list_private_queues
@@ -52,6 +54,20 @@ async def list_apps(call: ApiRequest[None, NamesQuery]) -> Page[wire.AppView]:
 @routes.add("GET", APP_PATH, "Show an application with its versions", need=READ_TENANT)
 async def get_app(call: ApiRequest[None, ReadQuery]) -> wire.AppView:
     return await _view_in_url(call)
+
+
+class ContractsQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
+    version: Annotated[
+        Label | None, Meta(description="Its id or its release. Default: the current version.")
+    ] = None
+
+
+@routes.add(
+    "GET", f"{APP_PATH}/contracts", "Show the JSON Schemas of the tasks' payloads and results",
+    need=READ_TENANT, problems=("conflict",),
+)  # fmt: skip
+async def get_contracts(call: ApiRequest[None, ContractsQuery]) -> wire.ContractsView:
+    return await contracts_view(call.services, _version(call, call.query.version))
 
 
 @routes.add(
@@ -113,18 +129,8 @@ async def retire_release(call: ApiRequest[wire.RetireRequest, Query]) -> wire.Ap
 )
 async def pin_version(call: ApiRequest[wire.PinRequest, Query]) -> wire.AppView:
     """Workers of other versions still run the submitted jobs that they can."""
-    services, row = call.services, _row(call)
-    wanted = call.body.version or row.current.rpartition("@")[2]
-    versions = services.raft.state.tables.versions.of(row.name)
-    found = next((each for each in versions if wanted in (each.id, each.release or None)), None)
-    if found is None:
-        raise ProblemError(
-            "unknown_application",
-            f"the application has no version or release {wanted!r}: `quorate apps show "
-            f"{call.path('name')}` lists its versions",
-            pointer="/version",
-        )
-    return await _pin(call, PinVersion(row.name, found.name))
+    found = _version(call, call.body.version)
+    return await _pin(call, PinVersion(found.application, found.name))
 
 
 @routes.add(
@@ -172,6 +178,22 @@ def _own_name(call: ApiRequest[Any, Query]) -> str:
 
 def _row(call: ApiRequest[Any, Any]) -> Application:
     return row_named_in_url(call, call.services.raft.state.tables.applications)
+
+
+def _version(call: ApiRequest[Any, Any], id_or_release: str | None) -> Version:
+    """Returns a version of the application in the URL, by default the current one."""
+    services, row = call.services, _row(call)
+    wanted = id_or_release or row.current.rpartition("@")[2]
+    versions = services.raft.state.tables.versions.of(row.name)
+    found = next((each for each in versions if wanted in (each.id, each.release or None)), None)
+    if found is None:
+        raise ProblemError(
+            "unknown_application",
+            f"the application has no version or release {wanted!r}: `quorate apps show "
+            f"{call.path('name')}` lists its versions",
+            pointer="/version",
+        )
+    return found
 
 
 async def _view_in_url(call: ApiRequest[Any, Any]) -> wire.AppView:

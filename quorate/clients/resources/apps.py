@@ -10,6 +10,7 @@ from ...wire.applications import (
     Announced,
     AnnounceRequest,
     AppView,
+    ContractsView,
     DeployPlanView,
     DeployRequest,
     PinRequest,
@@ -29,6 +30,13 @@ class Apps(Listable[AppView], Readable[AppView], Deletable[AppView]):
     application that has no workers, and leaves its definitions without an owner."""
 
     path, view = "apps", AppView
+
+    async def contracts(self, name: str, version: str | None = None) -> ContractsView:
+        """Returns the JSON Schemas of each task's payload and result. `version` is an id or a
+        release, and defaults to the current version."""
+        path = self._item_path(name, "contracts")
+        params = {} if version is None else {"version": version}
+        return await self._request(ContractsView, "GET", path, params=params)
 
     async def retire(self, name: str, release: str | None = None) -> AppView:
         """Limits a release to the work that does not fit the current one. The default is all
