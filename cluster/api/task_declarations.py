@@ -183,7 +183,8 @@ def validated_options(
         keys = options.keys or {}
         costs = {key: cost for key, cost in (options.costs or {}).items() if key in keys}
         first_queue = served_queues(request.queues[:1])[0].removeprefix(PRINCIPAL.get().prefix)
-        fields = {**asdict(options), "queue": first_queue, "costs": costs, "key_paths": None}
+        fields = {**asdict(options), "queue": first_queue, "costs": costs}
+        del fields["key_paths"]
         explicit_options = {name: value for name, value in fields.items() if value is not None}
         callback_of(CallbackRequest(name=task, **explicit_options), "", services.settings)
     except ProblemError as problem:

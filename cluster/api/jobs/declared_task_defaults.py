@@ -36,6 +36,7 @@ from cluster.api.jobs.many.batch_body import CompactBatch, take_payloads
 from cluster.machine import views
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.feature_level_support import LEVEL_12
+from cluster.machine.jobs.keys.limit_key_table import KEYS_MAX
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.task_declarations import Declaration, declarations, row_name
 from cluster.machine.workers.remembered_pools import is_or_was_served
@@ -44,7 +45,6 @@ from quorate.wire.jobs import JobRequest
 from quorate.wire.key_paths import key_in
 from quorate.wire.parsing.encoded_attributes import ORIGIN_TAGS, queue_scoped_key, stored_key
 from quorate.wire.parsing.job_fields import (
-    KEYS_MAX,
     TAGS_MAX,
     CallbackRequest,
     KeyPaths,
