@@ -253,6 +253,7 @@ ROWS: Rows = {
     "PUT /v1/apps/{name}/pin": _bodies(Body("an unknown version", {"version": "x" * 128})),
     **dict.fromkeys(("GET /v1/apps/{name}", "DELETE /v1/apps/{name}/pin",
                     "DELETE /v1/apps/{name}"), PLAIN),
+    "GET /v1/apps/{name}/contracts": PLAIN,
     "GET /v1/tasks": PLAIN,
     "POST /v1/tasks": _bodies(
         Body(

@@ -27,7 +27,7 @@ KEY = "Idempotency-Key: %s"  # %s becomes the name of the door
 DOORS = ("ordinary", "fast", "again", "follower")
 # Headers and fields that vary by job or by door, and are left out of comparisons.
 OWN_HEADERS = ("Date", "X-Quorate-Index", "Content-Length", "Location")
-OWN_FIELDS = re.compile(rb'"(?:job_id|id|ids|[a-z]+_at)":(?:"[^"]*"|\[[^]]*\])')
+OWN_FIELDS = re.compile(rb'"(?:job_id|public_id|id|ids|[a-z]+_at)":(?:"[^"]*"|\[[^]]*\])')
 
 REQUESTS = {
     "a job": post(),

@@ -31,7 +31,7 @@ async def test_a_plain_submission_is_answered_as_the_ordinary_server_does(
     assert mine[1]["Location"] == "/v1/jobs/1" and theirs[1]["Location"] == "/v1/jobs/2"
     same = ("Content-Type", "Content-Length", "Server", "X-Quorate-Leader")
     assert [mine[1][name] for name in same] == [theirs[1][name] for name in same]
-    ids = {"id": "1", "job_id": "1"}
+    ids = {"id": "1", "job_id": "1", "public_id": mine[2]["public_id"]}
     assert mine[2] == {**theirs[2], **ids}
     assert (mine[2]["metadata"] is None) == (job is JOB)
 

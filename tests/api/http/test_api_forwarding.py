@@ -35,7 +35,10 @@ async def test_a_follower_answers_like_the_leader(pair):
     assert created.headers["X-Quorate-Index"] == "1001"
     again = await leader("POST", "/v1/jobs", T, Idempotency_Key="k")
     assert (again.json, again.headers["Idempotency-Replayed"]) == (created.json, "true")
-    assert await follower.get("/v1/jobs/1") == created.json
+    assert (
+        await follower.get("/v1/jobs/1") | await follower.get("/v1/jobs/1/public-id")
+        == created.json
+    )
     listed = await follower.get("/v1/jobs?limit=1&status=pending")
     assert [job["job_id"] for job in listed["items"]] == ["1"]
     assert (await follower("PUT", "/v1/jobs/1/complete", {"attempt": 5})).code == "stale_attempt"

@@ -33,7 +33,8 @@ async def test_a_submitted_job_is_shown_with_what_it_was_given(api):
     }
     assert (job["queue"], job["priority"], job["max_retries"]) == ("default", 5, 3)
     assert (job["timeout_seconds"], job["output"], job["worker_id"]) == (3600.0, None, None)
-    assert await api.get("/v1/jobs/1") == job
+    public_id = job.pop("public_id")
+    assert await api.get("/v1/jobs/1") == await api.get(f"/v1/jobs/{public_id}") == job
 
 
 async def test_every_field_of_a_request_comes_back(api):
@@ -77,6 +78,7 @@ async def test_a_name_beside_a_command_is_kept_as_a_tag(api):
     body = {"name": "daily-report", "command": "python generate_report.py"}
     job = (await api("POST", "/v1/jobs", {**body, "tags": ["a"]})).json
     assert (job["name"], job["tags"]) == ("command", ["a", "daily-report"])
+    del job["public_id"]
     assert (await api.get("/v1/jobs?tag=daily-report"))["items"] == [job]
     answer = await api("POST", "/v1/jobs", {**body, "schedule": "0 0 * * *"})
     assert answer.status == 201

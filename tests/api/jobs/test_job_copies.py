@@ -307,7 +307,8 @@ def test_the_sdk_has_every_field() -> None:
     assert {*quorate.JobRequest.__struct_fields__} == FIELDS - {"command", "release"}
     keywords = inspect.signature(quorate.Scheduler.task).parameters.keys()
     options = keywords & NeedsOptions.__annotations__.keys() - {"release"}
-    assert {DURATION_FIELDS.get(name, name) for name in options} == {*TaskOptions.__struct_fields__}
+    declared = {*TaskOptions.__struct_fields__} - {"key_paths"}  # The SDK derives it from `keys`.
+    assert {DURATION_FIELDS.get(name, name) for name in options} == declared
 
 
 @pytest.mark.slow
