@@ -48,6 +48,7 @@ BEYOND = re.compile(
 # These fields of a template contain a request with placeholders.
 OF_TEMPLATES = re.compile(r"^/(job|workflow|parameters)(/|$)")
 BEYOND_TEXTS = (
+    "with the header X-Quorate-Key-Number",  # a rule between two headers
     *("a time zone applies only to minimums", "a lease must last"),
     *("is not an address", "is not a host name", "given twice", "both added and removed"),
     *("printable characters", "nested too", "is not a JWT"),
