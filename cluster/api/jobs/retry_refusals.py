@@ -62,8 +62,8 @@ MESSAGES: dict[Cause, str] = {
         "with new keys, use `quorate jobs clone {job} --payload JSON`."
     ),
     "lost_keys": (
-        "The call {name!r} of job {job} completed before feature level 15, and its idempotency "
-        "keys are not known. With another payload it would repeat its effects. To keep its result, "
+        "The call {name!r} of job {job} has completed, and not all of its idempotency keys "
+        "are known. With another payload it would repeat its effects. To keep its result, "
         "add `--keep-steps` (`keep_steps` in the API). To start afresh with new keys, use `quorate "
         "jobs clone {retried} --payload JSON`."
     ),

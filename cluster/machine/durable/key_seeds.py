@@ -10,6 +10,8 @@ only if no earlier release can have begun their first step.
 
 from __future__ import annotations
 
+from msgspec import msgpack
+
 from cluster.machine.applications.tables import DEPLOYS_MAX, WorkerVersions, application_of
 from cluster.machine.durable.child_call_table import CALLS
 from cluster.machine.durable.earlier_calls import Origin, call_origin, seed_of
@@ -20,6 +22,7 @@ from cluster.machine.durable.step_journal import (
     FAILED,
     CallSeed,
     Function,
+    Repair,
     Wait,
 )
 from cluster.machine.durable.steps_kept_on_retry import is_failure, is_undo
@@ -31,15 +34,18 @@ from cluster.machine.tables import Job
 from cluster.machine.workflows.table import WORKFLOWS
 from quorate.wire.durable import default_key_seed
 
+NESTED_BYTES_MAX = 256 << 10  # for all calls of one function
+NESTED_SEEDS = msgpack.Decoder(dict[bytes, CallSeed])
 
-def key_seed_of(state: State, job: Job, watchers: list[JobWatcher]) -> str:
-    """Return the seed for a running job that has no journal yet, or "" if its id has to do."""
-    if seed := _seed_of_repeated_call(state, job, watchers):
-        return seed
-    if not _is_of_named_application(state, job):
-        return ""
-    origin = _origin_of(state, job, watchers)
-    return "" if origin is None else seed_of(origin)
+
+def set_key_seeds(state: State, job: Job, row: Function, watchers: list[JobWatcher]) -> None:
+    """Give a running job that has no journal yet its seed, unless its id has to do."""
+    if known := _take_repeated_call(state, job, watchers):
+        was_named = known.named_seed and _was_named(state, job, known.created_ms)
+        row.key_seed = known.named_seed if was_named else known.seed
+        row.call_seeds = NESTED_SEEDS.decode(known.nested) if known.nested else None
+    elif _is_of_named_application(state, job) and (origin := _origin_of(state, job, watchers)):
+        row.key_seed = seed_of(origin)
 
 
 def remember_call(caller: Function, wait: Wait, job: Job, function: Function) -> None:
@@ -50,7 +56,30 @@ def remember_call(caller: Function, wait: Wait, job: Job, function: Function) ->
         caller.call_seeds.pop(wait.stable_name, None)
         return
     seed = function.key_seed or default_key_seed(job.id, job.created_ms)
-    caller.call_seeds[wait.stable_name] = CallSeed(wait.name, seed)
+    nested = _nested_seeds(job, function, seed)
+    if nested:
+        used_bytes = sum([len(each.nested) for each in caller.call_seeds.values() if each.nested])
+        if used_bytes + len(nested) > NESTED_BYTES_MAX:
+            nested = None
+    caller.call_seeds[wait.stable_name] = CallSeed(wait.name, seed, nested=nested)
+
+
+def _nested_seeds(job: Job, function: Function, seed: str) -> bytes | None:
+    """Return `CallSeed.nested`. It leaves out the seeds that another job would derive again."""
+    repair = function.repair or Repair()
+    if repair.earlier_rounds:  # A retry from a step has renewed the keys.
+        return None
+    renewals = repair.key_round or 0
+    successor = Function(job.id, key_seed=seed)
+    needed = {}
+    for name, known in (function.call_seeds or {}).items():
+        if known.nested is None:
+            return None
+        if known.nested or known.seed != seed_of(call_origin(job, successor, name, renewals)):
+            needed[name] = known
+    if not needed:
+        return b""
+    return None if renewals else msgpack.encode(needed)  # `BeginAgain` drops all call seeds.
 
 
 def _may_have_compensated(function: Function) -> bool:
@@ -65,15 +94,14 @@ def _may_have_compensated(function: Function) -> bool:
     )
 
 
-def _seed_of_repeated_call(state: State, job: Job, watchers: list[JobWatcher]) -> str:
+def _take_repeated_call(state: State, job: Job, watchers: list[JobWatcher]) -> CallSeed | None:
     for watcher in watchers:
         caller = state.tables.functions.find(watcher.id) if watcher.kind == CALLS else None
         if caller is not None and caller.call_seeds:
             called = state.tables.callers.get(watcher.id).calls[job.id]
             if called.is_own and (known := caller.call_seeds.pop(called.wait.stable_name, None)):
-                was_named = known.named_seed and _was_named(state, job, known.created_ms)
-                return known.named_seed if was_named else known.seed
-    return ""
+                return known
+    return None
 
 
 def _origin_of(state: State, job: Job, watchers: list[JobWatcher]) -> Origin | None:

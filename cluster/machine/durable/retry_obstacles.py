@@ -136,8 +136,10 @@ def obstacle_to_old_keys(state: State, job_id: int, failed_steps: int) -> RetryO
 
 
 def _call_with_lost_keys(row: Function) -> RetryObstacle | None:
-    lost = (record for record, is_known in calls_without_seeds(row) if not is_known)
-    record = next(lost, None)
+    lost = {record.name for record, is_known in calls_without_seeds(row) if not is_known}
+    lost |= {each.name for each in (row.call_seeds or {}).values() if each.nested is None}
+    results = (each for each in row.records if each.kind == ENDED and not is_undone(each))
+    record = next((each for each in results if each.name in lost), None)
     return None if record is None else RetryObstacle("lost_keys", row.job_id, record.name)
 
 

@@ -16,7 +16,7 @@ from cluster.machine.command_results import DONE, PerJobCodes, Rejected, Result
 from cluster.machine.durable import event_retention as retention
 from cluster.machine.durable.child_calls import call_child, cancel_calls, close_cancelled_wait
 from cluster.machine.durable.cleanup_on_cancel import end_if_cancellation_ignored
-from cluster.machine.durable.key_seeds import key_seed_of
+from cluster.machine.durable.key_seeds import set_key_seeds
 from cluster.machine.durable.questions import (
     ANSWERED,
     AnswerQuestion,
@@ -303,7 +303,7 @@ def _inherit_key_seed(state: State, job: Job, row: Function) -> None:
     has_only_arguments = len(row.records) == 1 and is_lasting(row.records[0])
     is_first = has_only_arguments and not row.restarts and job.id not in table.declarations.by_job
     if state.level >= LEVEL_14 and (is_first or job.id not in table.by_job):
-        row.key_seed = key_seed_of(state, job, state.tables.watched.of(job.id))
+        set_key_seeds(state, job, row, state.tables.watched.of(job.id))
 
 
 def _goes_on(state: State, move: JournalOperation) -> bool:

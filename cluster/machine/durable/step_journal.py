@@ -163,12 +163,17 @@ class CallUndo(Struct, array_like=True, frozen=True, gc=False):
 
 class CallSeed(Struct, array_like=True, frozen=True, gc=False):
     """The key seed of the job of the call `name`. If the seed was recovered, the job had
-    `named_seed` instead if its application had a name at `created_ms`."""
+    `named_seed` instead if its application had a name at `created_ms`.
+
+    `nested` has the job's own `call_seeds`, encoded so that snapshots have a limited depth. It is
+    None if another job could not get the same keys.
+    """
 
     name: bytes
     seed: str
     named_seed: str = ""
     created_ms: int = 0
+    nested: bytes | None = b""
 
 
 class Repair(Struct, array_like=True, frozen=True, gc=False):

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from shop_releases import Shop, open_shop
 
-from quorate import Context, NonRetryable
+from quorate import BeginAgain, Context, NonRetryable
 from quorate.errors import Conflict
 from quorate.testing import free_port
 
@@ -240,3 +240,77 @@ async def test_the_last_step_is_found_if_names_are_encrypted(tmp_path: Path) -> 
         shop.options = {"max_retries": 0}
         await shop.site.client.access.encrypt("default")
         await test_an_exception_after_several_steps_needs_no_choice(shop, keep_steps=False)
+
+
+async def fail_after_nested_calls(shop: Shop, form: str) -> None:
+    """Leaves a dead letter whose completed call has charged two calls further down."""
+    outages = ["bad"] if form == "retried" else []
+
+    async def child(depth: int, ctx: Context) -> None:
+        await ctx.run("connect", lambda: check(outages.pop() if outages else ""))
+        await (ctx.call("pay", "child", depth - 1) if depth else shop.step("charge"))
+        if form == "begun again" and depth == 2:
+            raise BeginAgain(1)
+
+    async def order(fields: dict[str, str], ctx: Context) -> None:
+        await ctx.call("pay", "child", 2)
+        await ctx.run("ship", check, fields["address"])
+
+    shop.job = await (await start(shop, order, child)).submit("order", {"address": "bad"})
+    await asyncio.sleep(5)
+    if form == "retried":
+        await shop.retry()
+
+
+@pytest.mark.parametrize("form", ["plain", "retried"])
+async def test_the_nested_calls_of_a_completed_call_keep_their_keys(shop: Shop, form: str) -> None:
+    await fail_after_nested_calls(shop, form)
+    for address in ("bad", "home"):
+        body = {"ids": [shop.job.id], "payload_merge": {"address": address}}
+        await shop.site.client.transport.json("POST", "/v1/dlq/replay", body)
+        await asyncio.sleep(5)
+    await shop.job.result(timeout=10)
+    assert shop.keys["charge"] == shop.keys["charge"][:1] * 3
+
+
+@pytest.mark.parametrize("form", ["too many", "begun again"])
+async def test_nested_calls_whose_keys_are_not_kept_do_not_run_again(
+    shop: Shop, form: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if form == "too many":
+        monkeypatch.setattr("cluster.machine.durable.key_seeds.NESTED_BYTES_MAX", 10)
+    await fail_after_nested_calls(shop, form)
+    keys = {*shop.keys["charge"]}
+    if shop.name is None:  # A named application derives the same keys again.
+        with pytest.raises(Conflict, match="--keep-steps"):
+            await shop.retry(payload={"address": "home"})
+    await shop.retry(payload={"address": "home"}, keep_steps=shop.name is None)
+    await shop.job.result(timeout=10)
+    assert {*shop.keys["charge"]} == keys
+
+
+@pytest.mark.parametrize("step", ["quote", "charge"])
+async def test_a_call_that_was_retried_from_a_step_is_charged_once(shop: Shop, step: str) -> None:
+    children = []
+
+    async def charge() -> None:
+        await (check("bad") if len(children) == 1 else shop.effect("charge"))
+
+    async def child(ctx: Context) -> None:
+        children.append(ctx.job_id)
+        await shop.step("quote")
+        await ctx.run("charge", charge)
+
+    async def order(address: str, ctx: Context) -> None:
+        await ctx.call("pay", "child")
+        await ctx.run("ship", check, address)
+
+    shop.job = await (await start(shop, order, child)).submit("order", "bad")
+    await asyncio.sleep(5)
+    await shop.jobs.retry(children[0], from_step=step)
+    await asyncio.sleep(5)
+    with suppress(Conflict):
+        await shop.retry(payload="bad")
+    await shop.retry(payload="home", keep_steps=True)
+    await shop.job.result(timeout=10)
+    assert len({*shop.keys["charge"]}) == 1
