@@ -513,7 +513,7 @@ class Function:
         if call.has_undo or call.handled is not None:
             self.undos.note_start(call)
         if self.journal.first_names:
-            self.record_rename(call.key)
+            self.record_rename(call.key, starts_step=call.kind == "step")
         if self.decisions.are_unsaved:
             await self.decisions.save()
             if self.sleeps.overtaken():
@@ -535,12 +535,15 @@ class Function:
             decision.source = unsaved
             decision.after = 0
 
-    def record_rename(self, key: bytes) -> None:
+    def record_rename(self, key: bytes, *, starts_step: bool = False) -> None:
         """Lets a release that has the old name find the call."""
         for old_key in () if key.endswith(UNDO_END) else self.journal.earlier_names(key):
             if self.journal.later_names.get(old_key) != key:
                 self.journal.later_names[old_key] = key
-                self.decisions.add_start(RENAMED, key).source = msgspec.json.decode(old_key)
+                decision = self.decisions.add_start(RENAMED, key)
+                decision.source = msgspec.json.decode(old_key)
+                decision.starts_step = starts_step
+                decision.restarts = self.journal.restarts
 
     def close(self, call: OpenCall, error: BaseException | None = None) -> None:
         del self.open[call]

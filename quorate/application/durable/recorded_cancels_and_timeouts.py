@@ -68,7 +68,8 @@ class SavedInterruption(FunctionDecision, msgspec.Struct, omit_defaults=True):
 
     fired: list[TimerId] = []
     deadline: float = 0.0
-    restarts: int = 0  # For IN_HANDLER, HAS_UNDO and KEY_USED: the count of manual retries.
+    restarts: int = 0  # For IN_HANDLER and the start of a step: the count of manual retries.
+    starts_step: bool = False  # For RENAMED, which also precedes waits and undos.
     raised_after: int = 0  # For IN_HANDLER: the last result before the handler's first call.
     slot: list[int] = []  # For NUMBERED: the branch, its own count, and the number that it got.
     key: KeyParts | None = None  # For KEY_USED.

@@ -165,6 +165,7 @@ class StepJournal(Struct, eq=False, dict=True):
             answer = await self._store.read(after)
             self._read_at = self._store.time()
             self.read_seconds += self._read_at - asked_at
+            self.restarts = answer.restarts
             after = int(answer.next_cursor) if answer.next_cursor is not None else None
             for item in answer.items:
                 key = self.key_of(item.name)
@@ -194,7 +195,6 @@ class StepJournal(Struct, eq=False, dict=True):
             later = (each for each in calls if each.began > last.number and each.kind != "sleep")
             if last.restarts != answer.restarts or any(each.name != last.of for each in later):
                 self.in_handler = None
-        self.restarts = answer.restarts
         if answer.restarts:
             self._drop_undone_steps()
         if self.begun or self.later_names:
@@ -416,7 +416,8 @@ class StepJournal(Struct, eq=False, dict=True):
     def _note_start(self, decision: SavedInterruption, *, is_own: bool) -> None:
         """Earlier releases saved no `key_name`, and used the previous name of a renamed step."""
         key = self.key_of(decision.of)
-        if decision.kind != RENAMED and is_own:  # A clone has only copied the record.
+        is_current = decision.starts_step and decision.restarts == self.restarts
+        if (decision.kind != RENAMED or is_current) and is_own:  # A clone has only copied it.
             self.begun[key] = decision
             if self.last_skip:
                 self.skipped.discard(key)

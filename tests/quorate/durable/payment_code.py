@@ -81,7 +81,9 @@ class Release:
         used = (Context, Expired, Field, Invalid, NonRetryable, SyncContext, UUID, uuid4)
         namespace: dict[str, Any] = {each.__name__: each for each in used}
         namespace |= {"orders": orders, "__name__": __name__}
-        namespace["CODE"] = ChargeCode(self._declared_charge_names, self.has_undo)
+        names = self._declared_charge_names
+        is_renamed = len(names) > 1 and not _at(self, CHARGE).patch
+        namespace["CODE"] = ChargeCode(names, self.has_undo, is_renamed)
         exec(compile(self.source(), self.name, "exec", dont_inherit=True), namespace)
         function: Callable[..., Any] = namespace["fulfil"]
         return function

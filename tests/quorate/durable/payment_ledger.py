@@ -32,6 +32,7 @@ class ChargeCode(NamedTuple):
 
     names: tuple[str, ...]
     has_undo: bool
+    is_renamed: bool = False
 
 
 class Charged(NamedTuple):

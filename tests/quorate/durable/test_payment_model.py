@@ -15,13 +15,13 @@ exactly if it was charged and then really failed or was cancelled.**
   `--no-clean-up`, `--accept-changes`, `--failed-steps keep --from` or a purge.
 * No order is shipped for a refunded charge, and the provider always gets the same arguments for it.
 
-No scheduler can keep that sentence in two cases, so the audit excuses them:
+Quorate does not keep that sentence in two cases, which the audit excuses:
 
 * Every try of the charge times out after its effect. An undo takes the step's result, and there is
   none. The job is a dead letter, whose retry gets the receipt with the same key.
 * A worker is killed during the first try of a charge without an undo, and the next release gives
   that step another name without a declaration. Only a write before every step could tell that the
-  old step has begun.
+  old step has begun. A step with `ctx.renamed` has such a write, until its job is restarted.
 
 A failure prints the order's record, the source of each release, and the history.
 """
@@ -52,8 +52,8 @@ from tests.quorate.durable.payment_operator import UNFINISHED
 from tests.quorate.observed_nodes import ObservedCluster, simulation
 
 # They have a replay with a merged payload, a lost undo, a renamed exception, and a patched charge.
-# The last three have a charge that a kill cuts short, and calls that are retried by hand.
-TELLING_SEEDS = [0, 5, 25, 36, 2033, 2077, 2381]
+# The last four have charges that a kill cuts short, and calls that are retried by hand.
+TELLING_SEEDS = [0, 5, 25, 36, 2033, 2069, 2077, 2381]
 SEEDS = dict.fromkeys([*TELLING_SEEDS, *range(3_000)])
 
 
@@ -74,6 +74,7 @@ class Audit:
         self._failed_at: int | None = None
         self._waits: set[int] = set()  # Begun at the furthest point, since any shipment.
         self._is_cancelled = False
+        self._is_restarted = False
         self._price: Priced | None = None
 
     def read(self, entry: Entry) -> None:
@@ -86,7 +87,9 @@ class Audit:
                 self._last_code = code
                 self._is_untraced = False
             case Killed("charge"):
-                self._is_untraced = self._unanswered == 1 and not self._last_code.has_undo
+                code = self._last_code
+                has_start = code.has_undo or (code.is_renamed and not self._is_restarted)
+                self._is_untraced = self._unanswered == 1 and not has_start
             case Answered():
                 self._unanswered = 0
             case Refunded(charge):
@@ -138,6 +141,7 @@ class Audit:
 
     def _request(self, request: Requested) -> None:
         self._is_cancelled |= request.cancels
+        self._is_restarted |= request.restarts
         if request.repeats_charge or (request.restarts and self._is_refunded):
             self._may_charge = True
         if request.repeats_charge or request.gives_up_refund:
