@@ -209,6 +209,7 @@ class Node:
             background_actors.append(backup_scheduler)
             self.metrics.add_gauges(backup_scheduler.gauges)
         sealer = PayloadSealer(self.raft, settings)
+        self.ready_queues.is_node_full = self.room.is_full
         self.proposer = Proposer(self.raft, settings.overload_wait_seconds, sealer, self.room)
         region_watch = self._watch_regions(background_actors)
         self.watches = Supervisor(

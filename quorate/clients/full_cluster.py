@@ -1,8 +1,7 @@
 """What a running job does when a full cluster refuses the work that it submits.
 
-Only finished jobs make room, so such a job must not fail. It repeats its request with
-FROM_JOB_HEADER, which lets the request use the leader's reserve. If that is used up too, the job
-frees its slot and waits. The first try lacks the header, because it would leave the fast path.
+Only finished jobs make room, so such a job must not fail. Its requests have FROM_JOB_HEADER, which
+lets them use the leader's reserve. If that is used up too, the job frees its slot and waits.
 """
 
 from __future__ import annotations
@@ -17,7 +16,6 @@ from contextvars import ContextVar
 from ..errors import QuorateError
 from .connection import sync_async_bridge
 from .current_job import CURRENT, RunningJob
-from .job_tenant import is_in_job
 
 NO_ROOM_CODES = ("memory_full", "disk_full")
 PAUSE_FIRST_SECONDS = 0.2
@@ -29,15 +27,15 @@ logger = logging.getLogger("quorate.submissions")
 SHARING_JOBS: ContextVar[Sequence[Callable[[], RunningJob]] | None] = ContextVar(
     "quorate_sharing_jobs", default=None
 )
-_adds_work = re.compile(
+_match_work_path = re.compile(
     r"/v1/(jobs(/batch|/[^/]+/(messages|clone))?|(broker/)?messages|workflows|events/.+"
     r"|templates/.+/submit|schedules(/.+)?)"
 ).fullmatch
 
 
-def is_work_from_job(method: str, path: str) -> bool:
-    """Returns whether this request adds work, and a running job sends it."""
-    return method in ("POST", "PUT") and is_in_job() and _adds_work(path) is not None
+def adds_work(method: str, path: str) -> bool:
+    """Returns whether this request submits jobs, or something that leads to jobs."""
+    return method in ("POST", "PUT") and _match_work_path(path) is not None
 
 
 class RoomWait:

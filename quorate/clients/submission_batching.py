@@ -84,7 +84,7 @@ async def post_batch(
         if not errors:
             return ids, errors
         posted = await _repost_for_older_node(transport, jobs, (ids, errors), waited_seconds)
-        return await _repost_for_reserve(transport, jobs, posted) if is_in_job() else posted
+        return await _repost_for_room(transport, jobs, posted) if is_in_job() else posted
     except QuorateError as error:
         if error.code == "feature_level" and any(_without_contract(job) != job for job in jobs):
             transport._omits_contracts_until = time.monotonic() + UPGRADE_SECONDS
@@ -199,11 +199,11 @@ async def _repost_for_older_node(
     return ids, errors
 
 
-async def _repost_for_reserve(
+async def _repost_for_room(
     transport: Transport, jobs: Sequence[bytes], posted: IdsAndErrors
 ) -> IdsAndErrors:
     """Sends the part of a job's batch again for which the cluster had no room. The node refuses
-    that request as a whole, and the transport then asks for the reserve."""
+    that request as a whole, and the transport then waits for room."""
     ids, errors = posted
     indexes = [index for index in sorted(errors) if errors[index].code in NO_ROOM_CODES]
     if not 0 < len(indexes) < len(jobs):

@@ -69,8 +69,8 @@ from .connection.silence import SilenceListener
 from .connection.sync_async_bridge import is_blocking
 from .connection.url_paths import path_of
 from .current_job import CURRENT
-from .full_cluster import NO_ROOM_CODES, SHARING_JOBS, RoomWait, is_work_from_job
-from .job_tenant import SERVED_TENANTS, ProcessJob, log_warnings, tenant_headers
+from .full_cluster import NO_ROOM_CODES, SHARING_JOBS, RoomWait, adds_work
+from .job_tenant import SERVED_TENANTS, ProcessJob, is_in_job, log_warnings, tenant_headers
 from .key_meanings import key_meanings, may_use_keys
 from .texts.secret_masking import mask_urls
 
@@ -331,6 +331,8 @@ class Transport:
             request_headers |= headers
         if (CURRENT.get(None) or ProcessJob.queue or SERVED_TENANTS) and self.acts_for_jobs:
             request_headers |= tenant_headers(method, path, self._mode)
+        if is_from_job or (self.acts_for_jobs and is_in_job() and adds_work(method, path)):
+            request_headers[FROM_JOB_HEADER] = "true"
         meanings = self._key_meanings or key_meanings(self._mode)
         if meanings and may_use_keys(path, body, params):
             request_headers.setdefault(MEANING_HEADER, meanings)
@@ -374,10 +376,9 @@ class Transport:
                     raise retries.unknown_outcome
             if self._on_trouble is not None:
                 self._on_trouble(str(outcome.error))
-            if is_from_job or (self.acts_for_jobs and is_work_from_job(method, path)):
-                backoff = await retries.after_failure_in_job(
-                    node, outcome, took_seconds, request_headers
-                )
+            if FROM_JOB_HEADER in request_headers and outcome.error.code in NO_ROOM_CODES:
+                await retries.wait_for_room(outcome.error)
+                backoff = 0.0
             else:
                 backoff = retries.after_failure(node, outcome, took_seconds)
             try:
@@ -675,25 +676,16 @@ class _Retries:
         self.timeout = Timeout(total_seconds, timeout.connect)
         return backoff
 
-    async def after_failure_in_job(
-        self, node: str, failure: FailedTry, took_seconds: float, headers: dict[str, str]
-    ) -> float:
-        """Does what `after_failure` does for a job's submission, and changes `headers` to ask for
-        the reserve. Each refusal by a full cluster starts the retry time again."""
-        has_asked = FROM_JOB_HEADER in headers
-        headers[FROM_JOB_HEADER] = "true"
-        if failure.error.code not in NO_ROOM_CODES:
-            return self.after_failure(node, failure, took_seconds)
-        if has_asked:
-            # A shared request would hold up the submissions to other queues, so its senders wait
-            # instead. They get new idempotency keys, which is safe only if nothing was applied.
-            if SHARING_JOBS.get() is not None and self.unknown_outcome is None:
-                raise failure.error
-            self._room_wait = self._room_wait or RoomWait()
-            await self._room_wait.pause(self.unknown_outcome or failure.error)
+    async def wait_for_room(self, refusal: QuorateError) -> None:
+        """Pauses after a full cluster has refused a job's request, and restarts the retry time."""
+        # A shared request would hold up the submissions to other queues, so its senders wait
+        # instead. They get new idempotency keys, which is safe only if nothing was applied.
+        if SHARING_JOBS.get() is not None and self.unknown_outcome is None:
+            raise refusal
+        self._room_wait = self._room_wait or RoomWait()
+        await self._room_wait.pause(self.unknown_outcome or refusal)
         self._deadline = sync_async_bridge.now() + max(self.seconds, RETRY_SECONDS)
         self.timeout = Timeout(self._answer_seconds, self.timeout.connect)
-        return 0.0
 
 
 def _describes_state(refusal: QuorateError, path: str) -> bool:

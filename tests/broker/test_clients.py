@@ -302,4 +302,4 @@ async def test_a_running_task_asks_for_the_reserve_of_a_full_cluster() -> None:
             app.send_task("mail", retry=False)
 
         await asyncio.to_thread(invoice.apply, throw=True)
-    assert from_jobs[:3] == [None, "true", "true"]
+    assert from_jobs[:3] == ["true"] * 3

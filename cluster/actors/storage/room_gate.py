@@ -12,7 +12,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from contextvars import ContextVar
-from itertools import accumulate, islice
+from itertools import accumulate
 
 from cluster.actors.errors import NoRoom, Overloaded
 from cluster.actors.time_slicing import TimeSlicer
@@ -22,7 +22,6 @@ from cluster.machine.base.feature_levels import LEVEL_14
 from cluster.machine.commands import Command, RetryJobs
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import RECEIPT_PREFIX
 from cluster.machine.jobs.storage.memory_per_queue import JOB_BYTES, ROW_BYTES, bytes_per_queue
-from cluster.machine.shared_value_types import PRIORITY_MIN
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
 from cluster.vitals import Vitals
@@ -37,9 +36,12 @@ IS_FROM_JOB = ContextVar("is_from_job", default=False)  # A running job has sent
 NEW_JOBS = Growth("jobs")
 DISK_HARD_SHARE = 1.25  # Small queues may use the space that a node gains by keeping one snapshot.
 FROM_JOBS_SHARE = 0.95  # Running jobs may add to a large queue up to this part of the memory limit.
-DISK_RESERVE_STEP = 0.05  # On disk, they may come this close to the last space.
-URGENT_JOBS_MAX = 1_000  # Beyond those, a queue may have this many pending jobs from running jobs.
-SPECS_SCANNED = 4 * URGENT_JOBS_MAX
+# The same share for the disk, and the share at which even a running job is refused. That still
+# leaves the space for two snapshots and their journal. A history that drops nothing leaves less.
+DISK_RESERVE = (1.2, 1.5)
+SMALL_DISK_RESERVE = (1.0, 1.05)
+RESERVE_JOBS_MAX = 1_000  # In between, a queue may have this many pending jobs from running jobs.
+IDS_SCANNED_MAX = 10_000
 LARGE_KIND_SHARE = 0.25  # of the state
 # Workers and running jobs need these kinds to drain a node. While such a kind holds less than
 # DRAINING_SHARE of the memory limit, its essential commands are accepted even on a full node.
@@ -68,6 +70,7 @@ class RoomGate:
         self._account = account
         self._clock = clock
         self._backlogs = QueueMemoryEstimate()
+        self._reserve_jobs: dict[str, ReserveJobs] = {}  # by queue
         self._uncharged_jobs = 0  # admitted since the charge was last updated here
 
     @property
@@ -76,6 +79,13 @@ class RoomGate:
         memory, account = self._memory, self._account
         needs_snapshot_room = account.is_making_room or account.fork_brake.is_near
         return memory.is_warned or needs_snapshot_room or account.disk_share >= WARN_SHARE
+
+    def is_full(self) -> bool:
+        """Return whether it matters if a running job has sent a submission. The fast paths do not
+        know that, so they decline."""
+        memory = self._memory
+        is_memory_full = memory.is_warned and (memory.is_exhausted or memory.is_critical)
+        return is_memory_full or self._account.disk_share >= 1 or self._account.fork_brake.is_on
 
     def admit(self, commands: Iterable[Command]) -> int:
         """Return how many jobs the commands list. Raises Overloaded, which is usually NoRoom."""
@@ -125,6 +135,8 @@ class RoomGate:
     def note_settled(self, jobs: int, size: int) -> None:
         """Note that commands were applied or dropped. `size` is that of their log entry."""
         self._account.unapplied_jobs -= jobs
+        if self._reserve_jobs and not self.is_full():
+            self._reserve_jobs.clear()
         if self._memory.is_warned:
             self._account.update_charge()
         if self._memory.limit:
@@ -140,13 +152,12 @@ class RoomGate:
             text = "the leader's disk is nearly full until a snapshot is written; try again later"
             return NoRoom("disk_full", text, "") if is_from_job else Overloaded(text)
         error = self._refusal_if_full(growth, jobs_by_queue)
-        if error is not None and not (is_from_job and self._fits_reserve(growth, jobs_by_queue)):
+        if error is None:
+            for queue in jobs_by_queue:
+                self._reserve_jobs.pop(queue, None)
+        elif not (is_from_job and self._fits_reserve(growth, jobs_by_queue)):
             return error
         return self._refusal_during_snapshot(jobs_by_queue, is_from_job)
-
-    def needs_reserve(self, jobs_by_queue: Mapping[str, int]) -> bool:
-        """Return whether the gate would accept these jobs only from a running job."""
-        return self.is_short and self._refusal_if_full(NEW_JOBS, jobs_by_queue) is not None
 
     def _fits_reserve(self, growth: Growth, jobs_by_queue: Mapping[str, int]) -> bool:
         """Return whether a full node accepts this growth from a running job.
@@ -155,18 +166,22 @@ class RoomGate:
         queue then gets only as many jobs as its workers take. Those start before the backlog."""
         memory, account = self._memory, self._account
         needed = sum(jobs_by_queue.values()) * JOB_BYTES
-        disk_share_max = DISK_HARD_SHARE if self._vitals.budgets.history_yields else 1
-        if memory.limit > 0 and memory.used + needed >= memory.ceiling:
+        free_share, last_share = (
+            DISK_RESERVE if self._vitals.budgets.history_yields else SMALL_DISK_RESERVE
+        )
+        if memory.limit and memory.used + needed >= memory.ceiling:
             return False
-        if account.disk_share >= disk_share_max + DISK_RESERVE_STEP:
+        if account.disk_share >= last_share:
             return False
         has_memory = not memory.limit or memory.demand + needed < FROM_JOBS_SHARE * memory.limit
-        if has_memory and account.disk_share < disk_share_max - DISK_RESERVE_STEP:
+        if has_memory and account.disk_share < free_share:
             return True
         if not jobs_by_queue:
             return account.share_of(growth.kind) < LARGE_KIND_SHARE
-        waiting = _urgent_jobs(self._raft.state)
-        return all(waiting[queue] < URGENT_JOBS_MAX for queue in jobs_by_queue)
+        state = self._raft.state
+        for queue in jobs_by_queue.keys() - self._reserve_jobs.keys():
+            self._reserve_jobs[queue] = ReserveJobs(state, queue)
+        return all(self._reserve_jobs[queue].has_room(state) for queue in jobs_by_queue)
 
     def _refusal_during_snapshot(
         self, jobs_by_queue: Mapping[str, int], is_from_job: bool
@@ -256,14 +271,24 @@ class RoomGate:
         return ""
 
 
-def _urgent_jobs(state: State) -> Counter[str]:
-    """Estimate the pending jobs with the top priority, by queue. Running jobs do not count, because
-    they may be waiting for the next ones. The reserve's jobs have the newest specs."""
-    jobs = Counter[str]()
-    for row in islice(reversed(state.tables.specs.values()), SPECS_SCANNED):
-        if row.spec.priority == PRIORITY_MIN:
-            jobs[row.queue.name] += row.jobs
-    return jobs - Counter({queue: state.tables.queues[queue].running for queue in jobs})
+class ReserveJobs:
+    """The unfinished jobs that a queue has got since only running jobs could add to it."""
+
+    def __init__(self, state: State, queue: str) -> None:
+        self._queue = queue
+        self._next_id = state.next_job_id
+        self._ids: list[int] = []
+
+    def has_room(self, state: State) -> bool:
+        """Running jobs do not count, because they may be waiting for the next ones."""
+        new_ids = range(self._next_id, state.next_job_id)[-IDS_SCANNED_MAX:]
+        self._next_id = state.next_job_id
+        self._ids += [each for each in new_ids if views.queue_of(state, each) == self._queue]
+        row = state.tables.queues.get(self._queue)
+        jobs_max = RESERVE_JOBS_MAX + (row.running if row else 0)
+        if len(self._ids) >= jobs_max:
+            self._ids = [each for each in self._ids if each in state.tables.jobs]
+        return len(self._ids) < jobs_max
 
 
 def _is_repeated(state: State, command: Command) -> bool:

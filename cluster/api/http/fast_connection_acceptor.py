@@ -247,6 +247,8 @@ class Acceptor:
         if not self._raft.is_leader:
             merger = self._merger
             return merger is not None and merger.try_submit(principal, head, body, reply)
+        if self._services.room.is_full():
+            return False
         try:
             self.rate_limits.require(self._services, principal, head.length)
             if (checked := self.options_cache.check(principal, head, body)) is not None:

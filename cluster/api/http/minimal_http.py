@@ -42,6 +42,7 @@ _IGNORED_HEADERS = frozenset(
      b"pragma", b"x-request-id", b"x-real-ip", b"x-forwarded-for", b"x-forwarded-host",
      b"x-forwarded-proto", b"via",
      b"x-quorate-meaning",  # The fast path declines each key for which this header matters.
+     b"x-quorate-from-job",  # It matters only on a full node, where the fast path declines.
      # Tracing libraries add these to every request of the process.
      b"traceparent", b"tracestate", b"baggage", b"sentry-trace", b"b3", b"newrelic",
      b"x-amzn-trace-id", b"x-cloud-trace-context", b"x-datadog-trace-id", b"x-datadog-parent-id",

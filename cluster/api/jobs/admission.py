@@ -3,7 +3,6 @@ batches and schedule runs all use this check."""
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from functools import partial
@@ -72,15 +71,11 @@ def admit_call(services: Services, queue: str) -> None:
 def ahead_of_backlog(
     services: Services, works: list[Work], *, is_awaited: bool = False
 ) -> list[Work]:
-    """Gives the top priority to the groups or steps that use the reserve of a full node. Behind the
+    """Gives the top priority to the groups or steps that a job submits to a full node. Behind the
     backlog, they would fill the reserve before the first of them had run."""
-    if not ((is_awaited or IS_FROM_JOB.get()) and services.room.is_short):
-        return works
-    jobs = Counter[str]()
-    for work in works:
-        jobs[work.spec.queue] += len(work.payloads) if isinstance(work, JobGroup) else 1
-    full = {queue for queue, count in jobs.items() if services.room.needs_reserve({queue: count})}
-    return [_most_urgent(work) if work.spec.queue in full else work for work in works]
+    if (is_awaited or IS_FROM_JOB.get()) and services.room.is_full():
+        return [_most_urgent(work) for work in works]
+    return works
 
 
 def _most_urgent(work: Work) -> Work:

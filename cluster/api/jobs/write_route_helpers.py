@@ -65,7 +65,7 @@ KEY_TTL = Header(
 FROM_JOB = Header(
     FROM_JOB_HEADER,
     "`true` says that a running job sends the request, which may then use the reserve of a full "
-    "cluster. Jobs that need the reserve get priority 1.",
+    "cluster. The new jobs then get priority 1.",
 )
 KEY_NUMBER = Header(
     "X-Quorate-Key-Number",

@@ -176,7 +176,7 @@ class _Stream:
             return False
         positions = self._store_keys(principal, plan, part)
         count, queue = len(positions), plan.options.spec.queue
-        if not count or admission_error(services, queue, count):
+        if not count or services.room.is_full() or admission_error(services, queue, count):
             return False
         jobs = [*map(part.jobs.__getitem__, positions)]
         size = sum(map(part.sizes.__getitem__, positions))

@@ -91,7 +91,7 @@ class Shop:
 @pytest.mark.parametrize("use", [("memory", 92), ("memory", 98), ("disk", 101), ("disk", 126)])
 @simulation()
 async def test_running_jobs_use_the_reserve(cluster, fill, monkeypatch, way, use) -> None:
-    monkeypatch.setattr(room_gate, "URGENT_JOBS_MAX", 3)
+    monkeypatch.setattr(room_gate, "RESERVE_JOBS_MAX", 3)
     shop = Shop(cluster, way)
     await shop.invoice.submit_many(range(PARENTS))
     fill(*use)
@@ -109,7 +109,7 @@ async def test_running_jobs_use_the_reserve(cluster, fill, monkeypatch, way, use
 async def test_without_a_reserve_jobs_wait_and_repeat_nothing(cluster, fill, way, resource) -> None:
     shop = Shop(cluster, way)
     await shop.invoice.submit_many(range(PARENTS))
-    fill(resource, 150)
+    fill(resource, 160)
     await cluster.start_worker(slots=2)
     await asyncio.sleep(70)
     assert cluster.submitted == PARENTS
@@ -120,7 +120,7 @@ async def test_without_a_reserve_jobs_wait_and_repeat_nothing(cluster, fill, way
 @pytest.mark.slow
 @simulation()
 async def test_jobs_that_nobody_runs_take_only_a_part_of_the_reserve(cluster, fill, monkeypatch):
-    monkeypatch.setattr(room_gate, "URGENT_JOBS_MAX", 3)
+    monkeypatch.setattr(room_gate, "RESERVE_JOBS_MAX", 3)
     shop = Shop(cluster, "many", mail_queue="mail")
     await shop.invoice.submit_many(range(PARENTS))
     fill("memory", 98)
@@ -156,7 +156,7 @@ async def test_a_batch_for_a_large_and_a_small_queue_is_accepted_once(cluster, f
 async def test_a_cancelled_job_stops_waiting_for_room(cluster, fill, way) -> None:
     shop = Shop(cluster, way)
     job = await shop.invoice.submit(0)
-    fill("memory", 150)
+    fill("memory", 160)
     await cluster.start_worker()
     await asyncio.sleep(10)
     await job.cancel()
@@ -164,3 +164,24 @@ async def test_a_cancelled_job_stops_waiting_for_room(cluster, fill, way) -> Non
     fill("memory", 50)
     await asyncio.sleep(10)
     assert shop.effects == [("invoice", 0)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("percent", [92, 98])
+@pytest.mark.parametrize("mail_queue", ["default", "mail"])
+@pytest.mark.parametrize("priority", [1, 5])
+@simulation()
+async def test_children_start_before_any_backlog(
+    cluster, fill, monkeypatch, priority, mail_queue, percent
+) -> None:
+    """Celery's jobs have priority 1 by default, and do not free their slots while they wait."""
+    monkeypatch.setattr(room_gate, "RESERVE_JOBS_MAX", 3)
+    shop = Shop(cluster, "many", mail_queue)
+    await shop.invoice.submit_many(range(PARENTS), priority=priority)
+    await asyncio.gather(*(cluster.app.submit("other") for _ in range(50)))
+    fill("memory", percent)
+    with pytest.raises(Unavailable, match="were refused"):
+        await shop.invoice.submit(99)
+    await cluster.start_worker(slots=1, queues=["default", "mail"])
+    await cluster.until(lambda: len(shop.effects) == 3 * PARENTS)
+    assert [kind for kind, _ in shop.effects] == ["invoice", "mail", "mail"] * PARENTS

@@ -118,10 +118,10 @@ class Lane(Line):
         self._job_count += queue_entry.live
 
     def add_resuming(self, job: QueueEntry) -> bool:
-        """Add a resuming durable function ahead of new jobs. Return False if the lane cannot do
-        that."""
+        """Add a resuming durable function, or other work that has begun, ahead of new jobs. Return
+        False if the lane cannot do that."""
         self._level_to_append(job.spec_row.spec.priority - RESUME_PRIORITY_BOOST).append(job)
-        self._job_count += 1
+        self._job_count += job.live
         return True
 
     def _level_to_append(self, priority: float) -> deque[QueueEntry]:

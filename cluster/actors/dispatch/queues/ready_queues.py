@@ -45,7 +45,7 @@ from cluster.machine.jobs.storage.waiting_job_ranges import (
 )
 from cluster.machine.limits.table import Limit
 from cluster.machine.queue_and_task_controls import Controls
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.shared_value_types import PRIORITY_MIN, JobSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job, JobEntry
 from cluster.machine.workers.job_requirements import Wants
@@ -170,6 +170,7 @@ class ReadyQueues:
         # The jobs that wait for their first attempt outside their lane: see `hold_new_jobs`.
         self._held: dict[LaneKey, Lane] = {}
         self._window_of: Callable[[str], int] = lambda queue: 0
+        self.is_node_full: Callable[[], bool] = bool
         self._arrivals = NewlyReadyBuffer()
         self._controls = Controls()
         self._keys = JobKeys()  # The state's own table.
@@ -373,6 +374,8 @@ class ReadyQueues:
         keyed = self._keys.jobs
         if self._functions.by_job:
             entries = [each for each in entries if not self._add_if_resuming(each)]
+        if self.is_node_full():
+            entries = [each for each in entries if not self._add_if_urgent(each)]
         if self._held:
             entries = [each for each in entries if not self._add_if_held(each)]
         if len(entries) > BULK_ADD_THRESHOLD and (not keyed or surely_none_in(keyed, entries)):
@@ -401,6 +404,17 @@ class ReadyQueues:
         ):
             return self._lane(entry.spec_row.lane).add_resuming(to_queue_entry(entry))
         return False
+
+    def _add_if_urgent(self, entry: NewlyReadyEntry) -> bool:
+        """On a full node, the children of running jobs get the top priority. Add such an entry
+        ahead of a backlog that has that priority too, as Celery's jobs do by default."""
+        spec_row = entry.spec_row
+        if entry.state != READY or spec_row.spec.priority != PRIORITY_MIN:
+            return False
+        if spec_row.lane in self._held and self.is_stopped(spec_row.queue.name):
+            return False
+        has_keys = not self._keys.jobs.keys().isdisjoint(entry.ids())
+        return not has_keys and self._lane(spec_row.lane).add_resuming(to_queue_entry(entry))
 
     def _add_keyed(self, entry: NewlyReadyEntry, keyed: Mapping[int, KeyRow]) -> bool:
         """Add an entry to keyed lanes. Return False, and add nothing, if none of its jobs has
