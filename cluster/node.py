@@ -209,7 +209,6 @@ class Node:
             background_actors.append(backup_scheduler)
             self.metrics.add_gauges(backup_scheduler.gauges)
         sealer = PayloadSealer(self.raft, settings)
-        self.ready_queues.is_node_full = self.room.is_full
         self.proposer = Proposer(self.raft, settings.overload_wait_seconds, sealer, self.room)
         region_watch = self._watch_regions(background_actors)
         self.watches = Supervisor(
@@ -295,6 +294,7 @@ class Node:
         self.account = StorageAccount(self.raft, self.vitals, self.clock)
         self.account.add_metrics(self.metrics)
         self.room = RoomGate(self.raft, self.vitals, self.account, self.clock)
+        self.ready_queues.is_node_full = self.room.is_full
 
     def _watch_regions(self, background_actors: list[Actor]) -> RegionMonitor:
         watch = RegionMonitor(self.raft, self.proposer, self.settings)

@@ -177,6 +177,7 @@ async def test_children_start_before_any_backlog(
     """Celery's jobs have priority 1 by default, and do not free their slots while they wait."""
     monkeypatch.setattr(room_gate, "RESERVE_JOBS_MAX", 3)
     shop = Shop(cluster, "many", mail_queue)
+    cluster.leader.ready_queues.order_by_submission({"default"})  # as for a Celery worker
     await shop.invoice.submit_many(range(PARENTS), priority=priority)
     await asyncio.gather(*(cluster.app.submit("other") for _ in range(50)))
     fill("memory", percent)

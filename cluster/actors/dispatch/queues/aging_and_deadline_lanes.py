@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from sortedcontainers import SortedList
 
-from cluster.actors.dispatch.queues.lanes import Lane, due_key_of
+from cluster.actors.dispatch.queues.lanes import FIRST_LEVEL, Lane, due_key_of
 from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey, QueueEntry, to_queue_entry
 from cluster.machine.tables import Job, JobEntry
 
@@ -222,8 +222,8 @@ class RankedLane(Lane):
 
     def _ranks(self) -> list[tuple[HeadKey, deque[QueueEntry]]]:
         """Return the sort key of the first job of each level, with the entries of that level."""
-        found = []
-        for _, entries in self.levels:
+        found: list[tuple[HeadKey, deque[QueueEntry]]] = []
+        for priority, entries in self.levels:
             if isinstance(entries, DeadlineQueue) and self._aged_ms != self._context.now_ms:
                 entries.age()
             while entries:
@@ -231,7 +231,10 @@ class RankedLane(Lane):
                     entries.refresh_first()
                 entry = entries[0]
                 if first := entry.head():
-                    found.append((self._rank(entry, first), entries))
+                    rank = self._rank(entry, first)
+                    if priority == FIRST_LEVEL:
+                        rank = FIRST_LEVEL, rank[1], first
+                    found.append((rank, entries))
                     break
                 self._drop_first(entries)
         self._aged_ms = self._context.now_ms

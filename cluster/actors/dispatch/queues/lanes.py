@@ -24,6 +24,7 @@ from cluster.machine.jobs.storage.waiting_job_ranges import (
     to_queue_entry,
     without_stale,
 )
+from cluster.machine.shared_value_types import PRIORITY_MIN
 from cluster.machine.tables import Job, JobEntry
 from cluster.machine.workers.job_requirements import Wants
 
@@ -38,6 +39,7 @@ STALE_ROWS_MIN = 1_024  # below this a compaction is not worth it
 RESUME_PRIORITY_BOOST = (
     0.5  # Subtracted from the priority of a resuming function, so that it goes before new jobs.
 )
+FIRST_LEVEL = PRIORITY_MIN - RESUME_PRIORITY_BOOST
 
 _started_ms_of = attrgetter("started_ms")
 
@@ -118,11 +120,16 @@ class Lane(Line):
         self._job_count += queue_entry.live
 
     def add_resuming(self, job: QueueEntry) -> bool:
-        """Add a resuming durable function, or other work that has begun, ahead of new jobs. Return
-        False if the lane cannot do that."""
+        """Add a resuming durable function ahead of new jobs. Return False if the lane cannot do
+        that."""
         self._level_to_append(job.spec_row.spec.priority - RESUME_PRIORITY_BOOST).append(job)
-        self._job_count += job.live
+        self._job_count += 1
         return True
+
+    def add_first(self, entry: QueueEntry) -> None:
+        """Add an entry of the top priority ahead of the other jobs of that priority."""
+        self._level_to_append(FIRST_LEVEL).append(entry)
+        self._job_count += entry.live
 
     def _level_to_append(self, priority: float) -> deque[QueueEntry]:
         """Return a level to append to, and report the lane as changed if the level is empty."""

@@ -413,8 +413,10 @@ class ReadyQueues:
             return False
         if spec_row.lane in self._held and self.is_stopped(spec_row.queue.name):
             return False
-        has_keys = not self._keys.jobs.keys().isdisjoint(entry.ids())
-        return not has_keys and self._lane(spec_row.lane).add_resuming(to_queue_entry(entry))
+        if not self._keys.jobs.keys().isdisjoint(entry.ids()):
+            return False
+        self._lane(spec_row.lane).add_first(to_queue_entry(entry))
+        return True
 
     def _add_keyed(self, entry: NewlyReadyEntry, keyed: Mapping[int, KeyRow]) -> bool:
         """Add an entry to keyed lanes. Return False, and add nothing, if none of its jobs has
