@@ -65,7 +65,7 @@ from cluster.backup.known_destinations_file import Destinations, record_destinat
 from cluster.backup.node_interface import BackupSource
 from cluster.clock import Clock, GuardedClock, SystemClock, elapsed_ms, host_id
 from cluster.consensus import ConsensusConfig, ConsensusStartError, TransferError
-from cluster.consensus.read_only_views import observe_timer, second_cluster_reason
+from cluster.consensus.read_only_views import join_problem, observe_timer, second_cluster_reason
 from cluster.consensus.snapshots.new_cluster_from_member import adopt_successor
 from cluster.history import History
 from cluster.history.retention.policy import Retention
@@ -568,6 +568,10 @@ class Node:
         """
         await self._ended.wait()
         return self.failure
+
+    def _join_problem(self) -> str:
+        """Return why `start` is waiting for the peers, or ""."""
+        return join_problem(self.raft.consensus) if hasattr(self, "raft") else ""
 
     def _reason_for_repair(self) -> str | None:
         """Return why this node must get no traffic until an operator acts, although it runs."""

@@ -365,10 +365,14 @@ class Consensus:
         core.regions.fencing.mark_folder = folder.fence
         if isinstance(self._mesh, Mesh):
             fencing = EmptiedNodeFencing(core, identity, folder)
-            self._mesh.complete_hello = fencing.complete_hello
             self._mesh.stop_if_replaced = fencing.stop_if_replaced
-            self._founding_guard = FoundingGuard(core, identity, folder)
-            self._mesh.on_other_cluster = self._founding_guard.on_other_cluster
+            guard = self._founding_guard = FoundingGuard(core, identity, folder)
+            self._mesh.complete_hello = lambda hello, peer: guard.complete_hello(
+                fencing.complete_hello(hello, peer), peer
+            )
+            self._mesh.on_hello = guard.on_hello
+            self._mesh.on_other_cluster = guard.on_other_cluster
+            core.watch_peers(guard.peers_to_join)
             self._mesh.has_leader = lambda: self.leader_id is not None
 
     async def stop(self) -> None:

@@ -22,7 +22,7 @@ from .log.segments import JournalBatch
 from .members.change_safety_rules import MembershipChanger
 from .members.current_configuration import MemberTracker
 from .members.member_list import MemberList, initial_members
-from .members.refused_connection_messages import IN_DOUBT
+from .members.refused_connection_messages import COPIED_FOLDER, IN_DOUBT
 from .members.rejected_by_peers import PeerRejections
 from .network.mesh import (
     Connected,
@@ -120,6 +120,7 @@ class RaftCore:
         self.intake_open = True
         self.is_transferring = False
         self.pauses_for_snapshot: Callable[[], bool] = lambda: False
+        self._watched_peers: Callable[[], tuple[str, ...]] = tuple
         self.on_diverged: Callable[[str], None] = lambda why: None
         self._wake = wake
         self._on_role = on_role
@@ -442,17 +443,26 @@ class RaftCore:
         if self.engine.is_leader:
             self.replicator.members_changed()
         self.lease.members_changed()
-        has_members = bool(self.member_tracker.current.members)
         self.network.announce_incarnation(self.member_tracker.reported_incarnation)
-        self.network.set_peers(
-            self.member_tracker.peers_to_connect if has_members else self.config.peers
-        )
+        self._update_peers()
+
+    def watch_peers(self, peers: Callable[[], tuple[str, ...]]) -> None:
+        """Also dial the nodes that `peers` returns, although they are not members."""
+        self._watched_peers = peers
+        self._update_peers()
+
+    def _update_peers(self) -> None:
+        has_members = bool(self.member_tracker.current.members)
+        peers = self.member_tracker.peers_to_connect if has_members else self.config.peers
+        self.network.set_peers((*peers, *self._watched_peers()))
 
     def reason_to_refuse(self, node_id: str, folder: str, incarnation: str | None = None) -> str:
         """Return the reason to reject a peer, such as a wiped disk or another incarnation, or ""
         (A7)."""
         if not self.guards.on("a7_folder"):
             return ""
+        if self.member_tracker.is_copy(node_id, folder, self.network.folder(self.config.node_id)):
+            return COPIED_FOLDER
         refusal = self.member_tracker.refusal(
             self.engine.applied_index, node_id, folder, incarnation
         )

@@ -14,6 +14,7 @@ from cluster.utils.scratch_files import SpilledBytes
 
 from .log.recovery import RaftEntry
 from .members.member_list import NO_MEMBERS, MemberList
+from .network.mesh import Mesh
 from .network.message_format import SnapshotStatus
 from .raft_node import Consensus
 from .regions.region_coordinator import RegionCoordinator
@@ -75,6 +76,11 @@ def other_clusters(consensus: Consensus) -> list[str]:
     guests = core.regions.layout.guests
     peers = (peer for peer in core.member_tracker.peers_to_connect if peer not in guests)
     return [*filter(core.doubts.is_other_cluster, peers)]
+
+
+def join_problem(consensus: Consensus) -> str:
+    """Return why the start of a joining node is waiting for its peers, or ""."""
+    return consensus._mesh.join_problem if isinstance(consensus._mesh, Mesh) else ""
 
 
 def founding_warnings(consensus: Consensus) -> list[str]:

@@ -75,3 +75,18 @@ async def test_two_clusters_show_in_status_and_readiness(machines: list[dict[str
             assert "two clusters by mistake" in " ".join(status["warnings"])
     finally:
         await asyncio.gather(*(node.stop() for node in nodes))
+
+
+async def test_the_advice_for_a_new_voter_with_old_data(machines: list[dict[str, Any]]) -> None:
+    first, used = (
+        embedded(Scheduler(name="shop"), settings=Settings(**machine | {"peers": ()}))
+        for machine in machines[:2]
+    )
+    async with first, used, Client(first.url) as client:
+        await first.ready()
+        assert first.node is not None
+        await first.node.raft.consensus.add_member(machines[1]["listen"], 30_000)
+        await asyncio.sleep(2)
+        warnings = " ".join((await client.cluster())["warnings"])
+        assert f"`quorate cluster add {machines[1]['listen']}`" in warnings
+        assert used.failure is None  # A mistyped `add` does not disturb another cluster.

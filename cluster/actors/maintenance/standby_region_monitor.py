@@ -170,12 +170,18 @@ class RegionMonitor(Actor):
             )
         found += [
             f"a node of another cluster has answered at {peer}: move its data folder away, start "
-            f"it with --join and run `quorate cluster add {peer} --learner`, or give the address "
+            f"it with --join and run `{self._add_command(peer)}`, or give the address "
             f"up with `quorate cluster remove {peer}`"
             for peer in other_clusters(self._raft.consensus)
         ]
         found += self._level_warnings(regions)
         return found + self._founder_warnings() + self._learner_warnings()
+
+    def _add_command(self, peer: str) -> str:
+        """A member keeps its standing. A node that a failover has left out returns as a learner."""
+        member = self._raft.consensus.members().find(peer)
+        is_learner = member is None or member.standing == "learner"
+        return f"quorate cluster add {peer}" + (" --learner" if is_learner else "")
 
     def _level_warnings(self, regions: RegionCoordinator) -> list[str]:
         level, members = self._raft.feature_level, self._raft.consensus.members().ids

@@ -76,6 +76,11 @@ def check_address(config: ConsensusConfig, identity: FolderIdentity, members: Me
             "its address. To move another member, start an empty node with --join, and run "
             f"`quorate cluster replace {old} {config.node_id}`"
         )
+    if config.join:
+        raise ConsensusStartError(
+            f"{problem}, and join is set. To add a node, start it with an empty data folder, not "
+            f"with a copy. To change the address of {old}, start it without --join"
+        )
     if old in config.peers:
         raise ConsensusStartError(
             f"{problem}, and {old} is one of its peers. To add a node, start it with an empty "

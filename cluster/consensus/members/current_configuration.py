@@ -91,6 +91,15 @@ class MemberTracker:
             return latest_refusal
         return IN_DOUBT
 
+    def is_copy(self, node_id: str, folder: str, own_folder: str) -> bool:
+        """Return whether a peer runs on a copy of another member's data folder.
+
+        Only a configuration that includes this node can tell. In an older configuration, the
+        cluster's first node may still have the address that it had before a move.
+        """
+        is_included = self.current.has_bound(self._node_id, own_folder)
+        return is_included and self.current.is_bound_to_another(node_id, folder)
+
     def is_other_incarnation(self, log_incarnation: str | None) -> bool:
         """Return whether a log belongs to another incarnation, so that its node cannot lead this
         one."""

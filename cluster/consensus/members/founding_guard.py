@@ -6,12 +6,17 @@ because a supervisor may restart the node while the peer is down.
 
 A majority of new nodes that cannot reach the peer does found a cluster. Both clusters may then hold
 acknowledged jobs, so neither stops. Both warn, and the cluster that lacks a founder is not ready.
+
+A node without peers has nobody to ask. Its cluster is not ready while a cluster with a leader dials
+the node as a member, or if the node is later told to join a peer that serves another cluster.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+
+from msgspec.structs import replace
 
 from cluster.consensus.log.data_folder_lock_and_checks import MUST_JOIN_FILE, DataFolder
 from cluster.consensus.network.message_format import Hello
@@ -20,6 +25,7 @@ from cluster.consensus.pysyncobj_patches import now
 from cluster.consensus.raft_protocol import RaftCore
 
 from .data_folder_identity import FolderIdentity, cluster_id_of, derive_handshake_key
+from .incarnation import are_different_incarnations
 from .rejected_by_peers import REJECTION_VALID_S
 
 HOW_TO_MERGE = "see docs/run/members.md, two clusters by mistake"
@@ -73,10 +79,41 @@ class FoundingGuard:
     def __init__(self, core: RaftCore, identity: FolderIdentity, folder: DataFolder) -> None:
         self._core = core
         self._folder = folder
-        key = derive_handshake_key(core.config.cluster_secret)
+        self._identity = identity
+        # A single node often gets its secret after its first start.
+        keys = map(derive_handshake_key, (core.config.cluster_secret, None))
         # After a restore or a split, it is normal that some peers are still in the old cluster.
-        self._began_empty = identity.cluster == cluster_id_of(key, identity.members)
+        self._began_empty = any(
+            identity.cluster == cluster_id_of(key, identity.members) for key in keys
+        )
         self._last_hellos: dict[str, tuple[float, Hello]] = {}
+        # When nodes of other clusters last dialled this address as that of their member.
+        self._claimed_at: dict[str, float] = {}
+        self._claimed_with_leader_at: dict[str, float] = {}
+
+    def complete_hello(self, hello: Hello, peer: str) -> Hello:
+        """Return the `Hello` with which this node dials `peer`."""
+        member = self._core.member_tracker.current.find(peer)
+        return replace(hello, member_folder=member.folder if member else "")
+
+    def on_hello(self, hello: Hello) -> None:
+        """Record it if the sender belongs to another cluster that has a member at this address."""
+        if hello.cluster_id == self._identity.cluster:
+            self._last_hellos.pop(hello.node_id, None)
+        if not self._began_empty or hello.member_folder in ("", self._identity.folder_id):
+            return
+        incarnation = self._core.member_tracker.incarnation
+        if hello.cluster_id != self._identity.cluster or are_different_incarnations(
+            incarnation, hello.incarnation, is_bound=True
+        ):
+            self._claimed_at[hello.node_id] = now()
+            if hello.has_leader:  # Otherwise the sender may be left over from an abandoned cluster.
+                self._claimed_with_leader_at[hello.node_id] = now()
+
+    def peers_to_join(self) -> tuple[str, ...]:
+        """Return the peers that this node is told to join, if it has founded a cluster alone."""
+        has_founded_alone = self._began_empty and len(self._identity.members) == 1
+        return self._never_added_peers() if has_founded_alone and self._core.config.join else ()
 
     def on_other_cluster(self, peer: str, hello: Hello) -> None:
         core = self._core
@@ -94,6 +131,11 @@ class FoundingGuard:
         """Return why this cluster must get no traffic, or ""."""
         if not self._began_empty:
             return ""
+        if claim := self._describe_claim(self._claimed_with_leader_at):
+            return claim
+        for peer in self.peers_to_join():
+            if peer in self._last_hellos or self._core.doubts.is_other_cluster(peer):
+                return f"the peer {peer} serves another cluster. {self._describe_ignored_join()}"
         for peer, hello in self._in_other_clusters().items():
             if hello.has_leader and peer in self._absent_founders():
                 return (
@@ -105,6 +147,8 @@ class FoundingGuard:
     def warnings(self) -> list[str]:
         if reason := self.second_cluster_reason():
             return [reason]
+        if claim := self._describe_claim(self._claimed_at):
+            return [claim]
         strangers = self._in_other_clusters()
         found = [
             f"the peer {peer} belongs to another cluster, so jobs and schedules can run twice: "
@@ -120,12 +164,41 @@ class FoundingGuard:
         ]
         return found + self._sole_member_warnings()
 
-    def _sole_member_warnings(self) -> list[str]:
+    def _describe_claim(self, claimed_at: Mapping[str, float]) -> str:
+        peers = [peer for peer, at in claimed_at.items() if now() - at < REJECTION_VALID_S]
+        if not peers:
+            return ""
+        peer = min(peers)
+        node_id = self._core.config.node_id
+        return (
+            f"this node has founded a second cluster at the address of a member of the cluster of "
+            f"{peer}, so jobs and schedules can run twice. Run `quorate cluster remove {node_id}` "
+            "in that cluster. To rejoin it, move this node's data folder away, start the node with "
+            f"`--join --peers {peer}`, and run `quorate cluster add {node_id}`: {HOW_TO_MERGE}"
+        )
+
+    def _describe_ignored_join(self) -> str:
+        return (
+            "Although join is set, this node is the only member of the cluster in its data folder. "
+            "To join the peers, let this node's jobs finish, move its data folder away, restart "
+            f"it, and run `quorate cluster add {self._core.config.node_id}` in their cluster. To "
+            "keep this node's cluster, remove the settings join and peers"
+        )
+
+    def _never_added_peers(self) -> tuple[str, ...]:
+        """Return the configured peers of a sole member, except those that it has removed."""
         config = self._core.config
         members = self._core.member_tracker.current
-        never_added = sorted(set(config.peers) - {peer for peer, _ in members.removed})
-        if members.ids != (config.node_id,) or members.generation or not never_added:
+        if members.ids != (config.node_id,) or members.generation:
+            return ()
+        return tuple(sorted(set(config.peers) - {peer for peer, _ in members.removed}))
+
+    def _sole_member_warnings(self) -> list[str]:
+        never_added = self._never_added_peers()
+        if not never_added:
             return []
+        if self._core.config.join:
+            return [self._describe_ignored_join()]
         return [
             "this node is the only member of its cluster, because peers counts only at the first "
             f"start: start {', '.join(never_added)} with --join, and run `quorate cluster add` "

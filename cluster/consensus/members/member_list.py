@@ -93,6 +93,12 @@ class MemberList(msgspec.Struct, frozen=True, array_like=True):
         member = self.find(node_id)
         return (member is not None and member.folder == folder) or (node_id, folder) in self.removed
 
+    def is_bound_to_another(self, node_id: str, folder: str) -> bool:
+        """Return whether this data folder belongs, or once belonged, only to other members."""
+        bindings = [*((member.id, member.folder) for member in self.members), *self.removed]
+        owners = {owner for owner, bound in bindings if bound == folder}
+        return bool(folder and owners) and node_id not in owners
+
     def inherit_incarnation(self, before: MemberList) -> MemberList:
         """Carry over the previous incarnation id, which earlier releases omit from a change."""
         return (

@@ -14,6 +14,8 @@ from .incarnation import OTHER_INCARNATION
 
 logger = logging.getLogger("quorate.consensus.mesh")
 
+COPIED_FOLDER = "copied_folder"
+
 EXPLANATIONS = {
     "bad_proof": "it has another cluster secret",
     "other_cluster": "it belongs to another cluster",
@@ -23,6 +25,10 @@ EXPLANATIONS = {
         "its data and this node's belong to different incarnations of the cluster, which "
         "was restored or started anew in between: move away the data folder of the node "
         "with the old data, and start that node empty, with --join"
+    ),
+    COPIED_FOLDER: (
+        "its data folder and a member's are copies of each other: start a new node with an empty "
+        "data folder and --join"
     ),
     "other_protocol": "its release speaks another protocol",
     "wrong_member": "another member answers at its address",
@@ -70,6 +76,16 @@ def explain_refusal(counters: RaftCounters, peer: str) -> str:
     reason = counters.refusals.get(peer, "")
     is_significant = counters.dropped[reason] >= LOG_THRESHOLDS.get(reason, 1)
     return EXPLANATIONS.get(reason, "") if is_significant else ""
+
+
+def explain_failed_join(counters: RaftCounters, peer: str) -> str:
+    """Return why a joining node has not learned the cluster's id from `peer`."""
+    reason = counters.refusals.get(peer, "")
+    if reason == "hung_up":  # A listener tells an unauthenticated node nothing.
+        return f"{peer} refuses the handshake (compare the cluster secret and the TLS settings)"
+    if reason in EXPLANATIONS:
+        return f"the connection with {peer} is refused ({EXPLANATIONS[reason]})"
+    return f"{peer} does not answer as a member"
 
 
 def log_refusal(counters: RaftCounters, reason: str, peer: str) -> None:

@@ -18,6 +18,7 @@ from cluster.consensus.pysyncobj_patches import now
 
 from .incarnation import OTHER_INCARNATION
 from .refused_connection_messages import (
+    COPIED_FOLDER,
     FATAL_MESSAGES,
     IN_DOUBT,
     OLD_INCARNATION_MESSAGE,
@@ -65,7 +66,7 @@ class PeerRejections(RaftComponent):
     def is_other_cluster(self, peer: str) -> bool:
         """Return whether the last node that answered at this address was of another cluster."""
         refusal = self._counters.refusals.get(peer)
-        return peer in self._other_incarnation_peers or refusal == "other_cluster"
+        return peer in self._other_incarnation_peers or refusal in ("other_cluster", COPIED_FOLDER)
 
     def on_connected(self, peer: str) -> None:
         self._other_incarnation_peers.discard(peer)

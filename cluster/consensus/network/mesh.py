@@ -20,7 +20,11 @@ import msgspec
 
 from cluster.consensus.counters import RaftCounters
 from cluster.consensus.members.incarnation import OTHER_INCARNATION
-from cluster.consensus.members.refused_connection_messages import REPORTED_REASONS, log_refusal
+from cluster.consensus.members.refused_connection_messages import (
+    REPORTED_REASONS,
+    explain_failed_join,
+    log_refusal,
+)
 from cluster.consensus.public_types import ConsensusConfig
 from cluster.consensus.pysyncobj_patches import now, random_bytes, uniform
 
@@ -192,6 +196,8 @@ class Mesh:
         self.complete_hello: Callable[[Hello, str], Hello] = lambda hello, peer: hello
         self.stop_if_replaced: Callable[[Hello], bool] = lambda hello: False
         self.on_other_cluster: Callable[[str, Hello], None] = lambda peer, hello: None
+        self.on_hello: Callable[[Hello], None] = lambda hello: None
+        self.join_problem = ""  # Why `introduce` is still waiting.
         self.has_leader: Callable[[], bool] = lambda: False
         self.certificates: TlsContexts | None = None
         self.node_id = config.node_id
@@ -243,13 +249,13 @@ class Mesh:
                 if link is not None:
                     await asyncio.wait([link.closed], timeout=CONNECT_TIMEOUT_S)
             if not self._cluster_id_future.done():
+                reasons = (explain_failed_join(self.counters, peer) for peer in self._config.peers)
+                self.join_problem = f"cannot join the cluster yet: {'; '.join(reasons)}"
                 if waited % JOIN_LOG_EVERY_S == 0:
-                    names = ", ".join(self._config.peers)
-                    logger.warning(
-                        "cannot join the cluster yet: none of %s answers; still trying", names
-                    )
+                    logger.warning("%s; still trying", self.join_problem)
                 waited += JOIN_RETRY_S
                 await asyncio.sleep(JOIN_RETRY_S)
+        self.join_problem = ""
         return self._cluster_id_future.result()
 
     def identify(self, cluster_id: bytes, folder_id: str) -> None:
@@ -380,6 +386,7 @@ class Mesh:
             return OTHER_INCARNATION
         if not hello.cluster_id:
             return "introduction"
+        self.on_hello(hello)
         if hello.cluster_id != self._cluster_id:
             self.on_other_cluster(link.dialed_peer or hello.node_id, hello)
             return "other_cluster"

@@ -50,6 +50,7 @@ class Hello(msgspec.Struct, tag=1, array_like=True, frozen=True):
     leads_generation: Natural = 0  # 0 unless the sender is the leader.
     is_left_out: bool = False  # A failover has left the dialled address out.
     has_leader: bool = False  # For `members/founding_guard.py`.
+    member_folder: str = ""  # The data folder id of the sender's member at the dialled address.
 
 
 class Ping(msgspec.Struct, tag=2, array_like=True, frozen=True):

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, cast
 
 import msgspec
 
-from cluster.consensus.members.refused_connection_messages import REPORTED_REASONS
+from cluster.consensus.members.refused_connection_messages import COPIED_FOLDER, REPORTED_REASONS
 from quorate.wire.parent_only_descriptors import PARENT_ONLY_SOCKETS
 
 from .message_format import (
@@ -223,7 +223,7 @@ class PeerLink(asyncio.Protocol):
     def refuse(self, reason: str) -> None:
         """Close the link, first sending the reason if the peer needs it, or `Hello` to a joining
         node. A node of another cluster gets `Hello` too, so that it can tell what is wrong."""
-        if reason in ("introduction", "other_cluster") and self.dialed_peer is None:
+        if reason in ("introduction", "other_cluster", COPIED_FOLDER) and self.dialed_peer is None:
             self.send(self._mesh.hello())
         elif reason in REPORTED_REASONS:
             self.send(RefusalFrame(reason))

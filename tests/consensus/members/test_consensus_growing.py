@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -12,7 +13,11 @@ from consensus_helpers import SMALL, Cluster, TestNode, entries, free_addresses,
 
 from cluster.consensus import ConsensusStartError
 from cluster.consensus.members.regions_and_generations import TERMS_PER_GENERATION
-from cluster.consensus.read_only_views import founding_warnings, second_cluster_reason
+from cluster.consensus.read_only_views import (
+    founding_warnings,
+    other_clusters,
+    second_cluster_reason,
+)
 from cluster.consensus.snapshots.restored_data_folder import bootstrap, create_data_folder
 
 OLD, SECOND, THIRD = range(3)
@@ -207,3 +212,96 @@ async def test_a_member_with_others_cannot_move(cluster: Cluster) -> None:
 async def test_a_copy_of_a_peers_folder_is_refused(cluster: Cluster) -> None:
     shutil.copytree(cluster.nodes[OLD].config.data_dir, cluster.nodes[SECOND].config.data_dir)
     assert "one of its peers" in await refusal(cluster, SECOND)
+
+
+async def test_a_node_that_joins_does_not_move(cluster: Cluster) -> None:
+    with pytest.raises(ConsensusStartError, match="join is set"):
+        await move(cluster, join=True)
+
+
+@pytest.mark.parametrize("original", ["leads", "follows", "is removed"])
+async def test_a_copy_of_a_members_folder_never_connects(cluster: Cluster, original: str) -> None:
+    shutil.copytree(cluster.nodes[OLD].config.data_dir, cluster.nodes[THIRD].config.data_dir)
+    old = await cluster.restart(OLD)
+    await join(cluster, SECOND)
+    leader = old.consensus
+    if original != "leads":
+        await leader.transfer_leadership(cluster.nodes[SECOND].id, 30_000)
+        leader = (await cluster.leader(but=old)).consensus
+    if original == "is removed":
+        await leader.remove_member(old.id, 30_000)
+    copy = await cluster.restart(THIRD, peers=())
+    await leader.add_member(copy.id, 30_000)
+    await until(lambda: any("copies" in peer.refusal for peer in leader.peers()))
+    assert other_clusters(leader) == [copy.id]
+    assert copy.id not in leader.members().voters
+
+
+@pytest.mark.parametrize("has_moved", [False, True])  # A move leads to another cluster id.
+async def test_a_first_node_that_lost_its_disk_reports_its_second_cluster(
+    cluster: Cluster, has_moved: bool
+) -> None:
+    old = await (move(cluster) if has_moved else cluster.restart(OLD))
+    await join_both(cluster)
+    await cluster.stop()
+    shutil.rmtree(old.config.data_dir)
+    emptied = await cluster.restart(OLD, peers=())
+    await cluster.commit(b"second cluster")
+
+    await cluster.restart(SECOND)  # Without a leader, it may be left over from an old cluster.
+    await until(lambda: founding_warnings(emptied.consensus))
+    assert not second_cluster_reason(emptied.consensus)
+
+    await cluster.restart(THIRD)
+    await until(lambda: f"cluster remove {old.id}" in second_cluster_reason(emptied.consensus))
+    leader = await cluster.leader(but=emptied)
+    assert not second_cluster_reason(leader.consensus)
+
+    await leader.consensus.remove_member(old.id, 30_000)
+    await until(lambda: not founding_warnings(emptied.consensus))
+
+
+async def test_a_first_node_with_join_rejoins_after_losing_its_disk(cluster: Cluster) -> None:
+    await cluster.restart(OLD, join=True)
+    await join_both(cluster)
+    old = await cluster.restart(OLD)
+    assert await cluster.all_equal() == ENTRIES
+    await old.consensus.stop()
+    shutil.rmtree(old.config.data_dir)
+    emptied = await cluster.restart(OLD)
+    leader = await cluster.leader(but=emptied)
+    await leader.consensus.remove_member(old.id, 30_000)
+    await leader.consensus.add_member(old.id, 30_000)
+    await until(lambda: emptied.machine.entries == ENTRIES)
+
+
+@pytest.mark.parametrize("first_secret", [None, "the secret"])
+async def test_join_is_not_ignored_on_a_node_that_has_run_alone(
+    cluster: Cluster, first_secret: str | None
+) -> None:
+    await cluster.restart(SECOND, peers=(), cluster_secret=first_secret)
+    await cluster.commit(b"alone")
+    peers = (cluster.nodes[OLD].id,)
+    used = await cluster.restart(SECOND, join=True, peers=peers, cluster_secret="the secret")
+    assert not second_cluster_reason(used.consensus)
+    assert "join is set" in founding_warnings(used.consensus)[0]
+
+    old = await cluster.restart(OLD, cluster_secret="the secret")
+    await until(lambda: "data folder away" in second_cluster_reason(used.consensus))
+    assert not second_cluster_reason(old.consensus)
+    await old.consensus.stop()
+    await asyncio.sleep(5)
+    assert second_cluster_reason(used.consensus)
+
+
+async def test_a_restored_node_serves_beside_its_old_cluster(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    old = await cluster.restart(OLD)
+    await join_both(cluster)
+    with create_data_folder(tmp_path / "restored", old.id) as folder:
+        chunks = old.machine.snapshot()
+        bootstrap(folder, old.id, (), None, index=50, term=3, origin=b"x", chunks=chunks)
+    restored = await cluster.restart(OLD, data_dir=folder.root, join=True)
+    await asyncio.sleep(5)
+    assert not second_cluster_reason(restored.consensus)
