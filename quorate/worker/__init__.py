@@ -279,6 +279,8 @@ class Worker:
         self.needs_restart = False
         self.has_left = False  # Shutdown is complete, and no result was lost.
         self.on_hurry: Callable[[], None] = _nothing  # called when the shutdown deadline is set
+        # Called with the reason when the cluster refuses the key, and with None when it accepts it.
+        self._on_key_checked: Callable[[str | None], None] = lambda refusal: None
         self._stop = asyncio.Event()
         self._grace_started = asyncio.Event()  # The grace period has begun.
         self._abort = asyncio.Event()
@@ -395,6 +397,7 @@ class Worker:
             watchdog,
             self._credentials,
             UsageMeter() if self._reports_usage else None,
+            self._on_key_checked,
         )
         link = LINKS[self.protocol](self._parts)
         remove_signal_handlers = (
@@ -577,6 +580,7 @@ class Worker:
     def _on_registered(self) -> None:
         """Handles the worker's registration with the cluster. It sets the event `registered`,
         unless the default options of the tasks must be sent to the cluster first."""
+        self._on_key_checked(None)
         declarer = self._declarer
         if self._announcer is not None and self.app is not None:
             self._announcer.registered(self.worker_id)

@@ -109,6 +109,8 @@ class WebSocketLink:
                         raise WorkerRefused(str(error), code="unauthorized") from error
                     if self._leaving:
                         break
+                    if self._parts.on_key_refused is not None:
+                        self._parts.on_key_refused(str(error))
                     # jobs still run, and a key can be renewed
                     self._outage_log.record_failure(str(error))
                 except (LinkLost, aiohttp.ClientError, TimeoutError, OSError) as error:

@@ -280,3 +280,40 @@ async def test_a_certificate_that_the_application_refuses_is_a_failure(tmp_path:
     async with embedded(application(), settings=settings, worker=False) as host:
         await until(lambda: host.failure)
         assert "not valid for 'localhost'" in str(host.failure)
+
+
+@pytest.mark.slow
+async def test_a_node_that_cannot_join_lets_its_service_start_and_stop(tmp_path: Path) -> None:
+    secret = "a secret that is long enough"
+    first = settings_in(tmp_path / "first")
+    joining = settings_in(tmp_path / "new", join=True, peers=(first.listen,), cluster_secret=secret)
+    async with asyncio.timeout(90):
+        async with embedded(application(), settings=joining) as host:
+            assert "does not answer" in str(host.failure)
+        async with embedded(application(), settings=joining, worker=False) as host:
+            async with embedded(application(), settings=first, worker=False):
+                await until(lambda: "cluster secret" in str(host.failure))
+            corrected = settings_in(first.data, listen=first.listen, cluster_secret=secret)
+            async with embedded(application(), settings=corrected, worker=False):
+                await until(lambda: host.node is not None and host.failure is None)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_worked", [False, True])
+async def test_a_refused_key_is_a_failure_until_its_file_is_corrected(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_worked: bool
+) -> None:
+    admin_key = "qrt_0_" + "ab" * 32
+    (tmp_path / "admin.key").write_text(admin_key)
+    key_file = tmp_path / "service.key"
+    key_file.write_text(admin_key if has_worked else "qrt_1_" + "a" * 64)
+    monkeypatch.setenv("QUORATE_KEY_FILE", str(key_file))
+    settings = settings_in(tmp_path / "jobs", access_key_file=tmp_path / "admin.key")
+    async with embedded(application(), settings=settings) as host:
+        if has_worked:
+            assert await runs_a_job(host)
+            key_file.write_text("qrt_1_" + "a" * 64)
+        await until(lambda: " key" in str(host.failure))
+        key_file.write_text(admin_key + "\n")
+        await until(lambda: host.failure is None)
+        assert await runs_a_job(host)

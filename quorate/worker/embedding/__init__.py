@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 
 from ...clients.durations import Duration
 from ...clients.sync import LoopThread
-from ...errors import QuorateError
+from ...errors import AccessDenied, QuorateError, WorkerRefused
 from ...wire.fork_safety import ProcessLock
 from .. import DEFAULT_GRACE_SECONDS, ResultsUndelivered, Worker
 from .data_folder import DataFolder, Status
@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 log = logging.getLogger("quorate.embedded")
 
 CERTIFICATE_CHECK_SECONDS = 5.0
+KEY_CHECK_SECONDS = 0.5
+KEY_RETRY_SECONDS = 30.0  # for an unchanged key; each try runs the worker's hooks
 
 
 class Embedded:
@@ -262,27 +264,60 @@ class Embedded:
 
     def _start_worker(self) -> None:
         if self._worker_options is not None:
-            self.worker = Worker(self.app, **self._worker_options)
+            self.worker = self._new_worker()
             self._report("worker", None)
             self._worker_task = asyncio.get_running_loop().create_task(
                 self._run_worker(self.worker)
             )
 
+    def _new_worker(self) -> Worker:
+        assert self._worker_options is not None
+        worker = Worker(self.app, **self._worker_options)
+        worker._on_key_checked = lambda refusal: self._report("worker", refusal)
+        return worker
+
+    async def _run_with_retries(self, worker: Worker) -> None:
+        """Replaces a worker whose key is refused at its start, because that worker could not
+        declare the application's tasks and schedules either."""
+        while True:
+            key = worker._credentials.key()
+            try:
+                return await worker.run()
+            except WorkerRefused as error:
+                if error.code != "unauthorized" and not isinstance(error.__cause__, AccessDenied):
+                    raise
+                self._worker_failed(error)
+            await _wait_for_another_key(worker, key)
+            if worker._stop.is_set():
+                return None
+            worker = self.worker = self._new_worker()
+
     async def _run_worker(self, worker: Worker) -> None:
         try:
-            await worker.run()
+            await self._run_with_retries(worker)
         except ResultsUndelivered as undelivered:  # the whole service may be stopping
             log.warning("%s", undelivered)
         except Exception as error:
-            reason = f"the worker stopped: {error}"
-            self._report("worker", reason)
-            self._end(reason)
+            self._worker_failed(error)
+
+    def _worker_failed(self, error: Exception) -> None:
+        reason = f"the worker stopped: {error}"
+        self._report("worker", reason)
+        self._end(reason)
 
     async def _stop_worker(self) -> None:
         if self.worker is not None and self._worker_task is not None:
             self.worker.stop()
             await asyncio.shield(self._worker_task)
         self.worker = self._worker_task = None
+
+
+async def _wait_for_another_key(worker: Worker, refused_key: str | None) -> None:
+    """Returns when the key has changed, the worker is told to stop, or a retry is due."""
+    for _ in range(round(KEY_RETRY_SECONDS / KEY_CHECK_SECONDS)):
+        if worker._stop.is_set() or worker._credentials.key() != refused_key:
+            return
+        await asyncio.sleep(KEY_CHECK_SECONDS)
 
 
 async def _run_on(thread: LoopThread | None, work: Coroutine[Any, Any, None]) -> None:

@@ -27,6 +27,7 @@ log = logging.getLogger("quorate.embedded")
 POLL_SECONDS = 0.1  # between checks whether this process must take the node over
 CHECK_SECONDS = 0.5  # between checks of the node that this process hosts
 ADDRESS_WAIT_SECONDS = 10.0  # how long the hosting process may take to publish its address
+JOIN_WAIT_SECONDS = 5.0  # how long a joining node that waits for its peers may hold up the service
 BACKOFF_FIRST_SECONDS = 0.5
 BACKOFF_MAX_SECONDS = 30.0
 
@@ -44,6 +45,7 @@ class Supervisor:
         self._on_change = on_change
         self._on_stop = on_stop
         self._task: asyncio.Task[None] | None = None
+        self._first_start: asyncio.Task[None] | None = None
         self._failed_at = -inf
         self._backoff_seconds = 0.0
 
@@ -54,7 +56,7 @@ class Supervisor:
         would make a web server stop a service that is running."""
         for _ in range(round(ADDRESS_WAIT_SECONDS / POLL_SECONDS)):
             if not self._folder.is_retried() and self._folder.take():
-                await self._start_node(failure=None)
+                await self._start_first_node()
             else:
                 self._read_status()
             if self.status.http:
@@ -69,9 +71,9 @@ class Supervisor:
     async def stop(self) -> None:
         """Stops the node and releases the locks. Call it after a failed `start` too."""
         try:
-            if self._task is not None:
-                self._task.cancel()
-                await asyncio.gather(self._task, return_exceptions=True)
+            for task in filter(None, (self._task, self._first_start)):
+                task.cancel()
+                await asyncio.gather(task, return_exceptions=True)
             if self.node is not None:
                 await self.node.stop()
         finally:
@@ -80,10 +82,24 @@ class Supervisor:
             self.node = None
             self._on_change()
 
+    async def _start_first_node(self) -> None:
+        """Starts the node. If it cannot join its peers, the start continues in the background,
+        because a web server handles neither requests nor SIGTERM during its start-up."""
+        start = self._first_start = asyncio.create_task(self._start_node(failure=None))
+        while True:
+            await asyncio.wait([start], timeout=CHECK_SECONDS)
+            if start.done():
+                return start.result()
+            if self.status.failure is not None:
+                return None
+
     async def _supervise(self) -> None:
         while True:
             try:
-                if not self._folder.is_taken:
+                if start := self._first_start:
+                    self._first_start = None
+                    await start
+                elif not self._folder.is_taken:
                     await self._wait_for_lock()
                     await self._start_node(self.status.failure)
                     log.info("this process hosts the node from now on (the embedded node)")
@@ -117,14 +133,25 @@ class Supervisor:
         self._folder.publish(status)
         self._set_status(status)
         node = Node(settings)
+        reporter = asyncio.create_task(self._report_join_problem(node))
         try:
             await node.start()
         except BaseException:
             await node.stop()
             raise
+        finally:
+            reporter.cancel()
         self._folder.note_data()
         self.node = node
+        self._publish(status)
         self._on_change()
+
+    async def _report_join_problem(self, node: Node) -> None:
+        await asyncio.sleep(JOIN_WAIT_SECONDS)
+        while True:
+            if problem := node._join_problem():
+                self._publish(replace(self.status, failure=f"the node {problem}"))
+            await asyncio.sleep(CHECK_SECONDS)
 
     async def _watch_node(self) -> str | None:
         """Publishes the node's health and peers until it stops, and returns why it has stopped."""
