@@ -78,8 +78,8 @@ def check_address(config: ConsensusConfig, identity: FolderIdentity, members: Me
         )
     if config.join:
         raise ConsensusStartError(
-            f"{problem}, and join is set. To add a node, start it with an empty data folder, not "
-            f"with a copy. To change the address of {old}, start it without --join"
+            f"{problem}, and join is set. A node joins with an empty data folder, so move this "
+            f"folder away. To move the cluster of {old} to this address, start without --join"
         )
     if old in config.peers:
         raise ConsensusStartError(

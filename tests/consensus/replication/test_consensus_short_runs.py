@@ -78,11 +78,11 @@ def test_short_runs_give_the_same_results_as_full_runs(
         return is_short
 
     monkeypatch.setattr(incarnation, "random_bytes", bytes)  # Messages contain these random tokens.
-    monkeypatch.setattr(data_folder_identity, "random_bytes", bytes)
     monkeypatch.setattr(RaftCore, "try_fast_path", counted)
     monkeypatch.setattr(core_module, "DEFERRED_ENTRIES_MAX", 0)  # It changes when entries apply.
     told = []
     for folder in ("short", "whole"):
+        monkeypatch.setattr(data_folder_identity, "random_bytes", random.Random(seed).randbytes)
         net = Net(monkeypatch, tmp_path / folder, binds_folders=True)
         net.elect("a")
         story = Story(net, seed)
