@@ -11,7 +11,7 @@ import pytest
 from region_site import until
 
 from cluster.api.nodes.health import failing_checks
-from quorate import Client, Scheduler, embedded
+from quorate import Client, QuorateError, Scheduler, embedded
 from quorate.node import Node, NodeStartError, Settings
 from quorate.testing import free_port
 
@@ -73,6 +73,10 @@ async def test_two_clusters_show_in_status_and_readiness(machines: list[dict[str
                 status = await client.cluster()
             assert status["ready"] == (node is old)
             assert "two clusters by mistake" in " ".join(status["warnings"])
+        # A new client asks the first address, which is in the second cluster.
+        async with Client([new[0].settings.http, old.settings.http], retry_seconds=2) as client:
+            with pytest.raises(QuorateError, match="clusters"):
+                await client.submit("simulate")
     finally:
         await asyncio.gather(*(node.stop() for node in nodes))
 

@@ -16,6 +16,7 @@ from cluster.actors.services_for_api import Services
 from cluster.api.errors import ProblemError
 from cluster.api.http.minimal_http import INDEX_HEADER
 from cluster.consensus.members.regions_and_generations import NO_LAYOUT, generation_of
+from cluster.consensus.read_only_views import second_cluster_reason
 from cluster.machine import cells, views
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
@@ -77,18 +78,27 @@ def require_expected_cluster(request: web.Request, services: Services) -> None:
                 "applied. See `quorate cluster status` and `quorate cells list`.",
                 headers={INDEX_HEADER: "0"},  # Keeps this cluster's leader out of the response.
             )
-    elif services.settings.region and COMPARE_HEADER in request.headers:
-        # Emptied nodes of a former primary have a region, and know no other. Only such a cluster
-        # asks for the comparison, so that the clients of all others start without that delay.
-        layout = raft.consensus.members().layout or NO_LAYOUT
+    elif COMPARE_HEADER in request.headers and _may_be_second_cluster(services):
         is_status = request.method == "GET" and request.path.startswith("/v1/cluster")
-        if len(layout.names) < 2 and not layout.generation and not is_status:
+        if not is_status:
             raise ProblemError(
                 "not_ready",
                 "The client has not confirmed that all its addresses lead to this cluster, which "
                 "may have no leader. Nothing was applied. See `quorate cluster status`.",
                 headers={COMPARE_HEADER: "1"},
             )
+
+
+def _may_be_second_cluster(services: Services) -> bool:
+    """Only such a cluster asks for the comparison, so that other clients start without a delay."""
+    consensus = services.raft.consensus
+    if second_cluster_reason(consensus):
+        return True
+    if not services.settings.region:
+        return False
+    # Emptied nodes of a former primary have a region, and know no other.
+    layout = consensus.members().layout or NO_LAYOUT
+    return len(layout.names) < 2 and not layout.generation
 
 
 def _matches(raft: RaftState, header: str) -> bool:
