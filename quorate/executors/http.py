@@ -158,10 +158,12 @@ class Http(Executor):
         if request.json is not msgspec.UNSET:
             data = msgspec.json.encode(request.json)
             headers["Content-Type"] = "application/json"
+        own_headers = _headers_to_send(request.headers)
         if secret := request.signing_secret:
-            message_id = headers["Idempotency-Key"]
+            own_ids = [name for name in own_headers if name.lower() == "webhook-id"]
+            message_id = own_headers.pop(own_ids[0]) if own_ids else headers["Idempotency-Key"]
             headers |= signature_headers(secret, message_id, int(time.time()), data or b"")
-        headers.update(_headers_to_send(request.headers))
+        headers.update(own_headers)
         method = request.method.upper()
         try:
             response = await self._tools.outgoing().send(

@@ -109,3 +109,11 @@ async def test_options_that_cannot_work_are_refused(site: Site) -> None:
     for fields, advice in cases:
         with pytest.raises(JobFailed, match=advice):
             await site.result(**fields)
+
+
+async def test_a_callers_own_message_id_is_signed(site: Site) -> None:
+    own = {"Webhook-Id": "order-7"}
+    received = (await site.result(json={}, signing_secret=SECRET, headers=own))["body"]
+    headers = {name.lower(): value for name, value in received["headers"].items()}
+    expected = signature_headers(SECRET, "order-7", int(headers["webhook-timestamp"]), b"{}")
+    assert expected.items() <= headers.items()
