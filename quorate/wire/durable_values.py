@@ -13,7 +13,7 @@ from .base import choice
 # The kinds of decisions. A decision is saved as a completed step whose name ends with its kind.
 CUT_OFF = "(cut off)"  # The call was cancelled, by a timer or by the function.
 JOB_CANCELLED = "(job cancelled)"  # The function learnt here that its job was cancelled.
-CLEANED_UP = "(was clean-up)"  # The step has run in the handler of `ERROR_OUTSIDE_STEPS`.
+CLEANED_UP = "(was clean-up)"  # The step has run in the handler of an error.
 TIMERS = "(timers)"  # asyncio timers have expired.
 NOT_PATCHED = "(not patched)"  # `ctx.patched` has returned False.
 # The key of a patch that no job takes. Its record says that the function did not begin under 0.3.0.

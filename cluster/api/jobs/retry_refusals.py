@@ -61,6 +61,19 @@ MESSAGES: dict[Cause, str] = {
         "compensated, add `--failed-steps repeat` (`failed_steps` in the API). To start afresh "
         "with new keys, use `quorate jobs clone {job} --payload JSON`."
     ),
+    "old_call_keys": (
+        "The call {name!r} of job {job} ran further steps after a failure, which may have "
+        "compensated earlier work. With another payload it runs again with its old idempotency "
+        "keys, so other systems would not repeat that work. If nothing was compensated, add "
+        "`--failed-steps repeat` (`failed_steps` in the API). To start afresh with new keys, use "
+        "`quorate jobs clone {retried} --payload JSON`."
+    ),
+    "random_keys": (
+        "Job {job} has drawn a random value, which may be an idempotency key, and has then undone "
+        "work ({name!r}). If all work that uses the value was undone, add `--failed-steps repeat` "
+        "(`failed_steps` in the API) to draw a new value. To keep the value and the completed "
+        "steps, also add `--keep-steps`."
+    ),
     "lost_keys": (
         "The call {name!r} of job {job} has completed, and not all of its idempotency keys "
         "are known. With another payload it would repeat its effects. To keep its result, "
@@ -79,19 +92,26 @@ HALF_DONE = (
     " Before you retry job {job}, check or reverse the effects of its cancelled calls, because new "
     "jobs will repeat them with new keys: {calls}."
 )
+KEPT_RANDOM_VALUE = (
+    " Job {job} keeps its values of ctx.uuid() and ctx.random(). If undone work has used one as "
+    "its idempotency key, other systems will ignore the repetition: use `quorate jobs clone "
+    "{retried}` instead."
+)
 
 
 def explain_refusal(services: Services, job_id: int, command: RetryJobs | None) -> ProblemError:
     """Returns a general message if the job has changed since it was refused."""
     from cluster.machine.durable.retry_obstacles import half_done_calls
+    from cluster.machine.durable.steps_kept_on_retry import undone_after_random_value
 
     state = services.raft.state
     obstacle = obstacle_of(state, job_id, command or RetryJobs([job_id]))
     if obstacle is None:
         return problem_from_rejection(Rejected.STEPS_FOLLOWED)
+    row = state.tables.functions.by_job[obstacle.job_id]
     calls = [
         f"{_text(services, call.wait.name, 'CALL')!r} (job {call.wait.awaited_job})"
-        for call in half_done_calls(state.tables.functions.by_job[obstacle.job_id])
+        for call in half_done_calls(row)
     ]
     name = _text(services, obstacle.name, "STEP")
     detail = MESSAGES[obstacle.cause].format(
@@ -103,6 +123,8 @@ def explain_refusal(services: Services, job_id: int, command: RetryJobs | None) 
         step=quote(name),
         call=quote(_text(services, obstacle.call or obstacle.name, "CALL")),
     )
+    if obstacle.cause in ("followed", "undone") and undone_after_random_value(row):
+        detail += KEPT_RANDOM_VALUE.format(job=obstacle.job_id, retried=job_id)
     if calls:
         detail += HALF_DONE.format(job=obstacle.job_id, calls=", ".join(calls))
     return ProblemError("not_retryable", detail)

@@ -25,7 +25,11 @@ from cluster.machine.durable.step_journal import (
     Repair,
     Wait,
 )
-from cluster.machine.durable.steps_kept_on_retry import is_failure, is_undo
+from cluster.machine.durable.steps_kept_on_retry import (
+    is_failure,
+    is_undo,
+    records_before_last_step,
+)
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.notify_dependents_of_job_end import JobWatcher
 from cluster.machine.schedules.ledger import TRIGGERED
@@ -61,7 +65,17 @@ def remember_call(caller: Function, wait: Wait, job: Job, function: Function) ->
         used_bytes = sum([len(each.nested) for each in caller.call_seeds.values() if each.nested])
         if used_bytes + len(nested) > NESTED_BYTES_MAX:
             nested = None
-    caller.call_seeds[wait.stable_name] = CallSeed(wait.name, seed, nested=nested)
+    caller.call_seeds[wait.stable_name] = CallSeed(
+        wait.name, seed, nested=nested, has_handled_failure=_has_handled_failure(function)
+    )
+
+
+def _has_handled_failure(function: Function) -> bool:
+    if any(each.has_handled_failure for each in (function.call_seeds or {}).values()):
+        return True
+    if not any(map(is_failure, function.records)):
+        return False
+    return any(map(is_failure, function.records[: records_before_last_step(function)]))
 
 
 def _nested_seeds(job: Job, function: Function, seed: str) -> bytes | None:

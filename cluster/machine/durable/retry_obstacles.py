@@ -17,6 +17,7 @@ from cluster.machine.durable.step_journal import (
     CallUndo,
     CancelledCall,
     Function,
+    Record,
     Wait,
 )
 from cluster.machine.durable.steps_kept_on_retry import (
@@ -31,6 +32,7 @@ from cluster.machine.durable.steps_kept_on_retry import (
     is_undo,
     is_undone,
     records_before_last_step,
+    undone_after_random_value,
 )
 from quorate.wire.compatibility import CANCELLED_CALLS, CONTINUED_CALLS, Mode
 
@@ -48,6 +50,8 @@ Cause = Literal[
     "compensated",
     "old_keys",
     "lost_keys",
+    "old_call_keys",
+    "random_keys",
 ]
 
 
@@ -124,23 +128,37 @@ def obstacle_to_old_keys(state: State, job_id: int, failed_steps: int) -> RetryO
         return None
     if obstacle := _unfinished_undo(row):  # Only a retry from a step gives it up.
         return obstacle
-    if obstacle := _call_with_lost_keys(row):
+    if obstacle := _doubtful_keys(row, failed_steps):
         return obstacle
     has_keys = row.has_used_key() or has_keys_outside_steps(row) or any(calls_without_seeds(row))
+    has_keys |= any(would_repeat_effects(state, child) for child, _ in _failed_calls(state, row))
     if failed_steps == REFUSE and has_keys and (obstacle := _possible_compensation(row)):
         return obstacle._replace(cause="old_keys")
     for call, child in _functions_to_continue(state, row, REPEAT):
-        if obstacle := obstacle_of_child(state, child) or _call_with_lost_keys(child):
+        if obstacle := obstacle_of_child(state, child) or _doubtful_keys(child, failed_steps):
             return obstacle._replace(call=call.name)
     return None
 
 
-def _call_with_lost_keys(row: Function) -> RetryObstacle | None:
+def _doubtful_keys(row: Function, failed_steps: int) -> RetryObstacle | None:
+    """Return a completed call or a random value whose keys may be wrong for a new payload."""
+    seeds = (row.call_seeds or {}).values()
     lost = {record.name for record, is_known in calls_without_seeds(row) if not is_known}
-    lost |= {each.name for each in (row.call_seeds or {}).values() if each.nested is None}
+    lost |= {each.name for each in seeds if each.nested is None}
+    if record := _completed_call(row, lost):
+        return RetryObstacle("lost_keys", row.job_id, record.name)
+    if failed_steps != REFUSE:
+        return None
+    if record := _completed_call(row, {each.name for each in seeds if each.has_handled_failure}):
+        return RetryObstacle("old_call_keys", row.job_id, record.name)
+    if record := undone_after_random_value(row):
+        return RetryObstacle("random_keys", row.job_id, record.name)
+    return None
+
+
+def _completed_call(row: Function, names: Container[bytes]) -> Record | None:
     results = (each for each in row.records if each.kind == ENDED and not is_undone(each))
-    record = next((each for each in results if each.name in lost), None)
-    return None if record is None else RetryObstacle("lost_keys", row.job_id, record.name)
+    return next((each for each in results if each.name in names), None)
 
 
 def obstacle_of_child(state: State, row: Function) -> RetryObstacle | None:

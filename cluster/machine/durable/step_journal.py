@@ -166,7 +166,8 @@ class CallSeed(Struct, array_like=True, frozen=True, gc=False):
     `named_seed` instead if its application had a name at `created_ms`.
 
     `nested` has the job's own `call_seeds`, encoded so that snapshots have a limited depth. It is
-    None if another job could not get the same keys.
+    None if another job could not get the same keys. `has_handled_failure` is true if steps have
+    followed a failure in the job, or in its calls at any depth.
     """
 
     name: bytes
@@ -174,6 +175,7 @@ class CallSeed(Struct, array_like=True, frozen=True, gc=False):
     named_seed: str = ""
     created_ms: int = 0
     nested: bytes | None = b""
+    has_handled_failure: bool = False
 
 
 class Repair(Struct, array_like=True, frozen=True, gc=False):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Container, Iterator, Sequence
-from itertools import accumulate, compress
+from itertools import accumulate, compress, dropwhile
 from typing import TYPE_CHECKING
 
 from msgspec import json
@@ -218,17 +218,28 @@ def _restart(state: State, row: Function, keep_mask: list[bool]) -> None:
 
 
 def _ending(row: Function, has_new_payload: bool, keeps_steps: bool) -> Repair:
-    """Return `last_steps` and `has_old_keys` for a retry. The last completed step or call may have
-    compensated for earlier work, unless the function went on from there to its first failure."""
+    """Return `last_steps` and `has_old_keys` for a retry."""
     old = row.repair or Repair()
-    results = [each for each in row.records if each.is_result and not is_undone(each)]
-    failures = [n for n, each in enumerate(row.records) if _is_failed_step(each)]
-    if not has_new_payload or len(results) < 2 or (failures and failures[0] >= results[-1].began):
+    if not has_new_payload or (last := _last_effect(row)) is None:
         return old
     return Repair(
-        last_steps=tuple(dict.fromkeys((*old.last_steps, results[-1].name))),
+        last_steps=tuple(dict.fromkeys((*old.last_steps, last.name))),
         has_old_keys=old.has_old_keys or keeps_steps or has_keys_outside_steps(row),
     )
+
+
+def _last_effect(row: Function) -> Record | None:
+    """Return the step or call that may have compensated for earlier work. That is the last
+    completed one, unless the function went on from there to its first failure. The failed step
+    then counts if it has used its key."""
+    results = [each for each in row.records if each.is_result and not is_undone(each)]
+    failures = [n for n, each in enumerate(row.records) if _is_failed_step(each)]
+    if not (results and failures and failures[0] >= results[-1].began):
+        return results[-1] if len(results) > 1 else None
+    later = row.records[row.records.index(results[-1]) : failures[0]]
+    has_used_key = any(each.is_note and is_key_use(each) for each in later)
+    is_unsettled = has_used_key and len(failures) == 1 and not any(map(is_undo, row.records))
+    return row.records[failures[0]] if is_unsettled else None
 
 
 def _is_failed_step(record: Record) -> bool:
@@ -270,10 +281,16 @@ def _first_records(row: Function, count: int | None) -> list[bool]:
     ]
 
 
+def undone_after_random_value(row: Function) -> Record | None:
+    """Return an undo or an undone call whose work may have used a random value."""
+    later = dropwhile(lambda each: not _is_random(each), row.records)
+    return next((each for each in later if is_completed_undo(each) or is_undone(each)), None)
+
+
 def _kept_for_new_payload(row: Function) -> list[bool]:
     """A random value may serve as an idempotency key, so it stays unless work was undone."""
     keep_mask = _first_records(row, _count_taken_over(row))
-    if any(is_completed_undo(each) or is_undone(each) for each in row.records):
+    if undone_after_random_value(row):
         return keep_mask
     return [
         is_kept or _is_random(each) for each, is_kept in zip(row.records, keep_mask, strict=True)

@@ -195,7 +195,7 @@ RESOURCE_TYPE = ResourceType(
         Rejected.NOT_DEAD: (
             "not_retryable",
             "only a job among the dead letters can be retried; to run any other job "
-            "again, clone it",
+            "again, clone it, but cancel it first if it has not ended",
         ),
         Rejected.OLD_INPUTS: (
             "not_retryable",

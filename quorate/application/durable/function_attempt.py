@@ -694,7 +694,7 @@ class Function:
         step.codec = decode
         try:
             if step.handled is not None and self.undos.may_compensate(step):
-                self.undos.note_handler(step.handled, step.key)
+                self.undos.note_handler_call(step.handled, step)
             if options.undo is not None:
                 await self.undos.declare(step, options, decode)
             await self.enter(step)

@@ -235,7 +235,8 @@ class ReplayRule:
                 return (
                     f"With its new payload, the job would go on without {names.format_key(key)!r}. "
                     "If that step has compensated for earlier ones, their old idempotency keys do "
-                    "not repeat their effects: cancel the job, and use `quorate jobs clone`. "
+                    "not repeat their effects: cancel the job, and check in `quorate jobs steps` "
+                    "what has run again, because `quorate jobs clone` repeats every step. "
                     "Otherwise use `quorate jobs retry ID --accept-changes`."
                 )
         return ""

@@ -129,7 +129,7 @@ class SleepsAndWaits:
         with self._call(name, "wait") as call:
             call.is_brief = wanted.kind == "call"
             if call.handled is not None and call.is_brief and function.undos.may_compensate(call):
-                function.undos.note_handler(call.handled, call.key)
+                function.undos.note_handler_call(call.handled, call)
             cancelled.note_begun(call, wanted)
             function.send_deferred_closes(call.key)
             await function.enter(call)

@@ -45,6 +45,7 @@ class Undos:
         self._results: dict[bytes, tuple[int, bytes]] = {}  # The record's number, and its value.
         self._handled: list[tuple[BaseException, bytes, int]] = []
         self._handler: tuple[BaseException | None, int] = None, 0  # With its `raised_after`.
+        self._after_failures: list[tuple[OpenCall, int]] = []  # With the last result before each.
         self.is_running = False
 
     async def declare(self, step: OpenCall, options: Options, decode: Decoder) -> None:
@@ -104,6 +105,22 @@ class Undos:
         """Notes that the step or child call `key` is made while `error` is handled."""
         self._handled = [*self._handled[-HANDLED_MAX:], (error, key, self._function.calls)]
 
+    def note_handler_call(self, error: BaseException, call: OpenCall) -> None:
+        self.note_handler(error, call.key)
+        if self._function.has_raised(error):
+            self._after_failures.append((call, self._function.decisions.received))
+
+    async def _record_failed_handler(self) -> None:
+        """A call in the handler of a failed step may have compensated although it has failed too.
+        The record makes a retry by hand need a choice, as it does after a completed call."""
+        function = self._function
+        for call, received in reversed(self._after_failures):
+            may_have_effect = call.kind == "wait" or call.key in function.journal.key_uses
+            if may_have_effect and call.key in function.failed_calls:
+                function.decisions.add(CLEANED_UP, call.key).after = received
+                await function.decisions.save()
+                return
+
     def interrupted_failure(self) -> BaseException | None:
         """Returns the error for which an earlier attempt has begun to run the undos."""
         record = self._function.journal.undoing
@@ -113,6 +130,8 @@ class Undos:
         """Makes an error final if steps have run in its handler. They may have undone earlier
         steps, which a retry would skip. Without `strict`, only a retry by hand is refused."""
         function, context = self._function, self._function.context
+        if self.is_final(error):
+            await self._record_failed_handler()
         key = self._clean_up_step(error)
         if key is None or function.has_raised(error) or isinstance(error, BeginAgain):
             return

@@ -785,8 +785,9 @@ async def test_a_changed_payload_keeps_random_values_unless_work_was_undone(
         await shipping(shop, undo=undo)(address, ctx)
 
     await shop.begin(order, payload={"address": "bad"})
-    await merge(shop, {"address": "bad too"})
-    await merge(shop, {"address": "home"})
+    choice = {"failed_steps": "repeat"} if undo else {}
+    await merge(shop, {"address": "bad too"}, **choice)
+    await merge(shop, {"address": "home"}, **choice)
     assert await shop.job.status() == "completed"
     assert len(uuids) == len(numbers) == charges(shop) == (3 if undo else 1)
 

@@ -314,3 +314,80 @@ async def test_a_call_that_was_retried_from_a_step_is_charged_once(shop: Shop, s
     await shop.retry(payload="home", keep_steps=True)
     await shop.job.result(timeout=10)
     assert len({*shop.keys["charge"]}) == 1
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"payload": "home"}, {"payload": "home", "keep_steps": True}]
+)
+@pytest.mark.parametrize("form", ["handler", "call in a handler", "branch"])
+async def test_an_order_whose_refund_got_no_answer_is_not_shipped(
+    shop: Shop, form: str, options: dict[str, Any]
+) -> None:
+    outages = ["bad"]
+
+    async def refund() -> None:
+        await shop.effect("refund")
+        raise TimeoutError
+
+    async def child(ctx: Context) -> None:
+        await ctx.run("refund", refund)
+
+    async def order(address: str, ctx: Context) -> None:
+        await shop.step("charge")
+        if form == "branch" and address == "bad":
+            outages.clear()
+            await child(ctx)
+        try:
+            await ctx.run("check", lambda: check(outages.pop() if outages else ""))
+        except NonRetryable:
+            await (child(ctx) if form == "handler" else ctx.call("refund", "child"))
+            raise
+        await shop.step("ship")
+
+    shop.job = await (await start(shop, order, child)).submit("order", "bad")
+    await asyncio.sleep(5)
+    with suppress(Conflict):
+        await shop.retry(**options)
+    assert {*shop.done} == {"charge", "refund"}
+
+
+@pytest.mark.parametrize("depth", [0, 1])
+async def test_a_completed_call_that_may_have_refunded_needs_a_choice(
+    shop: Shop, depth: int
+) -> None:
+    async def child(address: str, depth: int, ctx: Context) -> None:
+        if depth:
+            await ctx.call("order", "child", {"address": address, "depth": 0})
+            return
+        with suppress(NonRetryable):
+            await refunding(shop, "handler")(address, ctx)
+
+    async def order(address: str, ctx: Context) -> None:
+        await ctx.call("order", "child", {"address": address, "depth": depth})
+        await check(address)
+
+    shop.job = await (await start(shop, order, child)).submit("order", "bad")
+    await asyncio.sleep(5)
+    assert shop.done == ["charge", "refund"]
+    with pytest.raises(Conflict, match=r"The call 'order' .* after a failure"):
+        await shop.retry(payload="home")
+    await shop.retry(payload="home", failed_steps="repeat")
+    await shop.job.result(timeout=10)
+
+
+async def test_an_undo_does_not_silently_renew_a_random_key(shop: Shop) -> None:
+    references: list[Any] = []
+
+    async def order(address: str, ctx: Context) -> None:
+        await shop.step("reserve", undo="release")
+        await ctx.run("charge", references.append, await ctx.uuid())
+        await ctx.run("ship", check, address)
+
+    await shop.begin(order, payload="bad")
+    with pytest.raises(Conflict, match="keeps its values"):
+        await shop.retry()
+    with pytest.raises(Conflict, match="random value"):
+        await shop.retry(payload="home")
+    await shop.retry(payload="home", keep_steps=True, failed_steps="repeat")
+    await shop.job.result(timeout=10)
+    assert len(references) == 1
