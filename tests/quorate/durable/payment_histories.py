@@ -33,7 +33,12 @@ from tests.quorate.durable.payment_operator import ADDRESS, UNFINISHED, Case, Op
 from tests.quorate.observed_nodes import ObservedCluster, ObservedWorker
 
 NAME = "shop"
-SETTINGS = {"worker_ttl_seconds": 3, "deploy_wait_seconds": 1, "release_wait_seconds": 2}
+SETTINGS = {
+    "worker_ttl_seconds": 3,
+    "worker_return_seconds": 15,  # A last attempt waits this long for its lost worker.
+    "deploy_wait_seconds": 1,
+    "release_wait_seconds": 2,
+}
 ORDERS = 2  # that arrive under each release
 ACTIONS = 6  # of customers and the operator under each release
 LAST_ROUNDS = 10

@@ -53,7 +53,8 @@ from tests.quorate.observed_nodes import ObservedCluster, simulation
 
 # They have a replay with a merged payload, a lost undo, a renamed exception, and a patched charge.
 # The last four have charges that a kill cuts short, and calls that are retried by hand.
-TELLING_SEEDS = [0, 5, 25, 36, 2033, 2069, 2077, 2381]
+# In 1263, a worker is killed at the start of a last attempt.
+TELLING_SEEDS = [0, 5, 25, 36, 1263, 2033, 2069, 2077, 2381]
 SEEDS = dict.fromkeys([*TELLING_SEEDS, *range(3_000)])
 
 
