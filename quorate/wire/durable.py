@@ -297,11 +297,6 @@ class StepsAnswer(Answer):
     Code that is known to be of another release must reach the work all the same.
     So must any code, once the decision `(skipped)` has followed that work.
 
-    `last_steps` names the steps or calls with which the function ended under earlier payloads. They
-    may have compensated for work that an old key does not repeat. So a replay that uses an old key
-    must reach them before other work. `has_old_keys` is true if the retry has kept results, random
-    values or the keys of called jobs, which count as such a use.
-
     `may_be_of_0_3` is present if the cluster has run at feature level 13, so that a worker of
     release 0.3.0 may have saved the steps. `has_known_origin` is then true unless the job is a step
     of a workflow, or has a caller that has not saved that it began under a later release."""
@@ -334,5 +329,3 @@ class StepsAnswer(Answer):
     has_new_payload: bool = False
     payload_release: str | None = None
     answer_schemas: dict[str, JsonValue] = {}
-    last_steps: list[Any] = []
-    has_old_keys: bool = False

@@ -451,8 +451,6 @@ def _steps_answer(
         has_known_origin=has_known_origin(state, view.id) if state.has_strict_defaults else UNSET,
         has_new_payload=repair.keeps_steps is not None,
         payload_release=repair.payload_release,
-        last_steps=[*map(Raw, repair.last_steps)],
-        has_old_keys=repair.has_old_keys,
         answer_schemas={
             str(wait.number): Raw(question.schema)
             for wait in (row.waits if is_last and not query.news else ())

@@ -74,6 +74,13 @@ MESSAGES: dict[Cause, str] = {
         "(`failed_steps` in the API) to draw a new value. To keep the value and the completed "
         "steps, also add `--keep-steps`."
     ),
+    "own_ending": (
+        "Job {job} ended by its own decision or a deadline, so its last steps, such as {name!r}, "
+        "may have compensated earlier work. With another payload it would go on as if that work "
+        "still stood. Look at `quorate jobs steps {job}`. If nothing was compensated, add "
+        "`--failed-steps repeat` (`failed_steps` in the API). To start afresh with new keys, use "
+        "`quorate jobs clone {retried} --payload JSON`."
+    ),
     "lost_keys": (
         "The call {name!r} of job {job} has completed, and not all of its idempotency keys "
         "are known. With another payload it would repeat its effects. To keep its result, "

@@ -57,8 +57,6 @@ RESOURCE_TYPE = ResourceType(
             "Repair.earlier_rounds",
             "Repair.payload_release",
             "Repair.keeps_steps",
-            "Repair.last_steps",
-            "Repair.has_old_keys",
             "Repeated.kept",
         ),
     },

@@ -21,7 +21,7 @@ from cluster.machine.durable.retry_obstacles import (
     would_repeat_effects,
 )
 from cluster.machine.durable.step_journal import ENDED, JOB_UNSUCCESSFUL, Call, Function, Wait
-from cluster.machine.durable.steps_kept_on_retry import has_unfinished_undo
+from cluster.machine.durable.steps_kept_on_retry import REPEAT, has_unfinished_undo
 from cluster.machine.durable.wakeups import durable_functions, end_wait
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs.dead_letters import (
@@ -156,5 +156,7 @@ def _retry(
         return False
     if has_unfinished_undo(child):
         command = RetryFunctions(command.job_ids, release="")
+    else:
+        command = replace(command, failed_steps=REPEAT)
     revive_dead_letter(state, letter, command, effects, spec)
     return True

@@ -21,12 +21,13 @@ from cluster.machine.durable.step_journal import (
     Wait,
 )
 from cluster.machine.durable.steps_kept_on_retry import (
+    FAILURE_KINDS,
     KEEP,
     REFUSE,
     REPEAT,
-    has_keys_outside_steps,
     has_unfinished_undo,
     is_cancelled,
+    is_completed_undo,
     is_failure,
     is_repaired,
     is_undo,
@@ -49,6 +50,7 @@ Cause = Literal[
     "repaired",
     "compensated",
     "old_keys",
+    "own_ending",
     "lost_keys",
     "old_call_keys",
     "random_keys",
@@ -121,8 +123,7 @@ def _obstacle_to_repeating(
 
 def obstacle_to_old_keys(state: State, job_id: int, failed_steps: int) -> RetryObstacle | None:
     """Return why a new payload cannot simply repeat all steps with their old keys. Another system
-    would ignore a step that other steps have compensated for. If no record shows the use of a key,
-    the worker finds that out; see `Repair.last_steps`."""
+    would ignore a step that other steps have compensated for."""
     row = state.tables.functions.find(job_id)
     if row is None or state.level < LEVEL_15:
         return None
@@ -130,9 +131,7 @@ def obstacle_to_old_keys(state: State, job_id: int, failed_steps: int) -> RetryO
         return obstacle
     if obstacle := _doubtful_keys(row, failed_steps):
         return obstacle
-    has_keys = row.has_used_key() or has_keys_outside_steps(row) or any(calls_without_seeds(row))
-    has_keys |= any(would_repeat_effects(state, child) for child, _ in _failed_calls(state, row))
-    if failed_steps == REFUSE and has_keys and (obstacle := _possible_compensation(row)):
+    if failed_steps == REFUSE and (obstacle := _possible_compensation(row)):
         return obstacle._replace(cause="old_keys")
     for call, child in _functions_to_continue(state, row, REPEAT):
         if obstacle := obstacle_of_child(state, child) or _doubtful_keys(child, failed_steps):
@@ -159,6 +158,37 @@ def _doubtful_keys(row: Function, failed_steps: int) -> RetryObstacle | None:
 def _completed_call(row: Function, names: Container[bytes]) -> Record | None:
     results = (each for each in row.records if each.kind == ENDED and not is_undone(each))
     return next((each for each in results if each.name in names), None)
+
+
+def obstacle_to_new_payload(state: State, job_id: int, failed_steps: int) -> RetryObstacle | None:
+    """Return a step that may have compensated earlier work before the function ended itself. With
+    another payload, the function would go on as if that work still stood."""
+    row = state.tables.functions.find(job_id)
+    if row is None or state.level < LEVEL_15 or failed_steps != REFUSE:
+        return None
+    if obstacle := _own_ending(row):
+        return obstacle
+    for call, child in _functions_to_continue(state, row, REPEAT):
+        if obstacle := _own_ending(child):
+            return obstacle._replace(call=call.name)
+    return None
+
+
+def _own_ending(row: Function) -> RetryObstacle | None:
+    """A function that ends with a failed step has not had the chance to compensate for it. Steps
+    that were undone run again with new keys, and a single step has nothing to compensate."""
+    steps = [each for each in row.records if not (is_undo(each) or each.is_note)]
+    tried = [each for each in steps if each.kind in FAILURE_KINDS and not each.event_number]
+    results = [each for each in steps if each.is_result and not is_undone(each)]
+    completed = {each.name for each in results}
+    has_failed_step = any(each.name not in completed for each in tried)
+    if has_failed_step and row.cancellation() is None:
+        return None
+    undone = sum(map(is_completed_undo, row.records))
+    is_call = any(each.kind == ENDED for each in results)
+    if not results or (len(results) - undone < 2 and not is_call):
+        return None
+    return RetryObstacle("own_ending", row.job_id, results[-1].name)
 
 
 def obstacle_of_child(state: State, row: Function) -> RetryObstacle | None:

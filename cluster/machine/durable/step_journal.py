@@ -200,7 +200,6 @@ class Repair(Struct, array_like=True, frozen=True, gc=False):
       A suspension then does not end `unchecked`, because the function may be repeating a wait.
     * `keeps_steps`: after a new payload, whether the completed steps were kept. A failed call that
       now has another payload is retried in the same way.
-    * `last_steps`, `has_old_keys`: see `StepsAnswer`.
     """
 
     key_round: int | None = None
@@ -216,8 +215,6 @@ class Repair(Struct, array_like=True, frozen=True, gc=False):
     earlier_rounds: tuple[tuple[int, int], ...] = ()
     payload_release: str | None = None
     keeps_steps: bool | None = None
-    last_steps: tuple[bytes, ...] = ()
-    has_old_keys: bool = False
 
     def times_cancelled(self, name: bytes) -> int:
         return self.cancelled_calls.get(crc32(name), 0)

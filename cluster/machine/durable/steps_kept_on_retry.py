@@ -28,7 +28,6 @@ from cluster.machine.durable.step_journal import (
     Repeated,
 )
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
-from quorate.wire.durable import STEPS_MAX
 from quorate.wire.durable_values import RepeatState
 
 if TYPE_CHECKING:
@@ -155,8 +154,6 @@ def trim_for_retry(
         state.tables.callers.forget_failed(job_id)
         new_keys = None
     _forget_call_seeds(row, len(row.records) if keep_count is None else keep_count)
-    is_settled = not has_lasting_keys or failed_steps != REFUSE or keep_count is not None
-    ending = Repair() if is_settled else _ending(row, has_new_payload, keeps_steps)
     if reruns:
         table.put_records(row, tuple(_without_results(row)))
     finishes_undos = is_plain and (
@@ -189,12 +186,8 @@ def trim_for_retry(
         keeps_keys = is_plain or reruns or keeps_round
         rewinds = has_lasting_keys and not is_plain
         row.repair = replace(
-            _repair_of(
-                row, keep_mask, keeps_keys=keeps_keys, rewinds=rewinds, last_steps=ending.last_steps
-            ),
+            _repair_of(row, keep_mask, keeps_keys=keeps_keys, rewinds=rewinds),
             kept_count=old.kept_count if finishes_undos else sum(keep_mask),
-            last_steps=ending.last_steps,
-            has_old_keys=ending.has_old_keys,
             half_done=old.half_done if is_plain else (),
             call_undos=tuple(each for each in old.call_undos if each.job_id in state.tables.jobs),
         )
@@ -204,54 +197,12 @@ def trim_for_retry(
             drops_work = keep_count is not None and keep_count < len(row.records)
             if has_new_payload or (drops_work and _keeps_begun_step(row, keep_mask)):
                 _allow_another_path(state, row, sum(keep_mask))
-    _restart(state, row, keep_mask)
-    return True
-
-
-def _restart(state: State, row: Function, keep_mask: list[bool]) -> None:
     row.event_positions = _rewound_positions(row, keep_mask)
-    state.tables.mailboxes.rewind(row.job_id, row.records, keep_mask)
-    state.tables.functions.put_records(row, _filter_records(row.records, keep_mask))
-    state.tables.functions.declarations.restart(row)
-    row.restarts += 1
-    row.away = 0
-
-
-def _ending(row: Function, has_new_payload: bool, keeps_steps: bool) -> Repair:
-    """Return `last_steps` and `has_old_keys` for a retry."""
-    old = row.repair or Repair()
-    if not has_new_payload or (last := _last_effect(row)) is None:
-        return old
-    return Repair(
-        last_steps=tuple(dict.fromkeys((*old.last_steps, last.name))),
-        has_old_keys=old.has_old_keys or keeps_steps or has_keys_outside_steps(row),
-    )
-
-
-def _last_effect(row: Function) -> Record | None:
-    """Return the step or call that may have compensated for earlier work. That is the last
-    completed one, unless the function went on from there to its first failure. The failed step
-    then counts if it has used its key."""
-    results = [each for each in row.records if each.is_result and not is_undone(each)]
-    failures = [n for n, each in enumerate(row.records) if _is_failed_step(each)]
-    if not (results and failures and failures[0] >= results[-1].began):
-        return results[-1] if len(results) > 1 else None
-    later = row.records[row.records.index(results[-1]) : failures[0]]
-    has_used_key = any(each.is_note and is_key_use(each) for each in later)
-    is_unsettled = has_used_key and len(failures) == 1 and not any(map(is_undo, row.records))
-    return row.records[failures[0]] if is_unsettled else None
-
-
-def _is_failed_step(record: Record) -> bool:
-    return record.kind in (FAILED, JOB_UNSUCCESSFUL) and not record.event_number
-
-
-def has_keys_outside_steps(row: Function) -> bool:
-    """Return whether a new payload keeps a random value, or the keys of a called function."""
-    seeded = {each.name for each in (row.call_seeds or {}).values()}
-    return any(
-        _is_random(each) or (each.name in seeded and not is_undone(each)) for each in row.records
-    )
+    state.tables.mailboxes.rewind(job_id, row.records, keep_mask)
+    table.put_records(row, _filter_records(row.records, keep_mask))
+    table.declarations.restart(row)
+    row.restarts, row.away = row.restarts + 1, 0
+    return True
 
 
 def _is_random(record: Record) -> bool:
@@ -418,12 +369,7 @@ def _forget_calls(
 
 
 def _repair_of(
-    row: Function,
-    keep_mask: Sequence[bool],
-    *,
-    keeps_keys: bool,
-    rewinds: bool,
-    last_steps: Sequence[bytes],
+    row: Function, keep_mask: Sequence[bool], *, keeps_keys: bool, rewinds: bool
 ) -> Repair:
     """Return what a retry means for the keys of steps, and for the check of its replays. A step
     that runs again may end differently, so the code may leave out what had followed it."""
@@ -439,24 +385,19 @@ def _repair_of(
         for each in old.repeated
         if renumbered(each.after) < until or each.after == each.until
     ]
-    last = max((n for n, each in enumerate(row.records) if each.name in last_steps), default=0)
     for number, record in enumerate(row.records):
         if keep_mask[number] or record.kind == TRIED or is_undo(record) or is_key_use(record):
             continue
-        after = kept_before[number]
-        is_followed = after < until or (number < last and not is_failure(record))
-        if is_followed and not (rewinds and record.is_note):
+        if (after := kept_before[number]) < until and not (rewinds and record.is_note):
             is_neutral = is_undone(record) or (rewinds and not is_failure(record))
             last_follower = after if is_neutral else until
             repeated.append(Repeated(record.name, after, last_follower, until if rewinds else 0))
-    if last_steps:  # The worker must then know every repetition.
-        repair = replace(repair, repeated=(*repeated[-STEPS_MAX:],))
     if old.unchecked and old.payload_release is not None and len(repeated) <= REPEATED_MAX:
         unchecked = 0, renumbered(old.unchecked[1])
         repair = replace(repair, unchecked=unchecked, payload_release=old.payload_release)
         return replace(repair, repeated=(*repeated,))
     if old.unchecked is None and len(repeated) <= REPEATED_MAX:
-        return replace(repair, repeated=(*repeated,) if until or last_steps else ())
+        return replace(repair, repeated=(*repeated,) if until else ())
     starts = [*(each.after for each in repeated), *map(renumbered, (old.unchecked or ())[:1])]
     return replace(repair, unchecked=(min(starts), until))
 

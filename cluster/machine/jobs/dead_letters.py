@@ -26,6 +26,7 @@ from cluster.machine.durable.earlier_calls import recover_call_seeds
 from cluster.machine.durable.retry_obstacles import (
     RetryObstacle,
     find_obstacle,
+    obstacle_to_new_payload,
     obstacle_to_old_keys,
 )
 from cluster.machine.durable.steps_kept_on_retry import (
@@ -285,9 +286,13 @@ def obstacle_of(state: State, job_id: int, command: RetryJobs) -> RetryObstacle 
     has_new_payload = command.changes.payload is not None
     if repeats_all_steps(command):
         obstacle = find_obstacle(state, job_id, failed_steps, command.job_ids, 0)
-        return obstacle or obstacle_to_old_keys(state, job_id, failed_steps)
-    keep_count = command.keeps if not has_new_payload or state.level >= LEVEL_15 else 0
-    return find_obstacle(state, job_id, failed_steps, command.job_ids, keep_count)
+        obstacle = obstacle or obstacle_to_old_keys(state, job_id, failed_steps)
+    else:
+        keep_count = command.keeps if not has_new_payload or state.level >= LEVEL_15 else 0
+        obstacle = find_obstacle(state, job_id, failed_steps, command.job_ids, keep_count)
+    if obstacle is None and has_new_payload and command.keeps is None:
+        return obstacle_to_new_payload(state, job_id, failed_steps)
+    return obstacle
 
 
 def repeats_all_steps(command: RetryJobs) -> bool:

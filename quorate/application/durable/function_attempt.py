@@ -495,8 +495,6 @@ class Function:
             await self.sequencer.admission(call)
             if self.rule.removed:
                 await self.changed_waits.abandon_removed()
-        if self.journal.last_steps and not is_handler and (problem := self.rule.skipped_end(call)):
-            await self.stop(problem)
         if self.rule.added:
             self.rule.record_added(call)
         if not self.is_live:
@@ -867,7 +865,7 @@ class Function:
     def note_failed(self, key: bytes) -> None:
         """If a retry has repeated a call that had completed, the code now takes another path."""
         self.failed_calls.append(key)
-        if self.journal.had_completed(key):
+        if (followers := self.journal.repeated.get(key)) and followers[0] == followers[1]:
             self.journal.unchecked.append((0, self.journal.seen))
 
     def has_raised(self, error: BaseException) -> bool:
@@ -939,8 +937,6 @@ class Function:
                 await self.changed_waits.abandon_unreached()
         if has_returned and self.journal.cancellation and self.halted is None:
             self.context.begin_clean_up()
-        elif has_returned and self.journal.last_steps and (problem := self.rule.skipped_end()):
-            self.halted = ReplayDiverged(problem)
 
     async def _stop_for_bug(self, problem: str, error: BaseException | None) -> BaseException:
         """Stops the job, unless it is cancelled. Returns the error with which the attempt ends."""

@@ -218,29 +218,6 @@ class ReplayRule:
             return _raised(call.handled, record)
         return ""
 
-    def skipped_end(self, call: OpenCall | None = None) -> str:
-        """Judges a new call, or else a return, by `StepsAnswer.last_steps`."""
-        journal, function = self._journal, self._function
-        if call is not None:
-            is_known = journal.had_completed(call.key) or names.begins_with(call.key, self.added)
-            if is_known or call.kind in ("sleep", "value") or function.undos.is_running:
-                return ""
-        read = {key for key, use in journal.key_uses.items() if use.restarts >= 0}
-        repeated = filter(journal.had_completed, read - function.undos.declared.keys())
-        for key in map(journal.key_of, journal.last_steps):
-            is_settled = undo_key(key) in journal.times_undone or key in function.used
-            if is_settled or names.begins_with(key, self.removed):
-                continue
-            if journal.has_old_keys or any(repeated):
-                return (
-                    f"With its new payload, the job would go on without {names.format_key(key)!r}. "
-                    "If that step has compensated for earlier ones, their old idempotency keys do "
-                    "not repeat their effects: cancel the job, and check in `quorate jobs steps` "
-                    "what has run again, because `quorate jobs clone` repeats every step. "
-                    "Otherwise use `quorate jobs retry ID --accept-changes`."
-                )
-        return ""
-
     def lost_parameter(self) -> str:
         """Judges a task that `lacks_parameter`, although the function that has saved its work did
         not. Its body may not be made of steps, so it must not start."""

@@ -98,8 +98,6 @@ class StepJournal(Struct, eq=False, dict=True):
     unread: dict[str, str] = {}
     awaited: dict[str, list[str]] = {}
     has_new_payload: bool = False
-    last_steps: list[Any] = []  # See `StepsAnswer`, also for the next field.
-    has_old_keys: bool = False
     answer_schemas: dict[str, Any] = {}
     skipped: set[bytes] = set()  # See `SKIPPED`.
     added: set[bytes] = set()  # See `ADDED`.
@@ -188,7 +186,7 @@ class StepJournal(Struct, eq=False, dict=True):
         self.may_be_of_0_3 = answer.may_be_of_0_3 is True
         self.has_known_origin = answer.has_known_origin is True
         self.key_round, self.key_seed = answer.key_round, answer.key_seed
-        if self.seen or self.opened or answer.was_interrupted or answer.last_steps:
+        if self.seen or self.opened or answer.was_interrupted:
             self._note_history(answer)
         if (last := self.in_handler) is not None:
             calls = (*self.saved.values(), *self.opened.values())
@@ -205,8 +203,6 @@ class StepJournal(Struct, eq=False, dict=True):
     def _note_history(self, answer: StepsAnswer) -> None:
         self.has_new_payload = has_new_payload(answer, self.seen) and not self.opened
         self.answer_schemas = answer.answer_schemas
-        self.last_steps = answer.last_steps
-        self.has_old_keys = answer.has_old_keys
         if answer.unchecked is not None and not self._is_checked_again(answer):
             self.unchecked.append(answer.unchecked)
             self.accepted = answer.unchecked if answer.is_accepted else None
@@ -286,10 +282,6 @@ class StepJournal(Struct, eq=False, dict=True):
         """If a retry has repeated this step, the code may now take another path than before."""
         if (followers := self.repeated.get(key)) is not None and followers[0] < followers[1]:
             self.unchecked.append(followers)
-
-    def had_completed(self, key: bytes) -> bool:
-        """Returns whether a retry repeats this call although it had not failed."""
-        return key in self.repeated and self.repeated[key][0] == self.repeated[key][1]
 
     def is_unchecked(self, record: StepView) -> bool:
         """Returns whether a repair allows the replay to go on without this work."""

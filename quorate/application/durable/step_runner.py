@@ -90,8 +90,6 @@ class StepRunner:
                         function.undos.note_result(key, function.known + 1, text)
                         if deferred is not None:
                             raise deferred
-                    if journal.last_steps and record and (use := self._key_use(threads, began)):
-                        await function.send_move(use)  # See `ReplayRule.skipped_end`.
                     if self._context.has_sent and (chunks := self._context.sending) is not None:
                         await chunks.taken()  # A replay of the step sends no chunks.
                     if function.decisions.are_unsaved and not (

@@ -222,7 +222,6 @@ async def test_an_interrupted_step_keeps_its_key_after_a_retry_from_a_step(shop:
 
 async def test_a_step_that_may_have_compensated_needs_a_choice(shop: Shop) -> None:
     async def order(address: str, ctx: Context, gift: bool = False) -> None:
-        await ctx.uuid()  # It may serve as a key.
         try:
             await shipping(shop)(address, ctx)
         except NonRetryable:
@@ -234,6 +233,31 @@ async def test_a_step_that_may_have_compensated_needs_a_choice(shop: Shop) -> No
         await shop.retry(payload={"address": "home"})
     await shop.retry(payload={"address": "home"}, failed_steps="repeat")
     assert (await shop.job.status(), charges(shop)) == ("completed", 1)
+
+
+@pytest.mark.parametrize("keep_steps", [False, True])
+@pytest.mark.parametrize("form", ["raised", "called", "deadline"])
+async def test_a_refund_by_hand_needs_a_choice(shop: Shop, form: str, keep_steps: bool) -> None:
+    async def pay(address: str, ctx: Context) -> None:
+        await shop.step("charge")
+        try:
+            if form == "deadline":
+                await shop.wait()
+        finally:
+            await shop.step("refund")
+        raise NonRetryable("bad address")
+
+    async def order(address: str, ctx: Context) -> None:
+        await (ctx.call("pay", "pay", address) if form == "called" else pay(address, ctx))
+
+    app = shop.app(order)
+    app.task(max_retries=0)(pay)
+    await shop.site.start(app, release="1")
+    shop.job = await app.submit("order", "bad", total_timeout=5)
+    await asyncio.sleep(10)
+    assert shop.done == ["charge", "refund"]
+    with pytest.raises(Conflict, match="compensated"):
+        await shop.retry(payload="home", keep_steps=keep_steps)
 
 
 @pytest.mark.parametrize("keep_steps", [False, True])
@@ -249,7 +273,8 @@ async def test_called_functions_keep_their_keys(shop: Shop, failing: str, keep_s
     shop.job = await app.submit("order", payload={"address": "bad"})
     await asyncio.sleep(5)
     for address in ("bad too", "home"):
-        await merge(shop, {"address": address}, keep_steps=keep_steps)
+        options = {"failed_steps": "repeat"} if failing == "caller" else {}
+        await merge(shop, {"address": address}, keep_steps=keep_steps, **options)
         await asyncio.sleep(5)
     assert (await shop.job.status(), charges(shop)) == ("completed", 1)
     assert (shop.done.count("charge") == 1) is keep_steps
@@ -268,7 +293,7 @@ async def test_a_completed_call_keeps_its_keys_without_a_name() -> None:
         await shop.site.start(app)
         shop.job = await app.submit("order", payload={"address": "bad"})
         await asyncio.sleep(2)
-        await merge(shop, {"address": "home"})
+        await merge(shop, {"address": "home"}, failed_steps="repeat")
         assert (shop.done, charges(shop)) == (["charge", "charge"], 1)
 
 
@@ -756,7 +781,7 @@ async def test_a_renamed_call_keeps_its_keys(
     if failing == "child":
         await shop.retry()
     else:
-        await merge(shop, {"address": "home"})
+        await merge(shop, {"address": "home"}, failed_steps="repeat")
     await shop.job.result(timeout=10)
     assert (shop.done, charges(shop)) == (["charge", "charge"], 1)
 

@@ -1,4 +1,4 @@
-"""A retry with another payload needs no choice, unless an old key may stand for refunded work."""
+"""A retry with another payload keeps its keys, and needs a choice if work may have been refunded."""
 
 from __future__ import annotations
 
@@ -35,43 +35,6 @@ async def start(shop: Shop, order: Any, child: Any) -> Any:
     app.task(name="child", max_retries=0)(child)
     await shop.site.start(app, release="1")
     return app
-
-
-@pytest.mark.parametrize("keep_steps", [False, True])
-async def test_an_exception_after_several_steps_needs_no_choice(
-    shop: Shop, keep_steps: bool
-) -> None:
-    async def order(address: str, ctx: Context) -> None:
-        await shop.step("charge")
-        await ctx.sleep("settle", 1)
-        await asyncio.gather(shop.step("reserve"), shop.step("mail"))
-        await check(address)
-        await shop.step("ship")
-
-    await shop.begin(order, payload="bad")
-    await shop.retry(payload="home", keep_steps=keep_steps)
-    await shop.job.result(timeout=10)
-    assert len({*shop.keys["charge"]}) == 1
-
-
-@pytest.mark.parametrize("form", ["in a step", "outside steps"])
-async def test_a_function_without_keys_starts_afresh(shop: Shop, form: str) -> None:
-    async def note(text: str) -> None:
-        shop.done.append(text)
-
-    async def order(address: str, ctx: Context) -> None:
-        await ctx.run("book", note, "book")
-        try:
-            await (ctx.run("check", check, address) if form == "in a step" else check(address))
-        except NonRetryable:
-            await ctx.run("cancel", note, "cancel")
-            raise
-        await ctx.run("ship", note, "ship")
-
-    await shop.begin(order, payload="bad")
-    await shop.retry(payload="home")
-    await shop.job.result(timeout=10)
-    assert shop.done == ["book", "cancel", "book", "ship"]
 
 
 def refunding(shop: Shop, form: str) -> Any:
@@ -129,59 +92,15 @@ async def test_an_order_that_was_refunded_by_hand_is_not_shipped(
         assert await shop.job.status() != "completed"
 
 
-@pytest.mark.parametrize("count", [2, pytest.param(60, marks=pytest.mark.extended)])
-@pytest.mark.parametrize("has_refund", [False, True])
-async def test_a_function_of_calls_stops_only_if_it_leaves_out_its_last_one(
-    shop: Shop, has_refund: bool, count: int
-) -> None:
-    async def child(name: str, ctx: Context) -> None:
-        await shop.step(name)
-
-    async def order(address: str, ctx: Context) -> None:
-        for number in range(count):
-            await ctx.call(("charge", number), "child", "charge")
-        if has_refund and address == "bad":
-            await ctx.call("refund", "child", "refund")
-        await check(address)
-        await shop.step("ship")
-
-    shop.job = await (await start(shop, order, child)).submit("order", "bad")
-    await asyncio.sleep(5)
-    await shop.retry(payload="home")
-    await asyncio.sleep(5)
-    assert ("ship" in shop.done, len({*shop.keys["charge"]})) == (not has_refund, count)
-
-
 @pytest.mark.parametrize("form", ["raised", "handler"])
-@pytest.mark.parametrize("is_chosen_first", [False, True])
-async def test_the_operator_can_say_that_nothing_was_refunded(
-    shop: Shop, form: str, is_chosen_first: bool
-) -> None:
+async def test_the_operator_can_say_that_nothing_was_refunded(shop: Shop, form: str) -> None:
     await shop.begin(refunding(shop, form), payload="bad")
     await asyncio.sleep(5)
-    await shop.retry(payload="home", failed_steps="repeat" if is_chosen_first else "refuse")
-    if not is_chosen_first:
-        assert "'refund'" in await shop.why()
-        await shop.retry(accept_changes=True)
+    with pytest.raises(Conflict, match="compensated"):
+        await shop.retry(payload="home")
+    await shop.retry(payload="home", failed_steps="repeat")
     await shop.job.result(timeout=10)
     assert (shop.done[-1], len({*shop.keys["charge"]})) == ("ship", 1)
-
-
-@pytest.mark.parametrize("options", [{}, {"payload": "depot"}])
-async def test_a_further_retry_remembers_the_refund(shop: Shop, options: dict[str, Any]) -> None:
-    outages = ["", "bad", ""]
-
-    async def order(address: str, ctx: Context) -> None:
-        await ctx.run("connect", lambda: check(outages.pop()))
-        await refunding(shop, "raised")(address, ctx)
-
-    await shop.begin(order, payload="bad")
-    await asyncio.sleep(5)
-    await shop.retry(payload="home")
-    await shop.retry(**options)
-    await asyncio.sleep(5)
-    assert "ship" not in shop.done
-    assert "'refund'" in await shop.why()
 
 
 @pytest.mark.parametrize("retries", [0, 1, 2])
@@ -228,18 +147,8 @@ async def test_a_call_of_a_plain_task_has_no_keys_to_lose(shop: Shop) -> None:
     await asyncio.sleep(5)
     await shop.retry()
     await shop.retry()
-    await shop.retry(payload="home")
+    await shop.retry(payload="home", failed_steps="repeat")
     await shop.job.result(timeout=10)
-
-
-async def test_the_last_step_is_found_if_names_are_encrypted(tmp_path: Path) -> None:
-    key_file = tmp_path / "keys"
-    key_file.write_text(f"default={'ab' * 32}\n")
-    key_file.chmod(0o600)
-    async with open_shop("shop", encryption_key_file=key_file) as shop:
-        shop.options = {"max_retries": 0}
-        await shop.site.client.access.encrypt("default")
-        await test_an_exception_after_several_steps_needs_no_choice(shop, keep_steps=False)
 
 
 async def fail_after_nested_calls(shop: Shop, form: str) -> None:
@@ -310,8 +219,8 @@ async def test_a_call_that_was_retried_from_a_step_is_charged_once(shop: Shop, s
     await shop.jobs.retry(children[0], from_step=step)
     await asyncio.sleep(5)
     with suppress(Conflict):
-        await shop.retry(payload="bad")
-    await shop.retry(payload="home", keep_steps=True)
+        await shop.retry(payload="bad", failed_steps="repeat")
+    await shop.retry(payload="home", keep_steps=True, failed_steps="repeat")
     await shop.job.result(timeout=10)
     assert len({*shop.keys["charge"]}) == 1
 
@@ -319,7 +228,7 @@ async def test_a_call_that_was_retried_from_a_step_is_charged_once(shop: Shop, s
 @pytest.mark.parametrize(
     "options", [{}, {"payload": "home"}, {"payload": "home", "keep_steps": True}]
 )
-@pytest.mark.parametrize("form", ["handler", "call in a handler", "branch"])
+@pytest.mark.parametrize("form", ["handler", "call in a handler"])
 async def test_an_order_whose_refund_got_no_answer_is_not_shipped(
     shop: Shop, form: str, options: dict[str, Any]
 ) -> None:
@@ -334,9 +243,6 @@ async def test_an_order_whose_refund_got_no_answer_is_not_shipped(
 
     async def order(address: str, ctx: Context) -> None:
         await shop.step("charge")
-        if form == "branch" and address == "bad":
-            outages.clear()
-            await child(ctx)
         try:
             await ctx.run("check", lambda: check(outages.pop() if outages else ""))
         except NonRetryable:
