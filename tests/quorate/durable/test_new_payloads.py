@@ -1,4 +1,4 @@
-"""A retry with another payload keeps its keys, and needs a choice if work may have been refunded."""
+"""A retry with another payload keeps its keys, and needs a choice after a possible refund."""
 
 from __future__ import annotations
 
