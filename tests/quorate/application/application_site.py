@@ -25,6 +25,8 @@ class Site:
 
     def app(self, name: str | None = "shop", key: str | None = None) -> Scheduler:
         app = Scheduler(self.url, name=name, key=key)
+        # A module keeps its workflows alive. Those of a test must not depend on the collector.
+        app._flows = {}
         self._stack.push_async_callback(app.close)
         return app
 
