@@ -1,9 +1,10 @@
 """Compares the leader's CPU time for single jobs and for batches: `python -m bench.spread`.
 
-Three nodes and a worker run the same jobs in three ways: in batches of 500, singly from 256
-connections to the followers, and singly from 256 connections to the leader. Each single job has its
-own request and idempotency key. The ways take turns, so that a change in the host's speed affects
-all of them. The times cover all threads of a node, from submission until the jobs have completed.
+Three nodes with API keys and a worker run the same jobs in several ways: in batches of 500, and
+singly from 256 connections to the leader or to the followers. A single job is a batch of one, as
+the SDK sends it, or a `POST /v1/jobs`. Each request has its own idempotency key. The ways take
+turns, with and without options, so that a change in the host's speed affects all of them. The times
+cover all threads of a node, from submission until the jobs have completed.
 """
 
 from __future__ import annotations
@@ -11,28 +12,27 @@ from __future__ import annotations
 import argparse
 import asyncio
 import itertools
-import os
 import sys
 import tempfile
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import cast
+from typing import NamedTuple, cast
 
 from bench.cores import STEADY
-from bench.harness import job_json, replicas_equal
+from bench.harness import job_json, replicas_equal, requiring_keys
+from bench.raw_requests import submission
+from bench.spread_tasks import TASKS_MAX
 from bench.usage import usage_of
-from chaos.live.processes import LocalCluster, NodeChild
+from chaos.live.processes import LocalCluster, NodeChild, shown_key
 
 BATCH_JOBS = 500
 BATCH_CONNECTIONS = 2
 CUSTOMERS = 5_000
 END_S = 60.0
-REQUEST = (
-    b"POST /v1/jobs/batch HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n"
-    b"Idempotency-Key: %b\r\nX-Quorate-Key-TTL: 380\r\nContent-Length: %d\r\n\r\n%b"
-)
-BATCHES, FOLLOWERS, LEADER = "batches of 500", "singly, through followers", "singly, to the leader"
+BATCHES = "batches of 500"
+HTTP_CALLERS = ("curl", "fetch", "httpx")
 _numbers = itertools.count()
 
 
@@ -91,53 +91,79 @@ def job(task: str, has_options: bool) -> bytes:
     return job_json(task, extra=options if has_options else "")
 
 
-def requests_for(jobs: int, per_request: int, task: str, has_options: bool) -> list[bytes]:
-    bodies = (
-        b"[%b]" % b",".join(job(task, has_options) for _ in range(per_request))
-        for _ in range(jobs // per_request)
-    )
-    return [REQUEST % (os.urandom(16).hex().encode(), len(body), body) for body in bodies]
+class Way(NamedTuple):
+    producers: list[Producer]
+    per_request: int = 1
+    callers: Sequence[str] = ("batch",)
+
+
+def requests_for(way: Way, jobs: int, tasks: Sequence[str], has_options: bool) -> list[bytes]:
+    key = shown_key()["Authorization"].removeprefix("Bearer ")
+    turns = zip(itertools.cycle(way.callers), itertools.cycle(tasks))
+    return [
+        submission(caller, key, [job(task, has_options) for _ in range(way.per_request)])
+        for caller, task in itertools.islice(turns, jobs // way.per_request)
+    ]
+
+
+async def run_jobs(cluster: LocalCluster, way: Way, requests: list[bytes], cost: Cost) -> None:
+    """Send the requests, wait until their jobs have completed, and add the CPU time to `cost`."""
+    leader = await cluster.leader()
+    jobs = len(requests) * way.per_request
+    unsent = iter(requests)
+    completed = (await cluster.jobs())["completed"]
+    before = {node.pid: usage_of(node.pid) for node in cluster.nodes}
+    async with asyncio.timeout(END_S):
+        await asyncio.gather(*(producer.send(unsent) for producer in way.producers))
+    if (await cluster.finished(END_S))["completed"] != completed + jobs:
+        raise RuntimeError("the number of completed jobs is wrong")
+    await asyncio.sleep(0.3)  # The nodes write their history.
+    used = {pid: (usage_of(pid) - usage).cpu_s for pid, usage in before.items()}
+    cost.jobs += jobs
+    cost.leader_s += used.pop(leader.pid)
+    cost.follower_s += sum(used.values()) / len(used)
+
+
+async def limit_customers(cluster: LocalCluster, is_limited: bool) -> None:
+    status, answer = await cluster.request("PUT", "/v1/limits/customer", json={"concurrency": 4})
+    if status < 300 and not is_limited:
+        status, answer = await cluster.request("DELETE", "/v1/limits/customer")
+    assert status < 300, answer
 
 
 async def measure(
-    cluster: LocalCluster, options: argparse.Namespace, has_options: bool
-) -> dict[str, Cost]:
+    cluster: LocalCluster, options: argparse.Namespace
+) -> dict[tuple[str, bool], Cost]:
+    """Return the costs by way, and by whether the jobs have options."""
     leader = await cluster.leader()
     followers = [node for node in cluster.nodes if node is not leader]
+    to_leader = await connect([leader], options.connections)
+    to_followers = await connect(followers, options.connections)
     ways = {
-        BATCHES: (await connect([leader], BATCH_CONNECTIONS), BATCH_JOBS),
-        LEADER: (await connect([leader], options.connections), 1),
+        BATCHES: Way(to_leader[:BATCH_CONNECTIONS], BATCH_JOBS),
+        "POST /v1/jobs, to the leader": Way(to_leader, callers=HTTP_CALLERS),
+        "singly, to the leader": Way(to_leader),
         # Clients come to the followers after they have made the leader busy.
-        FOLLOWERS: (await connect(followers, options.connections), 1),
+        "singly, through followers": Way(to_followers),
+        "POST /v1/jobs, through followers": Way(to_followers, callers=HTTP_CALLERS),
     }
-    costs = {way: Cost() for way in ways}
-    task = "logs" if has_options else options.task
-    for turn in range(1 + options.rounds):  # The first round warms up.
-        batches = max(options.jobs // (2 if has_options else 1) // BATCH_JOBS, 1) if turn else 1
-        for way, (producers, per_request) in ways.items():
-            jobs = batches * BATCH_JOBS
-            requests = iter(requests_for(jobs, per_request, task, has_options))
-            completed = (await cluster.jobs())["completed"]
-            before = {node.pid: usage_of(node.pid) for node in cluster.nodes}
-            async with asyncio.timeout(END_S):
-                await asyncio.gather(*(producer.send(requests) for producer in producers))
-            if (await cluster.finished(END_S))["completed"] != completed + jobs:
-                raise RuntimeError(f"{way}: the number of completed jobs is wrong")
-            await asyncio.sleep(0.3)  # The nodes write their history.
-            used = {pid: (usage_of(pid) - usage).cpu_s for pid, usage in before.items()}
-            if turn:
-                costs[way].jobs += jobs
-                costs[way].leader_s += used.pop(leader.pid)
-                costs[way].follower_s += sum(used.values()) / len(used)
-    for producers, _ in ways.values():
-        for producer in producers:
-            producer.transport.close()
+    costs: defaultdict[tuple[str, bool], Cost] = defaultdict(Cost)
+    for turn, has_options in itertools.product(range(1 + options.rounds), (False, True)):
+        await limit_customers(cluster, has_options)
+        tasks = [f"{'logs' if has_options else options.task}_{n}" for n in range(options.tasks)]
+        batches = max(options.jobs // BATCH_JOBS, 1) if turn else 1  # The first round warms up.
+        for name, way in ways.items():
+            requests = requests_for(way, batches * BATCH_JOBS, tasks, has_options)
+            await run_jobs(cluster, way, requests, costs[name, has_options] if turn else Cost())
+    for producer in to_leader + to_followers:
+        producer.transport.close()
     return costs
 
 
 async def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.spread", description=__doc__)
-    parser.add_argument("--jobs", type=int, default=8_000, help="per round; half with options")
+    parser.add_argument("--jobs", type=int, default=6_000, help="per round and way")
+    parser.add_argument("--tasks", type=int, default=TASKS_MAX, choices=range(1, TASKS_MAX + 1))
     parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument("--connections", type=int, default=256)
     parser.add_argument("--nodes", type=int, default=3, choices=range(2, 10))
@@ -147,26 +173,22 @@ async def main() -> int:
         help="of the jobs without options: a `def` task or an `async def` task",
     )  # fmt: skip
     options = parser.parse_args()
-    print("| jobs | submitted | leader, us per job | ratio to batches | each follower, us |")
-    print("|---|---|---|---|---|")
-    with tempfile.TemporaryDirectory(prefix="quorate-spread-") as folder:
+    print("| submitted | leader, us per job | with options | ratio | follower | with options |")
+    print("|---|---|---|---|---|---|")
+    with requiring_keys(), tempfile.TemporaryDirectory(prefix="quorate-spread-") as folder:
         async with LocalCluster(Path(folder), options.nodes, STEADY) as cluster:
-            await cluster.worker("w1", "bench.tasks:app", slots=options.slots)
+            await cluster.worker("w1", "bench.spread_tasks:app", slots=options.slots)
             cluster.poll_s = 0.2  # Each poll costs the leader as much as many jobs.
-            for has_options in (False, True):
-                if has_options:
-                    limit = {"concurrency": 4}
-                    status, answer = await cluster.request("PUT", "/v1/limits/customer", json=limit)
-                    assert status < 300, answer
-                costs = await measure(cluster, options, has_options)
-                for way, cost in costs.items():
-                    print(
-                        f"| {'with' if has_options else 'without'} options | {way} "
-                        f"| {cost.leader_s / cost.jobs * 1e6:.1f} "
-                        f"| {cost.leader_s / costs[BATCHES].leader_s:.2f} "
-                        f"| {cost.follower_s / cost.jobs * 1e6:.1f} |",
-                        flush=True,
-                    )
+            costs = await measure(cluster, options)
+            for way in dict.fromkeys(way for way, _ in costs):
+                plain = costs[way, False]
+                other = costs[way, True]
+                scale = 1e6 / plain.jobs
+                print(
+                    f"| {way} | {plain.leader_s * scale:.1f} | {other.leader_s * scale:.1f} "
+                    f"| {other.leader_s / plain.leader_s:.2f} "
+                    f"| {plain.follower_s * scale:.1f} | {other.follower_s * scale:.1f} |"
+                )
             return 0 if await replicas_equal(cluster) else 1
 
 

@@ -18,17 +18,6 @@ async def noop(payload: str) -> None:
 
 
 @app.task()
-def blocking(payload: str) -> None:
-    """The cheapest job that runs in a thread."""
-
-
-@app.task()
-def logs(payload: str, ctx: Context) -> None:
-    """Writes one line to the job's log."""
-    ctx.log("done")
-
-
-@app.task()
 async def echo(payload: str) -> str:
     """Returns its payload, which shows that the payload arrived unchanged."""
     return payload

@@ -3,6 +3,10 @@
 A scenario is named after the jobs in each log entry. With `options`, a job has a unique key, a
 limit key, metadata and a log line. With `key`, requests carry an API key. The figures of `idle` are
 for one second, and include the periodic work that the other scenarios leave out.
+
+With `curl`, `fetch` or `httpx`, the callers send that program's `POST /v1/jobs` instead of using
+the SDK. With `batch`, they send batches of one job. With `followers`, they spread over both
+followers. These scenarios have API keys, and run only when `--scenario` names them.
 """
 
 from __future__ import annotations
@@ -15,7 +19,7 @@ from collections.abc import Sequence
 from itertools import product
 
 from bench.cost import recorded
-from bench.cost.conductor import ROLES, SCENARIOS, measure, total
+from bench.cost.conductor import ROLES, SCENARIOS, SDK_SCENARIOS, measure, total
 
 # For each meter, its columns: the heading, the kind of cost and its unit.
 COLUMNS = {
@@ -68,7 +72,7 @@ def print_profiles(meter: str, scenarios: Sequence[str], roles: Sequence[str], l
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.cost", description=__doc__)
-    parser.add_argument("--scenario", nargs="+", choices=SCENARIOS, default=[*SCENARIOS])
+    parser.add_argument("--scenario", nargs="+", choices=SCENARIOS, default=SDK_SCENARIOS)
     parser.add_argument("--role", nargs="+", choices=ROLES, default=ROLES)
     parser.add_argument(
         "--meter",

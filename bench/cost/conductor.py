@@ -19,12 +19,14 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from bench.cost.meters import ROOT, VALGRIND, read_valgrind_reports
+from bench.raw_requests import HEADS
 from chaos.live.processes import free_ports
 
 ROLES = ("leader", "follower", "worker", "client")
 NODES = ("leader", "follower", "other-follower")
 ROUND_NS = 4_000_000
 ROUNDS = 40
+ROUNDS_JOBS_MAX = 64  # A scenario with more jobs in a round has fewer rounds.
 WARM_UP_ROUNDS = 15
 IDLE_STEP_NS = 20_000_000  # the shortest period of a node's timers
 SETTLED_NS = 240_000_000  # This long after the first job, every node has written its history.
@@ -41,6 +43,8 @@ class Scenario(NamedTuple):
     jobs: int  # in each entry; 0 is an idle second
     has_options: bool = False
     has_key: bool = False
+    caller: str = ""  # one of `raw_requests.HEADS`, or "" for the SDK
+    uses_followers: bool = False
 
 
 # Access control cannot be switched off again, so the scenarios with API keys come last.
@@ -54,6 +58,13 @@ SCENARIOS = {
     "32-options": Scenario(32, has_options=True),
     "4-key": Scenario(4, has_key=True),
     "4-options-key": Scenario(4, has_options=True, has_key=True),
+}
+SDK_SCENARIOS = [*SCENARIOS]
+SCENARIOS |= {
+    f"{jobs}-{caller}{options}{way}": Scenario(jobs, bool(options), True, caller, bool(way))
+    for jobs, way in ((4, ""), (32, ""), (256, ""), (256, "-followers"))
+    for caller in HEADS
+    for options in ("", "-options")
 }
 
 
@@ -147,8 +158,9 @@ class Conductor:
                 self._idle_until(self._now_ns + IDLE_S * 10**9)
             return costs, 0
         self._run_command(["worker"], "limit_customers", scenario.has_options)
-        self._run_jobs(scenario, WARM_UP_ROUNDS)
-        rounds = ROUNDS if self._is_lockstep else REAL_ROUNDS
+        divisor = max(scenario.jobs // ROUNDS_JOBS_MAX, 1)
+        self._run_jobs(scenario, WARM_UP_ROUNDS // divisor)
+        rounds = (ROUNDS if self._is_lockstep else REAL_ROUNDS) // divisor
         entries_before = self._step("leader")[2]
         self._holds_slow_timers = True
         with self._metered(rounds * scenario.jobs) as costs:
@@ -160,12 +172,12 @@ class Conductor:
         """Run the rounds, and then let all roles finish their work on those jobs."""
         settled_ns = self._now_ns + SETTLED_NS
         for _ in range(rounds):
-            self._round(scenario)
+            (self._round_without_sdk if scenario.caller else self._round)(scenario)
         for _ in self._bounded("the jobs to complete"):
             self._pass_time(ROUND_NS)
             if self._step("worker", *NODES, "leader")[1] == self._submitted:
                 break
-        self._idle_until(settled_ns)
+        self._idle_until(self._now_ns + SETTLED_NS if scenario.caller else settled_ns)
 
     @contextmanager
     def _metered(self, divisor: int) -> Iterator[Costs]:
@@ -193,6 +205,18 @@ class Conductor:
                 self._pass_time(ROUND_NS)
             self._step("worker")
         self._ask("client", "receive")
+
+    def _round_without_sdk(self, scenario: Scenario) -> None:
+        jobs, has_options, _, caller, uses_followers = scenario
+        self._submitted += jobs
+        self._ask("client", "post", (jobs, has_options, caller, uses_followers))
+        followers = NODES[1:] if uses_followers else ()
+        for _ in self._bounded("the answers"):
+            self._pass_time(ROUND_NS)
+            if self._is_lockstep:
+                self._step(*followers, *NODES, "leader", *followers, "worker")
+            if not self._ask("client", "read_answers", 0 if self._is_lockstep else REPLY_S):
+                break
 
     def _send(self, scenario: Scenario) -> None:
         self._submitted += scenario.jobs
@@ -248,7 +272,7 @@ def measure(
         name: {"listen": peer, "http": api, "peers": peers, "feature_level_delay_seconds": 0}
         for name, peer, api in zip(NODES, peers, apis, strict=True)
     }
-    options["worker"] = options["client"] = {"url": f"http://{apis[0]}"}
+    options["worker"] = options["client"] = {"url": f"http://{apis[0]}", "addresses": apis}
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="quorate-cost-")))
         roles = {}

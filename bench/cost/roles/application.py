@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from typing import Any
 
@@ -42,3 +43,20 @@ def submit(app: Scheduler, order: int, has_options: bool) -> None:
         keys={"customer": f"c{order % CUSTOMERS}"},
         metadata={"order": str(order), "source": "web"},
     )
+
+
+def job_json(order: int, has_options: bool) -> bytes:
+    """Return the job of `submit` as a caller of the HTTP API writes it."""
+    job: dict[str, Any] = {
+        "name": f"{TASKS[order % len(TASKS)]}_{'logs' if has_options else 'plain'}",
+        "payload": {
+            "order": order,
+            "email": f"u{order}@example.org",
+            "items": [{"sku": f"s{order}", "n": 3}] * 6,
+        },
+    }
+    if has_options:
+        job["unique_key"] = f"order-{order}"
+        job["keys"] = {"customer": f"c{order % CUSTOMERS}"}
+        job["metadata"] = {"order": str(order), "source": "web"}
+    return json.dumps(job, separators=(",", ":")).encode()

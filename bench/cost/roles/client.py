@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import gc
 import itertools
+import select
 import socket
 from contextvars import Context
 from typing import TYPE_CHECKING
 
-from bench.cost.roles.application import make_app, submit
+from bench.cost.roles.application import job_json, make_app, submit
+from bench.raw_requests import submission
 
 if TYPE_CHECKING:
     from bench.cost.process import Control
@@ -25,8 +27,11 @@ class Callers:
         self._unsent = 0
         self._has_options = False
         self._is_sending = False
+        self._connections: dict[tuple[str, int], socket.socket] = {}
+        self._unanswered: dict[socket.socket, bytes] = {}  # with what has arrived so far
 
     def connect(self, key: str | None) -> None:
+        self._key = key or ""
         self._app = make_app(self._control.options["url"], key)
         client, _ = self._app.sync_parts()
         client.transport._follow_members = False  # That would take a thread.
@@ -37,6 +42,27 @@ class Callers:
         self._unsent, self._has_options = jobs
         self._is_sending = True
         self.before_receiving()
+
+    def post(self, scenario: tuple[int, bool, str, bool]) -> None:
+        """Send requests without the SDK, each on its own connection."""
+        jobs, has_options, caller, uses_followers = scenario
+        leader, *followers = self._control.options["addresses"]
+        addresses = itertools.cycle(followers if uses_followers else [leader])
+        for place in zip(addresses, range(jobs), strict=False):
+            if place not in self._connections:
+                self._connections[place] = socket.create_connection(tuple(place[0].split(":")))
+            job = job_json(next(self._orders), has_options)
+            self._connections[place].sendall(submission(caller, self._key, [job]))
+            self._unanswered[self._connections[place]] = b""
+
+    def read_answers(self, wait_s: float) -> int:
+        """Read what has arrived for `post`, and return the number of unanswered requests."""
+        for connection in select.select(self._unanswered, [], [], wait_s)[0]:
+            self._unanswered[connection] += connection.recv(1 << 16)
+            if self._unanswered[connection].endswith(b"}"):
+                answer = self._unanswered.pop(connection)
+                assert answer.startswith(b"HTTP/1.1 201"), answer
+        return len(self._unanswered)
 
     def before_receiving(self) -> None:
         if self._unsent:
@@ -59,5 +85,4 @@ def serve(control: Control) -> None:
     socket.socket.recv = receive  # type: ignore[method-assign,assignment]
     while True:
         command, argument = control.receive()
-        getattr(callers, command)(argument)
-        control.reply()
+        control.reply(getattr(callers, command)(argument))
