@@ -10,26 +10,43 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from secrets import token_hex
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import msgspec
 
 from cluster.clock import Clock
-from cluster.consensus import ProposalOutcome, Role
+from cluster.consensus import Consensus, ProposalOutcome, Role
 from cluster.consensus.members.regions_and_generations import NO_LAYOUT, generation_of
 from cluster.machine.audit.trail import failover_notes
 from cluster.machine.base.feature_levels import LEVEL_14
 from cluster.machine.command_results import DONE, Rejected
 from cluster.machine.commands import Command, RaiseLevel, encode_entry
-from cluster.machine.feature_level_support import CommonLevels, founders_level
+from cluster.machine.feature_level_support import CommonLevels, MemberLevels, founders_level
 from cluster.machine.ids_after_restore import failover_command, initial_commands
 from cluster.machine.state import State
 from cluster.machine.upgrade_restore_clock_commands import SetPublicIdSecret
 
-if TYPE_CHECKING:
-    from cluster.raft_state import RaftState
-
 RETRY_S = 0.02
+
+
+class Replica(Protocol):
+    """What the opener needs of its node's replica."""
+
+    state: State
+    consensus: Consensus
+    epoch: int
+    feature_level: int
+
+    @property
+    def is_new(self) -> bool: ...
+
+    def levels(self) -> list[MemberLevels]: ...
+
+    def voters(self) -> tuple[str, ...]: ...
+
+    def propose_raw(
+        self, commands: list[msgspec.Raw], callback: Callable[[ProposalOutcome, object], None]
+    ) -> None: ...
 
 
 def missing_secret(state: State, level: int) -> list[SetPublicIdSecret]:
@@ -42,7 +59,7 @@ def missing_secret(state: State, level: int) -> list[SetPublicIdSecret]:
 class EpochOpener:
     """Opens the epochs of one node, and calls `on_open()` when the node may act as leader."""
 
-    def __init__(self, raft: RaftState, clock: Clock, on_open: Callable[[], None]) -> None:
+    def __init__(self, raft: Replica, clock: Clock, on_open: Callable[[], None]) -> None:
         self._raft = raft
         self._clock = clock
         self._on_open = on_open
