@@ -227,7 +227,7 @@ class Node:
             self.clocks.skews_s,
         )
         self.history_recorder = HistoryRecorder(self.raft, self.history)
-        self.live = LiveJobOutput(self.raft, self.vitals)
+        self.live = LiveJobOutput(self.raft, self.proposer, self.vitals)
         self.waiters = ResultWaiters(self.raft)
         grace_ms = round(settings.worker_reconnect_grace_seconds * 1000)
         self.registry = send_wakeups_to_workers(

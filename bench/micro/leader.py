@@ -95,7 +95,7 @@ class Leader:
         self.ready = ReadyQueues()
         self.raft.on_effects(lambda effects, _: self.ready.feed(effects))
         self.proposer = Proposer(self.raft)
-        live = LiveJobOutput(self.raft)
+        live = LiveJobOutput(self.raft, self.proposer)
         self.registry = WorkerRegistry(self.raft, self.proposer, clock, live, GRACE_MS)
         self.dispatcher = Dispatcher(self.raft, self.proposer, self.registry, self.ready)
         self.duties = Supervisor([self.dispatcher], lambda actor: None)

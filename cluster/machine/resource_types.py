@@ -29,6 +29,7 @@ MODULES = (
     "incoming_webhooks",
     "jobs.checkpoints",
     "jobs.resource_type",
+    "jobs.streamed_jobs",
     "limits.table",
     "locks",
     "mailboxes.resource_type",

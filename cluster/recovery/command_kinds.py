@@ -44,6 +44,7 @@ ROUTINE = frozenset({
     "AssignJobs", "AssignNew", "AssignSubmitted", "AssignRun", "AssignMany", "AssignNext",
     "CompleteJobs", "CompleteMany", "FailJobs", "FailByOutage", "ReleaseJobs", "PostponeJobs",
     "MeasureJobs", "CorrectCost", "ExpireOfRelease", "HoldJobs", "SaveCheckpoints", "TellQuestion",
+    "NoteStreaming",
     "RegisterWorker", "UpdateWorker", "RemoveWorker", "RenewLock", "MakeRoomForEvent", "BeginUndo",
     "ReclaimAttempts",
     "AcquireLock", "ReleaseLock",  # A lease expires, and its holder notices a loss when it renews.

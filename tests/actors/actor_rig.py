@@ -106,7 +106,7 @@ class Rig:
         self.raft.on_effects(lambda effects, _: self.ready.feed(effects))
         self.raft.before_restored(self.ready.prepare)
         self.proposer = Proposer(self.raft)
-        self.live = LiveJobOutput(self.raft)
+        self.live = LiveJobOutput(self.raft, self.proposer)
         self.waiters = ResultWaiters(self.raft)
         self.registry = WorkerRegistry(
             self.raft, self.proposer, self.clock, self.live, GRACE_MS, random.Random(1)

@@ -94,6 +94,7 @@ from cluster.machine.jobs.links.commands import (
     SubmitDated,
 )
 from cluster.machine.jobs.single_submissions import SingleJob, SubmitEach
+from cluster.machine.jobs.streamed_jobs import NoteStreaming
 from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.table import Rate
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
@@ -358,6 +359,7 @@ SAMPLES: list[Command] = [
     trail.Signed("ann (k1)", msgspec.msgpack.encode(c.DrainWorker(1))),
     trail.NoteAct("ann (k1)", "hand over", "n2"),
     c.PostponeJobs(1, [c.JobPostponement(2, 3, 4, "why", "l")]),
+    NoteStreaming(1, 2),
     SaveCheckpoints(1, [2, 3], [4, 5], [b"{}", b""]),
     AdvanceFunctions(
         1,

@@ -49,7 +49,7 @@ from cluster.machine.alerts.table import (
     SetEscalatingAlert,
 )
 from cluster.machine.audit import trail
-from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13, LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13, LEVEL_14, LEVEL_15
 from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.broker_records import DeleteRecords, PutRecord
 from cluster.machine.checkins import Checkin, CheckinSignal, DeleteCheckin, HearCheckin, PutCheckin
@@ -72,6 +72,7 @@ from cluster.machine.jobs.keys.limit_key_table import (
 from cluster.machine.jobs.keys.outbox_deduplication import numbered_key
 from cluster.machine.jobs.links.commands import AssignNext, Callback, Dependency, LinkedGroup
 from cluster.machine.jobs.single_submissions import SingleJob, SubmitEach
+from cluster.machine.jobs.streamed_jobs import NoteStreaming
 from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.table import NO_RATE, rate_of
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
@@ -495,6 +496,8 @@ def _postpone(state: State, m: Move) -> c.Command:
 
 def _save(state: State, m: Move) -> c.Command:
     by, ids, attempts = _attempts(state, m)
+    if ids and m.d % 7 == 0 and state.level >= LEVEL_15:
+        return NoteStreaming(ids[0], attempts[0])
     return SaveCheckpoints(by, ids, attempts, [b"1" * (m.d % 5)] * len(ids))
 
 

@@ -129,6 +129,7 @@ GROWTH: dict[str, Growth | str] = {
     "NoteDelivery": NOTHING,
     "NoteInput": PROGRESS,
     "NoteJobs": ATTACHMENT,
+    "NoteStreaming": PROGRESS,
     "NoteOmissions": ATTACHMENT,
     "NoteSuccess": NOTHING,
     "OpenAccess": UPKEEP,

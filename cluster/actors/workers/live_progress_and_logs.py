@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.workers.deadlock_resource_holders import WaitingHolders
 from cluster.actors.workers.stream_chunks import StreamBuffers
 from cluster.machine.effects import Effects
@@ -42,7 +43,7 @@ class LiveJobOutput:
     it holds during each wait. `slot_holders` holds the waiting jobs that still occupy their slots.
     """
 
-    def __init__(self, raft: RaftState, vitals: Vitals | None = None) -> None:
+    def __init__(self, raft: RaftState, proposer: Proposer, vitals: Vitals | None = None) -> None:
         self._vitals = vitals
         self._progress: dict[int, Progress] = {}
         # By job id: (first reported fraction, time of that report, estimated end time).
@@ -52,7 +53,7 @@ class LiveJobOutput:
         self.awaited: dict[int, dict[AwaitedJobOrLock, Sequence[str]]] = {}
         self.slot_holders = set[int]()
         self.waiting = WaitingHolders(self.awaited)
-        self.streams = StreamBuffers(raft, self._allowed_bytes)
+        self.streams = StreamBuffers(raft, proposer, self._allowed_bytes)
         raft.on_effects(self._on_effects, "jobs_finished", "jobs_ready", in_parts=True)
         raft.on_effects(lambda effects, index: self.waiting.forget(), "limits_changed")
         raft.on_restored(self._on_restored)

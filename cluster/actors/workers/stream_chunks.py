@@ -19,6 +19,8 @@ import msgspec
 from msgspec import DecodeError, Raw, Struct, json
 
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, DataKeys
+from cluster.actors.proposals.proposer import Proposer
+from cluster.actors.workers.streaming_attempts import StreamingAttempts
 from cluster.machine.durable.step_journal import COMPLETED, FAILED, Function
 from cluster.machine.effects import Effects
 from cluster.machine.jobs.lifecycle import RUNNING
@@ -238,16 +240,16 @@ def _event(kind: bytes, id_: bytes, data: bytes) -> bytes:
 class StreamBuffers:
     """The buffered streams of all jobs, and their readers."""
 
-    def __init__(self, raft: RaftState, allowed_bytes: Callable[[], int]) -> None:
+    def __init__(
+        self, raft: RaftState, proposer: Proposer, allowed_bytes: Callable[[], int]
+    ) -> None:
+        self.attempts = StreamingAttempts(raft, proposer)
         self._raft = raft
         self._allowed_bytes = allowed_bytes
         self._streams: dict[StreamKey, BufferedStream] = {}
         self._chunk_counts: dict[
             int, dict[int, int]
         ] = {}  # By job and attempt, how many pieces it sent.
-        self._dropped: dict[int, int] = {}  # By job, the last attempt in its dropped buffer.
-        self._dropped_up_to_id = 0  # `_dropped` no longer lists all jobs up to this id.
-        self._first_new_id = 0  # Jobs from this id on were submitted to this leader.
         self._size = 0
         self._readers: dict[int, set[asyncio.Event]] = {}
         self._readers_count = 0
@@ -280,6 +282,8 @@ class StreamBuffers:
             elif job.attempt != item.attempt or worker_id not in (0, job.worker_id):
                 continue  # The attempt is stale.
             validate_chunks(item)
+            if item.pieces and job is not None:  # The sender is verified.
+                self.attempts.note(item.job_id, item.attempt)
             stream = self._streams.get(key) or self._begin(key)
             before = stream.size
             is_running = job is not None and job.state == RUNNING
@@ -347,15 +351,8 @@ class StreamBuffers:
                 return
 
     def _forget(self, key: StreamKey) -> None:
-        if (stream := self._streams.pop(key, None)) is None:
-            return
-        self._size -= stream.size
-        job_id = key if isinstance(key, int) else key[0]
-        self._dropped[job_id] = max(stream.last_attempt, self._dropped.get(job_id, 0))
-        if len(self._dropped) > JOBS_MAX:
-            oldest_id = next(iter(self._dropped))
-            del self._dropped[oldest_id]
-            self._dropped_up_to_id = max(self._dropped_up_to_id, oldest_id)
+        if (stream := self._streams.pop(key, None)) is not None:
+            self._size -= stream.size
 
     # -- readers ---------------------------------------------------------------------------------
 
@@ -380,20 +377,6 @@ class StreamBuffers:
     def chunk_counts_of(self, job_id: int) -> Mapping[int, int]:
         """Return the chunk count of each of the job's recently ended attempts."""
         return self._chunk_counts.get(job_id, {})
-
-    def may_have_dropped(self, job_id: int, attempt: int) -> bool:
-        """Return whether a dropped buffer may have had chunks of this attempt or a later one."""
-        if job_id in self._dropped:
-            return self._dropped[job_id] >= attempt
-        return job_id <= self._dropped_up_to_id
-
-    def is_after_election(self, at_ms: int) -> bool:
-        """Return whether a log entry with this time is certain to be from this leader."""
-        return at_ms > self._leads_since_ms
-
-    def has_seen_submission(self, job_id: int, created_ms: int) -> bool:
-        """Return whether the job was submitted to this leader."""
-        return job_id >= self._first_new_id and created_ms >= self._leads_since_ms
 
     def has_led_since(self, at_ms: int) -> bool:
         """Return whether this node was already the leader at `at_ms`."""
@@ -439,9 +422,6 @@ class StreamBuffers:
     def _on_leadership(self, leads: bool) -> None:
         self._streams.clear()
         self._chunk_counts.clear()
-        self._dropped.clear()
-        self._dropped_up_to_id = 0
-        self._first_new_id = self._raft.state.next_job_id
         self._size = 0
         self._leads_since_ms = self._raft.state.now_ms
         if leads:

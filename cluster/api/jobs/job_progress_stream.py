@@ -30,7 +30,6 @@ from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.jobs.job_routes import log_texts
 from cluster.api.jobs.lookup_and_listing import find_job, job_response, parse_job_id
-from cluster.api.jobs.silent_attempts import SilentAttempts, last_ended_attempt
 from cluster.machine.jobs import lifecycle
 from cluster.machine.views import JobView
 from quorate.wire.parsing.log_tail_diff import appended_text, end_cursor, text_after_cursor
@@ -142,6 +141,10 @@ class JobEvents:
         return b"event: %b\nid: %b\ndata: %b\n\n" % (kind.encode(), id_, line)
 
 
+def last_ended_attempt(view: JobView) -> int:
+    return view.attempt - 1 if view.state == lifecycle.RUNNING else view.attempt
+
+
 def _is_number(text: str) -> bool:
     return text.isascii() and text.isdigit() and len(text) < DIGITS_MAX
 
@@ -201,7 +204,7 @@ class EventWriter:
         self._services = services
         self._response = response
         self._events = events
-        self._attempts = SilentAttempts(services.live.streams, view)
+        self._came_after_end = lifecycle.is_finished(view.state)
         self._loop = asyncio.get_running_loop()
         self._last_write_s = self._loop.time()
 
@@ -260,7 +263,7 @@ class EventWriter:
 
     def _pass_unbuffered(self, view: JobView) -> bytes:
         """Moves the client past ended attempts of which this node has no chunks. Returns a `gap`
-        unless they were silent. Otherwise a bare id saves the client a gap at the next leader."""
+        unless they were silent."""
         events = self._events
         attempt, number = events.place
         first = max(attempt, 1)
@@ -272,12 +275,19 @@ class EventWriter:
         if first == stop:
             return b""
         is_final = lifecycle.is_finished(view.state) and stop > view.attempt
-        if self._services.raft.is_leader and self._attempts.are_silent(view, range(first, stop)):
+        if self._services.raft.is_leader and self._are_silent(view, range(first, stop)):
             return b"" if is_final and not attempt else events.move_to((stop, 0))
         if is_final and attempt == view.attempt and buffer is None:
             return b""  # The worker may still resend the chunks; see `_final_events`.
         events.place = (stop, 0)
         return events.event("gap", {"pieces": None})
+
+    def _are_silent(self, view: JobView, attempts: range) -> bool:
+        streams = self._services.live.streams
+        counts = streams.chunk_counts_of(view.id)  # The chunks may have reached no leader.
+        if any(count for attempt, count in counts.items() if attempt in attempts):
+            return False
+        return not streams.attempts.may_have_streamed(view.id, attempts, is_old=self._came_after_end)
 
     def _advance_attempt(self, view: JobView) -> bytes:
         """If the client has every chunk of a finished attempt, returns an event id that moves it to
@@ -294,9 +304,9 @@ class EventWriter:
         buffer, (attempt, number) = self._buffer_of(view), self._events.place
         streams = self._services.live.streams
         if buffer is not None and not number and view.state == lifecycle.RUNNING:
-            is_skipped = attempt <= view.attempt < buffer.first_attempt_from(attempt)
-            if is_skipped and not streams.is_after_election(view.started_ms):
-                return b""  # The next poll shows whether the attempt was lost with its chunks.
+            skipped = range(attempt, buffer.first_attempt_from(attempt))
+            if view.attempt in skipped and not self._are_silent(view, skipped):
+                return b""  # The next poll shows that the attempt has ended, and sends a gap.
         if (
             buffer is not None
             and number

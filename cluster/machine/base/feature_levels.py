@@ -92,6 +92,7 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     "a submitted run that has not started can take the current graph; "
     "a durable function keeps its keys, and optionally its steps, when its payload changes; "
     "a task can declare limit keys as paths in its payload; "
+    "the attempts that have streamed are recorded; "
     "an application records its deployed releases, its pools and its crashes; "
     "an application lists its workers' private queues once, instead of with each task",
 }

@@ -11,6 +11,7 @@ import pytest
 from cluster.actors.workers import stream_chunks as pieces
 from cluster.api.jobs import job_progress_stream
 from cluster.machine.commands import ReleaseJobs
+from cluster.machine.jobs import streamed_jobs
 from quorate.wire.frames.from_worker import PiecesItem
 
 
@@ -221,7 +222,7 @@ async def test_a_late_reader_gets_a_gap_only_if_the_job_has_streamed(
     api, node, monkeypatch, remembered
 ):
     monkeypatch.setattr(pieces, "RETENTION_S", 1.0)
-    monkeypatch.setattr(pieces, "JOBS_MAX", remembered)
+    monkeypatch.setattr(streamed_jobs, "JOBS_MAX", remembered)
     streamed = [await run_attempts(api, node, [b"1"]), await run_attempts(api, node, [b"1"], [])]
     silent = await run_attempts(api, node, [], [])
     await asyncio.sleep(2)

@@ -42,7 +42,7 @@ async def test_a_waiting_chat_after_a_deploy_and_a_change_of_leader(
     await asyncio.sleep(1)
     await cluster.move_leader(1)
     await cluster.start_worker()
-    assert await read(job) == [Gap(), "bye"]
+    assert await read(job) == ([Gap(), "bye"] if greeting else ["bye"])
     assert await early == [*greeting, "bye"]
     await asyncio.sleep(70)
     assert await read(job) == [Gap()]
@@ -66,3 +66,20 @@ async def test_an_attempt_that_runs_through_a_change_of_leader(
     await cluster.move_leader(1)
     await cluster.start_worker()
     assert await read(job) == ([Gap(), 2] if loses_worker else [1])
+
+
+@simulation(nodes=3)
+async def test_a_new_leader_knows_which_finished_jobs_streamed(cluster: ObservedCluster) -> None:
+    @cluster.app.task()
+    async def talk(ctx: Context, count: int) -> None:
+        for number in range(count):
+            await ctx.send(number)
+
+    worker = await cluster.start_worker()
+    silent = await talk.submit(0)
+    streamed = await talk.submit(2)
+    await asyncio.sleep(1)
+    cluster.kill_worker(worker)
+    await cluster.move_leader(1)
+    assert await read(silent) == []
+    assert await read(streamed) == [Gap()]
