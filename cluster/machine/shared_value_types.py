@@ -57,6 +57,17 @@ class JobSpec(Struct, array_like=True, frozen=True, gc=False, cache_hash=True):
         return replace(self, tags=self.visible_tags + creator_tags(creator))
 
 
+class KeyChange(Struct, array_like=True, frozen=True, gc=False):
+    """Sets one limit key of a job, or removes the key if `value` is empty."""
+
+    name: str
+    value: str = ""
+    cost: Count = 1
+
+
+KeyChanges = tuple[KeyChange, ...]
+
+
 class JobChanges(Struct, array_like=True, frozen=True, gc=False):
     """Overrides for a job's payload and options. None keeps the current value."""
 
@@ -65,6 +76,7 @@ class JobChanges(Struct, array_like=True, frozen=True, gc=False):
     priority: Priority | None = None
     max_retries: Count | None = None
     timeout_ms: Ms | None = None
+    keys: KeyChanges = ()  # the limit keys that follow from the new payload
 
 
 def changed_spec(spec: JobSpec, changes: Struct) -> JobSpec:

@@ -1,7 +1,8 @@
 """Declarations: the options that workers have declared for their tasks.
 
-The state machine only stores them. The API fills them into a request before it proposes the jobs,
-so the log holds each job's final options: see `cluster.api.jobs.declared_task_defaults`.
+The API fills them into a request before it proposes the jobs, so the log holds each job's final
+options: see `cluster.api.jobs.declared_task_defaults`. The state machine reads only the paths of
+limit keys: see `jobs/keys/argument_keys.py`.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ DEFINITION_BYTES_MAX = 16 << 10  # before encryption
 
 class Declaration(Struct, array_like=True, frozen=True, gc=False):
     """The declared options of one task of one tenant. `name` comes from `row_name`. `definition` is
-    JSON that only the API reads. It is encrypted for tenants with a key, because follow-up jobs
+    JSON that the API writes. It is encrypted for tenants with a key, because follow-up jobs
     have payloads."""
 
     name: ResourceName

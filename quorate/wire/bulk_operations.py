@@ -133,12 +133,14 @@ class BatchError(Answer, omit_defaults=True):
 class BatchAnswer(Answer, omit_defaults=True):
     """The result of a batch. `ids` are in request order, with null for refused jobs. `existing`
     lists the indexes of jobs that already existed under their `unique_key`. `warnings` name jobs
-    that no registered worker can take, unknown tasks and missing limit keys."""
+    that no registered worker can take, unknown tasks and missing limit keys. With
+    `?public_ids=true`, `public_ids` has the public id for each of `ids`."""
 
     ids: list[str | None]
     errors: list[BatchError]
     existing: list[int] = []
     warnings: list[str] = []
+    public_ids: list[str | None] = []
 
 
 class BatchMinimal(Answer):

@@ -302,6 +302,12 @@ class Progress(Answer):
     estimated_end: Time | None = None
 
 
+Warnings = Annotated[
+    list[str] | UnsetType,
+    Meta(description="Only in the response to a write: unknown tasks and missing limit keys."),
+]
+
+
 class JobView(Answer):
     """A job, live or finished.
 
@@ -363,10 +369,7 @@ class JobView(Answer):
     public_id: Annotated[
         str | UnsetType, Meta(description="Only in the response to a submission: the public id.")
     ] = UNSET
-    warnings: Annotated[
-        list[str] | UnsetType,
-        Meta(description="Only in the response to a submission: an unknown task or a missing key."),
-    ] = UNSET
+    warnings: Warnings = UNSET
 
     @property
     def finished(self) -> bool:

@@ -1,4 +1,7 @@
-"""Reads a limit key from a job's payload. The SDK and the nodes must spell its value alike."""
+"""Reads a limit key from a job's payload. The SDK and the nodes must spell its value alike.
+
+The state machine calls `key_in` too, so another result for any payload needs a feature level.
+"""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ from msgspec import UNSET, Meta, UnsetType, field
 
 from .base import Answer, JsonValue, ReadAsDict, Request, Time, as_dict, choice
 from .cross_field_rules import FieldRules, matches_pattern, not_both
-from .jobs import CreatedBy, JobStatus, JobView, RetryAnswer
+from .jobs import CreatedBy, JobStatus, JobView, RetryAnswer, Warnings
 from .parsing.job_fields import (
     YEAR_SECONDS,
     Instant,
@@ -352,6 +352,7 @@ class ScheduleView(ScheduleDefinition, kw_only=True):
     late_dates: Annotated[
         LateDates | UnsetType, Meta(description="Only in a list with `late`.")
     ] = UNSET
+    warnings: Warnings = UNSET
 
 
 class FieldChange(Answer):

@@ -21,6 +21,7 @@ from .cross_field_rules import (
     only_with,
     optional_schema,
 )
+from .jobs import Warnings
 from .parsing.job_fields import (
     BUILT_IN_OPTIONS,
     KEY_CHARACTERS_MAX,
@@ -524,6 +525,7 @@ class WorkflowView(_Workflow):
     graph_version: Annotated[
         str | None, Meta(description="A hash of the steps' tasks, dependencies and inputs.")
     ] = None
+    warnings: Warnings = UNSET
 
     @property
     def finished(self) -> bool:

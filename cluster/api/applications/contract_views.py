@@ -8,6 +8,7 @@ from msgspec import UNSET, Raw, UnsetType, json
 
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.applications.manifest import stored_manifest
 from cluster.machine.applications.tables import Version
@@ -24,6 +25,8 @@ async def contracts_view(services: Services, version: Version) -> wire.Contracts
     slicer = TimeSlicer(services.clock)
     tasks = {}
     for name, task in stored_manifest(services, version).tasks.items():
+        if not PRINCIPAL.get().sees(version.outline.tasks[name].queue):
+            continue
         queue = without_tenant(version.outline.tasks[name].queue)
         tasks[name] = wire.TaskContractView(queue, _payload_schema(task), _parsed(task.result))
         await slicer.step()

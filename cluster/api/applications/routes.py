@@ -13,15 +13,15 @@ from cluster.actors.applications.live_versions import active_workers
 from cluster.actors.applications.stranded_work import Footprint, jobs_by_lane, stranded_jobs
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.role_permissions import OPERATE_TENANT, READ_TENANT, WORK
-from cluster.api.access.tenant_name_prefixes import without_tenant
+from cluster.api.access.role_permissions import OPERATE_TENANT, READ_QUEUE, READ_TENANT, WORK
+from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.applications import deploying, releasing
 from cluster.api.applications.contract_views import contracts_view
 from cluster.api.applications.plan import plan_deploy
 from cluster.api.applications.release_views import bound_runs, release_views
 from cluster.api.applications.task_defaults import list_private_queues
 from cluster.api.endpoint_framework import ApiRequest, Query, ReadQuery, Routes
-from cluster.api.errors import ProblemError, require_level
+from cluster.api.errors import ProblemError, problem_from_rejection, require_level
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.write_route_helpers import propose
@@ -30,6 +30,7 @@ from cluster.machine.applications.reducers import workers_of
 from cluster.machine.applications.resource_type import DeleteApplication, PinVersion
 from cluster.machine.applications.tables import Application, Version, WorkerVersions
 from cluster.machine.base.feature_levels import LEVEL_14, LEVEL_15
+from cluster.machine.command_results import Rejected
 from quorate.wire import applications as wire
 from quorate.wire.base import Page
 from quorate.wire.parsing.job_fields import Label
@@ -64,9 +65,11 @@ class ContractsQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
 
 @routes.add(
     "GET", f"{APP_PATH}/contracts", "Show the JSON Schemas of the tasks' payloads and results",
-    need=READ_TENANT, problems=("conflict",),
+    need=READ_QUEUE, problems=("conflict",),
 )  # fmt: skip
 async def get_contracts(call: ApiRequest[None, ContractsQuery]) -> wire.ContractsView:
+    """A key that is limited to some queues gets only the tasks of those queues."""
+    _require_visible_task(call)
     return await contracts_view(call.services, _version(call, call.query.version))
 
 
@@ -178,6 +181,15 @@ def _own_name(call: ApiRequest[Any, Query]) -> str:
 
 def _row(call: ApiRequest[Any, Any]) -> Application:
     return row_named_in_url(call, call.services.raft.state.tables.applications)
+
+
+def _require_visible_task(call: ApiRequest[Any, Any]) -> None:
+    """Hides an application from a key that may use none of its tasks' queues."""
+    tables = call.services.raft.state.tables
+    versions = tables.versions.of(_row(call).name)
+    queues = {task.queue for each in versions for task in each.outline.tasks.values()}
+    if not any(map(PRINCIPAL.get().sees, queues or [with_tenant("default")])):
+        raise problem_from_rejection(Rejected.UNKNOWN, about=tables.applications)
 
 
 def _version(call: ApiRequest[Any, Any], id_or_release: str | None) -> Version:

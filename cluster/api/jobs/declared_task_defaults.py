@@ -36,6 +36,7 @@ from cluster.api.jobs.many.batch_body import CompactBatch, take_payloads
 from cluster.machine import views
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.feature_level_support import LEVEL_12
+from cluster.machine.jobs.keys.argument_keys import ArgumentKey, argument_keys
 from cluster.machine.jobs.keys.limit_key_table import KEYS_MAX
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.task_declarations import Declaration, declarations, row_name
@@ -351,6 +352,15 @@ def absent_keys(services: Services, request: Any) -> KeyPaths:
         return {}
     prefix = prefix_for_tenant(tenant).removeprefix(PRINCIPAL.get().prefix)
     return _absent_keys(request, variant, prefix)
+
+
+def declared_argument_keys(services: Services, task: str, stored_queue: str) -> list[ArgumentKey]:
+    """Returns the keys that depend on the arguments of a stored job."""
+    queue = stored_queue.removeprefix(PRINCIPAL.get().prefix)
+    tenant, _, variant = _resolve_declaration(services, task, queue)
+    if variant is None:
+        return []
+    return argument_keys(tenant, variant.options.key_paths, variant.options.costs)
 
 
 def needs_payload(services: Services, request: Any) -> bool:

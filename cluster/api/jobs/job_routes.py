@@ -49,6 +49,7 @@ from cluster.api.jobs.keys_in_shared_queues import (
     is_of_other_tenant,
     private_holders,
 )
+from cluster.api.jobs.keys_of_changed_payloads import with_key_changes
 from cluster.api.jobs.lookup_and_listing import (
     build_keys_and_dates,
     count_fitting_page,
@@ -75,7 +76,7 @@ from cluster.api.jobs.step_journal_queries import (
     has_diverged,
     records_before_step,
 )
-from cluster.api.jobs.submission_warnings import warnings_of
+from cluster.api.jobs.submission_warnings import change_warnings, warnings_of
 from cluster.api.jobs.tenant_placement import placed, resolve_address
 from cluster.api.jobs.unique_key_scoping import unique_key_holders
 from cluster.api.jobs.write_route_helpers import (
@@ -109,6 +110,7 @@ from cluster.machine.feature_level_support import LEVEL_10
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.jobs.commands import CancelWithoutCleanUp
 from cluster.machine.jobs.dead_letters import RetryFunctions
+from cluster.machine.jobs.keys.argument_keys import changed_keys
 from cluster.machine.jobs.links.commands import DatedGroup, LinkedGroup
 from cluster.machine.schedules.ledger_updates import ledger_of
 from cluster.machine.shared_value_types import changed_spec
@@ -427,6 +429,11 @@ async def retry_job(call: ApiRequest[JobRetryRequest, Query]) -> web.Response:
             "/keep_steps", "from_step says which steps are kept: omit keep_steps"
         )
     command = retry_command(call.services, [job_id], call.body)
+    warnings = []
+    if live is not None:
+        changes = with_key_changes(call.services, command.changes, live, live.keys)
+        command = replace(command, changes=changes)
+        warnings = change_warnings(call.services, live, changes)
     command = with_failed_steps(call.services, command, call.body.failed_steps)
     command = with_kept_steps(call.services, command, keeps_steps=call.body.keep_steps)
     if step is not None:
@@ -447,7 +454,8 @@ async def retry_job(call: ApiRequest[JobRetryRequest, Query]) -> web.Response:
         if result.codes[0] == Rejected.STEPS_FOLLOWED:
             raise explain_refusal(call.services, job_id, command)
         require_accepted(result)
-    return respond(await fetch_job_response(call.services, job_id), headers=undo.headers)
+    answer = await fetch_job_response(call.services, job_id)
+    return respond(replace(answer, warnings=warnings or UNSET), headers=undo.headers)
 
 
 async def _resume_diverged(services: Services, job_id: int, body: JobRetryRequest) -> web.Response:
@@ -534,9 +542,12 @@ async def clone_job(call: ApiRequest[RepeatRequest, Query]) -> web.Response:
             group.spec.queue,
             has_new_payload=call.body.payload is not UNSET,
         )
-    return await submission_response(
-        services, await submit(services, [group], key, [extras_of_clone(view, call.body)], steps)
-    )
+    changes = retry_command(services, [], call.body, view).changes
+    changes = with_key_changes(services, changes, view, view.keys)
+    warnings = change_warnings(services, view, changes)
+    extras = extras_of_clone(replace(view, keys=changed_keys(view.keys, changes.keys)), call.body)
+    result = await submit(services, [group], key, [extras], steps)
+    return await submission_response(services, result, warnings=warnings)
 
 
 async def group_for_clone(

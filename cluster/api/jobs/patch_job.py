@@ -6,6 +6,7 @@ from aiohttp import web
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import SUBMIT_QUEUE
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.endpoint_framework import ApiRequest, Header, Query, Routes, respond
@@ -18,9 +19,11 @@ from cluster.api.jobs.keys_and_worker_requirements import (
     requested_release,
     requirements_of,
 )
+from cluster.api.jobs.keys_of_changed_payloads import with_key_changes
 from cluster.api.jobs.lookup_and_listing import find_job, job_response, parse_job_id
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import due_ms
+from cluster.api.jobs.submission_warnings import change_warnings
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.command_results import Rejected
 from cluster.machine.durable.steps_kept_on_retry import has_begun
@@ -29,6 +32,7 @@ from cluster.machine.jobs import wait_reasons
 from cluster.machine.jobs.commands import ChangeJob
 from cluster.machine.jobs.description_and_metadata import decode_notes
 from cluster.machine.jobs.keys.limit_key_table import KeySet
+from cluster.machine.shared_value_types import JobChanges
 from cluster.machine.views import JobView
 from cluster.machine.workers.capability_labels import VERSION_PREFIX
 from cluster.machine.workers.job_requirements import Wants, release_of, with_release
@@ -106,6 +110,19 @@ def _patched_key_set(patch: JobPatchRequest, old: JobView) -> KeySet | None:
     return KeySet(keys, wants if wants != Wants() else None) if keys or wants != Wants() else None
 
 
+def _with_argument_keys(
+    services: Services, changes: JobChanges, patch: JobPatchRequest, old: JobView
+) -> JobChanges:
+    """Adds the keys that follow from a new payload, except those that the patch itself sets."""
+    patched = KeySet(old.keys)
+    if _changes_needs(patch):
+        patched = _patched_key_set(patch, old) or KeySet(())
+    found = with_key_changes(services, changes, old, patched.keys).keys
+    given = patch.keys or ()
+    keys = tuple(key for key in found if without_tenant(key.name) not in given)
+    return replace(changes, keys=keys)
+
+
 def _patched_notes(patch: JobPatchRequest, old: JobView) -> bytes | None:
     """Merges the patch into the job's description and metadata. Returns None if it sets neither."""
     if patch.description is UNSET and patch.metadata is UNSET:
@@ -137,6 +154,8 @@ async def change_job(call: ApiRequest[JobPatchRequest, Query]) -> web.Response:
     times = JobRequest(delay_seconds=patch.delay_seconds, run_at=patch.run_at)
     changes_needs = _changes_needs(patch) or (patch.payload is not UNSET and _avoids_versions(old))
     keys = _patched_key_set(patch, old) if changes_needs else None
+    changes = _with_argument_keys(services, changes, patch, old)
+    warnings = [] if patch.keys else change_warnings(services, old, changes)
     notes = _patched_notes(patch, old)
     if notes is not None:
         require_level(
@@ -159,4 +178,5 @@ async def change_job(call: ApiRequest[JobPatchRequest, Query]) -> web.Response:
         raise problem_from_rejection(result)
     view = await find_job(services, job_id)
     version = wait_reasons.version(services.raft.state, job_id)
-    return respond(job_response(services, view), 200, {"ETag": f'"{version}"'} if version else None)
+    answer = replace(job_response(services, view), warnings=warnings or UNSET)
+    return respond(answer, 200, {"ETag": f'"{version}"'} if version else None)

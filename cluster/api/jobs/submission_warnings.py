@@ -7,39 +7,153 @@ leave a request with warnings to the ordinary route.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable, Set
+from collections.abc import Iterable, Sequence, Set
 from functools import lru_cache
 from typing import Any
 
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.tenant_name_prefixes import with_tenant
+from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.declared_task_defaults import (
     DEFAULT_QUEUE,
+    FOLLOW_UPS,
     JOBS_AT_ONCE,
     absent_keys,
+    declared_argument_keys,
     find_declaration,
     has_declarations,
     tenant_and_queue,
 )
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.base.yielding_generators import Yielding
+from cluster.machine.jobs.keys.argument_keys import changed_keys, readable_keys
+from cluster.machine.jobs.links.commands import Callback
+from cluster.machine.shared_value_types import JobChanges, JobSpec
+from cluster.machine.views import JobView, ScheduleView
 from cluster.machine.workers.remembered_pools import is_or_was_served
+from cluster.machine.workflows.commands import StepPlan
 from quorate.wire.workers import BUILT_IN_TASKS
 
 NAMES_COMPARED_MAX = 100  # on each side of the name's position in sorted order
-WARNINGS_MAX = 20  # for one batch
+WARNINGS_MAX = 20  # for one request
+FOLLOW_UPS_MAX = 20  # that are checked for one job
+
+Definition = StepPlan | Callback | ScheduleView
+Paths = Sequence[Sequence[str]]
 
 
 def warnings_of(services: Services, request: Any) -> list[str]:
     """Returns the warnings for a request that already has its declared defaults."""
+    if request.contract:
+        return []
+    warnings = _request_warnings(services, request, is_follow_up=False)
+    if not (request.on_success or request.on_failure):
+        return warnings
+    for follow_up in _follow_ups(request):
+        warnings += _request_warnings(services, follow_up, is_follow_up=True)
+    return [*dict.fromkeys(warnings)][:WARNINGS_MAX]
+
+
+def _follow_ups(job: Any) -> list[Any]:
+    """Returns all jobs that may follow a request or a stored definition."""
+    found = [job]
+    for each in found:
+        for name in (*FOLLOW_UPS, "undo"):
+            if (follow_up := getattr(each, name, None)) is not None:
+                found.append(follow_up)
+    return found[1 : FOLLOW_UPS_MAX + 1]
+
+
+def _request_warnings(services: Services, request: Any, *, is_follow_up: bool) -> list[str]:
     task = request.name
     if request.contract or not task or request.command is not None or task in BUILT_IN_TASKS:
         return []
-    if warning := _unknown_task(services, task, request.queue or DEFAULT_QUEUE):
+    queue = request.queue or DEFAULT_QUEUE
+    if warning := _unknown_task(services, task, queue):
         return [warning]
-    return [_missing_key(task, key, paths) for key, paths in absent_keys(services, request).items()]
+    warnings = []
+    for key, paths in absent_keys(services, request).items():
+        if is_follow_up and _reads_ended_job(paths):
+            warnings += _unreadable_key(services, task, key, with_tenant(queue))
+        else:
+            warnings.append(_missing_key(task, key, paths))
+    return warnings
+
+
+def schedule_warnings(services: Services, schedule: ScheduleView) -> list[str]:
+    if schedule.workflow is None:
+        return definition_warnings(services, [schedule])
+    return definition_warnings(services, [*schedule.workflow.steps, *_follow_ups(schedule)])
+
+
+def definition_warnings(services: Services, definitions: Iterable[Definition]) -> list[str]:
+    """Returns the distinct warnings for jobs that the cluster will create later."""
+    warnings: dict[str, None] = {}
+    for definition in definitions:
+        if isinstance(definition, StepPlan) and not definition.has_job:
+            continue
+        for each in (definition, *_follow_ups(definition)):
+            warnings |= dict.fromkeys(_definition_warnings(services, each))
+            if len(warnings) >= WARNINGS_MAX:
+                return [*warnings]
+    return [*warnings]
+
+
+def _definition_warnings(services: Services, job: Definition) -> list[str]:
+    spec = job.spec
+    if spec.contract or spec.name in BUILT_IN_TASKS:
+        return []
+    if warning := _unknown_task(services, spec.name, without_tenant(spec.queue)):
+        return [warning]
+    given = {key.name for key in job.needs.keys.keys} if job.needs and job.needs.keys else ()
+    warnings = []
+    for name, paths, _ in declared_argument_keys(services, spec.name, spec.queue):
+        if name in given:
+            continue
+        if _is_known_later(job, paths):
+            warnings += _unreadable_key(services, spec.name, without_tenant(name), spec.queue)
+        else:
+            warnings.append(_missing_key(spec.name, without_tenant(name), paths))
+    return warnings
+
+
+def _is_known_later(job: Definition, paths: Paths) -> bool:
+    if isinstance(job, StepPlan):
+        return bool(paths and job.inputs)
+    return isinstance(job, Callback) and _reads_ended_job(paths)
+
+
+def _reads_ended_job(paths: Paths) -> bool:
+    return any("job" in path[:1] for path in paths)
+
+
+def _unreadable_key(services: Services, task: str, key: str, stored_queue: str) -> list[str]:
+    is_plain = services.data_keys.cipher_for_request(stored_queue) is None
+    if is_plain and readable_keys(services.raft.state, JobSpec(task, stored_queue)):
+        return []
+    return [
+        f"task {task}: the job lacks the limit key {key}, because the cluster cannot read a key "
+        "from an encrypted item or output. Send the key in `keys`, or submit the jobs from a task."
+    ]
+
+
+def change_warnings(services: Services, old: JobView, changes: JobChanges) -> list[str]:
+    """Returns the warnings for a job that gets another payload."""
+    if changes.payload is None:
+        return []
+    task = old.spec.name
+    names = {key.name for key in changed_keys(old.keys, changes.keys)}
+    warnings = []
+    for name, paths, _ in declared_argument_keys(services, task, changes.queue or old.spec.queue):
+        if name not in names:
+            warnings.append(_missing_key(task, without_tenant(name), paths))
+        elif not paths:
+            warnings.append(
+                f"task {task}: the limit key {without_tenant(name)} keeps its old value, because a "
+                "function computes it. Declare the key with quorate.Argument."
+            )
+    return warnings
 
 
 def batch_warnings(services: Services, requests: Iterable[Any]) -> Yielding[list[str]]:
@@ -53,7 +167,9 @@ def batch_warnings(services: Services, requests: Iterable[Any]) -> Yielding[list
             yield
         if isinstance(request, ProblemError) or request.contract:
             continue
-        kind = (request.name, request.queue, *(request.keys or ()))
+        kind = _kind(request)
+        if request.on_success or request.on_failure:
+            kind += tuple(map(_kind, _follow_ups(request)))
         if kind not in seen and len(warnings) < WARNINGS_MAX:
             seen.add(kind)
             warnings |= dict.fromkeys(warnings_of(services, request))
@@ -61,7 +177,11 @@ def batch_warnings(services: Services, requests: Iterable[Any]) -> Yielding[list
     return [*warnings]
 
 
-def _missing_key(task: str, key: str, paths: list[list[str]]) -> str:
+def _kind(request: Any) -> tuple[object, ...]:
+    return request.name, request.queue, *(request.keys or ())
+
+
+def _missing_key(task: str, key: str, paths: Paths) -> str:
     effect = f"task {task}: the job lacks the limit key {key}, so that key's limits do not apply."
     if paths:
         place = ".".join(["payload", *paths[0]])

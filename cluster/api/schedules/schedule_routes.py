@@ -8,7 +8,7 @@ import secrets
 from collections.abc import Iterator
 
 from aiohttp import web
-from msgspec import Raw
+from msgspec import UNSET, Raw
 from msgspec.structs import replace
 
 from cluster.actors.proposals.audit_context import audit_old_definition
@@ -36,6 +36,7 @@ from cluster.api.http.request_body_decoding import BodyDecoder
 from cluster.api.jobs.declared_task_defaults import declared_since
 from cluster.api.jobs.lookup_and_listing import items_fitting_page, truncated_text
 from cluster.api.jobs.name_validation import validation_error
+from cluster.api.jobs.submission_warnings import schedule_warnings
 from cluster.api.jobs.write_route_helpers import (
     IDEMPOTENCY_KEY,
     IdempotencyKey,
@@ -123,7 +124,8 @@ async def create_once(
 ) -> web.Response:
     view, replayed = await create_idempotently(services, request, key)
     headers = {"Location": f"/v1/schedules/{without_tenant(view.id)}", **etag(view)}
-    return respond(render_schedule(view), 201, {**headers, **(REPLAYED if replayed else {})})
+    answer = replace(render_schedule(view), warnings=schedule_warnings(services, view) or UNSET)
+    return respond(answer, 201, {**headers, **(REPLAYED if replayed else {})})
 
 
 def etag(view: ScheduleView) -> dict[str, str]:
@@ -353,6 +355,7 @@ def _change_response(
     if stored.outcome == "created":
         headers["Location"] = f"/v1/schedules/{without_tenant(stored.view.id)}"
     answer: wire.ScheduleChange = render_changed(stored.outcome, stored.view, stored.before)
+    answer = replace(answer, warnings=schedule_warnings(services, stored.view) or UNSET)
     if answer.changes:
         answer = replace(answer, warning=_revert_warning(services, stored, is_patch=is_patch))
     return respond(answer, 201 if stored.outcome == "created" else 200, headers)

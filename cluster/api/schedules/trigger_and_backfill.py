@@ -31,6 +31,7 @@ from cluster.api.http.stated_meaning import STRICT, is_strict, warning_headers
 from cluster.api.job_rendering import time_field, time_text
 from cluster.api.jobs.admission import admit, reserve_job_quota
 from cluster.api.jobs.job_options import job_changes_of
+from cluster.api.jobs.keys_of_changed_payloads import with_key_changes
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import payload_of
 from cluster.api.jobs.write_route_helpers import propose
@@ -100,6 +101,8 @@ async def trigger_schedule(call: ApiRequest[wire.TriggerNowRequest, Query]) -> w
     version = checked_version(call.services, call.request, schedule_id)
     schedule = find(call.services, schedule_id)
     changes = _changes(call.body, call.services, schedule.payload)
+    key_set = schedule.needs.keys if schedule.needs else None
+    changes = with_key_changes(call.services, changes, schedule, key_set.keys if key_set else ())
     jobs_by_queue = {changes.queue or schedule.spec.queue: 1}
     waiting_before = count_waiting_runs(schedule)
     if schedule.workflow is not None and changes != JobChanges():

@@ -22,7 +22,7 @@ from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.errors import ProblemError, problem_from_rejection
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.jobs.admission import reserve_job_quota
-from cluster.api.jobs.declared_task_defaults import with_defaults
+from cluster.api.jobs.declared_task_defaults import needs_payload, with_defaults
 from cluster.api.jobs.description_and_metadata import notes_of
 from cluster.api.jobs.job_options import PRIORITIES, request_fields
 from cluster.api.jobs.keys_and_worker_requirements import keys_of
@@ -461,13 +461,13 @@ class RequestConverter:
                 # References to secrets need the full path through `filled_request`.
                 if TEXT not in payload:
                     return cached._replace(payload=payload)
-        request: JobRequest = with_defaults(
-            services, decode_request("job", self.convert_request(fields, settings))
-        )
+        given: JobRequest = decode_request("job", self.convert_request(fields, settings))
+        request = with_defaults(services, given)
         group = single_job_group(request, now_ms, settings)
         notes = notes_of(request) if self._has_notes else None
         migrated = MigratedDefinition(group.spec, group.payloads[0], keys_of(request), notes)
-        if self._payload is not None and len(self._cache) < CACHED_DEFINITIONS_MAX:
+        is_shared = self._payload is not None and not needs_payload(services, given)
+        if is_shared and len(self._cache) < CACHED_DEFINITIONS_MAX:
             self._cache[option_values] = migrated
         return migrated
 

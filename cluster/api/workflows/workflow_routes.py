@@ -40,6 +40,7 @@ from cluster.api.jobs.lookup_and_listing import (
     truncated_text,
 )
 from cluster.api.jobs.request_to_job_groups import logical_time_of
+from cluster.api.jobs.submission_warnings import definition_warnings
 from cluster.api.jobs.tenant_placement import placed
 from cluster.api.jobs.write_route_helpers import (
     FROM_JOB,
@@ -121,6 +122,7 @@ async def submit_workflow(call: ApiRequest[wire.WorkflowRequest, Query]) -> web.
     plans = await TimeSlicer(services.clock).run(build_step_plans(request, services.settings, fill))
     plans = storable_plans(services.raft.feature_level, with_requested_waits(services, plans))
     require_supported_features(services, request, plans)
+    warnings = definition_warnings(services, plans)
     plans = tuple(ahead_of_backlog(services, [*plans]))
     queues = (plan.spec.queue for plan in plans if plan.has_job)
     if request.key and (job := SENDING_JOB.get()):
@@ -155,6 +157,7 @@ async def submit_workflow(call: ApiRequest[wire.WorkflowRequest, Query]) -> web.
             await _pruned_workflow_response(services, command, request, result.first), 200, headers
         )
     answer = await render_workflow(services, _require_visible(view, str(result.first)))
+    answer = msgspec.structs.replace(answer, warnings=warnings or UNSET)
     return respond(answer, 201 if result.count else 200, headers)
 
 

@@ -35,6 +35,7 @@ from cluster.machine.jobs.ending.outcome_json_for_dependents import (
     encode_outcome,
     outcome_json,
 )
+from cluster.machine.jobs.keys.argument_keys import replacing_keys
 from cluster.machine.shared_value_types import JobChanges, JobSpec
 from cluster.machine.state import State
 
@@ -94,7 +95,8 @@ def resume_call(state: State, row: Function, move: Call, spec: JobSpec, effects:
     keeps_steps = None if is_same or row.repair is None else row.repair.keeps_steps
     command = RetryFunctions([job_id], release="")
     if letter is not None and keeps_steps is not None:  # The caller has got a new payload too.
-        changes = JobChanges(move.groups[0].payloads[0])
+        keys = replacing_keys(tables.job_keys.of(job_id), move.keys)
+        changes = JobChanges(move.groups[0].payloads[0], keys=keys)
         command = replace(command, changes=changes, keeps_steps=keeps_steps)
     elif called.has_new_inputs and not is_same:
         is_other_work = True

@@ -35,6 +35,7 @@ from cluster.machine.durable.steps_kept_on_retry import (
 )
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.checkpoints import Checkpoint
+from cluster.machine.jobs.keys.argument_keys import change_keys
 from cluster.machine.jobs.keys.limit_key_table import pin_release
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
     can_reacquire,
@@ -342,6 +343,7 @@ def revive_dead_letter(
     job.spec_row = spec_row
     if command.changes.payload is not None:
         job.payload = command.changes.payload
+        change_keys(tables.job_keys, job.id, command.changes.keys)
     if job.id in tables.functions.by_job:
         if state.level >= LEVEL_15:
             recover_call_seeds(job, tables.functions.by_job[job.id])

@@ -20,6 +20,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.commands import ChangeJob, HoldJobs, Remade, RemakeJobs
 from cluster.machine.jobs.dead_letters import RetryJobs, replay_refusal, revive_dead_letter
 from cluster.machine.jobs.ending.failed_attempts import move_expiry
+from cluster.machine.jobs.keys.argument_keys import change_keys
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import acquire_unique, drop_cache_key
 from cluster.machine.jobs.links.priority_inheritance import (
     PENDING,
@@ -119,6 +120,7 @@ def _change(state: State, job: Job, command: ChangeJob, effects: Effects) -> Non
         tables.job_keys.drop(job.id)
     if command.keys is not None:
         tables.job_keys.put(job.id, command.keys)
+    change_keys(tables.job_keys, job.id, changes.keys)
     if command.notes is not None:
         tables.job_notes.put(job.id, command.notes)
     if run_at_ms is not None:

@@ -128,6 +128,7 @@ RESOURCE_TYPE = ResourceType(
             "RetryFunctions.keeps_steps",
             "RetryFunctions.keeps_round",
             "JobSpec.contract",
+            "JobChanges.keys",
         ),
     },
     counts_as="jobs",

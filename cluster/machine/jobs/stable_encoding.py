@@ -29,7 +29,7 @@ from cluster.machine.schedules.commands import (
     TriggerDatedSchedule,
 )
 from cluster.machine.schedules.ledger import Interval, Ledger
-from cluster.machine.shared_value_types import JobSpec, RetrySpec
+from cluster.machine.shared_value_types import JobChanges, JobSpec, RetrySpec
 from cluster.machine.workers.job_requirements import Wants
 from cluster.machine.workflows.commands import Edge, StepPlan, Wait
 
@@ -38,6 +38,7 @@ from cluster.machine.workflows.commands import Edge, StepPlan, Wait
 ALWAYS_ENCODED: dict[type[Struct], str] = {
     JobSpec: "name queue priority max_retries retry timeout_ms tags",
     RetrySpec: "strategy base_ms max_ms jitter",
+    JobChanges: "payload queue priority max_retries timeout_ms",
     JobKey: "name value cost",
     KeySet: "keys wants",
     Wants: "resources requires avoids prefers",

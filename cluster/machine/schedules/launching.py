@@ -16,6 +16,7 @@ from cluster.machine.jobs.create_cancel_expire import (
     create_schedule_run,
     extra_of,
 )
+from cluster.machine.jobs.keys.argument_keys import change_keys
 from cluster.machine.schedules.ledger import TRIGGERED, Interval, Ledger
 from cluster.machine.schedules.ledger_updates import record_lineage, record_run, stored_ledger
 from cluster.machine.schedules.lineage import outdate_users
@@ -189,6 +190,7 @@ def _create_job(
         extra_of(job).logical = logical
     if state.tables.schedule_links.by_id:
         attach_links(state, row.id, job_id)
+    change_keys(state.tables.job_keys, job_id, changes.keys)
     if row.queue_timeout_ms or row.total_timeout_ms:
         now_ms = state.now_ms
         expires_at_ms = now_ms + row.queue_timeout_ms if row.queue_timeout_ms else 0

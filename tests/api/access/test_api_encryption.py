@@ -88,3 +88,24 @@ async def test_a_schedule_may_change_if_nothing_leaves_an_encrypted_tenant(api: 
     assert (await api("PUT", "/v1/schedules/s", body)).status == 201
     for change in ({"queue": "plain"}, {"queue": "red.q"}, {"every_seconds": 30}):
         assert (await api("PATCH", "/v1/schedules/s", change)).status == 200, change
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True])
+async def test_keys_from_arguments_in_a_tenant(api: Api, is_encrypted: bool) -> None:
+    admin = {"Authorization": f"Bearer {(await api('POST', '/v1/access/init', {})).json['key']}"}
+    key = await api("POST", "/v1/keys", {"name": "red", "role": "admin", "tenant": "red"}, **admin)
+    red = {"Authorization": f"Bearer {key.json['key']}"}
+    if is_encrypted:
+        assert (await api("PUT", "/v1/tenants/red/encryption", {}, **admin)).json["enabled"]
+    tasks = {"mail": {"key_paths": {"to": [["to"], []]}}}
+    await api("POST", "/v1/tasks", {"tasks": tasks, "queues": ["default"]}, **red)
+    job = await api("POST", "/v1/jobs", {"name": "mail", "payload": {"to": "a"}}, **red)
+    for caller, name in (red, "to"), (admin, "red.to"):
+        change = {"payload": {"to": name}}
+        changed = await api("PATCH", f"/v1/jobs/{job.json['id']}", change, **caller)
+        assert changed.json["keys"] == {name: name}
+    steps = [{"id": "a", "name": "mail", "each": ["b"]}]
+    flow = await api("POST", "/v1/workflows", {"name": "w", "steps": steps}, **red)
+    item = (await api("GET", "/v1/jobs", **red)).json["items"][0]
+    assert ("warnings" in flow.json) == is_encrypted
+    assert (item["keys"] or {}) == ({} if is_encrypted else {"to": "b"})

@@ -76,6 +76,7 @@ async def test_a_follow_up_tells_how_its_job_ended(site: Site, send_job: bool) -
     assert received["headers"]["X-Quorate-Ended-Status"] == "failed"
     body = json.loads(received["text"])
     if send_job:
+        assert body["job"]["public_id"] == await job.public_id()
         assert body.pop("job")["error_message"] == (await job.job()).error_message
     assert body == {"order": 7}
 

@@ -32,7 +32,7 @@ from cluster.api.jobs.many.bulk_cancel_retry_status import (
     per_job_results,
     visible_by_ids,
 )
-from cluster.api.jobs.many.replay_payload_patch import replay_merged
+from cluster.api.jobs.many.replay_payload_patch import changes_any_keys, replay_merged
 from cluster.api.jobs.write_route_helpers import BULK_TIMEOUT_S, propose_in_parts
 from cluster.api.undo.begin_undoable_operation import UndoHandle, open_undo
 from cluster.machine import views
@@ -171,8 +171,8 @@ async def replay(call: ApiRequest[ReplayRequest, Query]) -> DeadAnswer:
     async with reserve_job_quota(services, len(job_ids)):
         undo = await open_undo(services, "replay dead letters", len(job_ids), request.undo)
         command = replace(command, undo_id=undo.id)
-        if request.payload_merge:
-            codes = await replay_merged(services, command, job_ids, request.payload_merge)
+        if request.payload_merge or await changes_any_keys(services, command):
+            codes = await replay_merged(services, command, job_ids, request.payload_merge or {})
         else:
             codes = await propose_in_parts(
                 services, lambda part: replace(command, job_ids=part), job_ids

@@ -8,8 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from itertools import islice
+from typing import Annotated
 
 from aiohttp import web
+from msgspec import Meta
 
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
@@ -23,13 +25,14 @@ from cluster.api.endpoint_framework import (
     Routes,
     respond,
 )
-from cluster.api.errors import ProblemError
+from cluster.api.errors import ProblemError, require_level
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.jobs.admission import admission_errors, count_by_queue
 from cluster.api.jobs.attach_keys_and_metadata import KeysOrNotes
 from cluster.api.jobs.declared_task_defaults import batch_with_defaults, has_declarations
 from cluster.api.jobs.job_dependencies import UnknownJobs
+from cluster.api.jobs.lookup_and_listing import public_id_of
 from cluster.api.jobs.many.batch_body import (
     CompactBatch,
     GroupedBatch,
@@ -55,6 +58,7 @@ from cluster.api.jobs.write_route_helpers import (
     unique_conflict,
 )
 from cluster.machine import views
+from cluster.machine.base.feature_levels import LEVEL_14
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import Submitted
 from cluster.machine.commands import JobGroup, SubmitJobs
@@ -73,8 +77,13 @@ from quorate.wire.bulk_operations import (
 routes = Routes("jobs")
 
 ERRORS_AT_ONCE = 200
+PUBLIC_IDS_AT_ONCE = 200
 WARNINGS_MAX = 20
 LAST_DIGITS = [f"{n:03}" for n in range(1_000)]
+
+
+class BatchQuery(Query, forbid_unknown_fields=True, frozen=True):
+    public_ids: Annotated[bool, Meta(description="Also return each job's public id.")] = False
 
 
 @routes.add(
@@ -101,10 +110,11 @@ LAST_DIGITS = [f"{n:03}" for n in range(1_000)]
     ),
     media=("application/json", "application/x-ndjson", "application/msgpack"),
     headers=(IDEMPOTENCY_KEY, KEY_TTL, FROM_JOB, KEY_NUMBER, PREFER),
-    problems=("queue_full", "idempotency_mismatch"),
+    problems=("queue_full", "idempotency_mismatch", "feature_level"),
 )
-async def submit_batch(call: ApiRequest[None, Query]) -> web.Response:
+async def submit_batch(call: ApiRequest[None, BatchQuery]) -> web.Response:
     services, request = call.services, call.request
+    wants_public_ids = _wants_public_ids(call)
     slicer = TimeSlicer(services.clock)
     content_type = request.headers.get("Content-Type")
     items, pointer = await slicer.run(
@@ -127,7 +137,7 @@ async def submit_batch(call: ApiRequest[None, Query]) -> web.Response:
         with _with_error_pointers(grouped, pointer):
             result = await submit_atomic(services, key, grouped, admission_problems)
         count = max(len(items), len(grouped.accepted))
-        answer = await slicer.run(_answer(grouped, result, count, pointer, False, warnings))
+        answer = await slicer.run(_answer(call, grouped, result, count, pointer, False, warnings))
         if key.is_counted:
             answer.headers[KEY_NUMBER.name] = key.key.rpartition(".")[2]
         return answer
@@ -151,11 +161,17 @@ async def submit_batch(call: ApiRequest[None, Query]) -> web.Response:
         result = earlier or Submitted(0, 0)
     if result.replayed and len(submitted_ids(result)) != len(grouped.accepted):
         grouped = await _original_grouping(call, result)
-    minimal = "return=minimal" in request.headers.get("Prefer", "")
-    if not grouped.errors and result.ids is None and not warnings:
+    minimal = "return=minimal" in request.headers.get("Prefer", "") and not wants_public_ids
+    if not grouped.errors and result.ids is None and not (warnings or wants_public_ids):
         headers, body = accepted_response(result, minimal, services.raft.feature_level)
         return respond(body, 201, headers)
-    return await slicer.run(_answer(grouped, result, len(items), pointer, minimal, warnings))
+    return await slicer.run(_answer(call, grouped, result, len(items), pointer, minimal, warnings))
+
+
+def _wants_public_ids(call: ApiRequest[None, BatchQuery]) -> bool:
+    if call.query.public_ids:
+        require_level(call.services.raft.feature_level, LEVEL_14, "public ids need")
+    return call.query.public_ids
 
 
 def accepted_response(result: Submitted, minimal: bool, level: int) -> tuple[dict[str, str], bytes]:
@@ -220,7 +236,7 @@ def _job_bytes_max(services: Services) -> int:
     return BODY_BYTES_MAX + services.settings.payload_max_bytes
 
 
-async def _original_grouping(call: ApiRequest[None, Query], result: Submitted) -> GroupedBatch:
+async def _original_grouping(call: ApiRequest[None, BatchQuery], result: Submitted) -> GroupedBatch:
     """Reconstructs which jobs a repeated batch created the first time, when some of them would be
     rejected now. It validates them at time 0, because their timestamps were valid then."""
     slicer, kind = TimeSlicer(call.services.clock), call.request.headers.get("Content-Type")
@@ -238,6 +254,7 @@ async def _original_grouping(call: ApiRequest[None, Query], result: Submitted) -
 
 
 def _answer(
+    call: ApiRequest[None, BatchQuery],
     grouped: GroupedBatch,
     result: Submitted,
     count: int,
@@ -262,6 +279,10 @@ def _answer(
         return respond(_minimal_answer(result, errors), status, headers)
     existing = _duplicate_positions(grouped.accepted, result)
     body = BatchAnswer(_ids(grouped.accepted, result, count), errors, existing, warnings)
+    for position, text in enumerate(body.ids if call.query.public_ids else ()):
+        if position % PUBLIC_IDS_AT_ONCE == 0:
+            yield
+        body.public_ids.append(text and public_id_of(call.services, int(text)))
     return respond(body, status, headers or None)
 
 

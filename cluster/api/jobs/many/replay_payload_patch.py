@@ -1,4 +1,5 @@
-"""Applies a JSON merge patch (RFC 7396) to the payloads of dead letters that are replayed."""
+"""Replays dead letters whose changes differ from job to job, because a JSON merge patch (RFC 7396)
+applies to each payload, or because limit keys follow from the new payload."""
 
 from __future__ import annotations
 
@@ -18,6 +19,7 @@ from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import encode_json
+from cluster.api.jobs.keys_of_changed_payloads import with_key_changes
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import check_payload
 from cluster.api.jobs.write_route_helpers import PART_JOBS, partly_refused, propose
@@ -75,20 +77,31 @@ def merge_patch(payload: bytes | Raw, changes: Fields) -> bytes:
     return encode_json(fields)
 
 
+async def changes_any_keys(services: Services, command: RetryJobs) -> bool:
+    """Returns whether the command's payload changes the limit keys of any of its jobs."""
+    slicer = TimeSlicer(services.clock)
+    for job_id in () if command.changes.payload is None else command.job_ids:
+        await slicer.step()
+        changes, _ = _changes_of(services, job_id, command.changes, {})
+        if changes.keys:
+            return True
+    return False
+
+
 async def replay_merged(
     services: Services, command: RetryJobs, job_ids: list[int], changes: Fields
 ) -> list[int]:
     """Replays dead letters with `changes` merged into each payload, and returns one result code per
     job. Raises ProblemError before any replay if a payload is not an object or gets too large."""
     slicer = TimeSlicer(services.clock)
-    remaining_ids = await _check_and_group(services, job_ids, changes, slicer)
-    part = await _next_part(services, remaining_ids, changes, slicer)
+    remaining_ids = await _check_and_group(services, job_ids, command.changes, changes, slicer)
+    part = await _next_part(services, remaining_ids, command.changes, changes, slicer)
     is_one_command = [*map(len, part.values())] == [len(job_ids)]
     audited_count = 0 if is_one_command else len(job_ids)
     codes: dict[int, int] = {}
     with single_audit_entry(audited_count, services.raft.feature_level) as record_audit:
         while part:
-            commands = [_with_payload(command, ids, text) for text, ids in part.items()]
+            commands = [replace(command, job_ids=ids, changes=each) for each, ids in part.items()]
             results: list[PerJobCodes] = []
             try:
                 # until the audit entry is written
@@ -99,7 +112,7 @@ async def replay_merged(
                 results += await asyncio.gather(*(propose(services, each) for each in remaining))
                 for ids, result in zip(part.values(), results, strict=True):
                     codes.update(zip(ids, result.codes, strict=True))
-                part = await _next_part(services, remaining_ids, changes, slicer)
+                part = await _next_part(services, remaining_ids, command.changes, changes, slicer)
             except (NotLeader, Overloaded, ProblemError) as error:
                 if not codes and len(commands) == 1:
                     raise
@@ -109,22 +122,22 @@ async def replay_merged(
     return [codes.get(job_id, int(Rejected.NOT_DEAD)) for job_id in job_ids]
 
 
-def _with_payload(command: RetryJobs, job_ids: list[int], payload: bytes) -> RetryJobs:
-    changes = command.changes or JobChanges()
-    return replace(command, job_ids=job_ids, changes=replace(changes, payload=payload or None))
-
-
-def _new_payload(services: Services, job_id: int, changes: Fields) -> tuple[bytes, int]:
-    """Returns a dead letter's merged payload, and by how many bytes it grows."""
+def _changes_of(
+    services: Services, job_id: int, common: JobChanges, patch: Fields
+) -> tuple[JobChanges, int]:
+    """Returns a dead letter's changes, and by how many bytes the patch grows its payload."""
     view = views.job(services.raft.state, job_id)
     if view is None or view.state != lifecycle.FAILED:
-        return b"", 0  # The state machine rejects this job, whatever its payload.
-    text = merged_payload(job_id, decrypt_payload(services, view.payload), changes)
-    return text, len(text) - len(view.payload)
+        return replace(common, payload=None), 0  # The state machine rejects this job.
+    if not patch:
+        return with_key_changes(services, common, view, view.keys), 0
+    text = merged_payload(job_id, decrypt_payload(services, view.payload), patch)
+    changes = with_key_changes(services, replace(common, payload=text), view, view.keys)
+    return changes, len(text) - len(view.payload)
 
 
 async def _check_and_group(
-    services: Services, job_ids: list[int], changes: Fields, slicer: TimeSlicer
+    services: Services, job_ids: list[int], common: JobChanges, changes: Fields, slicer: TimeSlicer
 ) -> deque[int]:
     """Checks every merged payload without keeping it. In the returned ids, jobs with equal payloads
     are adjacent, so that they can share a command."""
@@ -132,9 +145,9 @@ async def _check_and_group(
     added_bytes = 0
     for job_id in job_ids:
         await slicer.step()
-        text, growth = _new_payload(services, job_id, changes)
-        if hash(text) not in by_hash:
-            check_payload(text, services.settings)
+        own, growth = _changes_of(services, job_id, common, changes)
+        if hash(own) not in by_hash:
+            check_payload(own.payload or b"", services.settings)
             added_bytes += growth
         if added_bytes > GROWTH_BYTES_MAX:
             message = (
@@ -142,25 +155,26 @@ async def _check_and_group(
                 f"{GROWTH_BYTES_MAX} bytes in all: replay fewer jobs at a time"
             )
             raise ProblemError("payload_too_large", message, pointer="/payload_merge")
-        by_hash.setdefault(hash(text), []).append(job_id)
+        by_hash.setdefault(hash(own), []).append(job_id)
     return deque(chain.from_iterable(by_hash.values()))
 
 
 async def _next_part(
-    services: Services, job_ids: deque[int], changes: Fields, slicer: TimeSlicer
-) -> dict[bytes, list[int]]:
-    """Takes the next jobs, and returns them by merged payload. A part is small, so that it fits
+    services: Services, job_ids: deque[int], common: JobChanges, changes: Fields, slicer: TimeSlicer
+) -> dict[JobChanges, list[int]]:
+    """Takes the next jobs, and returns them by their changes. A part is small, so that it fits
     into memory and no log entry blocks the nodes."""
-    part: dict[bytes, list[int]] = {}
+    part: dict[JobChanges, list[int]] = {}
     size = 0
     for job_id in services.room.replay_part([*islice(job_ids, PART_JOBS)]):
         job_ids.popleft()
         await slicer.step()
-        text, _ = _new_payload(services, job_id, changes)
-        if text not in part:
+        own, _ = _changes_of(services, job_id, common, changes)
+        if own not in part:
+            text = own.payload or b""
             check_payload(text, services.settings)  # It may have changed since the first check.
             size += len(text)
-        part.setdefault(text, []).append(job_id)
+        part.setdefault(own, []).append(job_id)
         if size >= PART_BYTES_MAX:
             break
     return part

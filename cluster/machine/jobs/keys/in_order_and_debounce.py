@@ -18,6 +18,7 @@ from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.durable.steps_kept_on_retry import has_begun
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import attach_time_limits, create_group, extra_of
+from cluster.machine.jobs.keys.argument_keys import change_keys, keys_for_payload
 from cluster.machine.jobs.keys.key_table import KeyRecord
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
     REQUEST,
@@ -64,6 +65,10 @@ def submit_in_order(
             if job.state == lifecycle.READY:
                 job = withdraw_ready_job(state, job, effects)
             change_spec(state, job, replace(job.spec_row.spec, contract=group.spec.contract))
+        if key_changes := keys_for_payload(state, job.spec_row.spec, job.id, payload):
+            if job.state == lifecycle.READY:
+                job = withdraw_ready_job(state, job, effects)
+            change_keys(state.tables.job_keys, job.id, key_changes)
         job.payload = payload
         state.tables.warm.jobs.add(job.id)
         if job.id < state.first_id_after_restore and state.level >= LEVEL_13:

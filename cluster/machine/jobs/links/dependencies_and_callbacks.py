@@ -6,6 +6,7 @@ have completed. If one ends in another way, the job is skipped with the root cau
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator
 from typing import Protocol
 
@@ -13,7 +14,7 @@ from msgspec.structs import replace
 
 from cluster.machine.applications.assigned_contracts import callback_with_contracts
 from cluster.machine.base.cold_values import ColdBytes
-from cluster.machine.base.feature_levels import LEVEL_10
+from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_15
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding, as_yielding, run_to_end
 from cluster.machine.command_results import Rejected, Result, Submitted
@@ -30,6 +31,7 @@ from cluster.machine.jobs.ending.outcome_json_for_dependents import (
     outcome_json,
     root_cause,
 )
+from cluster.machine.jobs.keys.argument_keys import add_argument_keys
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
     find_prior_result,
     next_predecessor,
@@ -62,6 +64,7 @@ from cluster.machine.jobs.submit_and_cancel import submit_jobs
 from cluster.machine.state import NO_JOBS, State
 from cluster.machine.tables import Job
 from cluster.machine.time.replicated_timers import DUE, EXPIRE
+from quorate.wire.public_ids import cipher_of
 from quorate.wire.schedule_logical_time import LogicalTime
 
 
@@ -277,11 +280,11 @@ def create_follow_ups(
     ids = range(first_id, state.next_job_id)
     if logical is not None:
         attach_logical_time(state, ids, logical)
-    if needs is None:
-        return ids
-    for job_id in ids:
-        _attach_needs(state, job_id, needs)
-    if needs.locks:
+    if needs is not None:
+        for job_id in ids:
+            _attach_needs(state, job_id, needs)
+    add_argument_keys(state, options.spec, ids)
+    if needs is not None and needs.locks:
         _release(state, Dependents(ids[0], len(ids), ()), effects)
     return ids
 
@@ -347,7 +350,18 @@ def _payloads_of(
     for job_id, outcome in enumerate(map(bytes, outcomes), state.next_job_id):
         if state.follow_up_causes is not None:
             state.follow_up_causes[job_id] = outcome
-        yield b'%b"job":%b}' % (callback.opening, escape_for_payload(state.level, outcome))
+        text = _with_public_id(state, outcome) if callback.spec.name == "http" else outcome
+        yield b'%b"job":%b}' % (callback.opening, escape_for_payload(state.level, text))
+
+
+def _with_public_id(state: State, outcome: bytes) -> bytes:
+    """Add the ended job's public id, for the receiver of an `http` callback. Users' tasks do not
+    get the field, because their types may forbid unknown fields."""
+    found = re.match(rb'\{"id":"(\d+)"', outcome)
+    if found is None or state.level < LEVEL_15 or not state.public_id_secret:
+        return outcome
+    public_id = cipher_of(state.public_id_secret).get(int(found[1]))
+    return b'%b,"public_id":"%b"%b' % (found[0], public_id.encode(), outcome[found.end() :])
 
 
 def _options_of(state: State, callback: Callback) -> JobGroup:
@@ -369,9 +383,9 @@ def create_after(
         _options_of(state, callback), run_at_ms=lifecycle.BLOCKED_DUE_MS, expires_at_ms=0
     )
     payloads = _payloads_of(state, callback, [outcome])
-    (job_id,) = create_follow_ups(state, options, payloads, None, effects)
-    if callback.needs is not None:
-        _attach_needs(state, job_id, callback.needs)
+    needs = callback.needs or Needs()
+    (job_id,) = create_follow_ups(state, options, payloads, replace(needs, locks=()), effects)
+    _attach_needs(state, job_id, Needs(needs.locks))  # It asks for them after its predecessor.
     wait_ms = callback.queue_timeout_ms
     row = Dependents(job_id, 1, (predecessor_id,), queue_timeout_ms=wait_ms, in_order=True)
     state.tables.dependents.put(row)
