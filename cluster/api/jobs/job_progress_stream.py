@@ -287,7 +287,9 @@ class EventWriter:
         counts = streams.chunk_counts_of(view.id)  # The chunks may have reached no leader.
         if any(count for attempt, count in counts.items() if attempt in attempts):
             return False
-        return not streams.attempts.may_have_streamed(view.id, attempts, is_old=self._came_after_end)
+        return not streams.attempts.may_have_streamed(
+            view.id, attempts, is_old=self._came_after_end
+        )
 
     def _advance_attempt(self, view: JobView) -> bytes:
         """If the client has every chunk of a finished attempt, returns an event id that moves it to
