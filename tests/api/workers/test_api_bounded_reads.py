@@ -14,6 +14,7 @@ from worker_stream_link import linked
 from cluster.actors.dispatch import assignment_delivery
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.api.jobs.many import replay_payload_patch
+from cluster.api.jobs.write_route_helpers import propose
 from cluster.history.record_types import row_bytes
 from cluster.machine import views
 from cluster.machine.effects import Finished
@@ -195,12 +196,12 @@ async def test_a_replay_holds_only_a_part_of_the_merged_payloads(
         counts.append(len(held))
         return text
 
-    def with_plain_payload(command: Any, job_ids: list[int], payload: bytes) -> Any:
-        return with_payload(command, job_ids, bytes(payload))
+    def with_plain_payload(services: Any, command: Any) -> Any:
+        changes = replace(command.changes, payload=bytes(command.changes.payload))
+        return propose(services, replace(command, changes=changes))
 
-    with_payload = replay_payload_patch._with_payload
     monkeypatch.setattr(replay_payload_patch, "merged_payload", counted)
-    monkeypatch.setattr(replay_payload_patch, "_with_payload", with_plain_payload)
+    monkeypatch.setattr(replay_payload_patch, "propose", with_plain_payload)
     job_ids = await bury_documents(api, {"text": payload_of(20)})
     answer = await api("POST", "/v1/dlq/replay", {"ids": job_ids, "payload_merge": {"a": 1}})
     assert answer.json["count"] == len(job_ids)
