@@ -20,6 +20,7 @@ READ_ONLY_FIELDS = frozenset({
     "schedule_id", "job_id", "status", "ended_reason", "explanation", "version", "next_run",
     "next_nominal", "last_run", "last_job_id", "run_count", "skipped_count", "running",
     "running_jobs", "buffered", "recent", "created_at", "created_by", "starts", "late_dates",
+    "warnings",
 })  # fmt: skip
 
 
