@@ -164,6 +164,7 @@ def core_status(core: RaftCore) -> dict[str, object]:
         "members_epoch": members.epoch,
         "standing": own_member.standing if own_member is not None else "none",
         "voters": len(members.voters),
+        "is_voter": core.config.node_id in members.voters,
         **core.counters.view(),
     }
 

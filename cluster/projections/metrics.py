@@ -392,6 +392,7 @@ GAUGE_HELP = {
     "quorate_raft_fsyncs": "Syncs of the journal to disk",
     "quorate_raft_is_leader": "1 if this node is the leader",
     "quorate_raft_is_leader_ready": "1 if this node is the leader and accepts writes",
+    "quorate_raft_is_voter": "1 if this node is a member that votes",
     "quorate_raft_journal_bytes": "Size of the journal on disk",
     "quorate_raft_journal_bytes_written": "Bytes written to the journal",
     "quorate_raft_last_index": "Index of the last entry in this node's log",

@@ -36,6 +36,17 @@ groups:
           summary: Prometheus finds no node of the cluster
           description: Check that the nodes exist, and that a scrape job with the name "quorate" selects them.
 
+      # A pending or deleted pod is no target. Standbys and learners must not make up for it.
+      - alert: QuorateVoterMissing
+        expr: >-
+          max by (job, namespace, service, cell) (quorate_raft_voters)
+          - count by (job, namespace, service, cell) (up{job="quorate"} unless quorate_raft_is_voter == 0) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Prometheus does not find {{ $value }} of the cluster's voting nodes"
+          description: "The next failure may stop the cluster. Run `quorate cluster status`, and start or replace the missing node."
+
       - alert: QuorateNodeDown
         expr: up{job="quorate"} == 0
         for: 1m

@@ -379,3 +379,29 @@ tests:
             exp_annotations:
               summary: The event loop of a is 100% busy
               description: Requests and jobs wait for this node. Give it a faster core of its own, submit jobs in batches, or add a cell.
+
+  # A voter of the cell x leaves the targets for good, and one of y only for a restart.
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="quorate",cell="x",instance="a"}', values: "1x30"}
+      - {series: 'quorate_raft_voters{job="quorate",cell="x",instance="a"}', values: "3x30"}
+      - {series: 'quorate_raft_is_voter{job="quorate",cell="x",instance="a"}', values: "1x30"}
+      - {series: 'up{job="quorate",cell="x",instance="b"}', values: "1x30"}
+      - {series: 'up{job="quorate",cell="x",instance="c"}', values: "1x10 stale"}
+      - {series: 'up{job="quorate",cell="x",instance="standby"}', values: "1x30"}
+      - {series: 'quorate_raft_voters{job="quorate",cell="x",instance="standby"}', values: "3x30"}
+      - {series: 'quorate_raft_is_voter{job="quorate",cell="x",instance="standby"}', values: "0x30"}
+      - {series: 'up{job="quorate",cell="y",instance="a"}', values: "1x30"}
+      - {series: 'quorate_raft_voters{job="quorate",cell="y",instance="a"}', values: "3x30"}
+      - {series: 'quorate_raft_is_voter{job="quorate",cell="y",instance="a"}', values: "1x30"}
+      - {series: 'up{job="quorate",cell="y",instance="b"}', values: "1x30"}
+      - {series: 'up{job="quorate",cell="y",instance="c"}', values: "1x10 stale _x2 1x17"}
+    alert_rule_test:
+      - {alertname: QuorateVoterMissing, eval_time: 13m}
+      - alertname: QuorateVoterMissing
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: quorate, cell: x}
+            exp_annotations:
+              summary: Prometheus does not find 1 of the cluster's voting nodes
+              description: "The next failure may stop the cluster. Run `quorate cluster status`, and start or replace the missing node."
