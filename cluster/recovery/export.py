@@ -69,6 +69,7 @@ def job_request(
         "logical_time": logical and _nonempty({
             "nominal_at": time_text(logical.nominal_ms), "timezone": logical.timezone,
             "interval_start": time_text(logical.start_ms), "schedule_id": logical.schedule_id,
+            "start_timezone": logical.start_timezone,
         }),
     }  # fmt: skip
     request |= {"unique_key": default_key, **_nonempty(optional)}

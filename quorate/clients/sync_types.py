@@ -155,7 +155,7 @@ class SyncSchedules:
     def skip(self, schedule_id: str, start: date | str, end: date | str, *, dry_run: bool=False) -> SkippedDates:
         """Accepts the dates of a range that have failed, are missing or are stale. They are then no longer late, and `depends_on_past` does not wait for them."""
         ...
-    def record_use(self, schedule_id: str, start: datetime, end: datetime, *, step: str | None=None) -> None:
+    def record_use(self, schedule_id: str, start: datetime, end: datetime, *, step: str | None=None, waiting: bool=False) -> None:
         """Records that the current job's run uses this schedule's data from `start` to `end`. If that data is repeated, the run's date becomes stale. `sensors.schedule_run` calls this. Outside a scheduled run, it does nothing."""
         ...
     def backfills(self, schedule_id: str, *, consistency: Consistency | None=None) -> Sequence[BackfillProgress]:

@@ -10,7 +10,7 @@ from datetime import date, datetime, timedelta
 from functools import cache
 from typing import TYPE_CHECKING, NamedTuple
 
-from ..errors import AccessDenied, Conflict, NotFound, QuorateError
+from ..errors import AccessDenied, Conflict, NotFound, QuorateError, ValidationError
 from ..wire.compatibility import SENSOR_DAYS, Mode
 from ..wire.parsing.cron.zones import load_zone
 from ..wire.schedule_logical_time import DataInterval, LogicalTime, local_time
@@ -27,10 +27,12 @@ UNIX_DAY = date(1970, 1, 1)
 
 
 class Awaited(NamedTuple):
-    """The runs to wait for, oldest first. `gap` says what is missing besides them."""
+    """The runs to wait for, oldest first. `gap` says what is missing besides them, and
+    `missing` has moments at which awaited intervals end or are under way."""
 
     runs: list[RunDate]
     gap: str = ""
+    missing: tuple[datetime, ...] = ()
 
 
 class Upstream:
@@ -41,6 +43,7 @@ class Upstream:
 
     async def _list(self, start: date, end: date) -> Awaited:
         runs, gap, cursor = list["RunDate"](), "", None
+        missing: tuple[datetime, ...] = ()
         while True:
             page = await self._schedules.dates(
                 self._id,
@@ -53,9 +56,10 @@ class Upstream:
             )
             runs += page.items
             if page.not_started:
+                missing = tuple(page.not_started)
                 gap = f"the schedule's run of {page.not_started[0].isoformat()} has not started"
             if not (cursor := page.next_cursor):
-                return Awaited(runs[::-1], gap)
+                return Awaited(runs[::-1], gap, missing)
 
     async def _planned(self, start: datetime, end: datetime) -> list[RunDate]:
         """Returns the intervals that end from `start` until before `end`."""
@@ -63,9 +67,12 @@ class Upstream:
 
     async def named(self, when: date) -> Awaited:
         """Returns the runs of a date, or the run of one occurrence."""
-        runs, gap = await self._list(when, when + MOMENT if isinstance(when, datetime) else when)
+        end = when + MOMENT if isinstance(when, datetime) else when
+        runs, gap, missing = await self._list(when, end)
+        if isinstance(when, datetime):
+            missing = (when,)
         runs = [run for run in runs if run.kind != "triggered"] or runs
-        return Awaited(runs, gap if runs else "the schedule's run has not started")
+        return Awaited(runs, gap if runs else "the schedule's run has not started", missing)
 
     async def of_day(self, day: date, own: LogicalTime | None, mode: Mode) -> Awaited:
         """Returns the runs of a date. If there are several and the day is over for the waiting run,
@@ -81,7 +88,7 @@ class Upstream:
             return found
         covering = await self.covering(DataInterval(start, end))
         runs = {_end(run): run for run in (*found.runs, *covering.runs)}
-        return Awaited([runs[end] for end in sorted(runs)], covering.gap)
+        return Awaited([runs[end] for end in sorted(runs)], covering.gap, covering.missing)
 
     async def covering(self, interval: DataInterval) -> Awaited:
         """Returns the intervals that overlap this one."""
@@ -93,13 +100,15 @@ class Upstream:
                     runs.append(later[0])
                     break
         covered = interval.start
+        missing = (interval.start + MOMENT, interval.end)
         for run in runs:
             if run.interval_start is not None and run.interval_start > covered:
                 gap = f"no run covers the time from {covered.isoformat()}: backfill that date"
-                return Awaited(runs, gap)
+                return Awaited(runs, gap, missing)
             covered = _end(run)
         if covered < interval.end:
-            return Awaited(runs, f"no run has started for the time from {covered.isoformat()}")
+            gap = f"no run has started for the time from {covered.isoformat()}"
+            return Awaited(runs, gap, missing)
         return Awaited(runs)
 
     async def ending_at(self, moment: datetime) -> Awaited:
@@ -130,6 +139,20 @@ class Upstream:
         first, end = runs[0], _end(runs[-1])
         await self._record(min(first.interval_start or end, _end(first) - MOMENT), end)
 
+    async def record_wait(self, awaited: Awaited) -> None:
+        """Tells the cluster what the current job waits for, in case its run goes on without it."""
+        ends = [*awaited.missing, *(_end(run) for run in awaited.runs if run.kind != "triggered")]
+        if not ends:
+            return
+        try:
+            await self._schedules.record_use(
+                self._id, min(ends) - MOMENT, max(ends), step=self._step, waiting=True
+            )
+        except QuorateError as error:
+            # Older nodes reject the field. `record_use` warns of the other refusals.
+            if not (_is_refusal(error) or isinstance(error, ValidationError)):
+                raise
+
     async def record_absence(self, moment: datetime) -> None:
         """Tells the cluster that the current job's run has found no interval that ends at this
         time. A backfill of that interval then makes the run's date stale."""
@@ -139,10 +162,14 @@ class Upstream:
         try:
             await self._schedules.record_use(self._id, start, end, step=self._step)
         except QuorateError as error:
-            is_refused = isinstance(error, AccessDenied | Conflict | NotFound)
-            if not (is_refused or error.code == "feature_level" or error.status == 405):
+            if not _is_refusal(error):
                 raise
             _warn_of_unrecorded_use(self._id, error.code)
+
+
+def _is_refusal(error: QuorateError) -> bool:
+    is_refused = isinstance(error, AccessDenied | Conflict | NotFound)
+    return is_refused or error.code == "feature_level" or error.status == 405
 
 
 @cache

@@ -180,9 +180,15 @@ def file(path: str | os.PathLike[str], **storage_options: Any) -> Sensor[list[st
                 f"{error}. Install 'quorate[stores]' and the fsspec package for this URL scheme."
             ) from None
         is_there = filesystem.isfile if only_files else filesystem.exists
+        found = filesystem.glob(inner_path, detail=True)
+        if pattern.endswith("**/"):
+            for name in filesystem.glob(inner_path.rstrip("/").removesuffix("/**")):
+                found.pop(name, None)
         names = (
             name
-            for name, info in filesystem.glob(inner_path, detail=True).items()
+            for name, info in found.items()
+            # An object store lists the marker of a folder as a file.
+            if not (name.endswith("/") and info["type"] == "file" and not info.get("size"))
             if (is_there(name) if info.get("islink") else not only_files or info["type"] == "file")
         )
         return sorted(map(filesystem.unstrip_protocol, names)) or None
@@ -490,10 +496,13 @@ class _RunSensor(Sensor[list["RunDate"]]):
 
     async def _runs(self, client: Client) -> list[RunDate]:
         upstream = Upstream(client, self._id, self._step)
-        runs, gap = await self._find(upstream)
+        awaited = await self._find(upstream)
+        runs, gap, _ = awaited
         if self._step is not None and any(run.job_id for run in runs):
             raise NonRetryable(f"The schedule {self._id} starts jobs, which have no steps.")
         unfinished = [run for run in runs if not self._is_done(run, upstream.status_of(run))]
+        if unfinished or gap:
+            await upstream.record_wait(awaited)
         for run in unfinished:
             if self._fail_fast and run.status in FAILURE_STATUSES and not run.is_queued:
                 raise NonRetryable(

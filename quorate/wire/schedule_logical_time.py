@@ -39,12 +39,14 @@ class DataInterval(NamedTuple):
 
 class LogicalTime(Struct, array_like=True, frozen=True, gc=False):
     """The occurrence that a job works for. Times are epoch milliseconds. `start_ms` is the previous
-    occurrence, or 0 if the run was queued by a release that did not record it."""
+    occurrence, or 0 if the run was queued by a release that did not record it. If the schedule's
+    time zone has changed during the interval, `start_timezone` is the earlier zone."""
 
     nominal_ms: int
     start_ms: int = 0
     timezone: str = "UTC"
     schedule_id: str = ""
+    start_timezone: str = ""
 
     @property
     def nominal_at(self) -> datetime:
@@ -58,17 +60,20 @@ class LogicalTime(Struct, array_like=True, frozen=True, gc=False):
     def data_interval(self) -> DataInterval | None:
         if not self.start_ms:
             return None
-        return DataInterval(local_time(self.start_ms, self.timezone), self.nominal_at)
+        start = local_time(self.start_ms, self.start_timezone or self.timezone)
+        return DataInterval(start, self.nominal_at)
 
     def texts(self) -> dict[str, str]:
         """Returns the run's dates and times in ISO 8601 format, by placeholder name
         (`PLACEHOLDER_NAMES`)."""
-        return {**_texts(self.nominal_ms, self.start_ms, self.timezone)}
+        return {**_texts(self.nominal_ms, self.start_ms, self.timezone, self.start_timezone)}
 
     def request(self) -> dict[str, str]:
         """Returns the field `logical_time` of a request that passes this time on to other work."""
         texts = self.texts()
         times = {name: texts[name] for name in ("nominal_at", "interval_start") if name in texts}
+        if self.start_timezone:
+            times["start_timezone"] = self.start_timezone
         return times | {"timezone": self.timezone, "schedule_id": self.schedule_id}
 
     @classmethod
@@ -78,7 +83,8 @@ class LogicalTime(Struct, array_like=True, frozen=True, gc=False):
             round(datetime.fromisoformat(fields[name]).timestamp() * 1000) if name in fields else 0
             for name in ("nominal_at", "interval_start")
         )
-        return cls(nominal_ms, start_ms, fields["timezone"], fields["schedule_id"])
+        start_timezone = fields.get("start_timezone", "")
+        return cls(nominal_ms, start_ms, fields["timezone"], fields["schedule_id"], start_timezone)
 
     def environment(self) -> dict[str, str]:
         """Returns the environment variables for a command or a container."""
@@ -90,7 +96,7 @@ class LogicalTime(Struct, array_like=True, frozen=True, gc=False):
         only occur inside a JSON string, and no value needs escaping."""
         if b"{{" not in payload:
             return payload
-        texts = _texts(self.nominal_ms, self.start_ms, self.timezone)
+        texts = _texts(self.nominal_ms, self.start_ms, self.timezone, self.start_timezone)
         return PLACEHOLDER.sub(
             lambda found: texts.get(found[1].decode(), "").encode() or found[0], payload
         )
@@ -110,11 +116,11 @@ def local_time(instant_ms: int, zone_name: str) -> datetime:
 
 
 @lru_cache(maxsize=256)
-def _texts(nominal_ms: int, start_ms: int, zone_name: str) -> dict[str, str]:
+def _texts(nominal_ms: int, start_ms: int, zone_name: str, start_zone_name: str) -> dict[str, str]:
     end = local_time(nominal_ms, zone_name)
     texts = {"run_date": end.date().isoformat(), "nominal_at": end.isoformat()}
     if start_ms:
-        start = local_time(start_ms, zone_name)
+        start = local_time(start_ms, start_zone_name or zone_name)
         texts["interval_start"], texts["interval_end"] = start.isoformat(), end.isoformat()
         texts["interval_start_date"] = start.date().isoformat()
     return texts

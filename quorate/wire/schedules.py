@@ -174,12 +174,14 @@ class SkipDatesRequest(Request, kw_only=True):
 
 class UseRequest(Request, kw_only=True):
     """Says that the run with `logical_time` uses the intervals that overlap a time range. `step` is
-    set if the run has waited for only that step."""
+    set if the run has waited for only that step. `waiting_job_id` is set while that job still
+    waits for the intervals."""
 
     from_: Instant = field(name="from")
     to: Instant
     logical_time: LogicalTimeRequest
     step: Annotated[str, Meta(max_length=256)] = ""
+    waiting_job_id: Annotated[str, Meta(pattern=r"^[1-9][0-9]{0,17}$")] | None = None
 
 
 # -- definitions ---------------------------------------------------------------------------------

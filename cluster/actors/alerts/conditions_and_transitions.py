@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import NamedTuple
 
-from cluster.machine.alerts.table import Alert, AlertTransition, Incident
+from cluster.machine.alerts.table import Alert, AlertTransition, Cause, Incident
 from cluster.machine.base.feature_levels import LEVEL_14
 from cluster.machine.feature_level_support import LEVEL_12, LEVEL_13
+from cluster.machine.schedules.ledger import Interval
 from cluster.projections.outcome_counts_for_alerts import TENANT_TASK
 
 REMINDER_MS = 86_400_000
@@ -70,10 +72,18 @@ WATCHES: dict[str, AlertMetric] = {
 
 
 class MetricReading(NamedTuple):
-    """A measured value and a sentence that describes it."""
+    """A measured value and a sentence that describes it.
+
+    `causes` has what makes up the value, each with the words or the date that name it. A new cause
+    ends an acknowledgement. With `announces_causes`, it also notifies without one. `repairs` has
+    the causes that somebody is repairing: they stay known, but are never new.
+    """
 
     value: float
     text: str
+    causes: Mapping[Cause, str | Interval] = {}
+    announces_causes: bool = False
+    repairs: tuple[Cause, ...] = ()
 
 
 def covers_subject(alert: Alert, subject: str) -> bool:

@@ -14,9 +14,11 @@ from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any
 
 from cluster.actors.actor import Actor
+from cluster.actors.alerts.causes import causes_to_record, new_causes, text_with_news
 from cluster.actors.alerts.conditions_and_transitions import (
     WATCHES,
     WILDCARD,
+    MetricReading,
     covers_subject,
     is_threshold_reached,
     is_wildcard,
@@ -28,6 +30,7 @@ from cluster.actors.alerts.incident_commands import (
     escalation_command,
     transition_commands,
 )
+from cluster.actors.alerts.lost_subjects import lost_subject, returned_subject
 from cluster.actors.alerts.watched_values import AlertMeasurements, success_record_interval_ms
 from cluster.actors.applications.code_fit import CodeFit
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
@@ -38,13 +41,14 @@ from cluster.clock import Clock
 from cluster.machine import views
 from cluster.machine.alerts.table import (
     Alert,
+    Cause,
     DescribeIncident,
     Incident,
     NoteSuccess,
     escalations,
     incident_responses,
 )
-from cluster.machine.base.feature_levels import LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_14, LEVEL_15
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.checkins import HearCheckin, checkins
 from cluster.machine.feature_level_support import LEVEL_12
@@ -154,11 +158,14 @@ class AlertEvaluator(Actor):
         self._baselines: Baselines | None = None  # Created when an alert first needs them.
         # By incident id, since when the threshold is not reached.
         self._clear_since_ms: dict[int, int] = {}
-        self._new_texts: dict[int, str] = {}  # By incident id, until the end of a round.
+        # By incident id, since when it has a cause that it has not recorded.
+        self._new_cause_since_ms: dict[int, int] = {}
+        self._descriptions: list[DescribeIncident] = []  # until the end of a round
         self._evaluated_ms = self._led_since_ms = 0
 
     async def on_start(self) -> None:
         self._clear_since_ms.clear()
+        self._new_cause_since_ms.clear()
         self._evaluated_ms = self._led_since_ms = self._now_ms()
         self._schedule_check(CHECK_INTERVAL_S)
 
@@ -187,7 +194,7 @@ class AlertEvaluator(Actor):
         measures.led_since_ms = self._led_since_ms
         if self._raft.state.tables.applications.by_name:
             measures.code_fit = CodeFit(lambda: self._raft.state, self._proposer.sealer.data_keys)
-        self._new_texts = {}
+        self._descriptions = []
         rankings = Rankings(measures, slicer)
         # Also evaluate the subjects of open incidents, which an edited alert may no longer cover.
         open_subjects: dict[str, dict[str, None]] = {}
@@ -233,8 +240,8 @@ class AlertEvaluator(Actor):
                 )
             if incident_subjects and not is_paused:
                 await self._escalate(alert, incident_subjects)
-        if texts := self._new_texts:
-            await self._proposer.propose_all([DescribeIncident(*each) for each in texts.items()])
+        if self._descriptions:
+            await self._proposer.propose_all([*self._descriptions])
 
     async def _escalate(self, alert: Alert, subjects: Iterable[str]) -> None:
         """Escalate the incidents that nobody has acknowledged in time. An incident whose condition
@@ -290,30 +297,64 @@ class AlertEvaluator(Actor):
                     subject, incident, "over", "the alert no longer watches this subject"
                 )
             ]
-        reading = measures.read(alert, subject)
+        lost = lost_subject(self._raft.state, alert)
+        reading = lost or measures.read(alert, subject) or returned_subject(incident)
         if reading is None:
             return []  # The value is unknown, so the incident keeps its state.
-        reached, now_ms, clear_for_ms = is_threshold_reached(alert, reading), self._now_ms(), 0
+        reached = lost is not None or is_threshold_reached(alert, reading)
+        now_ms, clear_for_ms = self._now_ms(), 0
         if incident is not None:
             if reached:
                 self._clear_since_ms.pop(incident.id, None)
             else:
+                self._new_cause_since_ms.pop(incident.id, None)
                 clear_for_ms = now_ms - self._clear_since_ms.setdefault(incident.id, now_ms)
         move = next_transition(
             alert, incident, reached=reached, clear_for_ms=clear_for_ms, now_ms=now_ms
         )
         if reached and incident is not None and incident.fired_ms:
-            self._note_cause(alert, incident, reading.text[:TEXT_CHARACTERS_MAX])
-        table = incident_responses(self._raft.state)
-        if move == "reminder" and incident is not None and table.of(incident.id).acknowledged_ms:
+            return self._follow_causes(alert, incident, reading, is_reminder_due=move is not None)
+        if move is None:
             return []
-        return [] if move is None else [PlannedTransition(subject, incident, move, reading.text)]
+        return [PlannedTransition(subject, incident, move, reading.text, self._causes(reading))]
 
-    def _note_cause(self, alert: Alert, incident: Incident, text: str) -> None:
-        """Keep the text of an incident about late dates current, because it says what to repair."""
-        names_date = alert.scope == "schedule" and alert.watch in ("failures", "deadline")
-        if names_date and text != incident.text and self._raft.state.level >= LEVEL_14:
-            self._new_texts[incident.id] = text
+    def _causes(
+        self, reading: MetricReading, known: Sequence[Cause] | None = None
+    ) -> tuple[Cause, ...] | None:
+        return causes_to_record(reading, known) if self._raft.state.level >= LEVEL_15 else None
+
+    def _follow_causes(
+        self, alert: Alert, incident: Incident, reading: MetricReading, *, is_reminder_due: bool
+    ) -> list[PlannedTransition]:
+        """Return the notification that a firing incident needs, as a list of at most one."""
+        is_acknowledged = incident_responses(self._raft.state).of(incident.id).acknowledged_ms > 0
+        new = [] if incident.causes is None else new_causes(reading, incident.causes)
+        if new and (is_acknowledged or reading.announces_causes):
+            now_ms = self._now_ms()
+            if now_ms - self._new_cause_since_ms.setdefault(incident.id, now_ms) >= alert.for_ms:
+                news = PlannedTransition(
+                    incident.subject,
+                    incident,
+                    "firing" if is_acknowledged else "reminder",
+                    text_with_news(reading, new),
+                    self._causes(reading, incident.causes),
+                    has_new_cause=True,
+                )
+                return [news]
+        else:
+            self._new_cause_since_ms.pop(incident.id, None)
+            self._describe(incident, reading)
+        if is_reminder_due and not is_acknowledged:
+            return [PlannedTransition(incident.subject, incident, "reminder", reading.text)]
+        return []
+
+    def _describe(self, incident: Incident, reading: MetricReading) -> None:
+        """Keep an incident's causes current, and a text about dates, which says what to repair."""
+        text = reading.text[:TEXT_CHARACTERS_MAX]
+        causes = self._causes(reading, incident.causes)
+        is_outdated = reading.announces_causes and text not in incident.text
+        if (is_outdated or causes != incident.causes) and self._raft.state.level >= LEVEL_14:
+            self._descriptions.append(DescribeIncident(incident.id, text, causes))
 
     async def _propose_transitions(
         self, alert: Alert, transitions: Sequence[PlannedTransition]
@@ -323,6 +364,8 @@ class AlertEvaluator(Actor):
                 transition_commands(self._raft.state, alert, transitions)
             )
         for transition in transitions:
+            if transition.incident is not None:
+                self._new_cause_since_ms.pop(transition.incident.id, None)
             if transition.to == "over" and transition.incident is not None:
                 self._clear_since_ms.pop(transition.incident.id, None)
 

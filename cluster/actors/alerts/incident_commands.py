@@ -11,12 +11,14 @@ from collections.abc import Container, Sequence
 from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from cluster.actors.alerts.watched_values import NOTIFY, QUEUE
 from cluster.machine.alerts.table import (
     AcknowledgeIncident,
     Alert,
     AlertTransition,
+    Cause,
     EscalateIncident,
     Escalation,
     Incident,
@@ -38,6 +40,8 @@ NOTIFICATION_SPEC = JobSpec(
 )
 PAGING_KINDS: tuple[str, ...] = ("pagerduty",)  # The kinds of channels that page people.
 CHANNEL_KINDS = ("webhook", "slack", "email", *PAGING_KINDS)
+KEYED_KINDS = ("webhook", *PAGING_KINDS)  # Their receivers may track each incident by its key.
+REPLACED = "the condition has a new cause, so a new incident replaces this one"
 NOTIFIED_CHANNELS_MAX = 100  # Channels per incident.
 # Above SEPARATE_MESSAGES_MAX simultaneous messages of one alert, one summary names up to NAMED_MAX
 # subjects.
@@ -54,13 +58,40 @@ class PlannedTransition(NamedTuple):
     incident: Incident | None
     to: AlertTransition
     text: str
+    causes: tuple[Cause, ...] | None = None
+    has_new_cause: bool = False
 
 
 def transition_commands(
     state: State, alert: Alert, transitions: Sequence[PlannedTransition]
 ) -> list[MoveIncident]:
     """Build the commands for incidents that make the same transition. If there are many, one
-    summary message covers them all."""
+    summary message covers them all. An incident that fires again is replaced by a new incident,
+    because a paging service stays silent for a key that has been acknowledged."""
+    resolutions = [
+        PlannedTransition(each.subject, each.incident, "over", REPLACED)
+        for each in transitions
+        if _is_replaced(each)
+    ]
+    announced = {each.subject for each in _to_announce(state, resolutions)}
+    commands = [
+        _transition_command(
+            state, alert, each, KEYED_KINDS if each.subject in announced else (), ""
+        )
+        for each in resolutions
+    ]
+    for each, command in zip(transitions, _summarised(state, alert, transitions), strict=True):
+        commands.append(replace(command, moves=0) if _is_replaced(each) else command)
+    return commands
+
+
+def _is_replaced(transition: PlannedTransition) -> bool:
+    return transition.to == "firing" and transition.has_new_cause
+
+
+def _summarised(
+    state: State, alert: Alert, transitions: Sequence[PlannedTransition]
+) -> list[MoveIncident]:
     announced, key = _to_announce(state, transitions), ""
     kinds = {transition.subject: CHANNEL_KINDS for transition in announced}
     texts = {
@@ -148,7 +179,7 @@ def _to_announce(state: State, transitions: Sequence[PlannedTransition]) -> list
     by_group: dict[str, PlannedTransition] = {}
     for transition in transitions:
         row = transition.incident
-        if transition.to == "firing":
+        if transition.to == "firing" or transition.has_new_cause:
             by_group[transition.subject] = transition
         elif row is not None and (row.notified or row.job_ids):
             by_group.setdefault(_group_key(row), transition)
@@ -210,5 +241,13 @@ def _transition_command(
         )
     key = key if transition.to == "firing" else ""
     return MoveIncident(
-        alert.name, transition.subject, transition.to, move_count, text, messages, key, notified
+        alert.name,
+        transition.subject,
+        transition.to,
+        move_count,
+        text,
+        messages,
+        key,
+        notified,
+        transition.causes,
     )

@@ -15,11 +15,13 @@ from cluster.actors.schedules.reason_texts import (
     name_of,
     stale_text,
 )
+from cluster.machine.alerts.table import Cause
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.jobs import lifecycle
-from cluster.machine.schedules.ledger import MISSING, Interval, by_time
+from cluster.machine.schedules.ledger import FORGOTTEN, MISSING, Interval, Ledger, by_time
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow
+from cluster.policy.timing.catchup import PAUSED
 from quorate.wire.compatibility import LATE_DATES
 from quorate.wire.parsing.cron.zones import load_zone
 
@@ -45,7 +47,8 @@ def failed_intervals(state: State, row: ScheduleRow, now_ms: int) -> MetricReadi
     if not late:
         return MetricReading(0, "no run is late") if row.recent or lateness.ledger.keep else None
     others = f"{count} runs are late; " if count > 1 else ""
-    return MetricReading(count, others + _describe(state, row, late[-1]))
+    text = others + _describe(state, row, late[-1])
+    return _reading(count, text, lateness.ledger, late, now_ms)
 
 
 def missed_deadline(state: State, row: ScheduleRow, seconds: float, now_ms: int) -> MetricReading:
@@ -72,12 +75,43 @@ def missed_deadline(state: State, row: ScheduleRow, seconds: float, now_ms: int)
     if counts_all:
         due += reversed(ledger.between(row.created_ms, from_ms))
         due += (e for e in reversed(ledger.unsettled) if row.created_ms <= e.nominal_ms < until_ms)
+    missed = []
     for each in due:
         is_done = each.state == lifecycle.COMPLETED or each.first_success_ms
         if not (is_done or each.facts.is_skipped or lateness.is_retired(each)):
-            text = f"not done by {clock}, because {_describe(state, row, each)}"
-            return MetricReading(seconds, text)
+            missed.append(each)
+    if missed:
+        text = f"not done by {clock}, because {_describe(state, row, missed[0])}"
+        return _reading(seconds, text, ledger, missed, from_ms)
     return MetricReading(0, f"the runs that were due by {clock} have succeeded")
+
+
+def _reading(
+    value: float, text: str, ledger: Ledger, late: list[Interval], due_ms: int
+) -> MetricReading:
+    """Each late interval of a pipeline is a cause. A pause, and the failures of any other schedule,
+    are one cause for each calendar day. Intervals from `due_ms` on have just become due, so they
+    are new even under repair."""
+    if not ledger.keep:
+        return MetricReading(value, text, _newest_day("failures", late), announces_causes=True)
+    paused = [each for each in late if each.state == MISSING and each.reason == PAUSED]
+    causes = _newest_day("pause", paused)
+    repairs = []
+    for each in late:
+        cause = Cause("dates", each.begin_ms, each.nominal_ms)
+        if each.state == lifecycle.RUNNING and each.facts.is_repair and each.nominal_ms < due_ms:
+            repairs.append(cause)
+        # A forgotten range has merged dates that were known, and the time between them.
+        elif each.state != MISSING or each.reason not in (PAUSED, FORGOTTEN):
+            causes[cause] = each
+    return MetricReading(value, text, causes, announces_causes=True, repairs=tuple(repairs))
+
+
+def _newest_day(name: str, late: list[Interval]) -> dict[Cause, Interval]:
+    if not late:
+        return {}
+    newest = max(late, key=by_time)
+    return {Cause(name, end=day_of(newest.nominal_ms, newest.timezone)): newest}
 
 
 def _describe(state: State, row: ScheduleRow, interval: Interval) -> str:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from functools import cached_property
+from math import ceil
 from typing import TYPE_CHECKING
 
 from cluster.actors.alerts.conditions_and_transitions import MetricReading
@@ -13,7 +14,7 @@ from cluster.actors.applications.stranded_work import Stranded, stranded_jobs
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.payloads.encryption_envelopes import MARK
 from cluster.machine import views
-from cluster.machine.alerts.table import Alert
+from cluster.machine.alerts.table import Alert, Cause
 from cluster.machine.checkins import PROBLEM_CONDITIONS, Checkin, checkins
 from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE
 from cluster.machine.schedules.ledger_updates import ledger_of
@@ -31,6 +32,7 @@ RATE_JOBS_MIN = 10  # With fewer finished jobs, the failure rate is reported as 
 SUCCESS_INTERVAL_FRACTION, SUCCESS_INTERVAL_MIN_MS = 0.02, 10_000
 RUN_FAILED = "its last run failed"
 NAMED_MAX = 20
+DAY_MS = 86_400_000
 STRANDED_NAMED_MAX = 3
 REPORT_GRACE_MS = 30_000  # After a failover, check-in clients retry within this time.
 UNITS = ((86_400, "d"), (3_600, "h"), (60, "min"))
@@ -200,9 +202,8 @@ class AlertMeasurements:
             for at_ms in dict.fromkeys(lost_ms)
         )
         lost, workers = max(counts, key=lambda count: count[0] / count[1])
-        return MetricReading(
-            lost / workers, f"lost {lost} of {workers} workers in the last {window}"
-        )
+        text = f"lost {lost} of {workers} workers in the last {window}"
+        return MetricReading(lost / workers, text, {Cause("lost workers", end=lost): ""})
 
     @cached_property
     def _registered_ms(self) -> dict[tuple[tuple[str, ...], tuple[str, ...]], list[int]]:
@@ -217,9 +218,11 @@ class AlertMeasurements:
             count = views.queue(self._state, subject).ready
         else:
             count = sum(queue.ready for queue in self._queues.values())
-        return MetricReading(
-            count, f"{_jobs(count)} {'waits' if count == 1 else 'wait'} for a worker"
-        )
+        text = f"{_jobs(count)} {'waits' if count == 1 else 'wait'} for a worker"
+        if subject:
+            return MetricReading(count, text)
+        full = (name for name, queue in self._queues.items() if queue.ready >= alert.limit)
+        return MetricReading(count, text, _named("queue", full))
 
     @cached_property
     def due_ms(self) -> dict[str, int]:
@@ -231,9 +234,12 @@ class AlertMeasurements:
         others = (at_ms for name, at_ms in self.due_ms.items() if name != QUEUE)
         due_ms = self.due_ms.get(subject) if subject else min(others, default=None)
         seconds = 0.0 if due_ms is None else max(self._now_ms - due_ms, 0) / 1000
-        return MetricReading(
-            seconds, f"the oldest job that is due has waited for {format_duration(seconds)}"
-        )
+        text = f"the oldest job that is due has waited for {format_duration(seconds)}"
+        if subject:
+            return MetricReading(seconds, text)
+        limit_ms = self._now_ms - alert.limit * 1000
+        slow = (name for name, at_ms in self.due_ms.items() if name != QUEUE and at_ms <= limit_ms)
+        return MetricReading(seconds, text, _named("queue", slow))
 
     def _workers(self, alert: Alert, subject: str) -> MetricReading:
         pools = self._state.tables.workers.totals
@@ -242,7 +248,9 @@ class AlertMeasurements:
         if not alert.scope:
             count -= pools.serving_count("", NOTIFY)
         connected_text = "1 worker is connected" if count == 1 else f"{count} workers are connected"
-        return MetricReading(count, f"{connected_text}, but at least {alert.limit:g} should be")
+        text = f"{connected_text}, but at least {alert.limit:g} should be"
+        missing = Cause("missing workers", end=ceil(alert.limit) - count)
+        return MetricReading(count, text, {missing: ""})
 
     def _utilisation(self, alert: Alert, subject: str) -> MetricReading:
         slots = views.total_slots(self._state) - self._notifier_slots
@@ -271,7 +279,8 @@ class AlertMeasurements:
         if not found:
             return MetricReading(0, "a live version can run every job")
         text = "; ".join(each.text for each in found[:STRANDED_NAMED_MAX])
-        return MetricReading(sum(each.jobs for each in found), text)
+        causes = _named("task", (each.task for each in found))
+        return MetricReading(sum(each.jobs for each in found), text, causes)
 
     def _undos(self, alert: Alert, subject: str) -> MetricReading:
         """Count the workflows with a failed undo whose dead letter was not yet retried or
@@ -287,9 +296,9 @@ class AlertMeasurements:
             return MetricReading(0, "all failed workflows have been undone")
         last, count = rows[-1], len(rows)
         text = "1 workflow is" if count == 1 else f"{count} workflows are"
-        return MetricReading(
-            count, f"{text} not completely undone; the latest is {last.id} ({last.name})"
-        )
+        text += f" not completely undone; the latest is {last.id} ({last.name})"
+        causes = {Cause("workflows", each.id - 1, each.id): f"workflow {each.id}" for each in rows}
+        return MetricReading(count, text, causes)
 
     def _checkins(self, alert: Alert, subject: str) -> MetricReading | None:
         """Measure whether one check-in is unhealthy or, without a subject, how many are."""
@@ -298,12 +307,12 @@ class AlertMeasurements:
             row = table.find(subject)
             if row is None:
                 return MetricReading(0, "the check-in no longer exists")
-            is_unhealthy = row.condition(self._now_ms) in PROBLEM_CONDITIONS
-            return (
-                None
-                if self._may_retry_soon(row)
-                else MetricReading(is_unhealthy, describe_checkin(row, self._now_ms))
-            )
+            if self._may_retry_soon(row):
+                return None
+            condition = row.condition(self._now_ms)
+            cause = Cause(condition, end=row.heard_ms // DAY_MS)
+            text = describe_checkin(row, self._now_ms)
+            return MetricReading(condition in PROBLEM_CONDITIONS, text, {cause: ""})
         if any(map(self._may_retry_soon, table.rows())):
             return None
         unhealthy = [
@@ -311,7 +320,8 @@ class AlertMeasurements:
         ]
         text = "1 check-in is" if len(unhealthy) == 1 else f"{len(unhealthy)} check-ins are"
         names = f": {', '.join(unhealthy[:NAMED_MAX])}" if unhealthy else ""
-        return MetricReading(len(unhealthy), f"{text} late, failed or running for too long{names}")
+        text += f" late, failed or running for too long{names}"
+        return MetricReading(len(unhealthy), text, _named("check-in", unhealthy))
 
     def _may_retry_soon(self, row: Checkin) -> bool:
         """Return whether the check-in may be late only because there was no leader. In that case
@@ -359,6 +369,10 @@ def describe_checkin(row: Checkin, now_ms: int) -> str:
             return f"{RUN_FAILED}; `quorate checkins show` has its message"
         return f"{RUN_FAILED}: {row.message}" if row.message else RUN_FAILED
     return "it checks in on time"
+
+
+def _named(kind: str, names: Iterable[str]) -> dict[Cause, str]:
+    return {Cause(f"{kind} {name}"): f"{kind} {name}" for name in names}
 
 
 def _jobs(count: int) -> str:

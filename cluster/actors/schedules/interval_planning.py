@@ -141,7 +141,7 @@ class IntervalPlanner:
             until_ms = min(until_ms, later.begin_ms + 1)
             is_planned = earlier is not None or later.start_ms >= self._plan.start_ms
             if later.begin_ms == later.start_ms and is_planned:
-                day = day_of(later.start_ms, later.timezone)
+                day = day_of(later.start_ms, later.start_zone)
                 is_daily = yield from self._is_daily(day)
                 until_ms = min(until_ms, later.start_ms, *[self._midnight(day)] * is_daily)
                 edge = [later.start_ms] if later.start_ms in times else []
@@ -162,7 +162,7 @@ class IntervalPlanner:
             for begin_ms, end_ms in pairwise((start_ms, *ends, *edge))
         ]
         if edge and later is not None:
-            found[-1].timezone = later.timezone
+            found[-1].timezone = later.start_zone
         return found
 
     def divide(self, whole: Interval, times: range, count_max: int) -> Steps[list[Interval]]:

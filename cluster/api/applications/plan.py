@@ -34,6 +34,7 @@ from cluster.api.applications.manifest import (
     version_without_outline,
 )
 from cluster.api.applications.plan_warnings import (
+    alert_warnings,
     caller_warnings,
     schedule_warnings,
     workflow_warnings,
@@ -103,6 +104,7 @@ async def plan_deploy(
     if current is not None:
         warnings += await slicer.run(caller_warnings(state, current, current_tasks, version, tasks))
         warnings += await workflow_warnings(graphs, current, version)
+        warnings += alert_warnings(state, current, version)
     if not all(are_comparable(task, current_tasks.get(key, task)) for key, task in tasks.items()):
         notes.append(OTHER_SDK)
     notes += [*switch.warnings, *shared_task_warnings(state, row.name, outline)]

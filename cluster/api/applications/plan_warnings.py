@@ -1,9 +1,11 @@
-"""The findings of a plan that concern no stored work: callers, and schedules that would stop."""
+"""The findings of a plan that concern no stored work: callers, alerts and stopped schedules."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from cluster.actors.alerts.conditions_and_transitions import describe_scope
+from cluster.actors.alerts.lost_subjects import has_subject
 from cluster.actors.applications.call_comparison import call_problem, position_problem
 from cluster.actors.applications.stranded_work import Footprint
 from cluster.api.access.principals import PRINCIPAL
@@ -78,6 +80,18 @@ def schedule_warnings(
             yield _warning(f"references:{name}", f"{text}. {advice}")
 
 
+def alert_warnings(state: State, old: Version, new: Version) -> Iterator[FindingView]:
+    """Finds the alerts on a task or queue that would leave the code."""
+    for alert in state.tables.alerts.rows():
+        is_visible = alert.name.startswith(PRINCIPAL.get().prefix)
+        if is_visible and has_subject(old, alert) and not has_subject(new, alert):
+            name = without_tenant(alert.subject)
+            text = (
+                f"alert {without_tenant(alert.name)} watches {describe_scope(alert.scope)} {name}"
+            )
+            yield _warning(f"references:{name}", f"{text}, which would be gone. Change the alert")
+
+
 def _alerts(state: State, schedule_id: str) -> Iterator[str]:
     for alert in state.tables.alerts.rows():
         is_visible = alert.name.startswith(PRINCIPAL.get().prefix)
@@ -92,7 +106,7 @@ def _readers(state: State, schedule_id: str) -> Iterator[str]:
         if reader is None or reader.ended or not PRINCIPAL.get().sees(reader.spec.queue):
             continue
         recent = ledger.intervals[-RECENT_INTERVALS:]
-        inputs = (each for interval in recent for each in interval.facts.inputs)
+        inputs = (each for interval in recent for each in interval.facts.dependencies)
         if any(each.schedule_id == schedule_id and not each.event for each in inputs):
             yield reader.id
 

@@ -621,6 +621,8 @@ async def _logical_time_of(services: Services, view: JobView) -> LogicalTime | N
     ledger = ledger_of(services.raft.state, row)
     run = ledger.find_run(view.id, view.nominal_ms) or ledger.find(view.nominal_ms)
     if run is not None:
-        return LogicalTime(run.nominal_ms, run.start_ms, run.timezone, row.id)
+        return LogicalTime(
+            run.nominal_ms, run.start_ms, run.timezone, row.id, run.facts.start_timezone
+        )
     start_ms = await services.planner.interval_start(row.plan, row.id, view.nominal_ms)
     return LogicalTime(view.nominal_ms, start_ms, row.plan.timezone, row.id)

@@ -205,10 +205,13 @@ def logical_time_of(request: LogicalTimeRequest | None) -> LogicalTime | None:
     from quorate.wire.parsing.cron.errors import TimingError
     from quorate.wire.parsing.cron.zones import load_zone
 
-    try:
-        load_zone(request.timezone)
-    except TimingError as error:
-        raise validation_error("/logical_time/timezone", str(error)) from None
+    start_zone = request.start_timezone or ""
+    zones = {"timezone": request.timezone, "start_timezone": start_zone or request.timezone}
+    for name, zone in zones.items():
+        try:
+            load_zone(zone)
+        except TimingError as error:
+            raise validation_error(f"/logical_time/{name}", str(error)) from None
     start = request.interval_start
     nominal_ms = to_epoch_ms(request.nominal_at, "/logical_time/nominal_at")
     start_ms = 0 if start is None else to_epoch_ms(start, "/logical_time/interval_start")
@@ -223,7 +226,7 @@ def logical_time_of(request: LogicalTimeRequest | None) -> LogicalTime | None:
         )
     if request.schedule_id:
         check_label(request.schedule_id, "/logical_time/schedule_id")
-    return LogicalTime(nominal_ms, start_ms, request.timezone, request.schedule_id)
+    return LogicalTime(nominal_ms, start_ms, request.timezone, request.schedule_id, start_zone)
 
 
 def callback_of(request: LaterRequest | None, pointer: str, settings: Settings) -> Callback | None:

@@ -27,7 +27,7 @@ from cluster.api.schedules.runs_by_date import (
 )
 from cluster.api.schedules.stale_date_search import StaleDateSearch
 from cluster.machine import views
-from cluster.machine.base.feature_levels import LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_14, LEVEL_15
 from cluster.machine.command_results import Rejected
 from cluster.machine.schedules.commands import (
     BACKFILL_NOMINALS_MAX,
@@ -35,7 +35,15 @@ from cluster.machine.schedules.commands import (
     SkipIntervals,
     StartDatedBackfill,
 )
-from cluster.machine.schedules.ledger import INPUTS_MAX, TRIGGERED, Interval, Ledger, by_time
+from cluster.machine.schedules.ledger import (
+    INPUTS_MAX,
+    TRIGGERED,
+    Input,
+    Interval,
+    Ledger,
+    UnmetWait,
+    by_time,
+)
 from cluster.machine.schedules.ledger_updates import ledger_of
 from cluster.machine.schedules.overlap import assured_times
 from cluster.machine.schedules.start_and_stop_backfills import OPEN_MAX
@@ -60,8 +68,8 @@ def _schedule(state: State, schedule_id: str) -> views.ScheduleView:
     problems=("conflict", "feature_level"),
 )
 async def record_use(call: ApiRequest[wire.UseRequest, Query]) -> None:
-    """A sensor sends this when its wait ends. If an interval in the range is repeated later, the
-    run's date becomes stale. Nothing is recorded for a run that stands for no date."""
+    """A sensor sends this when it waits, and when its wait ends. If an interval in the range runs
+    later, the run's date becomes stale. Nothing is recorded for a run that stands for no date."""
     services, request = call.services, call.body
     upstream = _schedule(services.raft.state, call.path("schedule_id"))
     require_level(services.raft.feature_level, LEVEL_14, "recording a run's inputs needs")
@@ -72,12 +80,25 @@ async def record_use(call: ApiRequest[wire.UseRequest, Query]) -> None:
     if (user := origin_of(services.raft.state, request.logical_time)) is None:
         return
     command = NoteInput(user.schedule_id, user.nominal_ms, upstream.id, from_ms, until_ms, step)
+    if request.waiting_job_id is not None:
+        require_level(services.raft.feature_level, LEVEL_15, "recording the start of a wait needs")
+        command = replace(command, waiting_job_id=int(request.waiting_job_id))
+        if not _is_new_wait(services.raft.state, command):
+            return
     if await services.proposer.propose(command) is Rejected.TOO_MANY:
         raise ProblemError(
             "conflict",
             f"a run can record {INPUTS_MAX} upstream schedules and steps: wait for whole runs "
             "instead of their steps",
         )
+
+
+def _is_new_wait(state: State, command: NoteInput) -> bool:
+    """A sensor reports its wait with each check, and only the first report needs a log entry."""
+    interval = state.tables.ledgers.by_id[command.schedule_id].find_date(command.nominal_ms)
+    source = Input(command.upstream_id, command.from_ms, command.until_ms, command.step)
+    wait = UnmetWait(source, command.waiting_job_id)
+    return interval is not None and wait not in interval.facts.unmet
 
 
 @routes.add(

@@ -501,7 +501,7 @@ def _answer(
                 end=time_field(each.until_ms),
                 run_ids=[*map(str, each.run_ids)],
             )
-            for each in record.facts.inputs
+            for each in record.facts.dependencies
         ],
     )
 

@@ -23,7 +23,9 @@ from cluster.machine.schedules.ledger import (
 )
 from cluster.machine.schedules.lineage import Date, users_of
 from cluster.machine.schedules.overlap import assured_times
+from cluster.machine.schedules.sent_events import recorded_event
 from cluster.machine.state import State
+from quorate.wire.schedule_logical_time import LogicalTime
 
 WARNINGS_MAX = 20
 
@@ -197,6 +199,8 @@ class StaleDateSearch:
                 continue
             if used.schedule_id not in (ledger.schedule_id, *self._upstream[ledger.schedule_id]):
                 self._upstream[ledger.schedule_id].append(used.schedule_id)
+            if self._is_in_ledger(ledger, interval, used):
+                continue
             if (needed := (yield from self._senders_to_repeat(used))) == []:
                 continue
             text = _expiry_text(ledger, interval, used)
@@ -211,6 +215,40 @@ class StaleDateSearch:
         for sender in senders:
             yield from self._add(sender)
         return True
+
+    def expired_event(self, ledger: Ledger, intervals: list[Interval]) -> Yielding[str]:
+        """Describes the first event that a repeat of these dates would wait for in vain, or returns
+        "". Only the events that the dates have received before are known."""
+        self._found[ledger.schedule_id] = {each.nominal_ms: each for each in intervals}
+        for each in intervals:
+            recorded = ledger.find_date(each.nominal_ms)
+            for used in recorded.facts.inputs if recorded else ledger.assumed_inputs(each):
+                if not used.event or self._is_in_ledger(ledger, each, used):
+                    continue
+                if (yield from self._senders_to_repeat(used)) != []:
+                    return _expiry_text(ledger, each, used)
+            yield
+        return ""
+
+    def _is_in_ledger(self, ledger: Ledger, interval: Interval, used: Input) -> bool:
+        """Returns whether the producer's ledger would answer a date's wait for this event."""
+        workflow = self._state.tables.schedule_workflows.find(ledger.schedule_id)
+        time = LogicalTime(
+            interval.nominal_ms,
+            interval.start_ms,
+            interval.timezone,
+            start_timezone=ledger.zone_at(interval.start_ms),
+        )
+        waits = [step.wait for step in workflow.steps if step.wait] if workflow else []
+        answers = []
+        for wait in waits:
+            name = time.filled(wait.event.encode()).decode()
+            if name and used.event in (name, UNKNOWN_EVENT):
+                may_ask = name != wait.event and not wait.takes
+                answers.append(
+                    may_ask and recorded_event(self._state, name, interval, is_repeat=True)
+                )
+        return bool(answers) and all(answers)
 
     def _senders_to_repeat(self, used: Input) -> Yielding[list[Date] | None]:
         """Returns the dates that must run again for an event to arrive, or None if its sender is
@@ -237,7 +275,7 @@ class StaleDateSearch:
 
 def _sources_of(ledger: Ledger, interval: Interval) -> list[str]:
     """Returns the ids of the schedules that a date may have used, including its own."""
-    inputs = ledger.assumed_inputs(interval) if interval.is_range else interval.facts.inputs
+    inputs = ledger.assumed_inputs(interval) if interval.is_range else interval.facts.dependencies
     return [ledger.schedule_id, *(each.schedule_id for each in inputs)]
 
 

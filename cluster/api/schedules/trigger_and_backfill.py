@@ -51,6 +51,7 @@ from cluster.api.schedules.runs_by_date import (
     is_date,
     period_of,
 )
+from cluster.api.schedules.stale_date_search import StaleDateSearch
 from cluster.machine import views
 from cluster.machine.base.feature_levels import LEVEL_14
 from cluster.machine.base.schedule_timing_types import Gap
@@ -185,17 +186,17 @@ async def backfill_schedule(call: ApiRequest[wire.BackfillRequest, Query]) -> we
     checked_version(services, call.request, schedule_id)
     view = find(services, schedule_id)
     max_parallel = _max_parallel(services, view, request)
-    planned, headers = await _intervals(services, view, request), dict[str, str]()
+    planned = await _intervals(services, view, request)
+    warnings = []
     if not (is_strict(call) or request.current_timing or view.depends_on_past):
         by_plan = replace(request, current_timing=True, skip_succeeded=False)
         current = await _intervals(services, view, by_plan)
         if await TimeSlicer(services.clock).run(_match_to_recorded(current, planned)):
-            planned, headers = current, warning_headers(TIMING_WARNING)
-    chosen = [
-        each
-        for each in planned
-        if not (request.skip_succeeded and each.state == lifecycle.COMPLETED)
-    ]
+            planned = current
+            warnings.append(TIMING_WARNING)
+    chosen = [each for each in planned if not (request.skip_succeeded and _have_succeeded([each]))]
+    warnings += await _event_warnings(services, view, chosen)
+    headers = warning_headers(". ".join(warnings))
     nominals = [each.nominal_ms for each in chosen]
     occurrences, dates, slicer = list[Any](), list[str](), TimeSlicer(services.clock)
     for each in chosen:
@@ -248,6 +249,18 @@ async def backfill_schedule(call: ApiRequest[wire.BackfillRequest, Query]) -> we
     return respond(answer, 201, {"Location": location, **headers})
 
 
+async def _event_warnings(
+    services: Services, view: ScheduleView, chosen: list[Interval]
+) -> list[str]:
+    ledger = services.raft.state.tables.ledgers.by_id.get(view.id)
+    if ledger is None or view.workflow is None:
+        return []
+    search = StaleDateSearch(services.raft.state, downstream=False)
+    text = await TimeSlicer(services.clock).run(search.expired_event(ledger, chosen))
+    advice = "Such dates wait until you send their events again, or backfill their sender."
+    return [f"{text} {advice}"] if text else []
+
+
 async def _unrecorded_gaps(services: Services, view: ScheduleView) -> tuple[Gap, ...]:
     """Returns the missing intervals of a pipeline that its ledger lacks, as during a pause."""
     state = services.raft.state
@@ -286,7 +299,8 @@ def _match_to_recorded(current: list[Interval], recorded: list[Interval]) -> Yie
 
 
 def _have_succeeded(intervals: list[Interval]) -> bool:
-    return {each.state for each in intervals} == {lifecycle.COMPLETED}
+    is_any_stale = any(each.is_stale for each in intervals)
+    return {each.state for each in intervals} == {lifecycle.COMPLETED} and not is_any_stale
 
 
 async def _interval_start(services: Services, view: ScheduleView, nominal_ms: int) -> int:
@@ -354,7 +368,9 @@ async def _intervals(
     if not by_plan:
         raise validation_error("/to", "the range has too many runs for one backfill: split it")
     first_ms = await _interval_start(services, view, nominals[0]) if nominals else 0
-    states = {(each.start_ms, each.nominal_ms): each.state for each in recorded}
+    states = {
+        (each.start_ms, each.nominal_ms): each.state for each in recorded if not each.is_stale
+    }
     return [
         Interval(
             at_ms,

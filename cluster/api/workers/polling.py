@@ -130,10 +130,7 @@ def assignment_answer(job: Assignment, public_id: str | None) -> AssignmentAnswe
 def _logical_time_of(job: Assignment) -> dict[str, str] | UnsetType:
     if job.logical is None:
         return UNSET
-    names = {
-        "timezone": job.logical.timezone,
-        "schedule_id": without_tenant(job.logical.schedule_id),
-    }
+    names = job.logical.request() | {"schedule_id": without_tenant(job.logical.schedule_id)}
     return job.logical.texts() | names
 
 

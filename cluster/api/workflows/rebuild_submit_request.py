@@ -60,6 +60,7 @@ def rebuild_request(command: SubmitWorkflow, decrypt: Decrypt) -> Fields | None:
         request["logical_time"] = _nonempty(
             nominal_at=time_text(logical.nominal_ms), interval_start=time_text(logical.start_ms),
             timezone=logical.timezone, schedule_id=logical.schedule_id,
+            start_timezone=logical.start_timezone,
         )  # fmt: skip
     try:
         decoded = decoders.decode(msgspec.json.encode(request), type=WorkflowRequest)

@@ -58,6 +58,8 @@ def move_incident(state: State, command: MoveIncident, effects: Effects) -> Resu
     row = replace(
         row, text=command.text, moves=moves + 1, job_ids=job_ids, key=key, notified=notified
     )
+    if command.causes is not None:
+        row = replace(row, causes=command.causes)
     if command.to == "over":
         row = replace(row, over_ms=now_ms)
     elif command.to != "pending":
@@ -69,7 +71,8 @@ def move_incident(state: State, command: MoveIncident, effects: Effects) -> Resu
 @reduces(DescribeIncident)
 def describe_incident(state: State, command: DescribeIncident, effects: Effects) -> Result:
     if (row := _firing_incident(state, command.incident_id)) is not None:
-        store_incident(state, replace(row, text=command.text))
+        causes = row.causes if command.causes is None else command.causes
+        store_incident(state, replace(row, text=command.text, causes=causes))
     return DONE
 
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_9, LEVEL_12, LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_9, LEVEL_12, LEVEL_14, LEVEL_15
 from cluster.machine.base.named_resources import NamedTable, ResourceName
 from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import ResourceType, all_but_name
@@ -56,6 +56,15 @@ class Alert(Struct, array_like=True, frozen=True, gc=False):
     succeeded_ms: Ms = 0  # the last recorded success, for alerts on a missing success
 
 
+class Cause(Struct, array_like=True, frozen=True, gc=False):
+    """One reason why an alert's condition holds: a named thing, such as a check-in, or a range of
+    numbers, such as the time of late dates."""
+
+    name: str
+    start: int = 0
+    end: int = 0
+
+
 class Incident(Struct, array_like=True, frozen=True, gc=False):
     """A period in which an alert's condition holds for one subject.
 
@@ -65,6 +74,8 @@ class Incident(Struct, array_like=True, frozen=True, gc=False):
     `key` identifies the incident to external systems, which may serve several clusters. Incidents
     that were reported together share a key. If `key` is empty, as it is below feature level 9,
     the id is used instead.
+
+    `causes` is what an acknowledgement covers. It is None below feature level 15.
     """
 
     id: int
@@ -79,6 +90,7 @@ class Incident(Struct, array_like=True, frozen=True, gc=False):
     job_ids: tuple[int, ...] = ()
     key: Key = ""
     notified: tuple[ResourceName, ...] = ()
+    causes: tuple[Cause, ...] | None = None
 
 
 class Escalation(Struct, array_like=True, frozen=True, gc=False):
@@ -142,8 +154,8 @@ class EscalateIncident(Struct, array_like=True, frozen=True, gc=False, tag=282):
 class MoveIncident(Struct, array_like=True, frozen=True, gc=False, tag=102):
     """Change the state of an incident and create its notification jobs, in one log entry.
 
-    The command is rejected unless the incident is in the state that the leader has seen. `key` and
-    `notified`, if given, replace the fields of the incident.
+    The command is rejected unless the incident is in the state that the leader has seen. `key`,
+    `notified` and `causes`, if given, replace the fields of the incident.
     """
 
     alert: ResourceName
@@ -154,6 +166,7 @@ class MoveIncident(Struct, array_like=True, frozen=True, gc=False, tag=102):
     messages: JobGroup | None = None
     key: Key = ""
     notified: tuple[ResourceName, ...] = ()
+    causes: tuple[Cause, ...] | None = None
 
 
 class DescribeIncident(Struct, array_like=True, frozen=True, gc=False, tag=407):
@@ -161,6 +174,7 @@ class DescribeIncident(Struct, array_like=True, frozen=True, gc=False, tag=407):
 
     incident_id: int
     text: Text
+    causes: tuple[Cause, ...] | None = None
 
 
 class NoteSuccess(Struct, array_like=True, frozen=True, gc=False, tag=103):
@@ -386,6 +400,7 @@ RESOURCE_TYPE = ResourceType(
             EscalateIncident,
         ),
         LEVEL_14: (DescribeIncident,),
+        LEVEL_15: ("Incident.causes", "MoveIncident.causes", "DescribeIncident.causes"),
     },
     counts_as="definitions",
     tables=(Alerts, Incidents, Escalations, IncidentResponses),

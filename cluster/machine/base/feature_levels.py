@@ -90,6 +90,8 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     "a durable function without clean-up is cancelled at once, as below level 13",
     LEVEL_15: "a tenant's key also encrypts the work that its jobs create outside the tenant; "
     "a submitted run that has not started can take the current graph; "
+    "an incident records its causes; "
+    "an interval records its unmet waits, its events and the time zone of its start; "
     "a durable function keeps its keys, and optionally its steps, when its payload changes; "
     "a task can declare limit keys as paths in its payload; "
     "the attempts that have streamed are recorded; "

@@ -12,6 +12,7 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import astuple
 
+from cluster.machine.alerts.table import DescribeIncident, Incident, MoveIncident
 from cluster.machine.applications.resource_type import StoreVersion, SwitchVersion
 from cluster.machine.applications.tables import Owned, TaskCode, Version
 from cluster.machine.base.cold_values import encode_with_values
@@ -23,15 +24,17 @@ from cluster.machine.jobs.links.commands import Callback, Needs
 from cluster.machine.published_event_table import Event, PublishEvent
 from cluster.machine.schedules.commands import (
     FireDatedSchedule,
+    NoteInput,
     PutPipelineSchedule,
     ResumeSchedule,
     StartDatedBackfill,
     TriggerDatedSchedule,
 )
-from cluster.machine.schedules.ledger import Interval, Ledger
+from cluster.machine.schedules.ledger import Interval, IntervalFacts, Ledger
 from cluster.machine.shared_value_types import JobChanges, JobSpec, RetrySpec
 from cluster.machine.workers.job_requirements import Wants
 from cluster.machine.workflows.commands import Edge, StepPlan, Wait
+from quorate.wire.schedule_logical_time import LogicalTime
 
 # The fields that the checksums in released logs cover. Never extend an entry: a field that was
 # appended later is encoded as soon as it differs from its default.
@@ -63,6 +66,14 @@ ALWAYS_ENCODED: dict[type[Struct], str] = {
     TriggerDatedSchedule: "schedule_id changes overlap expected_version start_ms",
     Interval: "nominal_ms start_ms timezone state run_id kind started_ms count is_workflow "
     "backfill_id ended_ms reason superseded was_reopened had_failed is_range",
+    IntervalFacts: "succeeded_ms reopened_ms is_repair is_skipped inputs stale_by triggered_ms "
+    "is_partial merged",
+    LogicalTime: "nominal_ms start_ms timezone schedule_id",
+    NoteInput: "schedule_id nominal_ms upstream_id from_ms until_ms step",
+    Incident: "id alert subject text began_ms fired_ms notified_ms over_ms moves job_ids key "
+    "notified",
+    MoveIncident: "alert subject to moves text messages key notified",
+    DescribeIncident: "incident_id text",
     Ledger: "schedule_id intervals keep depends_on_past unplanned fresh_ms counted forgotten_ms "
     "success_ms failures last_failure",
     RetryFunctions: "job_ids run_at_ms changes keeps release undo_id failed_steps",

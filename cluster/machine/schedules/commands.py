@@ -241,7 +241,7 @@ class CancelBackfill(StopBackfill, array_like=True, frozen=True, gc=False, tag=2
 
 class NoteInput(Struct, array_like=True, frozen=True, gc=False, tag=405):
     """Record that the run of a date has waited for some time of another schedule, or of one of its
-    steps. See `lineage`."""
+    steps. See `lineage`. With `waiting_job_id`, that job has only begun to wait."""
 
     schedule_id: str
     nominal_ms: Ms
@@ -249,6 +249,7 @@ class NoteInput(Struct, array_like=True, frozen=True, gc=False, tag=405):
     from_ms: Ms
     until_ms: Ms
     step: str = ""
+    waiting_job_id: int = 0
 
 
 class SkipIntervals(Struct, array_like=True, frozen=True, gc=False, tag=406):

@@ -6,9 +6,10 @@ from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.effects import Effects
 from cluster.machine.schedules.commands import NoteInput, SkipIntervals
-from cluster.machine.schedules.ledger import Input, Ledger
+from cluster.machine.schedules.ledger import Input, Ledger, UnmetWait
 from cluster.machine.schedules.ledger_updates import record_gaps, stored_ledger
 from cluster.machine.schedules.lineage import record_sensed_input
+from cluster.machine.schedules.unmet_waits import record_wait
 from cluster.machine.state import State
 
 
@@ -19,6 +20,9 @@ def note_input(state: State, command: NoteInput, effects: Effects) -> Result:
     if ledger is None or interval is None or not interval.run_id:
         return DONE  # A triggered or forgotten run stands for no date.
     used = Input(command.upstream_id, command.from_ms, command.until_ms, command.step)
+    if command.waiting_job_id:
+        record_wait(state, (ledger, interval), UnmetWait(used, command.waiting_job_id))
+        return DONE
     return DONE if record_sensed_input(state, (ledger, interval), used) else Rejected.TOO_MANY
 
 

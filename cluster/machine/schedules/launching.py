@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from cluster.machine.applications.assigned_contracts import with_current_contract
-from cluster.machine.base.feature_levels import LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_14, LEVEL_15
 from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.commands import JobChanges
@@ -17,7 +17,7 @@ from cluster.machine.jobs.create_cancel_expire import (
     extra_of,
 )
 from cluster.machine.jobs.keys.argument_keys import change_keys
-from cluster.machine.schedules.ledger import TRIGGERED, Interval, Ledger
+from cluster.machine.schedules.ledger import TRIGGERED, Interval, IntervalFacts, Ledger
 from cluster.machine.schedules.ledger_updates import record_lineage, record_run, stored_ledger
 from cluster.machine.schedules.lineage import outdate_users
 from cluster.machine.schedules.recent_history import record_event
@@ -57,7 +57,8 @@ def launch(
     start_ms, timezone, workflow = 0, row.plan.timezone, None
     if backfill is not None or row.starts:
         start_ms, timezone = _start_and_zone(row, ledger, nominal_ms, kind, backfill)
-    logical = LogicalTime(nominal_ms, start_ms, timezone, row.id)
+    start_zone = "" if kind == TRIGGERED else _earlier_zone(state, ledger, start_ms, timezone)
+    logical = LogicalTime(nominal_ms, start_ms, timezone, row.id, start_zone)
     is_workflow = row.id in tables.schedule_workflows.by_id
     reason = _why_no_workflow(state, ledger, logical, kind) if is_workflow else ""
     if ledger and ledger.keep and kind in PLANNED_KINDS and _cuts_other_run(row, ledger, logical):
@@ -85,6 +86,7 @@ def launch(
         interval = Interval(
             nominal_ms, start_ms, timezone, lifecycle.RUNNING, run_id, kind, state.now_ms, 1,
             workflow is not None, backfill.id if backfill else 0,
+            extra=IntervalFacts(start_timezone=start_zone) if start_zone else None,
         )  # fmt: skip
         _enter_run(state, ledger, interval, workflow)
     elif row.id in tables.run_index.by_id:
@@ -111,6 +113,15 @@ def _start_and_zone(
         recorded = ledger.find(nominal_ms) if kind != TRIGGERED else None
         start_ms = recorded.start_ms if recorded and not recorded.is_range else start_ms
     return start_ms, (row.zones or {}).get(nominal_ms, row.plan.timezone)
+
+
+def _earlier_zone(state: State, ledger: Ledger | None, start_ms: int, timezone: str) -> str:
+    """Return the zone in which an interval began, or "" if that is `timezone`. In another zone, its
+    start could have the same date as the start of a neighbour."""
+    if ledger is None or not start_ms or state.level < LEVEL_15:
+        return ""
+    zone = ledger.zone_at(start_ms)
+    return "" if zone == timezone else zone
 
 
 def _enter_run(state: State, ledger: Ledger, interval: Interval, workflow: Workflow | None) -> None:

@@ -23,10 +23,11 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_14, LEVEL_15
 from cluster.machine.base.snapshot_record_splitting import DictRecords, chunks_by_weight
 from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
 from cluster.machine.jobs.lifecycle import COMPLETED, FAILED, RUNNING
+from cluster.machine.schedules.event_index import EventIndex
 from quorate.wire.schedule_logical_time import LogicalTime
 
 if TYPE_CHECKING:
@@ -80,6 +81,35 @@ class Input(Struct, array_like=True, frozen=True, gc=False):
     def includes(self, schedule_id: str, interval: Interval) -> bool:
         return schedule_id == self.schedule_id and interval.overlaps(self.from_ms, self.until_ms)
 
+    def covers(self, other: Input) -> bool:
+        is_within = self.from_ms <= other.from_ms and other.until_ms <= self.until_ms
+        return is_within and self.schedule_id == other.schedule_id and self.step in ("", other.step)
+
+
+class UnmetWait(Struct, array_like=True, frozen=True, gc=False):
+    """A wait that has not got its data: of a sensor in the job `job_id`, or of a step for `event`.
+    The `source` of an event is unknown until a date sends it. See `unmet_waits`."""
+
+    source: Input | None = None
+    job_id: int = 0
+    event: str = ""
+    is_dated: bool = False  # The name of the event had a placeholder.
+
+    def is_same_as(self, other: UnmetWait) -> bool:
+        return self.event == other.event if self.event else self.source == other.source
+
+
+class EventRecord(Struct, array_like=True, frozen=True, gc=False):
+    """An event that a date has sent, with the sending step if it is known. See `sent_events`."""
+
+    name: str
+    step: str
+    payload: bytes
+
+    @property
+    def size(self) -> int:
+        return len(self.name) + len(self.payload)
+
 
 class TrimmedUse(Struct, array_like=True, frozen=True, gc=False):
     """Sums up one kind of input of the trimmed intervals from `from_ms` to `until_ms`. No input
@@ -117,6 +147,15 @@ class IntervalFacts(Struct, array_like=True, frozen=True, gc=False):
     triggered_ms: int = 0  # when a run with the same date was last triggered
     is_partial: bool = False  # A triggered run may have overwritten its data.
     merged: int = 0  # how many late intervals a FORGOTTEN range stands for
+    # From feature level 15 on:
+    unmet: tuple[UnmetWait, ...] = ()
+    sent: tuple[EventRecord, ...] = ()
+    start_timezone: str = ""  # the zone of the previous interval, if that is another one
+
+    @property
+    def dependencies(self) -> tuple[Input, ...]:
+        """The inputs, and the known sources of the unmet waits."""
+        return (*self.inputs, *(each.source for each in self.unmet if each.source is not None))
 
 
 NO_FACTS = IntervalFacts()
@@ -154,6 +193,14 @@ class Interval(Struct, array_like=True, gc=False):
 
     def note(self, **facts: Any) -> None:
         self.extra = replace(self.facts, **facts)
+
+    def end_event_wait(self, name: str) -> None:
+        if self.facts.unmet:
+            self.note(unmet=tuple(each for each in self.facts.unmet if each.event != name))
+
+    @property
+    def start_zone(self) -> str:
+        return self.facts.start_timezone or self.timezone
 
     @property
     def first_success_ms(self) -> int:
@@ -331,8 +378,18 @@ class Ledger(Struct, array_like=True, gc=False):
         at = self.position(nominal_ms)
         for each in self.intervals[at : at + 1]:
             if nominal_ms in (each.nominal_ms, each.start_ms):
-                return each.timezone
+                return each.timezone if nominal_ms == each.nominal_ms else each.start_zone
         return ""
+
+    def awaited_events(self) -> Iterator[str]:
+        for each in (*self.unsettled, *self.intervals):
+            if each.extra is not None:
+                yield from (wait.event for wait in each.extra.unmet if wait.event)
+
+    def sent_events(self) -> Iterator[str]:
+        for each in (*self.unsettled, *self.intervals):
+            if each.extra is not None:
+                yield from (record.name for record in each.extra.sent)
 
     def find_run(self, run_id: int, nominal_ms: int) -> Interval | None:
         if self.intervals and self.intervals[-1].run_id == run_id:
@@ -446,7 +503,7 @@ class Ledger(Struct, array_like=True, gc=False):
 
     def _record_uses(self, user: Interval) -> None:
         uses = {each.key: each for each in self.uses}
-        for used in user.facts.inputs:
+        for used in user.facts.dependencies:
             new = TrimmedUse(
                 used.schedule_id,
                 used.step,
@@ -530,6 +587,8 @@ class Ledgers:
         # By upstream schedule and its user: the earliest start and the latest end of an input,
         # relative to the nominal time of its user. It only narrows a search, so it never shrinks.
         self._reach: dict[str, dict[str, tuple[int, int]]] = {}
+        self.awaiting = EventIndex()  # of unmet waits
+        self.sending = EventIndex()
 
     def __len__(self) -> int:
         return len(self.by_id)
@@ -540,12 +599,16 @@ class Ledgers:
         for each in (*ledger.unsettled, *ledger.intervals):
             if each.extra is not None:
                 self.index_inputs(ledger, each)
+        self.awaiting.reset(ledger.schedule_id, ledger.awaited_events())
+        self.sending.reset(ledger.schedule_id, ledger.sent_events())
         for use in ledger.uses:
             self._reach.setdefault(use.schedule_id, {}).setdefault(ledger.schedule_id, (0, 0))
 
     def drop(self, schedule_id: str) -> None:
         if (ledger := self.by_id.pop(schedule_id, None)) is not None:
             self._usage.add(prefix_owner(schedule_id), -ledger.counted)
+            self.awaiting.reset(schedule_id)
+            self.sending.reset(schedule_id)
             for upstream_id in [key for key, users in self._reach.items() if schedule_id in users]:
                 del self._reach[upstream_id][schedule_id]
                 if not self._reach[upstream_id]:
@@ -553,7 +616,7 @@ class Ledgers:
 
     def index_inputs(self, ledger: Ledger, interval: Interval) -> None:
         """Let `possible_users` find this interval. Call this after its inputs have grown."""
-        for each in interval.facts.inputs:
+        for each in interval.facts.dependencies:
             users = self._reach.setdefault(each.schedule_id, {})
             start, end = each.from_ms - interval.nominal_ms, each.until_ms - interval.nominal_ms
             earliest, latest = users.get(ledger.schedule_id, (start, end))
@@ -592,6 +655,8 @@ class Ledgers:
         capacity, intervals = self.capacity(state, ledger), ledger.intervals
         while len(intervals) > capacity:
             oldest = intervals.pop(0)
+            if intervals and intervals[0].timezone != oldest.timezone and state.level >= LEVEL_15:
+                _pass_zone_on(oldest, intervals[0])
             if ledger.keep and state.level >= LEVEL_14 and _ran_or_was_due(state, ledger, oldest):
                 ledger.record_trimmed(oldest)
             ledger.forgotten_ms = max(ledger.forgotten_ms, oldest.nominal_ms)
@@ -656,6 +721,11 @@ class Ledgers:
                 assert one.nominal_ms <= other.begin_ms, f"{name}: trimmed intervals overlap"
         total = sum(ledger.counted for ledger in self.by_id.values())
         assert total == self._usage.total, "wrong count of intervals"
+
+
+def _pass_zone_on(trimmed: Interval, later: Interval) -> None:
+    if later.start_ms == trimmed.nominal_ms and not later.is_range:
+        later.note(start_timezone=trimmed.timezone)
 
 
 def _ran_or_was_due(state: State, ledger: Ledger, interval: Interval) -> bool:

@@ -31,6 +31,7 @@ from cluster.machine.schedules.lineage import (
     withdraw_events,
 )
 from cluster.machine.schedules.recent_outcomes import outcomes
+from cluster.machine.schedules.unmet_waits import on_date_ended
 from cluster.machine.workflows.table import WORKFLOWS
 from quorate.wire.schedule_logical_time import LogicalTime
 
@@ -191,6 +192,8 @@ def record_end(
         interval.was_reopened = nominal_ms <= max(ledger.success_ms, row.created_ms)
         ledger.forget(interval)
     interval.state, interval.ended_ms = outcome, now_ms
+    if interval.kind != TRIGGERED:
+        on_date_ended(state, (ledger, interval))
     if ledger.unsettled and any(each is interval for each in ledger.unsettled):
         ledger.forget(replace(interval))
         ledger.record_trimmed(interval)

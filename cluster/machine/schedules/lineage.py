@@ -48,7 +48,7 @@ def date_of_workflow(state: State, flow: Workflow) -> Date | None:
     return None if interval is None or interval.kind == TRIGGERED else (ledger, interval)
 
 
-def _time_of(ledger: Ledger, interval: Interval) -> LogicalTime:
+def time_of(ledger: Ledger, interval: Interval) -> LogicalTime:
     return LogicalTime(
         interval.nominal_ms, interval.start_ms, interval.timezone, ledger.schedule_id
     )
@@ -79,20 +79,23 @@ def record_input(state: State, date: Date, new: Input) -> bool:
     state.tables.ledgers.index_inputs(ledger, interval)
     outdated = next((each for each in used if each.is_stale), None)
     if upstream is not None and outdated is not None:
-        _mark_stale(state, [date], _time_of(upstream, outdated))
+        mark_stale(state, [date], time_of(upstream, outdated))
     return True
 
 
 def record_sensed_input(state: State, date: Date, new: Input) -> bool:
     """Like `record_input`, for a sensor. A repetition may have begun since the sensor's check."""
+    if unmet := date[1].facts.unmet:
+        left = (e for e in unmet if e.event or e.source is None or not new.covers(e.source))
+        date[1].note(unmet=tuple(left))
     if (upstream := state.tables.ledgers.by_id.get(new.schedule_id)) is not None:
         for each in upstream.overlapping(new.from_ms, new.until_ms):
-            if each.state == RUNNING and not _has_passed(state, each, new.step):
-                _mark_stale(state, [date], _time_of(upstream, each))
+            if each.state == RUNNING and not has_passed(state, each, new.step):
+                mark_stale(state, [date], time_of(upstream, each))
     return record_input(state, date, new)
 
 
-def _has_passed(state: State, interval: Interval, step_id: str) -> bool:
+def has_passed(state: State, interval: Interval, step_id: str) -> bool:
     flow = state.tables.workflows.by_id.get(interval.run_id)
     return flow is not None and any(
         plan.id == step_id and step.state in (COMPLETED, SKIPPED)
@@ -102,9 +105,11 @@ def _has_passed(state: State, interval: Interval, step_id: str) -> bool:
 
 def record_received_event(state: State, flow: Workflow, event: Event) -> None:
     """Record that a scheduled workflow has received an event, if another run has sent it."""
-    if event.origin is None or (date := date_of_workflow(state, flow)) is None:
+    if (date := date_of_workflow(state, flow)) is None:
         return
-    origin = event.origin
+    date[1].end_event_wait(event.name)
+    if (origin := event.origin) is None:
+        return
     if (upstream := state.tables.ledgers.by_id.get(origin.schedule_id)) is None:
         return
     sender = upstream.find_date(origin.nominal_ms)
@@ -116,10 +121,23 @@ def record_received_event(state: State, flow: Workflow, event: Event) -> None:
     record_input(state, date, used)
     began_ms = max(sender.started_ms, sender.facts.reopened_ms)
     if origin.is_partial or (sender.state == RUNNING and began_ms > event.sent_ms):
-        _mark_stale(state, [date], _time_of(upstream, sender))
+        mark_stale(state, [date], time_of(upstream, sender))
 
 
 # -- staleness -------------------------------------------------------------------------------------
+
+
+def abandoned_inputs(state: State, interval: Interval) -> list[Input]:
+    """Return the data that a date has waited for and has completed without. A job that the run has
+    submitted may still be waiting."""
+    if interval.state != COMPLETED:
+        return []
+    abandoned = []
+    for wait in interval.facts.unmet:
+        job = state.tables.jobs.get(wait.job_id)
+        if wait.source is not None and (job is None or job.state >= COMPLETED):
+            abandoned.append(wait.source)
+    return abandoned
 
 
 def users_of(state: State, date: Date, step_id: str | None = None) -> Iterator[Date]:
@@ -132,7 +150,7 @@ def users_of(state: State, date: Date, step_id: str | None = None) -> Iterator[D
         if candidate is not interval and any(
             each.includes(ledger.schedule_id, interval)
             and (step_id is None or each.step in ("", step_id))
-            for each in candidate.facts.inputs
+            for each in (*candidate.facts.inputs, *abandoned_inputs(state, candidate))
         ):
             yield reader, candidate
     for reader in state.tables.ledgers.readers(ledger.schedule_id):
@@ -163,7 +181,7 @@ def _next_interval(ledger: Ledger, interval: Interval) -> Interval | None:
     return None
 
 
-def _mark_stale(state: State, dates: list[Date], cause: LogicalTime) -> None:
+def mark_stale(state: State, dates: list[Date], cause: LogicalTime) -> None:
     """Mark these dates and everything that was built on them. A date without data only passes the
     change on."""
     pending, seen = [(date, cause) for date in dates], set[tuple[str, int, int]]()
@@ -181,7 +199,7 @@ def _mark_stale(state: State, dates: list[Date], cause: LogicalTime) -> None:
             ledger.record_trimmed(interval)
         else:
             interval.note(stale_by=cause, is_skipped=False)
-            cause = _time_of(ledger, interval)
+            cause = time_of(ledger, interval)
         pending += ((user, cause) for user in users_of(state, (ledger, interval)))
 
 
@@ -190,14 +208,14 @@ def outdate_users(state: State, date: Date, step_id: str | None = None) -> None:
     ledger, interval = date
     has_users = ledger.depends_on_past or state.tables.ledgers.has_users(ledger.schedule_id)
     if has_users and state.level >= LEVEL_14:
-        _mark_stale(state, [*users_of(state, date, step_id)], _time_of(ledger, interval))
+        mark_stale(state, [*users_of(state, date, step_id)], time_of(ledger, interval))
 
 
 def begin_afresh(state: State, date: Date) -> None:
     """Account for a run that starts from its first step."""
     ledger, interval = date
     if interval.extra is not None:
-        interval.note(inputs=(), stale_by=None, is_partial=False)
+        interval.note(inputs=(), unmet=(), stale_by=None, is_partial=False)
     withdraw_events(state, ledger.schedule_id, interval.nominal_ms)
     outdate_users(state, date)
     if ledger.depends_on_past:
@@ -205,12 +223,12 @@ def begin_afresh(state: State, date: Date) -> None:
         while at >= 0 and ledger.intervals[at].was_passed_over:
             at -= 1
         if at >= 0 and ledger.intervals[at].is_stale:
-            _mark_stale(state, [date], _time_of(ledger, ledger.intervals[at]))
+            mark_stale(state, [date], time_of(ledger, ledger.intervals[at]))
         # A trimmed date may not have held this one back.
         elif (
             at < 0 and (previous := ledger.recorded_at(interval.begin_ms)) and previous.needs_repair
         ):
-            _mark_stale(state, [date], _time_of(ledger, previous))
+            mark_stale(state, [date], time_of(ledger, previous))
 
 
 def on_workflow_restarted(state: State, flow: Workflow) -> None:
@@ -292,6 +310,10 @@ def withdraw_events(
     state: State, schedule_id: str, nominal_ms: int, step_id: str | None = None
 ) -> None:
     """Drop the kept events that a date has sent, or only those of one step."""
+    ledger = state.tables.ledgers.by_id.get(schedule_id)
+    if ledger and (interval := ledger.find_date(nominal_ms)) and interval.facts.sent:
+        kept = (each for each in interval.facts.sent if step_id not in (None, each.step))
+        interval.note(sent=tuple(kept))
     if not WITHDRAWN_EVENTS.applies_to(state.tables.applications.mode_of_schedule(schedule_id)):
         return
     events = state.tables.events

@@ -15,6 +15,7 @@ from cluster.machine.base.feature_levels import (
     LEVEL_12,
     LEVEL_13,
     LEVEL_14,
+    LEVEL_15,
 )
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
@@ -98,6 +99,10 @@ RESOURCE_TYPE = ResourceType(
             *("Interval.extra", "Ledger.max_active_runs", "PutPipelineSchedule.max_active_runs"),
             *("TriggerDatedSchedule.overwrites_ms", "Ledger.unsettled"),
             *("Ledger.settled", "Ledger.uses", "StartDatedBackfill.gaps"),
+        ),
+        LEVEL_15: (
+            *("NoteInput.waiting_job_id", "IntervalFacts.unmet", "IntervalFacts.sent"),
+            *("IntervalFacts.start_timezone", "LogicalTime.start_timezone"),
         ),
     },
     counts_as="schedules",

@@ -33,6 +33,8 @@ from cluster.machine.published_event_table import (
     SendEvent,
 )
 from cluster.machine.schedules.lineage import may_release, record_received_event
+from cluster.machine.schedules.sent_events import record_sent_event, sender_of
+from cluster.machine.schedules.unmet_waits import on_event_sent
 from cluster.machine.state import State
 from cluster.machine.workflows import handled_events
 from cluster.machine.workflows.advancing import advance
@@ -143,6 +145,7 @@ def _deliver(state: State, command: SendEvent, effects: Effects) -> Yielding[Res
         if (old := events.by_name.get(name)) is not None:
             state.timers.forget_key(EVENT + name, old.expires_ms)
         events.put(row)
+        record_sent_event(state, row)
         if mark is not None:
             events.handled.put(mark)
         state.timers.expire_key(EVENT + name, row.expires_ms)
@@ -155,6 +158,8 @@ def _deliver(state: State, command: SendEvent, effects: Effects) -> Yielding[Res
         record_received_event(state, flow, row)
         complete_step(state, flow, step_index, command.payload)
         yield from advance(state, flow, effects, step_index)
+    if (sender := sender_of(state, row)) is not None:
+        on_event_sent(state, sender, name)
     retained_event = row
     if is_consumed and state.level >= LEVEL_12 and not retention.is_topic_awaited(state, name):
         # `Events` does not limit consumed events, so they must not fill the backlogs for their ttl

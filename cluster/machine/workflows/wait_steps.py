@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from cluster.machine.base.feature_levels import LEVEL_15
 from cluster.machine.feature_level_support import LEVEL_9
 from cluster.machine.jobs import lifecycle
-from cluster.machine.schedules.lineage import may_release, record_received_event
+from cluster.machine.published_event_table import Event
+from cluster.machine.schedules.ledger import UnmetWait
+from cluster.machine.schedules.lineage import date_of_workflow, may_release, record_received_event
+from cluster.machine.schedules.sent_events import dated_waits, recorded_event
+from cluster.machine.schedules.unmet_waits import record_wait
 from cluster.machine.state import State
 from cluster.machine.workflows.step_ending import NULL, TIMEOUT_REASON, complete_step, end_step
 from cluster.machine.workflows.table import PAUSE_INDEX, WAIT_TIMER_PREFIX, Workflow, wait_timer_key
@@ -15,17 +20,17 @@ def begin_waiting(state: State, flow: Workflow, step_index: int) -> None:
     passed."""
     wait, step = flow.plans[step_index].wait, flow.steps[step_index]
     assert wait is not None
-    event = state.tables.events.by_name.get(wait.event) if wait.event else None
-    if (
-        event is not None
-        and event.expires_ms > state.now_ms
-        and may_release(state, flow, event.origin)
-    ):
+    event = _earlier_event(state, flow, step_index) if wait.event else None
+    if event is not None and may_release(state, flow, event.origin):
         if wait.takes:
             state.tables.events.drop(event.name)
         record_received_event(state, flow, event)
         complete_step(state, flow, step_index, bytes(event.payload))
         return
+    has_name = wait.event and "{{" not in wait.event  # The leader fills in the date first.
+    if has_name and state.level >= LEVEL_15 and (date := date_of_workflow(state, flow)):
+        is_dated = flow.plans[step_index].id in dated_waits(state, flow.schedule_id)
+        record_wait(state, date, UnmetWait(event=wait.event, is_dated=is_dated))
     due_ms = wait.until_ms or (state.now_ms + wait.limit_ms if wait.limit_ms else 0)
     step.due_ms = min(due_ms or flow.deadline_ms, flow.deadline_ms or due_ms)
     if step.due_ms and step.due_ms <= state.now_ms:
@@ -36,6 +41,20 @@ def begin_waiting(state: State, flow: Workflow, step_index: int) -> None:
         state.timers.expire_key(
             WAIT_TIMER_PREFIX + wait_timer_key(flow.id, step_index), step.due_ms
         )
+
+
+def _earlier_event(state: State, flow: Workflow, step_index: int) -> Event | None:
+    """Return the kept event that a step waits for, or else the record in its producer's ledger."""
+    plan = flow.plans[step_index]
+    assert plan.wait is not None
+    event = state.tables.events.by_name.get(plan.wait.event)
+    if event is not None and event.expires_ms > state.now_ms:
+        return event
+    date = date_of_workflow(state, flow)
+    if date is None or plan.wait.takes or plan.id not in dated_waits(state, flow.schedule_id):
+        return None
+    is_repeat = date[1].backfill_id > 0 or date[1].was_reopened
+    return recorded_event(state, plan.wait.event, date[1], is_repeat=is_repeat)
 
 
 def end_timed_out_wait(state: State, flow: Workflow, step_index: int) -> None:

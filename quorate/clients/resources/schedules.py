@@ -37,7 +37,7 @@ from ...wire.schedules import (
     Triggered,
 )
 from ...wire.workflows import RerunAnswer
-from ..current_job import inherited_time
+from ..current_job import CURRENT, inherited_time
 from ..durations import Duration, to_date_or_time, to_rfc3339
 from ..failure_rule import with_rule
 from ..job_request_builder import Priority, option_fields
@@ -333,13 +333,24 @@ class Schedules(Resource[ScheduleView]):
         return await self._request(SkippedDates, "POST", self._item_path(schedule_id, "skip"), body)
 
     async def record_use(
-        self, schedule_id: str, start: datetime, end: datetime, *, step: str | None = None
+        self,
+        schedule_id: str,
+        start: datetime,
+        end: datetime,
+        *,
+        step: str | None = None,
+        waiting: bool = False,
     ) -> None:
         """Records that the current job's run uses this schedule's data from `start` to `end`. If
         that data is repeated, the run's date becomes stale. `sensors.schedule_run` calls this.
-        Outside a scheduled run, it does nothing."""
+        Outside a scheduled run, it does nothing.
+
+        With `waiting`, the data has not arrived. If the run completes without another call for that
+        time, its date becomes stale when the data arrives."""
         if (logical_time := inherited_time()) is not None:
             body = {"from": to_rfc3339(start), "to": to_rfc3339(end), "step": step or ""}
+            if waiting:
+                body["waiting_job_id"] = CURRENT.get()().job_id
             path = self._item_path(schedule_id, "uses")
             encoded = msgspec.json.encode({**body, "logical_time": logical_time})
             await self._transport.request("POST", path, encoded)

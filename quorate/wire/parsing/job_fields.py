@@ -213,6 +213,7 @@ class LogicalTimeRequest(Struct, forbid_unknown_fields=True, frozen=True, gc=Fal
     interval_start: Instant | None = None
     timezone: Annotated[str, Meta(max_length=64)] = "UTC"
     schedule_id: Annotated[str, Meta(max_length=256)] = ""
+    start_timezone: Annotated[str, Meta(max_length=64)] | UnsetType = UNSET
 
 
 LockNames = Annotated[

@@ -312,3 +312,19 @@ async def test_a_missed_or_failed_check_in_fires_an_alert(tmp_path: Path) -> Non
         assert "never checked in" in (await people.next())["data"]["text"]
         await client.checkins.delete("sync")
         assert "check-in no longer exists" in (await people.next())["data"]["text"]
+
+
+async def test_a_new_cause_pages_with_a_new_key_after_an_acknowledgement(tmp_path: Path) -> None:
+    async with receiver() as (people, place), cluster(tmp_path) as client:
+        await client.channels.set("pager", "pagerduty", url=f"{place}pager", secret="k" * 32)
+        await client.alerts.set("full", "waiting", 1, notify=["pager"])
+        await client.submit("send", queue="mail")
+        key = (await people.next())["dedup_key"]
+        await client.alerts.acknowledge((await client.alerts.get("full")).incidents[0].id)
+        assert (await people.next())["event_action"] == "acknowledge"
+        await client.submit("send", queue="sms")
+        resolution, page = [await people.next() for _ in range(2)]
+        assert (resolution["event_action"], resolution["dedup_key"]) == ("resolve", key)
+        assert page["event_action"] == "trigger"
+        assert page["dedup_key"] != key
+        assert "queue sms" in page["payload"]["summary"]

@@ -195,3 +195,28 @@ async def test_a_plan_names_what_refers_to_a_renamed_schedule(site: Site) -> Non
         ("references:load", "schedule rollup waits for schedule load"),
         ("references:load", "alert late watches schedule load"),
     ]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("scope", ["task", "queue"])
+async def test_an_alert_on_a_renamed_task_or_queue_is_reported(site: Site, scope: str) -> None:
+    def release(name: str) -> Scheduler:
+        site.task(app := site.app(), name, name, queue=name)
+        return app
+
+    async def incidents() -> list[str]:
+        await asyncio.sleep(200)
+        return [each.text for each in (await site.client.alerts.get("broken")).incidents]
+
+    worker = await site.start(release("load"))
+    subject: dict[str, Any] = {scope: "load"}
+    await site.client.alerts.set("broken", "failures", 1, quiet=0, **subject)
+    assert "references:load" in await findings(release("ingest"))
+    await site.stop(worker)
+    assert await incidents() == []
+    worker = await site.start(release("ingest"))
+    (text,) = await incidents()
+    assert f"the {scope} has left the code" in text
+    await site.stop(worker)
+    await site.start(release("load"))
+    assert await incidents() == []

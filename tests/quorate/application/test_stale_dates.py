@@ -32,6 +32,7 @@ class Shop:
         self.broken: set[str] = set()
         self.slow: set[str] = set()
         self.is_silent = False
+        self.payload: str | None = None
 
     async def work(self, step: str, ctx: Context) -> None:
         name = f"{step} {ctx.nominal_at:%d %H}"
@@ -490,7 +491,7 @@ def add_producer_and_consumer(
             await wait(ctx).wait(**WAIT)
         await shop.work("produce", ctx)
         if not shop.is_silent:
-            await shop.app.client.events.send(f"sales:{ctx.run_date}")
+            await shop.app.client.events.send(f"sales:{ctx.run_date}", shop.payload)
 
     @producer.task(after=produce)
     async def tidy() -> None: ...
@@ -584,8 +585,23 @@ async def test_the_event_of_a_run_that_will_be_repeated_releases_no_date() -> No
         assert await shop.dates("consumer", "late") == []
 
 
+async def test_a_repair_takes_an_expired_event_from_the_ledger() -> None:
+    shop = Shop()
+    add_producer_and_consumer(shop)
+    async with shop.running() as world:
+        await world.run("2h")
+        await shop.schedules.backfill("producer", DAY_1, DAY_1)
+        await world.run("25h")
+        shop.log.clear()
+        assert not (await shop.schedules.rerun_stale("producer")).warnings
+        await world.run("5m")
+        assert shop.log == ["consume 04 00"]
+        assert await shop.dates("consumer", "late") == []
+
+
 async def test_a_repair_repeats_the_sender_of_an_expired_event() -> None:
     shop = Shop()
+    shop.payload = "too large for the ledger" * 100
     add_producer_and_consumer(shop)
     async with shop.running() as world:
         await world.run("2h")

@@ -74,6 +74,24 @@ async def test_a_recursive_pattern_waits_for_a_file(tmp_path: Path, scheme: str)
     assert await check(sensor) == [f"{scheme}{tmp_path}/day/eu/a.csv"]
 
 
+@pytest.mark.parametrize("pattern", ["**", "**/"])
+async def test_the_marker_of_an_empty_folder_is_no_file(
+    pattern: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = type(pytest.importorskip("fsspec").filesystem("memory"))
+    types = {"/day": "directory", "/day/": "file"}  # as s3fs lists them
+
+    def find(*args: Any, **options: Any) -> dict[str, Any]:
+        return {name: {"name": name, "type": kind, "size": 0} for name, kind in types.items()}
+
+    monkeypatch.setattr(store, "find", find)
+    monkeypatch.setattr(store, "exists", lambda self, path: path in types)
+    sensor = sensors.file(f"memory:///day/{pattern}")
+    assert "waiting for" in await check(sensor)
+    types["/day/_SUCCESS"] = "file"
+    assert await check(sensor) == ["memory:///day/_SUCCESS"]
+
+
 async def test_an_sql_sensor_waits_for_a_true_value(tmp_path: Path) -> None:
     address = f"sqlite:///{tmp_path}/shop.db"
     sensor = sensors.sql(address, "SELECT count(*) FROM orders WHERE day = ?", ["monday"])
