@@ -8,7 +8,7 @@ from machine_values import NUMBER_MAX, QUEUES, Move, later, pick, spec_of
 from msgspec.structs import astuple
 
 from cluster.machine import commands as c
-from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14, LEVEL_15
 from cluster.machine.base.schedule_timing_types import Gap, MissedRange, TimingPlan, Trigger
 from cluster.machine.feature_level_support import LEVEL_13
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
@@ -182,7 +182,16 @@ def _dates(state: State, m: Move) -> c.Command:
     if m.c % 2:
         bounds = Gap("", [0, user.nominal_ms])
         return SkipIntervals(user_id, [user.nominal_ms], bounds=(bounds,) * (m.d % 2))
-    return NoteInput(user_id, user.nominal_ms, used_id, max(used.begin_ms, 0), used.nominal_ms)
+    waiting_job_id = user.run_id if m.d % 2 and state.level >= LEVEL_15 else 0
+    return NoteInput(
+        user_id,
+        user.nominal_ms,
+        used_id,
+        max(used.begin_ms, 0),
+        used.nominal_ms,
+        "",
+        waiting_job_id,
+    )
 
 
 def _replan(state: State, m: Move) -> c.Command:
