@@ -72,9 +72,10 @@ class LogicalTime(Struct, array_like=True, frozen=True, gc=False):
         """Returns the field `logical_time` of a request that passes this time on to other work."""
         texts = self.texts()
         times = {name: texts[name] for name in ("nominal_at", "interval_start") if name in texts}
+        names = {"timezone": self.timezone, "schedule_id": self.schedule_id}
         if self.start_timezone:
-            times["start_timezone"] = self.start_timezone
-        return times | {"timezone": self.timezone, "schedule_id": self.schedule_id}
+            names["start_timezone"] = self.start_timezone
+        return times | names
 
     @classmethod
     def read(cls, fields: Mapping[str, str]) -> LogicalTime:
