@@ -295,7 +295,8 @@ class StepsAnswer(Answer):
     `has_new_payload` is true if a retry has ever changed the payload. If that or a retry from a
     step is the reason for `unchecked`, `payload_release` is the release that has saved that work.
     Code that is known to be of another release must reach the work all the same.
-    So must any code, once the decision `(skipped)` has followed that work.
+    So must any code, once the decision `(skipped)` has followed that work. Records after
+    the number `checked_after` must be reached too, because they may have compensated for others.
 
     `may_be_of_0_3` is present if the cluster has run at feature level 13, so that a worker of
     release 0.3.0 may have saved the steps. `has_known_origin` is then true unless the job is a step
@@ -328,4 +329,5 @@ class StepsAnswer(Answer):
     has_known_origin: bool | UnsetType = UNSET
     has_new_payload: bool = False
     payload_release: str | None = None
+    checked_after: int | None = None
     answer_schemas: dict[str, JsonValue] = {}

@@ -62,6 +62,11 @@ class SavedError(msgspec.Struct, omit_defaults=True):
     unsaved: dict[str, str] = {}  # The reason for each missing field, or position in `args`.
 
 
+# The field `known` of the move `completed` says what a retry by hand must know about the result.
+RANDOM_RESULT = 1  # It is a random value.
+KEYLESS_RESULT = 2  # Its step has an undo, follows a random value, and has not read its step key.
+
+
 class RetryState(msgspec.Struct):
     """The saved state of a step that will be retried."""
 
@@ -72,9 +77,11 @@ class RetryState(msgspec.Struct):
 
 class RepeatState(RetryState):
     """The `RetryState` that a retry by hand leaves in place of a step's result. The step's
-    idempotency key is based on `key_round`, instead of the job's."""
+    idempotency key is based on `key_round`, instead of the job's. `result` is the old result, for
+    the case that it is a random value."""
 
     key_round: int | None = None
+    result: msgspec.Raw = msgspec.Raw(b"null")
 
 
 class CallOutcome(msgspec.Struct):

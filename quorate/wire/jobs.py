@@ -196,10 +196,11 @@ class RepeatRequest(JobChangesRequest):
 
 
 FailedSteps = Annotated[
-    Literal["refuse", "repeat", "keep"],
+    Literal["refuse", "repeat", "keep", "force"],
     Meta(
         description="For a durable function that ran further steps after a failed step: refuse "
-        "the retry, repeat the failed step, or keep its failure and continue after it."
+        "the retry, repeat the failed step, or keep its failure and continue after it. `force` is "
+        "like `repeat`, and also repeats work whose idempotency key may be wrong."
     ),
 ]
 

@@ -59,7 +59,12 @@ from cluster.machine.durable.step_journal import (
     Save,
     Wait,
 )
-from cluster.machine.durable.steps_kept_on_retry import is_completed_undo, is_key_use, is_lasting
+from cluster.machine.durable.steps_kept_on_retry import (
+    is_completed_undo,
+    is_key_use,
+    is_lasting,
+    records_before_second_step,
+)
 from cluster.machine.feature_level_support import LEVEL_10
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.jobs.create_cancel_expire import logical_time_of
@@ -70,7 +75,15 @@ from cluster.machine.views import JobView
 from cluster.policy.retry_backoff import retry_delay_ms
 from quorate.wire import decoders
 from quorate.wire import durable as wire
-from quorate.wire.durable_values import ADDED, ARGUMENTS, DECISIONS, KEY_USED, RENAMED, SKIPPED
+from quorate.wire.durable_values import (
+    ADDED,
+    ARGUMENTS,
+    DECISIONS,
+    KEY_USED,
+    KEYLESS_RESULT,
+    RENAMED,
+    SKIPPED,
+)
 from quorate.wire.parsing.encoded_attributes import NO_PAYLOAD
 
 routes = Routes("jobs")
@@ -321,7 +334,8 @@ def _operation_of(
     if services.raft.feature_level >= LEVEL_14:
         record = replace(record, event_number=mark_of(name, services.raft.feature_level))
     if move.kind == "completed" and move.known and services.raft.feature_level >= LEVEL_15:
-        record = replace(record, event_number=records.RANDOM_MARK)
+        mark = records.KEYLESS_MARK if move.known == KEYLESS_RESULT else records.RANDOM_MARK
+        record = replace(record, event_number=mark)
     return Save(*move_identity, record), pause_ms
 
 
@@ -451,6 +465,7 @@ def _steps_answer(
         has_known_origin=has_known_origin(state, view.id) if state.has_strict_defaults else UNSET,
         has_new_payload=repair.keeps_steps is not None,
         payload_release=repair.payload_release,
+        checked_after=records_before_second_step(row) if repair.may_have_compensated else None,
         answer_schemas={
             str(wait.number): Raw(question.schema)
             for wait in (row.waits if is_last and not query.news else ())

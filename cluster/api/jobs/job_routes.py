@@ -480,6 +480,8 @@ def with_failed_steps(services: Services, command: RetryJobs, choice: str) -> Re
     level = services.raft.feature_level
     if choice == "keep":
         require_level(level, LEVEL_12, "keeping failed steps needs")
+    if choice == "force" and level >= LEVEL_15:
+        return RetryFunctions(**asdict(command), failed_steps=REPEAT, is_forced=True)
     if choice == "refuse" or level < LEVEL_12:
         return command
     return RetryFunctions(**asdict(command), failed_steps=KEEP if choice == "keep" else REPEAT)

@@ -61,18 +61,12 @@ MESSAGES: dict[Cause, str] = {
         "compensated, add `--failed-steps repeat` (`failed_steps` in the API). To start afresh "
         "with new keys, use `quorate jobs clone {job} --payload JSON`."
     ),
-    "old_call_keys": (
-        "The call {name!r} of job {job} ran further steps after a failure, which may have "
-        "compensated earlier work. With another payload it runs again with its old idempotency "
-        "keys, so other systems would not repeat that work. If nothing was compensated, add "
-        "`--failed-steps repeat` (`failed_steps` in the API). To start afresh with new keys, use "
-        "`quorate jobs clone {retried} --payload JSON`."
-    ),
     "random_keys": (
-        "Job {job} has drawn a random value, which may be an idempotency key, and has then undone "
-        "work ({name!r}). If all work that uses the value was undone, add `--failed-steps repeat` "
-        "(`failed_steps` in the API) to draw a new value. To keep the value and the completed "
-        "steps, also add `--keep-steps`."
+        "Job {job} has undone work that may have used the random value {name!r} as its idempotency "
+        "key. Other systems would ignore a repetition with that key. To draw a new value and "
+        "repeat all later steps, use `quorate jobs retry {job} --from {step}`. If the value is no "
+        "key of undone work, use `--failed-steps force` (`failed_steps` in the API). With another "
+        "payload, `force` draws a new value unless you add `--keep-steps`."
     ),
     "own_ending": (
         "Job {job} ended by its own decision or a deadline, so its last steps, such as {name!r}, "
@@ -81,11 +75,11 @@ MESSAGES: dict[Cause, str] = {
         "`--failed-steps repeat` (`failed_steps` in the API). To start afresh with new keys, use "
         "`quorate jobs clone {retried} --payload JSON`."
     ),
-    "lost_keys": (
-        "The call {name!r} of job {job} has completed, and not all of its idempotency keys "
-        "are known. With another payload it would repeat its effects. To keep its result, "
-        "add `--keep-steps` (`keep_steps` in the API). To start afresh with new keys, use `quorate "
-        "jobs clone {retried} --payload JSON`."
+    "completed_call": (
+        "The call {name!r} of job {job} has completed. With another payload it would run as a new "
+        "job, with another public_id and other random values, and could repeat its effects. To "
+        "keep its result, add `--keep-steps` (`keep_steps` in the API). If the completed calls are "
+        "safe to repeat and nothing was compensated, add `--failed-steps force` instead."
     ),
     "compensated": (
         "The called job {job} ran further steps after {name!r} had failed, which may have "
@@ -100,8 +94,8 @@ HALF_DONE = (
     "jobs will repeat them with new keys: {calls}."
 )
 KEPT_RANDOM_VALUE = (
-    " Job {job} keeps its values of ctx.uuid() and ctx.random(). If undone work has used one as "
-    "its idempotency key, other systems will ignore the repetition: use `quorate jobs clone "
+    " Job {job} keeps its values of ctx.uuid() and ctx.random(). If compensated work has used one "
+    "as its idempotency key, other systems will ignore the repetition: use `quorate jobs clone "
     "{retried}` instead."
 )
 
@@ -109,7 +103,7 @@ KEPT_RANDOM_VALUE = (
 def explain_refusal(services: Services, job_id: int, command: RetryJobs | None) -> ProblemError:
     """Returns a general message if the job has changed since it was refused."""
     from cluster.machine.durable.retry_obstacles import half_done_calls
-    from cluster.machine.durable.steps_kept_on_retry import undone_after_random_value
+    from cluster.machine.durable.steps_kept_on_retry import is_random
 
     state = services.raft.state
     obstacle = obstacle_of(state, job_id, command or RetryJobs([job_id]))
@@ -130,7 +124,7 @@ def explain_refusal(services: Services, job_id: int, command: RetryJobs | None) 
         step=quote(name),
         call=quote(_text(services, obstacle.call or obstacle.name, "CALL")),
     )
-    if obstacle.cause in ("followed", "undone") and undone_after_random_value(row):
+    if obstacle.cause == "followed" and any(map(is_random, row.records)):
         detail += KEPT_RANDOM_VALUE.format(job=obstacle.job_id, retried=job_id)
     if calls:
         detail += HALF_DONE.format(job=obstacle.job_id, calls=", ".join(calls))

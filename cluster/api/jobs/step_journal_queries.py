@@ -6,6 +6,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Container, Iterator, Sequence
 from contextlib import suppress
+from shlex import quote
 from typing import Any
 
 import msgspec
@@ -33,19 +34,23 @@ from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_15
 from cluster.machine.durable.cleanup_on_cancel import FORCE_AFTER_MS
 from cluster.machine.durable.step_journal import (
     COMPLETED,
+    ENDED,
     LASTING_MARK,
     SLEPT,
     TRIED,
+    UNDOABLE_MARK,
     AdvanceFunctions,
     Begin,
     Function,
     Record,
 )
 from cluster.machine.durable.steps_kept_on_retry import (
+    UNDONE_MARK,
     has_unfinished_undo,
     is_completed_undo,
     is_key_use,
     is_lasting,
+    spent_random_values,
 )
 from cluster.machine.jobs import lifecycle
 from cluster.machine.mailboxes.delivery import is_receive
@@ -157,6 +162,14 @@ async def copy_steps_command(
             f"the undos first with `quorate jobs retry {view.id}`, or clone the whole job.",
         )
     records = row.records if row is not None else ()
+    marked = _with_undone_calls(view, records)
+    if values := spent_random_values(Function(view.id, marked), record_count):
+        name = quote(_step_display_name(services, records[values[0]].name))
+        raise ProblemError(
+            "not_retryable",
+            f"Job {view.id} has undone work that may have used a random value as its idempotency "
+            f"key. A copy needs a new value: use `quorate jobs clone {view.id} --from {name}`.",
+        )
     if row is not None and (cancellation := row.cancellation()) is not None:
         record_count = min(record_count, records.index(cancellation))
     while record_count and _precedes_a_result(services, records[record_count - 1]):
@@ -176,10 +189,22 @@ async def copy_steps_command(
             "saved steps cannot be copied to another tenant; choose a queue of the same tenant",
         )
     loaded = await load_records(services, view, copied_records)
-    taken_over = tuple(replace(each, attempt=0) for each in loaded)
+    taken_over = tuple(replace(each, attempt=0) for each in _with_undone_calls(view, loaded))
     if has_new_payload and services.raft.feature_level >= LEVEL_15:
         taken_over += (NO_ARGUMENTS,)
     return AdvanceFunctions(0, [Begin(0, 0, 0, taken_over)])
+
+
+def _with_undone_calls(view: JobView, records: Sequence[Record]) -> tuple[Record, ...]:
+    """The journal of a cancelled job has ended before the undos of its calls could be marked."""
+    if view.state != lifecycle.CANCELLED:
+        return tuple(records)
+    return tuple(
+        replace(each, event_number=UNDONE_MARK)
+        if each.kind == ENDED and each.event_number == UNDOABLE_MARK
+        else each
+        for each in records
+    )
 
 
 def _precedes_a_result(services: Services, record: Record) -> bool:

@@ -13,6 +13,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.machine.base.cold_values import ColdBytes, WarmRows
+from cluster.machine.base.feature_levels import LEVEL_15
 from cluster.machine.base.reducer_registry import KeyedTable
 from cluster.machine.base.snapshot_record_splitting import (
     DictRecords,
@@ -20,7 +21,7 @@ from cluster.machine.base.snapshot_record_splitting import (
     chunks_by_weight,
     encoded_rows,
 )
-from cluster.machine.durable.step_journal import Call, Wait
+from cluster.machine.durable.step_journal import UNDOABLE_MARK, Call, Wait
 from cluster.machine.jobs.links.commands import Callback
 from cluster.machine.jobs.links.notify_dependents_of_job_end import JobWatcher, WatcherIndex
 
@@ -49,6 +50,9 @@ class Called(Struct, array_like=True, frozen=True, gc=False):
     has_failed: bool = False
     is_named: bool = False
     has_new_inputs: bool = False
+
+    def mark_of_result(self, level: int) -> int:
+        return UNDOABLE_MARK if self.undo is not None and level >= LEVEL_15 else 0
 
     @property
     def is_open(self) -> bool:

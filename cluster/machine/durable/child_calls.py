@@ -35,7 +35,6 @@ from cluster.machine.durable.resumed_calls import follow_rename, outcome_of, res
 from cluster.machine.durable.step_journal import (
     ENDED,
     JOB_UNSUCCESSFUL,
-    SEEDED_MARK,
     Call,
     CallUndo,
     CancelledCall,
@@ -201,8 +200,9 @@ def _save_outcome(state: State, row: Caller, job: Job, outcome: bytes, effects: 
         child_function = durable_functions(state).find(job.id) or next(ended, None)
         if child_function is not None and called.is_own:
             remember_call(function, called.wait, job, child_function)
+    mark = called.mark_of_result(state.level) if kind == ENDED else 0
     for wait in waits:
-        end_wait(state, function, wait, kind, outcome, effects)
+        end_wait(state, function, wait, kind, outcome, effects, event_number=mark)
     if waits or kind != ENDED or not called.has_failed:
         return
     has_record = any(each.name == called.wait.name for each in function.records)
@@ -242,7 +242,7 @@ def _replace_failure_record(state: State, row: Function, called: Called, outcome
     """Replace the failure record of a call that has since been retried and completed. When the
     failed caller is retried, it continues with that result."""
     handled_records = records_before_last_step(row) if state.level >= LEVEL_12 else 0
-    mark = SEEDED_MARK if state.level >= LEVEL_15 else 0
+    mark = called.mark_of_result(state.level)
     records = tuple(
         replace(
             each,

@@ -10,11 +10,12 @@ only if no earlier release can have begun their first step.
 
 from __future__ import annotations
 
+from hashlib import blake2b
+
 from msgspec import msgpack
 
-from cluster.machine.applications.tables import DEPLOYS_MAX, WorkerVersions, application_of
+from cluster.machine.applications.tables import WorkerVersions, application_of
 from cluster.machine.durable.child_call_table import CALLS
-from cluster.machine.durable.earlier_calls import Origin, call_origin, seed_of
 from cluster.machine.durable.step_journal import (
     CANCELLED,
     ENDED,
@@ -28,7 +29,6 @@ from cluster.machine.durable.step_journal import (
 from cluster.machine.durable.steps_kept_on_retry import (
     is_failure,
     is_undo,
-    records_before_last_step,
 )
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.notify_dependents_of_job_end import JobWatcher
@@ -38,15 +38,25 @@ from cluster.machine.tables import Job
 from cluster.machine.workflows.table import WORKFLOWS
 from quorate.wire.durable import default_key_seed
 
+Origin = tuple[object, ...]
+
 NESTED_BYTES_MAX = 256 << 10  # for all calls of one function
 NESTED_SEEDS = msgpack.Decoder(dict[bytes, CallSeed])
+
+
+def seed_of(origin: Origin) -> str:
+    return blake2b(msgpack.encode(origin), digest_size=16).hexdigest()
+
+
+def call_origin(caller: Job, row: Function, name: bytes, restarts: int) -> Origin:
+    cancelled = (row.repair or Repair()).times_cancelled(name)
+    return CALLS, row.key_seed or (caller.id, caller.created_ms), restarts, name, cancelled
 
 
 def set_key_seeds(state: State, job: Job, row: Function, watchers: list[JobWatcher]) -> None:
     """Give a running job that has no journal yet its seed, unless its id has to do."""
     if known := _take_repeated_call(state, job, watchers):
-        was_named = known.named_seed and _was_named(state, job, known.created_ms)
-        row.key_seed = known.named_seed if was_named else known.seed
+        row.key_seed = known.seed
         row.call_seeds = NESTED_SEEDS.decode(known.nested) if known.nested else None
     elif _is_of_named_application(state, job) and (origin := _origin_of(state, job, watchers)):
         row.key_seed = seed_of(origin)
@@ -65,17 +75,7 @@ def remember_call(caller: Function, wait: Wait, job: Job, function: Function) ->
         used_bytes = sum([len(each.nested) for each in caller.call_seeds.values() if each.nested])
         if used_bytes + len(nested) > NESTED_BYTES_MAX:
             nested = None
-    caller.call_seeds[wait.stable_name] = CallSeed(
-        wait.name, seed, nested=nested, has_handled_failure=_has_handled_failure(function)
-    )
-
-
-def _has_handled_failure(function: Function) -> bool:
-    if any(each.has_handled_failure for each in (function.call_seeds or {}).values()):
-        return True
-    if not any(map(is_failure, function.records)):
-        return False
-    return any(map(is_failure, function.records[: records_before_last_step(function)]))
+    caller.call_seeds[wait.stable_name] = CallSeed(wait.name, seed, nested)
 
 
 def _nested_seeds(job: Job, function: Function, seed: str) -> bytes | None:
@@ -146,12 +146,6 @@ def _origin_of_run(state: State, schedule_id: str, run_id: int, nominal_ms: int)
 
 def _is_of_named_application(state: State, job: Job) -> bool:
     return any(at_ms <= job.created_ms for at_ms in _deploy_times(state, job))
-
-
-def _was_named(state: State, job: Job, then_ms: int) -> bool:
-    """Return whether the job's application existed then. A full list has lost earlier deploys."""
-    times = _deploy_times(state, job)
-    return len(times) == DEPLOYS_MAX or any(at_ms <= then_ms for at_ms in times)
 
 
 def _deploy_times(state: State, job: Job) -> list[int]:

@@ -56,6 +56,7 @@ RESOURCE_TYPE = ResourceType(
             "Function.call_seeds",
             "Repair.earlier_rounds",
             "Repair.payload_release",
+            "Repair.may_have_compensated",
             "Repair.keeps_steps",
             "Repeated.kept",
         ),

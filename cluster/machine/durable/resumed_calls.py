@@ -1,8 +1,9 @@
 """Lets a retried function continue the job of a call that had failed.
 
-A new job would repeat the completed steps of the failed one, with other idempotency keys. So when
-the function makes the call again, the dead letter is retried instead. That happens no earlier,
-because the function may first repeat other work, or never reach the call.
+A new job would repeat the completed steps of the failed one, with other idempotency keys. An
+ordinary task would get another public id, which is its key. So when the function makes the call
+again, the dead letter is retried instead. That happens no earlier, because the function may first
+repeat other work, or never reach the call.
 
 Equal values may have different bytes, as sets do. So payloads are compared only if the function has
 repeated work, or if a new job would repeat nothing.
@@ -13,6 +14,7 @@ from __future__ import annotations
 from msgspec import Raw
 from msgspec.structs import replace
 
+from cluster.machine.base.feature_levels import LEVEL_15
 from cluster.machine.durable.child_call_table import Called, Caller, digest_of
 from cluster.machine.durable.retry_obstacles import (
     failed_undo,
@@ -21,7 +23,12 @@ from cluster.machine.durable.retry_obstacles import (
     would_repeat_effects,
 )
 from cluster.machine.durable.step_journal import ENDED, JOB_UNSUCCESSFUL, Call, Function, Wait
-from cluster.machine.durable.steps_kept_on_retry import REPEAT, has_unfinished_undo
+from cluster.machine.durable.steps_kept_on_retry import (
+    REFUSE,
+    REPEAT,
+    has_unfinished_undo,
+    is_lasting,
+)
 from cluster.machine.durable.wakeups import durable_functions, end_wait
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs.dead_letters import (
@@ -36,6 +43,7 @@ from cluster.machine.jobs.ending.outcome_json_for_dependents import (
     outcome_json,
 )
 from cluster.machine.jobs.keys.argument_keys import replacing_keys
+from cluster.machine.jobs.links.compensation_queue_choice import with_compensation_queue
 from cluster.machine.shared_value_types import JobChanges, JobSpec
 from cluster.machine.state import State
 
@@ -84,8 +92,20 @@ def resume_call(state: State, row: Function, move: Call, spec: JobSpec, effects:
     if caller is None or not (job_id := _failed_job(caller, move.wait)):
         return False
     called, letter = caller.calls[job_id], tables.dead.get(job_id)
+    if state.level >= LEVEL_15 and move.undo is not None and letter is not None:
+        called = replace(called, undo=with_compensation_queue(state, move.undo, spec.queue))
     child = function_to_continue(state, job_id, called)
     is_same = _is_same_work(letter, called, move)
+    if letter is not None and _continues_task(state, letter, called, move):
+        wait = replace(move.wait, awaited_job=job_id, opened_ms=state.now_ms)
+        durable_functions(state).open(row, wait)
+        caller.calls[job_id] = replace(called, wait=wait, has_failed=False, has_new_inputs=False)
+        tables.job_keys.drop(job_id)
+        if move.keys is not None:
+            tables.job_keys.put(job_id, move.keys)
+        changes = JobChanges(None if is_same else move.groups[0].payloads[0])
+        revive_dead_letter(state, letter, RetryFunctions([job_id], changes=changes), effects, spec)
+        return True
     if letter is not None and (
         child is None or not (is_same or would_repeat_effects(state, child))
     ):
@@ -93,7 +113,9 @@ def resume_call(state: State, row: Function, move: Call, spec: JobSpec, effects:
         return False
     is_other_work = letter is not None and letter.spec_row.spec.name != spec.name
     keeps_steps = None if is_same or row.repair is None else row.repair.keeps_steps
-    command = RetryFunctions([job_id], release="")
+    may_have_compensated = row.repair is not None and row.repair.may_have_compensated
+    failed_steps = REFUSE if may_have_compensated else REPEAT
+    command = RetryFunctions([job_id], release="", failed_steps=failed_steps)
     if letter is not None and keeps_steps is not None:  # The caller has got a new payload too.
         keys = replacing_keys(tables.job_keys.of(job_id), move.keys)
         changes = JobChanges(move.groups[0].payloads[0], keys=keys)
@@ -116,10 +138,26 @@ def resume_call(state: State, row: Function, move: Call, spec: JobSpec, effects:
         return True
     caller.calls[job_id] = replace(called, has_failed=False)
     if called.outcome:  # An operator has retried the job.
-        end_wait(state, row, wait, ENDED, called.outcome, effects)
+        mark = called.mark_of_result(state.level)
+        end_wait(state, row, wait, ENDED, called.outcome, effects, event_number=mark)
         if not called.needs_undo:
             tables.callers.remove(caller, job_id)
     return True
+
+
+def _continues_task(state: State, letter: DeadJob, called: Called, move: Call) -> bool:
+    """Return whether the call retries this dead letter, which has no steps. Like a step, the job
+    keeps its key although its arguments change. But a retry cannot change a unique key or locks."""
+    if state.level < LEVEL_15 or not (called.is_own and called.is_resumable):
+        return False
+    row = state.tables.functions.find(letter.job.id)
+    if not letter.job.attempt or (row is not None and not all(map(is_lasting, row.records))):
+        return False
+    group = move.groups[0]
+    if (group.unique_keys or group.locks) and not _is_same_work(letter, called, move):
+        return False
+    is_same_task = letter.spec_row.spec.name == group.spec.name
+    return is_same_task and own_replay_refusal(state, letter) is None
 
 
 def _fail(
@@ -158,7 +196,5 @@ def _retry(
         return False
     if has_unfinished_undo(child):
         command = RetryFunctions(command.job_ids, release="")
-    else:
-        command = replace(command, failed_steps=REPEAT)
     revive_dead_letter(state, letter, command, effects, spec)
     return True

@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 from msgspec.structs import replace
 
 from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14, LEVEL_15
-from cluster.machine.durable.earlier_calls import calls_without_seeds
 from cluster.machine.durable.step_journal import (
     CANCELLED,
     COMPLETED,
     ENDED,
+    JOB_UNSUCCESSFUL,
     CallUndo,
     CancelledCall,
     Function,
-    Record,
+    Repair,
     Wait,
 )
 from cluster.machine.durable.steps_kept_on_retry import (
@@ -29,11 +29,13 @@ from cluster.machine.durable.steps_kept_on_retry import (
     is_cancelled,
     is_completed_undo,
     is_failure,
+    is_key_use,
+    is_random,
     is_repaired,
     is_undo,
     is_undone,
     records_before_last_step,
-    undone_after_random_value,
+    spent_random_values,
 )
 from quorate.wire.compatibility import CANCELLED_CALLS, CONTINUED_CALLS, Mode
 
@@ -51,8 +53,7 @@ Cause = Literal[
     "compensated",
     "old_keys",
     "own_ending",
-    "lost_keys",
-    "old_call_keys",
+    "completed_call",
     "random_keys",
 ]
 
@@ -129,35 +130,57 @@ def obstacle_to_old_keys(state: State, job_id: int, failed_steps: int) -> RetryO
         return None
     if obstacle := _unfinished_undo(row):  # Only a retry from a step gives it up.
         return obstacle
-    if obstacle := _doubtful_keys(row, failed_steps):
-        return obstacle
-    if failed_steps == REFUSE and (obstacle := _possible_compensation(row)):
+    may_be_compensated = failed_steps == REFUSE and _possible_effects(row) > 1
+    if may_be_compensated and (obstacle := _possible_compensation(row)):
         return obstacle._replace(cause="old_keys")
     for call, child in _functions_to_continue(state, row, REPEAT):
-        if obstacle := obstacle_of_child(state, child) or _doubtful_keys(child, failed_steps):
+        if obstacle := obstacle_of_child(state, child):
             return obstacle._replace(call=call.name)
     return None
 
 
-def _doubtful_keys(row: Function, failed_steps: int) -> RetryObstacle | None:
-    """Return a completed call or a random value whose keys may be wrong for a new payload."""
-    seeds = (row.call_seeds or {}).values()
-    lost = {record.name for record, is_known in calls_without_seeds(row) if not is_known}
-    lost |= {each.name for each in seeds if each.nested is None}
-    if record := _completed_call(row, lost):
-        return RetryObstacle("lost_keys", row.job_id, record.name)
-    if failed_steps != REFUSE:
+def obstacle_of_keys(
+    state: State, job_id: int, keep_count: int | None, reruns: bool
+) -> RetryObstacle | None:
+    """Return work that a retry would repeat, and whose idempotency key may be no step key. Only the
+    user knows whether that key would be right. `reruns` is true if all steps run again."""
+    row = state.tables.functions.find(job_id)
+    if row is None or state.level < LEVEL_15:
         return None
-    if record := _completed_call(row, {each.name for each in seeds if each.has_handled_failure}):
-        return RetryObstacle("old_call_keys", row.job_id, record.name)
-    if record := undone_after_random_value(row):
-        return RetryObstacle("random_keys", row.job_id, record.name)
+    if obstacle := _doubtful_key(row, keep_count, reruns):
+        return obstacle
+    for call, child in _functions_to_continue(state, row, REPEAT):
+        if obstacle := _doubtful_key(child, None, reruns):
+            return obstacle._replace(call=call.name)
     return None
 
 
-def _completed_call(row: Function, names: Container[bytes]) -> Record | None:
-    results = (each for each in row.records if each.kind == ENDED and not is_undone(each))
-    return next((each for each in results if each.name in names), None)
+def _doubtful_key(row: Function, keep_count: int | None, reruns: bool) -> RetryObstacle | None:
+    """Undone work needs a new key, but a random value stays. Work that stands needs its old key,
+    but the new job of a call has another public id and other random values."""
+    if keep_count is None and (has_unfinished_undo(row) or (is_cancelled(row) and not reruns)):
+        return None  # Only the clean-up may run.
+    if values := spent_random_values(row, keep_count):
+        return RetryObstacle("random_keys", row.job_id, row.records[values[0]].name)
+    for record in row.records if reruns else ():
+        if record.kind == ENDED and record.attempt and not is_undone(record):
+            return RetryObstacle("completed_call", row.job_id, record.name)
+    return None
+
+
+def _standing_results(row: Function) -> int:
+    """Return at least the number of results that were not undone. An undo from before the last
+    retry does not count, because that retry may have dropped its result."""
+    results = sum(each.is_result and not is_undone(each) for each in row.records)
+    latest = row.records[(row.repair or Repair()).kept_count :]
+    return results - sum(map(is_completed_undo, latest))
+
+
+def _possible_effects(row: Function) -> int:
+    """A compensation takes two. Work without a result counts if it may have used a key."""
+    return _standing_results(row) + sum(
+        is_key_use(each) or is_random(each) or each.kind == JOB_UNSUCCESSFUL for each in row.records
+    )
 
 
 def obstacle_to_new_payload(state: State, job_id: int, failed_steps: int) -> RetryObstacle | None:
@@ -184,9 +207,8 @@ def _own_ending(row: Function) -> RetryObstacle | None:
     has_failed_step = any(each.name not in completed for each in tried)
     if has_failed_step and row.cancellation() is None:
         return None
-    undone = sum(map(is_completed_undo, row.records))
     is_call = any(each.kind == ENDED for each in results)
-    if not results or (len(results) - undone < 2 and not is_call):
+    if not results or (_standing_results(row) < 2 and not is_call):
         return None
     return RetryObstacle("own_ending", row.job_id, results[-1].name)
 

@@ -177,7 +177,12 @@ def accept_changes(state: State, command: AcceptChanges, effects: Effects) -> Re
     if command.job_id not in table.declarations.diverged:
         return Rejected.NOT_READY
     row = table.by_job[command.job_id]
-    row.note_repair(unchecked=(0, len(row.records)), is_accepted=True, payload_release=None)
+    row.note_repair(
+        unchecked=(0, len(row.records)),
+        is_accepted=True,
+        payload_release=None,
+        may_have_compensated=False,
+    )
     return DONE
 
 

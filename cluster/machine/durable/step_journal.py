@@ -57,7 +57,9 @@ SELF_SAVED_KINDS = frozenset(
 # retry keeps. RANDOM_MARK, which is within the limits, marks a value that no payload has caused.
 UNDO_MARK, ENDING_MARK, KEY_MARK, LASTING_MARK, RANDOM_MARK = 3, 4, 5, 6, 7
 NOTE_MARKS = (ENDING_MARK, KEY_MARK, LASTING_MARK)
-SEEDED_MARK = 8  # A call has completed from level 15 on, so `call_seeds` has its seed, if any.
+# From level 15 on: a step with an undo has completed after a random value, without reading its key.
+KEYLESS_MARK = 8
+UNDOABLE_MARK = 9  # From level 15 on: a call with an undo has completed.
 EVENTS_MAX = 20  # event names per wait
 LARGE_VALUE_BYTES = 256  # From this length on, a node keeps the value of a record on disk.
 ROW_BYTES = 200  # overhead of a record or wait, in addition to its texts
@@ -95,7 +97,9 @@ class Record(Struct, array_like=True, frozen=True, gc=False):
     @property
     def is_result(self) -> bool:
         """Whether a step or call has completed. Undos and decisions do not count."""
-        return self.kind == ENDED or (self.kind == COMPLETED and not self.event_number)
+        if self.kind == COMPLETED:
+            return self.event_number in (0, KEYLESS_MARK)
+        return self.kind == ENDED
 
     @property
     def is_note(self) -> bool:
@@ -162,20 +166,15 @@ class CallUndo(Struct, array_like=True, frozen=True, gc=False):
 
 
 class CallSeed(Struct, array_like=True, frozen=True, gc=False):
-    """The key seed of the job of the call `name`. If the seed was recovered, the job had
-    `named_seed` instead if its application had a name at `created_ms`.
+    """The key seed of the job of the call `name`.
 
     `nested` has the job's own `call_seeds`, encoded so that snapshots have a limited depth. It is
-    None if another job could not get the same keys. `has_handled_failure` is true if steps have
-    followed a failure in the job, or in its calls at any depth.
+    None if another job could not get the same keys.
     """
 
     name: bytes
     seed: str
-    named_seed: str = ""
-    created_ms: int = 0
     nested: bytes | None = b""
-    has_handled_failure: bool = False
 
 
 class Repair(Struct, array_like=True, frozen=True, gc=False):
@@ -200,6 +199,8 @@ class Repair(Struct, array_like=True, frozen=True, gc=False):
       A suspension then does not end `unchecked`, because the function may be repeating a wait.
     * `keeps_steps`: after a new payload, whether the completed steps were kept. A failed call that
       now has another payload is retried in the same way.
+    * `may_have_compensated`: `unchecked` is due to a new payload, and no operator has ruled out
+      that steps have compensated for others. See `records_before_second_step`.
     """
 
     key_round: int | None = None
@@ -215,6 +216,7 @@ class Repair(Struct, array_like=True, frozen=True, gc=False):
     earlier_rounds: tuple[tuple[int, int], ...] = ()
     payload_release: str | None = None
     keeps_steps: bool | None = None
+    may_have_compensated: bool = False
 
     def times_cancelled(self, name: bytes) -> int:
         return self.cancelled_calls.get(crc32(name), 0)
@@ -279,7 +281,9 @@ class Function(Struct, array_like=True, gc=False):
         if self.repair is not None and self.repair.half_done:
             return True
         marks = [each.event_number for each in self.records if each.kind == COMPLETED]
-        if KEY_MARK in marks or any(each.kind == JOB_UNSUCCESSFUL for each in self.records):
+        if KEY_MARK in marks or RANDOM_MARK in marks:  # A random value may be a key.
+            return True
+        if any(each.kind == JOB_UNSUCCESSFUL for each in self.records):
             return True
         return sum(each.is_result for each in self.records) > marks.count(UNDO_MARK)
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Container, Iterator, Sequence
-from itertools import accumulate, compress, dropwhile
+from itertools import accumulate, compress
 from typing import TYPE_CHECKING
 
-from msgspec import json
+from msgspec import Raw, json
 from msgspec.structs import replace
 
 from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14, LEVEL_15
@@ -18,6 +18,8 @@ from cluster.machine.durable.step_journal import (
     FAILED,
     JOB_UNSUCCESSFUL,
     KEY_MARK,
+    KEYLESS_MARK,
+    LARGE_VALUE_BYTES,
     LASTING_MARK,
     RANDOM_MARK,
     TRIED,
@@ -63,6 +65,13 @@ def records_before_last_step(row: Function) -> int:
         each for each in completed if not (is_undone(each) or is_key_use(each) or is_lasting(each))
     )
     return max((each.began for each in steps), default=0)
+
+
+def records_before_second_step(row: Function) -> int:
+    """Return how many records a replay with a new payload may safely leave out. Any step but the
+    first may have compensated for earlier work, which an old key would not repeat."""
+    steps = [n for n, each in enumerate(row.records) if each.is_result or is_key_use(each)]
+    return steps[1] if len(steps) > 1 else len(row.records)
 
 
 def is_key_use(record: Record) -> bool:
@@ -154,8 +163,6 @@ def trim_for_retry(
         state.tables.callers.forget_failed(job_id)
         new_keys = None
     _forget_call_seeds(row, len(row.records) if keep_count is None else keep_count)
-    if reruns:
-        table.put_records(row, tuple(_without_results(row)))
     finishes_undos = is_plain and (
         (failed_steps == REFUSE and has_unfinished_undo(row))
         or (has_lasting_keys and _is_cancelled_after_failure(row))
@@ -165,7 +172,7 @@ def trim_for_retry(
     elif is_plain:
         keep_mask = _without_failures(row, failed_steps)
     else:
-        keep_mask = _kept_for_new_payload(row) if reruns else _first_records(row, keep_count)
+        keep_mask = _prepare_rerun(state, row) if reruns else _first_records(row, keep_count)
     kept = compress(row.records, keep_mask)
     only_cleans_up = finishes_undos or any(each.kind == CANCELLED for each in kept)
     if not only_cleans_up:
@@ -196,7 +203,8 @@ def trim_for_retry(
             row.note_repair(keeps_steps=not reruns if has_new_payload else old.keeps_steps)
             drops_work = keep_count is not None and keep_count < len(row.records)
             if has_new_payload or (drops_work and _keeps_begun_step(row, keep_mask)):
-                _allow_another_path(state, row, sum(keep_mask))
+                is_chosen = keep_count is not None or failed_steps == REPEAT
+                _allow_another_path(state, row, sum(keep_mask), is_chosen=is_chosen)
     row.event_positions = _rewound_positions(row, keep_mask)
     state.tables.mailboxes.rewind(job_id, row.records, keep_mask)
     table.put_records(row, _filter_records(row.records, keep_mask))
@@ -205,7 +213,7 @@ def trim_for_retry(
     return True
 
 
-def _is_random(record: Record) -> bool:
+def is_random(record: Record) -> bool:
     return record.kind == COMPLETED and record.event_number == RANDOM_MARK
 
 
@@ -232,19 +240,30 @@ def _first_records(row: Function, count: int | None) -> list[bool]:
     ]
 
 
-def undone_after_random_value(row: Function) -> Record | None:
-    """Return an undo or an undone call whose work may have used a random value."""
-    later = dropwhile(lambda each: not _is_random(each), row.records)
-    return next((each for each in later if is_completed_undo(each) or is_undone(each)), None)
+def spent_random_values(row: Function, keep_count: int | None = None) -> list[int]:
+    """Return the indexes of the random values among the first `keep_count` records that may have
+    been the idempotency key of undone work."""
+    last_keyless_step = 0
+    last_undone = 0
+    for number, record in enumerate(row.records):
+        if record.kind == COMPLETED and record.event_number == KEYLESS_MARK:
+            last_keyless_step = number
+        elif is_completed_undo(record):
+            last_undone = max(last_undone, last_keyless_step)
+        elif is_undone(record):
+            last_undone = number
+    return [n for n, each in enumerate(row.records[:last_undone][:keep_count]) if is_random(each)]
 
 
-def _kept_for_new_payload(row: Function) -> list[bool]:
-    """A random value may serve as an idempotency key, so it stays unless work was undone."""
+def _prepare_rerun(state: State, row: Function) -> list[bool]:
+    """Make all steps run again, and return which records to keep. A random value may serve as an
+    idempotency key, so it stays unless its work was undone."""
+    spent_values = {*spent_random_values(row)}
+    state.tables.functions.put_records(row, tuple(_without_results(row)))
     keep_mask = _first_records(row, _count_taken_over(row))
-    if undone_after_random_value(row):
-        return keep_mask
     return [
-        is_kept or _is_random(each) for each, is_kept in zip(row.records, keep_mask, strict=True)
+        n not in spent_values if is_random(each) else keep_mask[n]
+        for n, each in enumerate(row.records)
     ]
 
 
@@ -272,35 +291,44 @@ def _note_key_rounds(row: Function, old: Repair) -> None:
     row.note_repair(earlier_rounds=rounds)
 
 
-def _to_repeat(row: Function, record: Record, key_round: int) -> Record:
+def _to_repeat(row: Function, record: Record, key_round: int, result: bytes = b"") -> Record:
     """Return the record that makes a step run again, with a key of this round."""
-    value = json.encode(RepeatState(0, key_round=key_round))
+    value = json.encode(RepeatState(0, key_round=key_round, result=Raw(result or b"null")))
     return replace(
         record, kind=TRIED, value=value, took_ms=0, attempt=row.attempt, event_number=KEY_MARK
     )
 
 
 def _without_results(row: Function) -> Iterator[Record]:
-    """Yield the records, but make the completed steps run again with the keys that they had."""
+    """Yield the records, but make the completed steps run again with the keys that they had.
+
+    Earlier releases did not mark random values, so only the worker recognises them. It gets every
+    small result that no undone call may have used."""
     repair = row.repair or Repair()
-    for record in row.records:
+    last_undone = max((n for n, each in enumerate(row.records) if is_undone(each)), default=-1)
+    for number, record in enumerate(row.records):
+        if not (record.kind == COMPLETED and record.is_result and record.attempt):
+            yield record
+            continue
         rounds = (each for attempt, each in repair.earlier_rounds if record.attempt <= attempt)
-        is_step = record.kind == COMPLETED and record.is_result and record.attempt
-        yield _to_repeat(row, record, next(rounds, _key_round(row, repair))) if is_step else record
+        is_offered = number > last_undone and len(record.value) < LARGE_VALUE_BYTES
+        result = bytes(record.value) if is_offered else b""
+        yield _to_repeat(row, record, next(rounds, _key_round(row, repair)), result)
 
 
 def _with_new_keys(row: Function, keep_mask: Sequence[bool]) -> Iterator[Record]:
     """Yield the records, but make the steps whose outcome is dropped run again with new keys."""
     for record, is_kept in zip(row.records, keep_mask, strict=True):
-        is_step = record.kind in (COMPLETED, FAILED) and not record.event_number
+        is_step = record.kind in (COMPLETED, FAILED) and record.event_number in (0, KEYLESS_MARK)
         yield _to_repeat(row, record, row.restarts + 1) if is_step and not is_kept else record
 
 
-def _allow_another_path(state: State, row: Function, count: int) -> None:
+def _allow_another_path(state: State, row: Function, count: int, *, is_chosen: bool) -> None:
     """Let the code that has saved the first `count` records leave them out."""
     repair = row.repair or Repair()
     release = ""
     if repair.unchecked is None or repair.payload_release is not None:
+        row.note_repair(may_have_compensated=not is_chosen)
         declaration = state.tables.functions.declarations.by_job.get(row.job_id)
         release = "" if declaration is None else declaration.release
     row.note_repair(unchecked=(0, count), payload_release=release)
@@ -395,7 +423,7 @@ def _repair_of(
     if old.unchecked and old.payload_release is not None and len(repeated) <= REPEATED_MAX:
         unchecked = 0, renumbered(old.unchecked[1])
         repair = replace(repair, unchecked=unchecked, payload_release=old.payload_release)
-        return replace(repair, repeated=(*repeated,))
+        return replace(repair, repeated=(*repeated,), may_have_compensated=old.may_have_compensated)
     if old.unchecked is None and len(repeated) <= REPEATED_MAX:
         return replace(repair, repeated=(*repeated,) if until else ())
     starts = [*(each.after for each in repeated), *map(renumbered, (old.unchecked or ())[:1])]

@@ -7,9 +7,7 @@ from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12, LEVEL_14, LE
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.durable import event_retention as retention
 from cluster.machine.durable.step_journal import (
-    ENDED,
     RECEIVED,
-    SEEDED_MARK,
     Function,
     Record,
     Wait,
@@ -45,8 +43,6 @@ def end_wait(
     table, job = durable_functions(state), state.mutable_job(row.job_id)
     took_ms = max(state.now_ms - wait.opened_ms, 0)
     attempt = 0 if job is None else job.attempt
-    if kind == ENDED and state.level >= LEVEL_15:
-        event_number = SEEDED_MARK
     table.close(row, wait)
     table.add(
         row,

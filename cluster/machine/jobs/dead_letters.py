@@ -22,10 +22,10 @@ from cluster.machine.base.schedule_timing_types import Count, Id, Ms
 from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
 from cluster.machine.base.yielding_generators import as_yielding
 from cluster.machine.command_results import PerJobCodes, Rejected, Result
-from cluster.machine.durable.earlier_calls import recover_call_seeds
 from cluster.machine.durable.retry_obstacles import (
     RetryObstacle,
     find_obstacle,
+    obstacle_of_keys,
     obstacle_to_new_payload,
     obstacle_to_old_keys,
 )
@@ -142,6 +142,7 @@ class RetryFunctions(RetryJobs, array_like=True, frozen=True, gc=False, tag=246)
     new_keys: tuple[Count, ...] | None = None
     keeps_steps: bool = False
     keeps_round: bool = False
+    is_forced: bool = False  # See `obstacle_of_keys`.
 
 
 def failed_steps_of(command: RetryJobs) -> int:
@@ -285,7 +286,11 @@ def obstacle_of(state: State, job_id: int, command: RetryJobs) -> RetryObstacle 
     """Return what in its steps keeps this command from retrying a durable function, or None."""
     failed_steps = failed_steps_of(command)
     has_new_payload = command.changes.payload is not None
-    if repeats_all_steps(command):
+    is_forced = isinstance(command, RetryFunctions) and command.is_forced
+    reruns = repeats_all_steps(command)
+    if not is_forced and (obstacle := obstacle_of_keys(state, job_id, command.keeps, reruns)):
+        return obstacle
+    if reruns:
         obstacle = find_obstacle(state, job_id, failed_steps, command.job_ids, 0)
         obstacle = obstacle or obstacle_to_old_keys(state, job_id, failed_steps)
     else:
@@ -345,8 +350,6 @@ def revive_dead_letter(
         job.payload = command.changes.payload
         change_keys(tables.job_keys, job.id, command.changes.keys)
     if job.id in tables.functions.by_job:
-        if state.level >= LEVEL_15:
-            recover_call_seeds(job, tables.functions.by_job[job.id])
         options = command if isinstance(command, RetryFunctions) else RetryFunctions([])
         trim_for_retry(
             state,

@@ -127,6 +127,7 @@ RESOURCE_TYPE = ResourceType(
         LEVEL_15: (
             "RetryFunctions.keeps_steps",
             "RetryFunctions.keeps_round",
+            "RetryFunctions.is_forced",
             "JobSpec.contract",
             "JobChanges.keys",
         ),

@@ -10,10 +10,14 @@ from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from cluster.machine.base.feature_levels import LEVEL_15
-from cluster.machine.durable.retry_obstacles import find_obstacle
-from cluster.machine.durable.steps_kept_on_retry import REFUSE, has_begun
+from cluster.machine.durable.steps_kept_on_retry import has_begun
 from cluster.machine.effects import Effects
-from cluster.machine.jobs.dead_letters import RetryJobs, own_replay_refusal, revive_dead_letter
+from cluster.machine.jobs.dead_letters import (
+    RetryJobs,
+    obstacle_of,
+    own_replay_refusal,
+    revive_dead_letter,
+)
 from cluster.machine.jobs.links.notify_dependents_of_job_end import JobWatcher
 from cluster.machine.shared_value_types import JobChanges
 from cluster.machine.state import State
@@ -61,7 +65,7 @@ def _changes(old: StepPlan, new: StepPlan) -> JobChanges:
 
 
 def needs_choice(state: State, functions: Sequence[FailedFunction]) -> bool:
-    return any(find_obstacle(state, each.step.job_id, REFUSE) for each in functions)
+    return any(obstacle_of(state, each.step.job_id, RetryJobs([])) for each in functions)
 
 
 def take_out(state: State, flow: Workflow, functions: Sequence[FailedFunction]) -> None:

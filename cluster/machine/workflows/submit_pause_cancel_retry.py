@@ -9,12 +9,16 @@ from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import DONE, Rejected, Result, Submitted
 from cluster.machine.durable.cleanup_on_cancel import begin_clean_up
-from cluster.machine.durable.retry_obstacles import find_obstacle
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import LEVEL_9
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import cancel_one
-from cluster.machine.jobs.dead_letters import delete_dead_letter, resume_dead_letter
+from cluster.machine.jobs.dead_letters import (
+    RetryJobs,
+    delete_dead_letter,
+    obstacle_of,
+    resume_dead_letter,
+)
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
     find_prior_result,
     remember_request,
@@ -180,7 +184,7 @@ def _retry_refusal(state: State, flow: Workflow, step_indexes: set[int]) -> Reje
         for job_id in filter(state.tables.dead.__contains__, (step.job_id, *step.bad)):
             if state.tables.callers.stopping_calls(job_id):
                 return Rejected.CALLS_STOPPING
-            if find_obstacle(state, job_id):
+            if obstacle_of(state, job_id, RetryJobs([])):
                 return Rejected.STEPS_FOLLOWED
     return None
 

@@ -94,6 +94,8 @@ async def call(function: Function, name: Name, asked: PreparedCall) -> Any:
     record = await function.wait(name, DurableRequest("call"), partial(_encode_call, asked))
     assert record is not None, "a call has no timeout"
     outcome = decoders.decode(record.result, type=CallOutcome)
+    if outcome.status == "failed" and function.rule.covers_all_releases:
+        function.undos.failed_jobs.append(key)
     if outcome.status != "completed":
         function.fail_for_good(_error_of(outcome), key)
     output = bytes(outcome.output)

@@ -453,6 +453,8 @@ class Function:
         if saved_kind != kind:
             await self.stop(names.other_kind(call.key, saved_kind, kind))
         self.expected.reach(record)
+        if record.kind == "job" and record.status == "retrying":
+            return None  # A retry makes this failed call again.
         call.result = record
         return record
 
@@ -729,12 +731,17 @@ class Function:
     ) -> Any:
         """Runs `make` as a step, so that a replay gets the same time, UUID or random number.
         Without a `name`, the step is named by `kind` and a counter."""
+        full_name = self.numbered(kind) if name is None else name
+        options = RANDOM_VALUE if kind in ("uuid", "random") else VALUE
+        self.steps.has_random_value |= options.is_random
 
         async def call() -> Any:
+            old = self.journal.old_results
+            if options.is_random and old and (found := old.get(names.key_of(full_name))):
+                return msgspec.json.decode(found[1], type=returns)
             return make()
 
-        options = RANDOM_VALUE if kind in ("uuid", "random") else VALUE
-        return await self.run(self.numbered(kind) if name is None else name, call, returns, options)
+        return await self.run(full_name, call, returns, options)
 
     async def sleep(self, name: Name, duration: Duration | datetime) -> None:
         """Starts or replays a durable sleep; see `Context.sleep`."""

@@ -73,6 +73,7 @@ class SavedInterruption(FunctionDecision, msgspec.Struct, omit_defaults=True):
     raised_after: int = 0  # For IN_HANDLER: the last result before the handler's first call.
     slot: list[int] = []  # For NUMBERED: the branch, its own count, and the number that it got.
     key: KeyParts | None = None  # For KEY_USED.
+    is_call: bool = False  # For KEY_USED: a called job has failed, and has keys of its own.
     key_name: Any = None  # For KEY_USED, HAS_UNDO and RENAMED: the name in the idempotency key.
     resumed: list[Any] = []  # For SKIPPED: work that was skipped before, and is in use again.
     timers: list[int] = []

@@ -37,6 +37,7 @@ DETERMINISM = (
     "Code between steps must decide the same way each time: move clock reads, random numbers and "
     "I/O into steps, and sort sets before you loop over them."
 )
+NEW_PAYLOAD = "If the new payload is the cause, check that the skipped steps compensated nothing."
 DECLARE = "declare the change with ctx.added, ctx.removed, ctx.renamed or ctx.patched."
 
 
@@ -59,7 +60,8 @@ class ReplayRule:
         """Below feature level 14, the cluster does not record which steps a retry repeats."""
         journal = self._journal
         is_known = journal.key_round is not None or not journal.restarts
-        return is_known and UNDECLARED_CHANGES.applies_to(self._function.context._mode)
+        mode = self._function.context._mode
+        return is_known and (journal.may_be_compensating or UNDECLARED_CHANGES.applies_to(mode))
 
     @property
     def is_enforced(self) -> bool:
@@ -189,9 +191,10 @@ class ReplayRule:
             return ""
         saved = name_text(entry.record.name)
         if self.covers_all_releases:
+            advice = DETERMINISM if self._journal.checked_after is None else NEW_PAYLOAD
             return (
                 f"The replay would {action}, but an earlier attempt went on to {saved!r} instead. "
-                f"If the code has changed, {DECLARE} {DETERMINISM}"
+                f"If the code has changed, {DECLARE} {advice}"
             )
         return (
             f"The replay would {action}, but an earlier attempt of the same release went on to "

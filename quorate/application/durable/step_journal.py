@@ -89,10 +89,13 @@ class StepJournal(Struct, eq=False, dict=True):
     seen_if_interrupted: int = 0  # The last record that an interrupted attempt may have seen.
     key_round: int | None = None  # See `StepsAnswer`, also for the next fields.
     unchecked: list[tuple[int, int]] = []
+    checked_after: int | None = None
     accepted: tuple[int, int] | None = None
     repeated: dict[bytes, tuple[int, int]] = {}
     repeated_before: dict[bytes, float] = {}  # The last record that a repeated step may precede.
     _repeated_after: dict[bytes, int] = {}  # The last attempt before a retry dropped the result.
+    old_results: dict[bytes, tuple[int, Raw]] = {}  # With their numbers; see `RepeatState`.
+    may_be_compensating: bool = False  # A step after `checked_after` has an unknown effect.
     interrupted_after: int | None = None  # An unknown step may have begun after this record.
     last_skip: int = 0  # The number of the last SKIPPED decision.
     unread: dict[str, str] = {}
@@ -197,14 +200,20 @@ class StepJournal(Struct, eq=False, dict=True):
             self._drop_undone_steps()
         if self.begun or self.later_names:
             self._add_begun_steps()
+        if answer.checked_after is not None:
+            begun = filter(None, map(self.saved.get, self.begun))
+            numbers = (each.number for each in begun if each.status == "retrying")
+            self.may_be_compensating = max(numbers, default=0) > answer.checked_after
         self.holds = answer.holds
         self.room_pause_seconds = answer.room_pause_seconds
 
     def _note_history(self, answer: StepsAnswer) -> None:
         self.has_new_payload = has_new_payload(answer, self.seen) and not self.opened
         self.answer_schemas = answer.answer_schemas
+        self.checked_after = answer.checked_after
         if answer.unchecked is not None and not self._is_checked_again(answer):
-            self.unchecked.append(answer.unchecked)
+            after, until = answer.unchecked
+            self.unchecked.append((after, min(until, answer.checked_after or until)))
             self.accepted = answer.unchecked if answer.is_accepted else None
         for each in answer.repeated:
             self.repeated[key := self.key_of(each.name)] = each.after, each.until
@@ -238,6 +247,11 @@ class StepJournal(Struct, eq=False, dict=True):
             has_used_key = use and use.times_undone == self.times_undone.get(undo_key(key), 0)
             if not (has_used_key or self._was_cut_short(key, start)):
                 del self.begun[key]
+            elif start.is_call and key not in self.saved:
+                aliases = self._recorded_names(key)
+                if not any(each in self.opened or each in self.decisions for each in aliases):
+                    number = start.number
+                    self.saved[key] = StepView(start.of, "job", "retrying", number, number)
             elif key not in self.saved:
                 self.saved[key] = StepView(
                     start.of, "step", "retrying", start.number, start.after, NO_TRIES
@@ -269,6 +283,8 @@ class StepJournal(Struct, eq=False, dict=True):
             elif undo is not None and step.number < undo.number and undo.status == "completed":
                 del self.saved[key]
                 self._repeat_before(key, undo.number)
+                results = self.old_results.items()  # An earlier one may have been the step's key.
+                self.old_results = {name: each for name, each in results if each[0] > step.number}
 
     def _repeat_before(self, key: bytes, number: float) -> None:
         self.repeated.setdefault(key, (0, 0))
@@ -340,12 +356,14 @@ class StepJournal(Struct, eq=False, dict=True):
 
     def _note_try(self, key: bytes, item: StepView) -> None:
         """If a retry has dropped the step's result, the step keeps the key that it had."""
-        key_round = decoders.decode(item.result, type=RepeatState).key_round
-        if key_round is None:
+        state = decoders.decode(item.result, type=RepeatState)
+        if state.key_round is None:
             return
+        if bytes(state.result) != b"null":
+            self.old_results[key] = item.number, state.result
         self._repeated_after[key] = item.attempt
         self._note_key_name(key, names.read(item.name))
-        parts = KeyParts(key_round, self.times_undone.get(undo_key(key), 0))
+        parts = KeyParts(state.key_round, self.times_undone.get(undo_key(key), 0))
         known = getattr(self.key_uses.get(key), "key", None)
         if known is None or known.times_undone != parts.times_undone:
             self.key_uses[key] = SavedInterruption(KEY_USED, item.name, restarts=-1, key=parts)

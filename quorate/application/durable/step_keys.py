@@ -40,12 +40,14 @@ def _parts_of(journal: StepJournal, key: bytes) -> KeyParts:
     return KeyParts(journal.key_round, times_undone)
 
 
-def note_use(journal: StepJournal, key: bytes, began: int) -> DurableRequest | None:
+def note_use(
+    journal: StepJournal, key: bytes, began: int, *, is_call: bool = False
+) -> DurableRequest | None:
     """Returns the move that saves the use of a step's key, unless that is saved already."""
     use = journal.key_uses.get(key)
     if key.endswith(UNDO_END) or (use is not None and use.restarts == journal.restarts):
         return None
-    use = SavedInterruption(KEY_USED, msgspec.json.decode(key), after=began)
+    use = SavedInterruption(KEY_USED, msgspec.json.decode(key), after=began, is_call=is_call)
     use.restarts, use.key = journal.restarts, _parts_of(journal, key)
     use.key_name = msgspec.json.decode(journal.key_name(key))
     use.source = [*map(msgspec.json.decode, sorted(journal.taken_patches))] or None

@@ -13,6 +13,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from ...wire.durable import STEPS_MAX, StepView
+from ...wire.durable_values import KEYLESS_RESULT, RANDOM_RESULT
 from . import saved_errors, step_keys, stream_chunks
 from . import step_names as names
 from .calls_from_sync_functions import STOP_SECONDS
@@ -43,6 +44,7 @@ class StepRunner:
         self._cancelled_steps: set[bytes] = set()  # They may have sent stream chunks.
         self._capacity_checked_at = -math.inf
         self.has_saved = False  # A step's result was sent to the store.
+        self.has_random_value = False  # Later steps may use it as their idempotency key.
 
     async def run(  # noqa: PLR0912, PLR0915  (a helper would cost every step a call)
         self, step: OpenCall, call: Call, options: Options, record: StepView | None
@@ -76,11 +78,10 @@ class StepRunner:
                     if (move := tries.failed(error, began)) is None:
                         raise
                     await threads.stop()  # Its time is up, but its thread may still run.
+                    threads.has_read_key |= step.has_undo and self.has_random_value
                     if (use := self._key_use(threads, began)) is not None:
                         await function.send_move(use)
-                    step.is_shielded |= (
-                        step.has_undo and threads.has_read_key
-                    )  # See `Undos.declare`.
+                    step.is_shielded |= step.has_undo and threads.has_read_key  # See `Undos`.
                     await self._save_failure(step, move, error)
                     known = function.known
                     continue
@@ -103,7 +104,9 @@ class StepRunner:
                     if options.is_undo:  # Only the HTTP route tells an undo from other steps.
                         move = replace(move, is_shown=True)
                     elif options.is_random:
-                        move = replace(move, known=1)
+                        move = replace(move, known=RANDOM_RESULT)
+                    elif step.has_undo and self.has_random_value and not threads.has_read_key:
+                        move = replace(move, known=KEYLESS_RESULT)
                     self.has_saved = True
                     await function.send_move(move, step)
                     if not self._context.has_saved_step:
@@ -259,9 +262,10 @@ class StepRunner:
             text = encode_step_result(returned[0], step.key, step.codec)
         await stream_chunks.wait_for_acks(self._context)
         self._function.undos.note_result(key, self._function.known + 1, text)
-        await self._function.send_move(
-            DurableRequest("completed", key, Raw(text), began, tries.seconds)
-        )
+        move = DurableRequest("completed", key, Raw(text), began, tries.seconds)
+        if step.has_undo and self.has_random_value and not threads.has_read_key:
+            move = replace(move, known=KEYLESS_RESULT)
+        await self._function.send_move(move)
         self._journal.saved[key] = _completed_record(text, began)
 
     async def stop_threads(self) -> None:

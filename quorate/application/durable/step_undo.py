@@ -22,6 +22,7 @@ from ..attempts.exception_reports import (
 )
 from . import saved_errors
 from . import step_names as names
+from .step_keys import note_use
 from .step_result_encoding import decode_step_result
 from .step_retries import UNDO_RETRIES, Options
 from .step_store_interface import DurableRequest
@@ -46,6 +47,7 @@ class Undos:
         self._handled: list[tuple[BaseException, bytes, int]] = []
         self._handler: tuple[BaseException | None, int] = None, 0  # With its `raised_after`.
         self._after_failures: list[tuple[OpenCall, int]] = []  # With the last result before each.
+        self.failed_jobs: list[bytes] = []  # These calls stay saved work after a retry by hand.
         self.is_running = False
 
     async def declare(self, step: OpenCall, options: Options, decode: Decoder) -> None:
@@ -132,6 +134,9 @@ class Undos:
         function, context = self._function, self._function.context
         if self.is_final(error):
             await self._record_failed_handler()
+            for name in self.failed_jobs:
+                if use := note_use(function.journal, name, function.known, is_call=True):
+                    await function.send_move(use)
         key = self._clean_up_step(error)
         if key is None or function.has_raised(error) or isinstance(error, BeginAgain):
             return

@@ -141,8 +141,7 @@ def _post(
     if repeating := response.get("repeating"):
         print(
             f"The completed steps of {format_count(repeating, 'durable function')} run again, "
-            "with their old idempotency keys. A called task runs as a new job, with another "
-            "public_id. --keep-steps keeps the results instead.",
+            "with their old idempotency keys. --keep-steps keeps the results instead.",
             file=sys.stderr,
         )
     if verb == "replay" and not args.ids:

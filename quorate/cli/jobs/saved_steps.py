@@ -36,9 +36,10 @@ def add_failed_steps_option(parser: ArgumentParser) -> None:
     """Declares --failed-steps, which `jobs retry` and `dlq replay` share."""
     parser.add_argument(
         "--failed-steps",
-        choices=("repeat", "keep"),
+        choices=("repeat", "keep", "force"),
         help="if a durable function continued after a failed step: `repeat` runs that step again "
-        "in the retry, and `keep` keeps its failure",
+        "in the retry, and `keep` keeps its failure. `force` is like `repeat`, and also repeats "
+        "work whose idempotency key may be wrong",
     )
 
 
@@ -89,7 +90,7 @@ def retry_from(args: Namespace, step: str) -> int:
             "--from needs a step name and job ids, and cannot be combined with a filter"
         )
     choice = failed_steps_of(args)
-    if choice.get("failed_steps") == "repeat":  # `keep` gives up unfinished undos.
+    if choice.get("failed_steps") in ("repeat", "force"):  # `keep` gives up unfinished undos.
         raise UsageError("--from already says which steps run again: leave out --failed-steps")
 
     release = release_from_args(args)

@@ -187,6 +187,7 @@ class Jobs(Resource[JobView]):
             from_step: Run a durable function again from this step, keeping the earlier results.
             failed_steps: Whether to "repeat" or "keep" a failed step. This is required if the
                 function ran further steps after it.
+                "force" also repeats work whose idempotency key may be wrong.
             accept_changes: Let a function whose replay has stopped go on with the code as it is.
             keep_steps: With a `payload`, keep the completed steps of a durable function. Otherwise
                 they run again, with their old idempotency keys.

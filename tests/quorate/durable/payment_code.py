@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
+from enum import Enum, auto
 from random import Random
 from textwrap import indent
 from typing import Any
@@ -25,6 +26,26 @@ TRIES = 2  # of each step
 WAITS = ("receive", "sleep", "confirm")
 MISTAKES = ("bug", "return")
 TOPICS = ("default", "customer")
+KEY_STEP = "key"
+
+
+class Style(Enum):
+    """How all releases of a history charge and refund."""
+
+    STEP_KEY = auto()
+    CALLED_TASK = auto()  # An ordinary task charges, with its public id as the key.
+    RANDOM_KEY = auto()
+    PUBLIC_ID = auto()  # The function's own. No undo could renew that key.
+    REFUND_IN_HANDLER = auto()
+    REFUND_AFTER_CHECK = auto()
+
+    @property
+    def refunds_by_hand(self) -> bool:
+        return self in (Style.REFUND_IN_HANDLER, Style.REFUND_AFTER_CHECK)
+
+    @property
+    def allows_undo(self) -> bool:
+        return not self.refunds_by_hand and self is not Style.PUBLIC_ID
 
 
 @dataclass(frozen=True)
@@ -40,6 +61,9 @@ class Statement:
     first_release: int = 0  # A step fails for the orders from before this release.
 
 
+DRAW_KEY = Statement(CHARGE - 1, "key", KEY_STEP)
+
+
 @dataclass(frozen=True)
 class Release:
     number: int
@@ -47,6 +71,7 @@ class Release:
     has_undo: bool
     stops_on_error: bool
     timeout_s: int | None  # A waiting function is suspended after half of it.
+    style: Style
     is_plain: bool = False
     error_class: str = "Expired"
     cents: int = 900
@@ -77,10 +102,10 @@ class Release:
                 names.add(old)
         return tuple(sorted(names))
 
-    def function(self, orders: Mapping[int, Order]) -> Callable[..., Any]:
+    def function(self, orders: Mapping[int, Order], pay: object) -> Callable[..., Any]:
         used = (Context, Expired, Field, Invalid, NonRetryable, SyncContext, UUID, uuid4)
         namespace: dict[str, Any] = {each.__name__: each for each in used}
-        namespace |= {"orders": orders, "__name__": __name__}
+        namespace |= {"orders": orders, "pay": pay, "__name__": __name__}
         names = self._declared_charge_names
         is_renamed = len(names) > 1 and not _at(self, CHARGE).patch
         namespace["CODE"] = ChargeCode(names, self.has_undo, is_renamed)
@@ -120,11 +145,12 @@ class Release:
             case "quote":
                 return _block(step, f"await ctx.run({name}, order.quote, cents, reference)")
             case "charge":
-                caller = "ctx.with_options(undo=order.refund, undo_retries=1)"
-                arguments = f"{name}, order.charge, {place}, cents, reference, CODE"
-                return _block(step, f"await {caller if self.has_undo else 'ctx'}.run({arguments})")
+                return _block(step, f"receipt = await {self._charge(name)}")
+            case "key":
+                return f"key = str(await ctx.uuid({name}))"
             case "ship":
-                return _block(step, f"await ctx.run({name}, order.ship, {place}, address)")
+                call = _block(step, f"await ctx.run({name}, order.ship, {place}, address)")
+                return self._with_refund(call)
             case "note":
                 return _block(step, f"await ctx.run({name}, order.note, {statement.first_release})")
             case "coupon":
@@ -149,6 +175,23 @@ class Release:
                 return _block("if number % 2", "return 'early'")
         return ""  # Only the declarations of a removed statement are left.
 
+    def _charge(self, name: str) -> str:
+        if self.style is Style.CALLED_TASK:
+            return f"ctx.call({name}, pay, number, cents, reference, CODE)"
+        caller = "ctx.with_options(undo=order.refund, undo_retries=1)" if self.has_undo else "ctx"
+        key = {Style.RANDOM_KEY: ", key", Style.PUBLIC_ID: ", ctx.public_id"}.get(self.style, "")
+        return f"{caller}.run({name}, order.charge, {CHARGE}, cents, reference, CODE{key})"
+
+    def _with_refund(self, shipment: str) -> str:
+        refund = "await ctx.run('refund', order.refund, receipt)"
+        if self.style is Style.REFUND_IN_HANDLER:
+            handler = _block("except (NonRetryable, TimeoutError)", f"{refund}\nraise")
+            return _block("try", shipment) + "\n" + handler
+        if self.style is Style.REFUND_AFTER_CHECK:
+            refusal = f"order.reject({SHIP})\n{refund}\nraise NonRetryable('no such address')"
+            return _block("if address == 'nowhere'", refusal) + "\n" + shipment
+        return shipment
+
 
 def _block(head: str, body: str) -> str:
     return f"{head}:\n{indent(body, '    ')}"
@@ -158,7 +201,7 @@ def _at(release: Release, place: int) -> Statement:
     return next(each for each in release.statements if each.place == place)
 
 
-def first_release(rng: Random) -> Release:
+def first_release(rng: Random, style: Style) -> Release:
     optional = [
         Statement(100, "quote", "quote"),
         Statement(200, rng.choice(["receive", "sleep"]), "basket", seconds=2),
@@ -172,10 +215,13 @@ def first_release(rng: Random) -> Release:
         Statement(SHIP, "ship", "ship"),
         Statement(800, "receive", "delivery", seconds=25),
     ]
+    if style is Style.RANDOM_KEY:
+        statements.append(DRAW_KEY)
     return Release(
         number=1,
+        style=style,
         statements=_in_order(statements),
-        has_undo=rng.random() < 0.65,
+        has_undo=rng.random() < 0.65 and style.allows_undo,
         stops_on_error=rng.random() < 0.4,
         timeout_s=rng.choice([6, 6, None]),
         is_plain=rng.random() < 0.15,
@@ -210,14 +256,26 @@ def _choose(rng: Random, release: Release, *kinds: str) -> Statement | None:
     return rng.choice(found) if found else None
 
 
-def rescuing_release(releases: Collection[Release]) -> Release:
+def rescuing_release(releases: Collection[Release], style: Style) -> Release:
     """Returns a release that declares all changes, so that it can refund any cancelled order."""
     charge_names = {name for each in releases for name in each.charge_names}
     names = {statement.name for each in releases for statement in each.statements}
-    declarations = [f"ctx.removed({name!r})" for name in sorted({"patched", *names} - charge_names)]
-    declarations += [f"ctx.renamed({name!r}, 'last charge')" for name in sorted(charge_names)]
-    charge = Statement(CHARGE, "charge", "last charge", tuple(declarations))
-    return Release(len(releases) + 1, (charge,), has_undo=True, stops_on_error=False, timeout_s=6)
+    removed = {"patched", "refund", *names} - {KEY_STEP, *charge_names}
+    removals = [f"ctx.removed({name!r})" for name in sorted(removed)]
+    renames = [f"ctx.renamed({name!r}, 'last charge')" for name in sorted(charge_names)]
+    statements = (
+        Statement(0, "", "", tuple(removals)),
+        *[DRAW_KEY] * (style is Style.RANDOM_KEY),
+        Statement(CHARGE, "charge", "last charge", tuple(renames)),
+    )
+    return Release(
+        len(releases) + 1,
+        statements,
+        style.allows_undo,
+        stops_on_error=False,
+        timeout_s=6,
+        style=style,
+    )
 
 
 # -- changes ---------------------------------------------------------------------------------------
@@ -279,7 +337,7 @@ def make_mistake(rng: Random, release: Release) -> Release:
 
 
 def toggle_undo(rng: Random, release: Release) -> Release:
-    return replace(release, has_undo=not release.has_undo)
+    return replace(release, has_undo=release.style.allows_undo and not release.has_undo)
 
 
 def rename_error(rng: Random, release: Release) -> Release:

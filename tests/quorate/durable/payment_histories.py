@@ -16,19 +16,23 @@ from collections import Counter
 from contextlib import AsyncExitStack, suppress
 from random import Random
 from typing import Any
+from uuid import UUID
 
-from quorate import Context, Scheduler
+from quorate import Context, EndedJob, Scheduler
 from quorate.application.manifest import manifest_of
 from quorate.errors import Conflict, NotFound
 from quorate.wire.applications import DeployRequest
 from tests.quorate.durable.payment_code import (
+    CHARGE,
     TOPICS,
+    TRIES,
     Release,
+    Style,
     changed_release,
     first_release,
     rescuing_release,
 )
-from tests.quorate.durable.payment_ledger import Order
+from tests.quorate.durable.payment_ledger import ChargeCode, Order
 from tests.quorate.durable.payment_operator import ADDRESS, UNFINISHED, Case, Operator
 from tests.quorate.observed_nodes import ObservedCluster, ObservedWorker
 
@@ -44,6 +48,16 @@ ACTIONS = 6  # of customers and the operator under each release
 LAST_ROUNDS = 10
 RESCUE_ROUND = 4
 ROUND_S = 3
+STYLE_PERIOD = 11
+# By the remainder of the seed. The other histories use `Style.STEP_KEY`.
+STYLES = {
+    2: Style.CALLED_TASK,
+    4: Style.CALLED_TASK,
+    6: Style.RANDOM_KEY,
+    7: Style.PUBLIC_ID,
+    8: Style.REFUND_IN_HANDLER,
+    10: Style.REFUND_AFTER_CHECK,
+}
 
 
 class Shop:
@@ -52,9 +66,10 @@ class Shop:
         self._rng = Random(seed)
         self._code_rng = Random(f"code {seed}")
         self._uses_deploy = seed % 2 == 0
+        self._style = STYLES.get(seed % STYLE_PERIOD, Style.STEP_KEY)
         self._stack = AsyncExitStack()
         self._client = cluster.app.client
-        self._operator = Operator(self._client, self._rng, self._tell)
+        self._operator = Operator(self._client, self._rng, self._tell, self._style)
         self._apps: dict[Release, Scheduler] = {}
         self._workers: dict[Release, ObservedWorker] = {}
         self._orders: dict[int, Order] = {}
@@ -66,7 +81,7 @@ class Shop:
 
     async def play(self) -> None:
         async with self._stack:
-            current = first_release(self._code_rng)
+            current = first_release(self._code_rng, self._style)
             await self._roll_out(current)
             for number in range(2, self._code_rng.choice([4, 5])):
                 previous = current
@@ -84,13 +99,33 @@ class Shop:
         self._operator.charge_names |= release.charge_names
         app = Scheduler(self._cluster.urls, name=NAME)
         self._stack.push_async_callback(app.close)
-        fulfil = app.task(**release.options)(release.function(self._orders))
+        pay = self._declare_payment(app, release) if self._style is Style.CALLED_TASK else None
+        fulfil = app.task(**release.options)(release.function(self._orders, pay))
 
         @app.task(max_retries=1)
         async def checkout(ctx: Context, number: int, address: str) -> None:
             await ctx.call("fulfil", fulfil, number, address)
 
         return app
+
+    def _declare_payment(self, app: Scheduler, release: Release) -> object:
+        async def charge(
+            ctx: Context, number: int, cents: int, reference: UUID, code: ChargeCode
+        ) -> tuple[int, int]:
+            order = self._orders[number]
+            return number, await order.charge(CHARGE, cents, reference, code, ctx.public_id)
+
+        pay = app.task(name="pay", max_retries=TRIES - 1)(charge)
+
+        async def refund(job: EndedJob, ctx: Context) -> None:
+            number, receipt = job.output
+            await self._orders[number].refund(receipt, ctx.public_id)
+
+        if release.has_undo:
+            pay.undo(refund)
+        else:
+            app.task()(refund)  # Older orders may need it.
+        return pay
 
     async def _deploy(self, release: Release) -> None:
         """Makes a release current. No finding of the plan stops it."""
@@ -223,7 +258,7 @@ class Shop:
             if not cases:
                 return
             if number == RESCUE_ROUND:
-                await self._deploy(rescuing_release(self._apps))
+                await self._deploy(rescuing_release(self._apps, self._style))
             await asyncio.sleep(ROUND_S)
 
     async def _help_to_end(self, case: Case, round_number: int) -> bool:

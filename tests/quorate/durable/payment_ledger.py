@@ -132,8 +132,10 @@ class Order:
     async def quote(self, cents: int, reference: object) -> None:
         self.record.append(Priced(cents, str(reference)))
 
-    async def charge(self, place: int, cents: int, reference: object, code: ChargeCode) -> int:
-        key = current().step_key
+    async def charge(
+        self, place: int, cents: int, reference: object, code: ChargeCode, key: str = ""
+    ) -> int:
+        key = key or current().step_key
         self.record.append(Priced(cents, str(reference)))
         if key not in self._charges:
             self._charges[key] = len(self._charges) + 1
@@ -143,8 +145,8 @@ class Order:
         self.record.append(Answered(self._charges[key]))
         return self._charges[key]
 
-    async def refund(self, charge: int) -> None:
-        key = current().step_key
+    async def refund(self, charge: int, key: str = "") -> None:
+        key = key or current().step_key
         if key not in self._refund_keys:
             self._refund_keys.add(key)
             self.record.append(Refunded(charge))
@@ -181,6 +183,10 @@ class Order:
             raise TimeoutError(f"no answer to the {kind}")
 
     # -- what the code reports between steps -------------------------------------------------------
+
+    def reject(self, place: int) -> None:
+        """The code has decided to fail, and refunds before it raises."""
+        self.record.append(Raised(place, "NonRetryable", may_fail=True))
 
     @contextmanager
     def step(self, place: int) -> Iterator[None]:

@@ -1,11 +1,13 @@
 """An operator who uses every command that cancels, retries, replays, clones or changes a job.
 
 The operator sees only what the API shows. Each accepted command is added to the order's record,
-with what the manual says that it asks for.
+with what the manual says that it asks for. The operator never tells the cluster that nothing was
+compensated if the provider shows a refund by hand.
 """
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -15,10 +17,12 @@ from typing import Any
 
 from quorate import Client
 from quorate.errors import Conflict, NotFound
-from tests.quorate.durable.payment_ledger import Order, Requested
+from tests.quorate.durable.payment_code import KEY_STEP, Style
+from tests.quorate.durable.payment_ledger import Order, Refunded, Requested
 
 ADDRESS = "1 Main Street"
 SECOND_CANCELLATION_S = 30  # After this time, another cancellation by id ends the clean-up.
+PAYMENT_WAIT_S = 60
 UNFINISHED = ("pending", "running")
 
 
@@ -38,7 +42,10 @@ Command = Callable[[Case], Awaitable[None]]
 
 
 class Operator:
-    def __init__(self, client: Client, rng: Random, tell: Callable[[str], None]) -> None:
+    def __init__(
+        self, client: Client, rng: Random, tell: Callable[[str], None], style: Style
+    ) -> None:
+        self._style = style
         self._client = client
         self._rng = rng
         self._tell = tell
@@ -53,6 +60,7 @@ class Operator:
 
     async def act(self, case: Case) -> None:
         """Gives one of the commands that suit the state of the order."""
+        await self._wait_for_payment_jobs()
         await self._purge_replaced_job(case)
         status = await self.status(case)
         commands: list[Command]
@@ -69,6 +77,15 @@ class Operator:
             commands += [self.repair_run] * (weight if case.run_id else 0)
             commands += [self.repair_caller] * (weight if case.caller_id else 0)
         await self._rng.choice(commands)(case)
+
+    async def _wait_for_payment_jobs(self) -> None:
+        """Unlike a step with an undo, a called task is cut short by a cancellation, and then has
+        no result to undo. Its undo runs only after the order has ended."""
+        for _ in range(PAYMENT_WAIT_S if self._style is Style.CALLED_TASK else 0):
+            pages = [await self._client.jobs.list(status=each) for each in UNFINISHED]
+            if all(job.name in ("fulfil", "checkout") for page in pages for job in page.items):
+                return
+            await asyncio.sleep(1)
 
     async def _purge_replaced_job(self, case: Case) -> None:
         """Otherwise a command with a filter would run two jobs for one order."""
@@ -103,7 +120,13 @@ class Operator:
     def _selection(self, case: Case) -> dict[str, Any]:
         return self._rng.choice([{"ids": [case.order.job_id]}, _by_filter(case)])
 
-    def _failed_steps(self) -> dict[str, Any]:
+    def _is_refunded_by_hand(self, case: Case) -> bool:
+        is_refunded = any(isinstance(each, Refunded) for each in case.order.record)
+        return is_refunded and self._style.refunds_by_hand
+
+    def _failed_steps(self, case: Case) -> dict[str, Any]:
+        if self._is_refunded_by_hand(case):
+            return {}
         return self._rng.choice([{}, {}, {"failed_steps": "repeat"}, {"failed_steps": "keep"}])
 
     def _correction(self, case: Case, *fields: str) -> dict[str, Any]:
@@ -115,9 +138,17 @@ class Operator:
 
     async def _restart(self, case: Case, path: str, body: dict[str, Any]) -> dict[str, Any]:
         has_payload = "payload" in body or "payload_merge" in body
-        rewinds = "failed_steps" in body or (has_payload and "keep_steps" not in body)
+        reruns = has_payload and "keep_steps" not in body
+        may_need_force = reruns and self._style in (Style.CALLED_TASK, Style.RANDOM_KEY)
+        is_forced = may_need_force and self._rng.random() < 0.3
         return await self._send(
-            case, path, body, restarts=True, rewinds=rewinds, changes_arguments=has_payload
+            case,
+            path,
+            body | {"failed_steps": "force"} if is_forced else body,
+            restarts=True,
+            rewinds=reruns or "failed_steps" in body,
+            repeats_charge=is_forced and self._style is Style.CALLED_TASK,
+            changes_arguments=has_payload,
         )
 
     async def _maybe_take_back(self, case: Case, response: dict[str, Any], **meaning: bool) -> None:
@@ -129,10 +160,12 @@ class Operator:
         jobs, job_id = self._client.jobs, case.order.job_id
         with suppress(Conflict, NotFound):
             steps = [each for each in await jobs.steps(job_id) if isinstance(each.name, str)]
-            if names := [each.name for each in steps if each.kind == "step"]:
+            if names := [each.name for each in steps if each.kind in ("step", "job")]:
                 name = str(self._rng.choice(names))
                 repeated = {str(each.name) for each in await jobs.steps(job_id, from_step=name)}
                 completed = {str(each.name) for each in steps if each.status == "completed"}
+                if self._is_refunded_by_hand(case) and self.charge_names & (completed - repeated):
+                    return None
                 return name, completed & repeated, completed - repeated
         return None
 
@@ -152,6 +185,7 @@ class Operator:
         await self._maybe_take_back(case, response)
 
     async def cancel_plainly(self, case: Case) -> None:
+        await self._wait_for_payment_jobs()
         await self._send(case, "jobs/cancel", _by_filter(case), cancels=True)
 
     async def resume_plainly(self, case: Case) -> None:
@@ -159,7 +193,7 @@ class Operator:
 
     async def resume(self, case: Case) -> None:
         """Continues a job that has stopped. With `accept_changes`, a renamed step runs again."""
-        if self._rng.random() < 0.5:
+        if self._rng.random() < 0.5 or self._is_refunded_by_hand(case):
             await self.resume_plainly(case)
             return
         await self._send(
@@ -179,35 +213,36 @@ class Operator:
     # -- dead letters ------------------------------------------------------------------------------
 
     async def retry(self, case: Case) -> None:
-        body = self._failed_steps()
+        body = self._failed_steps(case)
         if self._rng.random() < 0.3:
             body |= self._correction(case, "payload")
         await self._restart(case, f"jobs/{case.order.job_id}/retry", body)
 
     async def retry_plainly(self, case: Case) -> None:
+        await self._wait_for_payment_jobs()
         await self._restart(case, f"jobs/{case.order.job_id}/retry", {})
 
     async def retry_from(self, case: Case) -> None:
         if (choice := await self._choose_step(case)) is None:
             return
         name, repeated, _ = choice
-        body = {"from_step": name} | self._failed_steps()
+        body = {"from_step": name} | self._failed_steps(case)
         await self._send(
             case,
             f"jobs/{case.order.job_id}/retry",
             body,
             restarts=True,
             rewinds=True,
-            repeats_charge=not self.charge_names.isdisjoint({name, *repeated}),
+            repeats_charge=not {KEY_STEP, *self.charge_names}.isdisjoint({name, *repeated}),
             gives_up_refund=body.get("failed_steps") == "keep",
         )
 
     async def retry_many(self, case: Case) -> None:
-        body = self._selection(case) | self._failed_steps()
+        body = self._selection(case) | self._failed_steps(case)
         await self._maybe_take_back(case, await self._restart(case, "jobs/retry", body))
 
     async def replay(self, case: Case) -> None:
-        body = self._selection(case) | self._failed_steps()
+        body = self._selection(case) | self._failed_steps(case)
         if self._rng.random() < 0.75:
             body |= self._correction(case, "payload", "payload_merge", "payload_merge")
         await self._maybe_take_back(case, await self._restart(case, "dlq/replay", body))
@@ -277,7 +312,7 @@ class Operator:
         if status in UNFINISHED:
             await self._send(case, f"{path}/cancel", {}, cancels=True)
             return
-        body = self._failed_steps()
+        body = self._failed_steps(case)
         is_new = not await self._is_dead_letter(case)
         await self._send(
             case,

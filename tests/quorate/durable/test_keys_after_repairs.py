@@ -273,7 +273,7 @@ async def test_called_functions_keep_their_keys(shop: Shop, failing: str, keep_s
     shop.job = await app.submit("order", payload={"address": "bad"})
     await asyncio.sleep(5)
     for address in ("bad too", "home"):
-        options = {"failed_steps": "repeat"} if failing == "caller" else {}
+        options = {"failed_steps": "force"} if failing == "caller" else {}
         await merge(shop, {"address": address}, keep_steps=keep_steps, **options)
         await asyncio.sleep(5)
     assert (await shop.job.status(), charges(shop)) == ("completed", 1)
@@ -293,7 +293,7 @@ async def test_a_completed_call_keeps_its_keys_without_a_name() -> None:
         await shop.site.start(app)
         shop.job = await app.submit("order", payload={"address": "bad"})
         await asyncio.sleep(2)
-        await merge(shop, {"address": "home"}, failed_steps="repeat")
+        await merge(shop, {"address": "home"}, failed_steps="force")
         assert (shop.done, charges(shop)) == (["charge", "charge"], 1)
 
 
@@ -781,7 +781,7 @@ async def test_a_renamed_call_keeps_its_keys(
     if failing == "child":
         await shop.retry()
     else:
-        await merge(shop, {"address": "home"}, failed_steps="repeat")
+        await merge(shop, {"address": "home"}, failed_steps="force")
     await shop.job.result(timeout=10)
     assert (shop.done, charges(shop)) == (["charge", "charge"], 1)
 
@@ -798,7 +798,7 @@ async def test_a_renamed_call_keeps_its_keys_if_names_are_encrypted(tmp_path: Pa
 
 @pytest.mark.parametrize("undo", [None, "refund"])
 @pytest.mark.parametrize("name", [None, "reference"])
-async def test_a_changed_payload_keeps_random_values_unless_work_was_undone(
+async def test_a_changed_payload_keeps_random_values(
     shop: Shop, name: str | None, undo: str | None
 ) -> None:
     uuids, numbers = set[Any](), set[float]()
@@ -810,11 +810,11 @@ async def test_a_changed_payload_keeps_random_values_unless_work_was_undone(
         await shipping(shop, undo=undo)(address, ctx)
 
     await shop.begin(order, payload={"address": "bad"})
-    choice = {"failed_steps": "repeat"} if undo else {}
-    await merge(shop, {"address": "bad too"}, **choice)
-    await merge(shop, {"address": "home"}, **choice)
+    await merge(shop, {"address": "bad too"})
+    await merge(shop, {"address": "home"})
     assert await shop.job.status() == "completed"
-    assert len(uuids) == len(numbers) == charges(shop) == (3 if undo else 1)
+    assert len(uuids) == len(numbers) == 1
+    assert charges(shop) == (3 if undo else 1)
 
 
 async def test_a_changed_payload_repeats_a_renamed_step_after_a_rollback(shop: Shop) -> None:

@@ -103,10 +103,9 @@ async def test_the_operator_can_say_that_nothing_was_refunded(shop: Shop, form: 
     assert (shop.done[-1], len({*shop.keys["charge"]})) == ("ship", 1)
 
 
-@pytest.mark.parametrize("retries", [0, 1, 2])
 @pytest.mark.parametrize("name", ["shop", None])
 async def test_a_call_from_before_level_15_is_charged_once(
-    tmp_path: Path, name: str | None, retries: int
+    tmp_path: Path, name: str | None
 ) -> None:
     keys = []
 
@@ -123,32 +122,14 @@ async def test_a_call_from_before_level_15_is_charged_once(
         shop.job = await (await start(shop, order, pay)).submit("order", "bad")
         job_id = shop.job.id
         await asyncio.sleep(5)
-        for _ in range(retries):
-            await shop.retry()
     async with open_shop(name, **node) as shop:
         shop.job = (await start(shop, order, pay)).handle(job_id)
         await asyncio.sleep(5)
-        is_unknown = retries == 2
-        if is_unknown:
-            with pytest.raises(Conflict, match="--keep-steps"):
-                await shop.retry(payload="home")
-        await shop.retry(payload="home", keep_steps=is_unknown)
+        with pytest.raises(Conflict, match="--keep-steps"):
+            await shop.retry(payload="home")
+        await shop.retry(payload="home", keep_steps=True)
         await shop.job.result(timeout=10)
-    assert keys == keys[:1] * (1 if is_unknown else 2)
-
-
-async def test_a_call_of_a_plain_task_has_no_keys_to_lose(shop: Shop) -> None:
-    async def order(address: str, ctx: Context) -> None:
-        await ctx.sleep("basket", 3)
-        await ctx.call("depot", "child", "depot")
-        await check(address)
-
-    shop.job = await (await start(shop, order, check)).submit("order", "bad")
-    await asyncio.sleep(5)
-    await shop.retry()
-    await shop.retry()
-    await shop.retry(payload="home", failed_steps="repeat")
-    await shop.job.result(timeout=10)
+    assert len(keys) == 1
 
 
 async def fail_after_nested_calls(shop: Shop, form: str) -> None:
@@ -175,7 +156,11 @@ async def fail_after_nested_calls(shop: Shop, form: str) -> None:
 async def test_the_nested_calls_of_a_completed_call_keep_their_keys(shop: Shop, form: str) -> None:
     await fail_after_nested_calls(shop, form)
     for address in ("bad", "home"):
-        body = {"ids": [shop.job.id], "payload_merge": {"address": address}}
+        body = {
+            "ids": [shop.job.id],
+            "payload_merge": {"address": address},
+            "failed_steps": "force",
+        }
         await shop.site.client.transport.json("POST", "/v1/dlq/replay", body)
         await asyncio.sleep(5)
     await shop.job.result(timeout=10)
@@ -190,10 +175,11 @@ async def test_nested_calls_whose_keys_are_not_kept_do_not_run_again(
         monkeypatch.setattr("cluster.machine.durable.key_seeds.NESTED_BYTES_MAX", 10)
     await fail_after_nested_calls(shop, form)
     keys = {*shop.keys["charge"]}
-    if shop.name is None:  # A named application derives the same keys again.
-        with pytest.raises(Conflict, match="--keep-steps"):
-            await shop.retry(payload={"address": "home"})
-    await shop.retry(payload={"address": "home"}, keep_steps=shop.name is None)
+    with pytest.raises(Conflict, match="--keep-steps"):
+        await shop.retry(payload={"address": "home"})
+    # A named application derives the same keys again.
+    choice = {"failed_steps": "force"} if shop.name else {"keep_steps": True}
+    await shop.retry(payload={"address": "home"}, **choice)
     await shop.job.result(timeout=10)
     assert {*shop.keys["charge"]} == keys
 
@@ -275,25 +261,58 @@ async def test_a_completed_call_that_may_have_refunded_needs_a_choice(
     shop.job = await (await start(shop, order, child)).submit("order", "bad")
     await asyncio.sleep(5)
     assert shop.done == ["charge", "refund"]
-    with pytest.raises(Conflict, match=r"The call 'order' .* after a failure"):
+    with pytest.raises(Conflict, match=r"The call 'order' .* compensated"):
         await shop.retry(payload="home")
-    await shop.retry(payload="home", failed_steps="repeat")
+    await shop.retry(payload="home", failed_steps="force")
     await shop.job.result(timeout=10)
 
 
-async def test_an_undo_does_not_silently_renew_a_random_key(shop: Shop) -> None:
-    references: list[Any] = []
+@pytest.mark.parametrize("keep_steps", [False, True])
+@pytest.mark.parametrize("addresses", [["home"], ["bad", "home"]])
+@pytest.mark.parametrize("form", ["unanswered", "called", "followed"])
+async def test_a_new_payload_does_not_bypass_a_refund(
+    shop: Shop, form: str, addresses: list[str], keep_steps: bool
+) -> None:
+    async def without_answer(name: str) -> None:
+        await shop.effect(name)
+        raise TimeoutError
 
     async def order(address: str, ctx: Context) -> None:
-        await shop.step("reserve", undo="release")
-        await ctx.run("charge", references.append, await ctx.uuid())
-        await ctx.run("ship", check, address)
+        await shop.step("charge")
+        await ctx.sleep("settle", 1)
+        if address == "bad" and form == "followed":
+            await shop.step("refund")
+            await ctx.run("mail", without_answer, "mail")
+        elif address == "bad":
+            await ctx.run("refund", without_answer, "refund")
+        await shop.step("ship")
+
+    async def caller(address: str, ctx: Context) -> None:
+        await ctx.call("order", "child", address)
+
+    app = await start(shop, caller if form == "called" else order, order)
+    shop.job = await app.submit("order", "bad")
+    await asyncio.sleep(5)
+    for address in addresses:
+        await shop.retry(payload=address, keep_steps=keep_steps)
+    assert "ship" not in shop.done
+    if form != "called":
+        assert "'refund'" in await shop.why() or "'mail'" in await shop.why()
+        await shop.retry(accept_changes=True)
+        assert (shop.done[-1], len({*shop.keys["charge"]})) == ("ship", 1)
+
+
+@pytest.mark.parametrize("form", ["handled", "undone"])
+async def test_a_function_with_nothing_to_compensate_needs_no_choice(shop: Shop, form: str) -> None:
+    async def order(address: str, ctx: Context) -> None:
+        if form == "undone":
+            await shop.step("charge", undo="refund")
+        try:
+            await ctx.run("check", check, address)
+        except NonRetryable:
+            await shop.step("alert")
+            raise
 
     await shop.begin(order, payload="bad")
-    with pytest.raises(Conflict, match="keeps its values"):
-        await shop.retry()
-    with pytest.raises(Conflict, match="random value"):
-        await shop.retry(payload="home")
-    await shop.retry(payload="home", keep_steps=True, failed_steps="repeat")
-    await shop.job.result(timeout=10)
-    assert len(references) == 1
+    await shop.retry(payload="home")
+    assert await shop.job.status() == "completed"

@@ -46,7 +46,6 @@ from cluster.machine.commands import CancelJobs, RetryJobs
 from cluster.machine.durable.cleanup_on_cancel import is_cleaning_up
 from cluster.machine.feature_level_support import LEVEL_10
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.dead_letters import failed_steps_of
 from cluster.machine.views import JobFilter
 from quorate.wire.bulk_operations import (
     IDS_MAX,
@@ -112,15 +111,16 @@ async def _dry_run(
 ) -> BulkAnswer:
     """Answers a dry run: lists the dead letters that `retry` would run again or, without `retry`,
     the unfinished jobs."""
-    from cluster.machine.durable.retry_obstacles import find_obstacle
+    from cluster.machine.jobs.dead_letters import obstacle_of
 
     state, is_dead = services.raft.state, retry is not None
     items, slicer = list[ItemResult](), TimeSlicer(services.clock)
-    together = {*selection.valid_ids()}
+    if retry is not None:
+        retry = replace(retry, job_ids=[*selection.valid_ids()])
     for job_id in selection.valid_ids():
         await slicer.step()
         view = views.job(state, job_id)
-        if retry is not None and find_obstacle(state, job_id, failed_steps_of(retry), together):
+        if retry is not None and obstacle_of(state, job_id, retry):
             continue
         if view is not None and (view.state == lifecycle.FAILED) == is_dead:
             items.append(ItemResult(str(job_id), True, lifecycle.STATUS[view.state]))
