@@ -733,7 +733,7 @@ class Function:
         Without a `name`, the step is named by `kind` and a counter."""
         full_name = self.numbered(kind) if name is None else name
         options = RANDOM_VALUE if kind in ("uuid", "random") else VALUE
-        self.steps.has_random_value |= options.is_random
+        self.steps.random_values += options.is_random
 
         async def call() -> Any:
             old = self.journal.old_results

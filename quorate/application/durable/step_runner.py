@@ -44,7 +44,8 @@ class StepRunner:
         self._cancelled_steps: set[bytes] = set()  # They may have sent stream chunks.
         self._capacity_checked_at = -math.inf
         self.has_saved = False  # A step's result was sent to the store.
-        self.has_random_value = False  # Later steps may use it as their idempotency key.
+        self.random_values = 0  # Later steps may use them as idempotency keys.
+        self._marked_values = 0  # A KEYLESS_RESULT has followed so many. Each costs a request.
 
     async def run(  # noqa: PLR0912, PLR0915  (a helper would cost every step a call)
         self, step: OpenCall, call: Call, options: Options, record: StepView | None
@@ -78,7 +79,7 @@ class StepRunner:
                     if (move := tries.failed(error, began)) is None:
                         raise
                     await threads.stop()  # Its time is up, but its thread may still run.
-                    threads.has_read_key |= step.has_undo and self.has_random_value
+                    threads.has_read_key |= step.has_undo and self.random_values > 0
                     if (use := self._key_use(threads, began)) is not None:
                         await function.send_move(use)
                     step.is_shielded |= step.has_undo and threads.has_read_key  # See `Undos`.
@@ -105,8 +106,8 @@ class StepRunner:
                         move = replace(move, is_shown=True)
                     elif options.is_random:
                         move = replace(move, known=RANDOM_RESULT)
-                    elif step.has_undo and self.has_random_value and not threads.has_read_key:
-                        move = replace(move, known=KEYLESS_RESULT)
+                    elif step.has_undo and self.random_values > self._marked_values:
+                        move = self._marked_if_keyless(move, threads)
                     self.has_saved = True
                     await function.send_move(move, step)
                     if not self._context.has_saved_step:
@@ -126,6 +127,12 @@ class StepRunner:
                 raise
             assert text is not None  # `_save_refusal` raises.
             return text
+
+    def _marked_if_keyless(self, move: DurableRequest, threads: StepThreads) -> DurableRequest:
+        if threads.has_read_key:
+            return move
+        self._marked_values = self.random_values
+        return replace(move, known=KEYLESS_RESULT)
 
     def _key_use(self, threads: StepThreads, began: int) -> DurableRequest | None:
         if not threads.has_read_key:
@@ -263,8 +270,8 @@ class StepRunner:
         await stream_chunks.wait_for_acks(self._context)
         self._function.undos.note_result(key, self._function.known + 1, text)
         move = DurableRequest("completed", key, Raw(text), began, tries.seconds)
-        if step.has_undo and self.has_random_value and not threads.has_read_key:
-            move = replace(move, known=KEYLESS_RESULT)
+        if step.has_undo and self.random_values:
+            move = self._marked_if_keyless(move, threads)
         await self._function.send_move(move)
         self._journal.saved[key] = _completed_record(text, began)
 

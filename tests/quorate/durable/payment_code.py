@@ -140,7 +140,8 @@ class Release:
 
     def _text(self, statement: Statement) -> str:
         place, name, seconds = statement.place, repr(statement.name), statement.seconds
-        step, wait = f"with order.step({place})", f"with order.wait({place})"
+        step = f"with order.step({place})"
+        wait = f"with order.wait({place}, {self.is_plain})"
         match statement.kind:
             case "quote":
                 return _block(step, f"await ctx.run({name}, order.quote, cents, reference)")

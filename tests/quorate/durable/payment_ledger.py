@@ -17,6 +17,7 @@ from typing import NamedTuple
 from quorate import NonRetryable, current
 
 WAITING_S = 0.3  # A call that has lasted this long was not refused.
+PLAIN_REFUSAL_S = 1.0  # But in a plain function, a refusal first waits this long for other threads.
 
 
 class Expired(NonRetryable):
@@ -195,13 +196,16 @@ class Order:
         self.record.append(Reached(place, has_passed=True))
 
     @contextmanager
-    def wait(self, place: int) -> Iterator[None]:
+    def wait(self, place: int, is_plain: bool) -> Iterator[None]:
         began_s = time.monotonic()
         try:
             with self.step(place):
                 yield
         except BaseException:
-            if time.monotonic() - began_s > WAITING_S:
+            lasted_s = time.monotonic() - began_s
+            if is_plain and lasted_s >= PLAIN_REFUSAL_S:
+                lasted_s -= PLAIN_REFUSAL_S
+            if lasted_s > WAITING_S:
                 self.record.append(Reached(place, has_passed=False))
             raise
 

@@ -23,6 +23,7 @@ from tests.quorate.durable.payment_ledger import Order, Refunded, Requested
 ADDRESS = "1 Main Street"
 SECOND_CANCELLATION_S = 30  # After this time, another cancellation by id ends the clean-up.
 PAYMENT_WAIT_S = 60
+RESUMPTION_S = 0.5
 UNFINISHED = ("pending", "running")
 
 
@@ -196,7 +197,7 @@ class Operator:
         if self._rng.random() < 0.5 or self._is_refunded_by_hand(case):
             await self.resume_plainly(case)
             return
-        await self._send(
+        response = await self._send(
             case,
             f"jobs/{case.order.job_id}/retry",
             {"accept_changes": True},
@@ -204,6 +205,8 @@ class Operator:
             repeats_charge=len(self.charge_names) > 1,
             gives_up_refund=True,
         )
+        if response:  # The next attempt accepts any code, so no deploy may come before it.
+            await asyncio.sleep(RESUMPTION_S)
 
     async def change(self, case: Case) -> None:
         body = self._rng.choice([{"payload": case.payload | {"address": ADDRESS}}, {"priority": 1}])

@@ -23,6 +23,9 @@ Quorate does not keep that sentence in two cases, which the audit excuses:
   that step another name without a declaration. Only a write before every step could tell that the
   old step has begun. A step with `ctx.renamed` has such a write, until its job is restarted.
 
+The histories use each `Style` of payment. They never cancel an order while a called task charges
+it, because a call that is cut short is not undone.
+
 A failure prints the order's record, the source of each release, and the history.
 """
 
@@ -54,7 +57,8 @@ from tests.quorate.observed_nodes import ObservedCluster, simulation
 # They have a replay with a merged payload, a lost undo, a renamed exception, and a patched charge.
 # The last four have charges that a kill cuts short, and calls that are retried by hand.
 # In 1263, a worker is killed at the start of a last attempt.
-TELLING_SEEDS = [0, 5, 25, 36, 1263, 2033, 2069, 2077, 2381]
+# 8 and 10 refund by hand, 50 has a random key, and 68 calls a task.
+TELLING_SEEDS = [0, 5, 8, 10, 25, 36, 50, 68, 1263, 2033, 2069, 2077, 2381]
 SEEDS = dict.fromkeys([*TELLING_SEEDS, *range(3_000)])
 
 
