@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 from unittest.mock import patch
 
-from quorate import Scheduler, Worker, current
+from quorate import NonRetryable, Scheduler, Worker, current
 from quorate.application.durable.step_store_interface import Store, SuspendTimeouts
 from quorate.testing import local_node, replay_jobs
 from quorate.testing.replay_check import Replay
@@ -79,6 +79,18 @@ class Shop:
     async def check(self, function: Any) -> Replay:
         (replay,) = await replay_jobs(self.app(function), self.site.client)
         return replay
+
+
+async def check(address: str) -> None:
+    if address == "bad":
+        raise NonRetryable("no such address")
+
+
+async def start(shop: Shop, order: Any, child: Any) -> Any:
+    app = shop.app(order)
+    app.task(name="child", max_retries=0)(child)
+    await shop.site.start(app, release="1")
+    return app
 
 
 @asynccontextmanager

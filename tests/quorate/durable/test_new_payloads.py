@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from shop_releases import Shop, open_shop
+from shop_releases import Shop, check, open_shop, start
 
 from quorate import BeginAgain, Context, NonRetryable
 from quorate.errors import Conflict
@@ -23,18 +23,6 @@ async def shop(request: pytest.FixtureRequest) -> AsyncIterator[Shop]:
     async with open_shop(request.param) as found:
         found.options = {"max_retries": 0}
         yield found
-
-
-async def check(address: str) -> None:
-    if address == "bad":
-        raise NonRetryable("no such address")
-
-
-async def start(shop: Shop, order: Any, child: Any) -> Any:
-    app = shop.app(order)
-    app.task(name="child", max_retries=0)(child)
-    await shop.site.start(app, release="1")
-    return app
 
 
 def refunding(shop: Shop, form: str) -> Any:

@@ -8,8 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from shop_releases import Shop, open_shop
-from test_new_payloads import check, start
+from shop_releases import Shop, check, open_shop, start
 
 from quorate import Context, EndedJob, Retry, current
 from quorate.errors import Conflict
