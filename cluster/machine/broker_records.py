@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from sortedcontainers import SortedList
 
 from cluster.machine.base.cold_values import ColdBytes, WarmRows
-from cluster.machine.base.feature_levels import LEVEL_13
+from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_15
 from cluster.machine.base.named_resources import tenant_row_deleter
 from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import ResourceType
@@ -72,6 +72,7 @@ class DeleteRecords(Struct, array_like=True, frozen=True, gc=False, tag=341):
 
     names: list[str]
     prefixes: list[str]
+    after_ms: Ms = 0  # If set, the records expire after this time instead.
 
 
 class _Usage:
@@ -264,9 +265,17 @@ def _drop_all(table: BrokerRecords, names: list[str]) -> Yielding[None]:
 @reduces(DeleteRecords)
 def delete_records(state: State, command: DeleteRecords, effects: Effects) -> Yielding[Result]:
     table = records_of(state)
-    yield from _drop_all(table, command.names)
+    names = [*command.names]
     for prefix in command.prefixes:
-        yield from _drop_all(table, [*table.pinned_names(prefix)])
+        names += table.pinned_names(prefix)
+    if not command.after_ms:
+        yield from _drop_all(table, names)
+        return DONE
+    for count, name in enumerate(names, 1):
+        if (row := table.find(name, state.now_ms)) is not None:
+            _store(state, table, replace(row, expires_ms=state.now_ms + command.after_ms))
+        if count % ROWS_PER_YIELD == 0:
+            yield
     return DONE
 
 
@@ -282,6 +291,7 @@ RESOURCE_TYPE = ResourceType(
     counts_as="celery_results",
     tables=(BrokerRecords,),
     commands=(PutRecord, DeleteRecords),
+    later={LEVEL_15: ("DeleteRecords.after_ms",)},
     sealed={PutRecord: ("payload",)},
     forget=tenant_row_deleter(BrokerRecords),
     refusals={

@@ -53,11 +53,13 @@ class NewRecord(Request):
 
 
 class RecordChanges(Request):
-    """Deletes records, and then stores one. A prefix matches only pinned records."""
+    """Deletes records, and then stores one. A prefix matches only pinned records. With
+    `delete_after_seconds`, the records stay for that long, whatever their expiry was."""
 
     put: NewRecord | None = None
     delete: Annotated[list[Name], Meta(max_length=ITEMS_MAX)] = []
     delete_prefixes: Prefixes = []
+    delete_after_seconds: Annotated[float, Meta(gt=0, le=10 * YEAR_SECONDS)] | None = None
 
 
 class RecordQuery(Request):

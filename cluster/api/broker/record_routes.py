@@ -14,7 +14,7 @@ from cluster.api.broker import common
 from cluster.api.broker.broadcasts import buffer_of
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import problem_from_rejection, require_level
-from cluster.machine.base.feature_levels import LEVEL_13
+from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_15
 from cluster.machine.broker_records import BrokerRecord, DeleteRecords, PutRecord, records_of
 from cluster.machine.command_results import Rejected
 from quorate.wire import broker as wire
@@ -35,6 +35,10 @@ def _limits(services: Services) -> tuple[int, int]:
     return memory, max(min(payloads, PAYLOAD_BYTES_MAX), 2 * services.settings.message_max_bytes)
 
 
+def _lifetime_ms(seconds: float | None) -> int:
+    return 0 if seconds is None else max(round(seconds * 1000), 1)
+
+
 @routes.add(
     "POST",
     "/v1/broker/records",
@@ -51,10 +55,13 @@ async def change_records(call: ApiRequest[wire.RecordChanges, Query]) -> None:
     commands: list[DeleteRecords | PutRecord] = []
     if body.delete or body.delete_prefixes:
         names = [owner + name for name in body.delete]
-        commands.append(DeleteRecords(names, [owner + each for each in body.delete_prefixes]))
+        prefixes = [owner + each for each in body.delete_prefixes]
+        if after_ms := _lifetime_ms(body.delete_after_seconds):
+            require_level(services.raft.feature_level, LEVEL_15, "changing an expiry needs")
+        commands.append(DeleteRecords(names, prefixes, after_ms))
     if (new := body.put) is not None:
         payload = common.checked_payload(new.payload, services.settings, "/put/payload")
-        ttl_ms = 0 if new.ttl_seconds is None else max(round(new.ttl_seconds * 1000), 1)
+        ttl_ms = _lifetime_ms(new.ttl_seconds)
         commands.append(
             PutRecord(owner + new.name, payload, ttl_ms, new.final, new.pinned, *_limits(services))
         )

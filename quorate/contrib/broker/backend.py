@@ -11,7 +11,7 @@ import logging
 import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from itertools import islice
 from typing import Any
 
@@ -136,6 +136,23 @@ class Backend(KeyValueStoreBackend):
 
     def delete(self, key: bytes | str) -> None:
         self.cluster.write(delete=[self.name_of(key)])
+
+    def expire(self, key: bytes | str, value: float | timedelta) -> bool:
+        """Lets a key expire after `value` seconds. Returns whether that took effect."""
+        if self.get(key) is None:
+            return False
+        seconds = value.total_seconds() if isinstance(value, timedelta) else float(value)
+        changes = wire.RecordChanges(delete=[self.name_of(key)])
+        if seconds > 0:
+            changes.delete_after_seconds = min(seconds, 10 * YEAR_SECONDS)
+        try:
+            self.cluster.request("POST", "/v1/broker/records", changes)
+        except Refused as error:
+            if error.code not in ("feature_level", "validation"):  # Older nodes lack the field.
+                raise
+            logger.warning("The expiry of %r is unchanged. Upgrade the cluster: %s", key, error)
+            return False
+        return True
 
     # -- task states -----------------------------------------------------------------------------
 

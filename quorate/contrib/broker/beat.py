@@ -4,6 +4,10 @@ All processes are active. When an entry is due in one of them, that process take
 reads when the entry was last sent, and sends it only if it is still due by that time. So no process
 needs a current schedule file, and nothing has to fail over.
 
+Sites that share a project send an entry to different queues, so each destination has a record.
+The entry also has a common record with its latest run, which is all that release 0.4 reads and
+writes. A run from that release names no destination, and counts for all of them.
+
 The job's unique key is derived from the previous run. It stops a duplicate if a process is killed
 before it has recorded its run, or is paused until its lock has expired.
 
@@ -25,10 +29,12 @@ from typing import Any
 from urllib.parse import quote
 
 from celery import schedules, signals
+from celery.beat import PersistentScheduler
 from kombu.exceptions import OperationalError
 
 from quorate.wire.broker import NewRecord
 
+from .beat_entries import destination_of, digest_of_arguments
 from .cluster import Cluster, as_json, label
 from .messages import sent_once
 from .worker_hooks import DRIVER
@@ -56,18 +62,46 @@ class SharedSchedule:
         app = self._scheduler.app.main or ""
         return label(f"{self._cluster.prefix}celery-beat:{app}:{entry.name}:{entry.task}")
 
-    def _last_run(self, name: str) -> Any:
+    def _name_with_destination(self, entry: Any) -> str:
+        return label(f"{self._name(entry)} to {destination_of(self._scheduler.app, entry)}")
+
+    def _last_run(self, entry: Any) -> Any:
+        """Returns the last run that was sent to the entry's destination, or None."""
         if not self._cluster.covers_namespace:
             return None
-        last, own = self._cluster.read_json(name), self._unrecorded.get(name)
-        return own if own and (last is None or last["at"] < own["at"]) else last
+        name = self._name_with_destination(entry)
+        runs = [self._cluster.read_json(name), self._unrecorded.get(name)]
+        common = self._cluster.read_json(self._name(entry))
+        if common is not None and common.get("record", name) == name:
+            runs.append(common)
+        return max(filter(None, runs), key=lambda run: run["at"], default=None)
+
+    def _unique_key(self, entry: Any, last: Any) -> str:
+        name = self._name(entry)
+        if last is None and self._cluster.read_json(name) is not None:
+            name = self._name_with_destination(entry)  # Another site has used the first key.
+        return f"{name} after {last and last['at']}"
+
+    def _note_run_of_other(self, entry: Any, last: Any) -> None:
+        arguments = digest_of_arguments(entry)
+        if last.get("arguments", arguments) != arguments:
+            logger.warning(
+                "%s is not sent, because another beat process has sent it with other arguments. "
+                "If both must run, give the entries different names or queues.",
+                entry.name,
+            )
+        scheduler = self._scheduler
+        if isinstance(scheduler, PersistentScheduler) and entry.name in scheduler.schedule:
+            # After a change of the destination, only the schedule file knows of this run.
+            scheduler.schedule[entry.name].last_run_at = _sent_at(entry, last)
+            if scheduler.should_sync():
+                scheduler._do_sync()
 
     def _seconds_until_due(self, entry: Any, last: Any) -> float | None:
         """Returns None unless another process has already sent the run that is due here."""
         if last is None or last["owner"] == self._owner:
             return None
-        sent_at = datetime.fromisoformat(last["at"]).astimezone(entry.schedule.now().tzinfo)
-        is_due, seconds = entry.schedule.is_due(sent_at)
+        is_due, seconds = entry.schedule.is_due(_sent_at(entry, last))
         return None if is_due else float(seconds or self._scheduler.max_interval)
 
     def is_due(self, entry: Any) -> Any:
@@ -75,7 +109,10 @@ class SharedSchedule:
         if not state[0]:
             return state
         try:
-            seconds = self._seconds_until_due(entry, self._last_run(self._name(entry)))
+            last = self._last_run(entry)
+            seconds = self._seconds_until_due(entry, last)
+            if seconds is not None:
+                self._note_run_of_other(entry, last)
         except OperationalError as error:
             logger.warning("%s is due, and waits for the cluster: %s", entry.name, error)
             seconds = RETRY_SECONDS
@@ -97,8 +134,15 @@ class SharedSchedule:
             with sent_once(f"{name} in {period}", seconds + UNIQUE_SECONDS):
                 return send()
         with self._locked(name):
-            last = self._last_run(name)
-            run = {"owner": self._owner, "at": _now(), "schedule": repr(schedule)}
+            last = self._last_run(entry)
+            record = self._name_with_destination(entry)
+            run = {
+                "owner": self._owner,
+                "at": _now(),
+                "schedule": repr(schedule),
+                "record": record,
+                "arguments": digest_of_arguments(entry),
+            }
             is_repeated_one_off = (
                 last is not None
                 and last["owner"] != self._owner
@@ -107,14 +151,16 @@ class SharedSchedule:
             )
             if is_repeated_one_off or self._seconds_until_due(entry, last) is not None:
                 logger.info("%s was already sent by another beat process", entry.name)
+                self._note_run_of_other(entry, last)
                 if advance:
                     self._scheduler.reserve(entry)
                 return None
-            with sent_once(f"{name} after {last and last['at']}", UNIQUE_SECONDS):
+            with sent_once(self._unique_key(entry, last), UNIQUE_SECONDS):
                 result = send()
-            self._unrecorded[name] = run
+            self._unrecorded[record] = run
             self._cluster.write(_record_of(name, entry, run))
-            del self._unrecorded[name]
+            self._cluster.write(_record_of(record, entry, run))
+            del self._unrecorded[record]
             return result
 
     @contextmanager
@@ -127,6 +173,10 @@ class SharedSchedule:
         finally:
             with suppress(OperationalError):  # The lock expires anyway.
                 self._cluster.request("DELETE", path, params={"owner": self._owner})
+
+
+def _sent_at(entry: Any, run: Any) -> datetime:
+    return datetime.fromisoformat(run["at"]).astimezone(entry.schedule.now().tzinfo)
 
 
 def _stays_due(schedule: Any) -> bool:

@@ -22,7 +22,14 @@ import msgspec
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
 from celery import VERSION, current_app, signals, states
 from celery.app.task import Context
-from celery.exceptions import Ignore, Retry, TaskRevokedError, TimeLimitExceeded, WorkerLostError
+from celery.exceptions import (
+    Ignore,
+    Retry,
+    TaskRevokedError,
+    Terminated,
+    TimeLimitExceeded,
+    WorkerLostError,
+)
 from celery.worker import state as worker_state
 from kombu.serialization import prepare_accept_content
 from kombu.utils.encoding import safe_str
@@ -48,7 +55,7 @@ logger = logging.getLogger("quorate.broker")
 STARTED = b'"started"'
 PREFETCH_MAX = 10_000
 TEXT_CHARACTERS_MAX, LOG_CHARACTERS_MAX = 2_000, 16_000
-WATCHED = ("acknowledge", "reject", "on_success", "on_failure", "on_timeout")
+WATCHED = ("acknowledge", "reject", "on_success", "on_failure", "on_timeout", "terminate")
 THREAD_POOL = "celery.concurrency.thread"
 
 
@@ -63,6 +70,7 @@ class Delivery:
         self._request: Any = None
         self._error: tuple[BaseException, str | None] | None = None  # with its traceback
         self._is_arriving = self._has_started = False
+        self._is_terminated = False
         self.is_withdrawn = self.is_cancelled = False
 
     def _end(self, report: Callable[..., None], *details: Any) -> None:
@@ -153,8 +161,23 @@ class Delivery:
             self.release()
         method(requeue=requeue)
 
+    def _terminate(self, method: Callable[..., None], *args: Any, **options: Any) -> None:
+        self._is_terminated = True
+        method(*args, **options)
+
+    def _on_killed(self) -> None:
+        worker_state.task_ready(self._request)
+        if self._is_terminated:
+            self.cancel("the task was revoked")
+        else:
+            self._error = Terminated("the task was killed before it had ended"), None
+            self._end_with_error()
+
     def _on_success(self, method: Callable[..., Any], outcome: Any, **options: Any) -> Any:
         """The pool also calls this for a task that has raised, and `method` calls `on_failure`."""
+        # Gevent and eventlet report a killed task with False. A task that has returned has 0.
+        if isinstance(outcome, tuple) and outcome[0] is False:
+            return self._on_killed()  # Celery would acknowledge it, and announce a success.
         try:
             return method(outcome, **options)
         finally:
