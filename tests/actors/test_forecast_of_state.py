@@ -17,6 +17,7 @@ from cluster.insight.forecast.key_and_lock_grouping import KEYS_MAX
 from cluster.insight.forecast.results_and_slot_search import ForecastResult
 from cluster.insight.forecast.worker_pools import RequestedSize
 from cluster.machine.commands import (
+    FireSchedule,
     JobGroup,
     PutSchedule,
     RegisterWorker,
@@ -305,3 +306,36 @@ def test_less_than_a_day_does_not_tell_how_many_jobs_come() -> None:
     assert "less than a day of history" in mail.unknown[0]
     (mail,) = told(state_of(jobs("mail", 400))).queues  # a single burst
     assert mail.unknown == []
+
+
+def _schedule(every_ms: int, overlap: str, queue: str = "mail") -> PutSchedule:
+    spec = JobSpec("send", queue, 1)
+    return PutSchedule(queue, spec, b"1", "", every_ms, NOW_MS + every_ms, overlap=overlap)
+
+
+@pytest.mark.matrix(2)
+@pytest.mark.parametrize("every_ms", [600_000, 2_000])
+@pytest.mark.parametrize("overlap", ["skip", "buffer_one", "terminate_other", "allow_all"])
+@pytest.mark.parametrize("has_run", [False, True])
+def test_runs_that_will_be_skipped_do_not_pile_up(
+    every_ms: int, overlap: str, has_run: bool
+) -> None:
+    state = state_of(SetControl("queue", "mail", paused=True), _schedule(every_ms, overlap))
+    now_ms = NOW_MS + every_ms * has_run
+    if has_run:
+        tell(state, FireSchedule("mail", now_ms, now_ms + every_ms), now_ms=now_ms)
+        assert len(state.tables.jobs) == 1
+    found = compute_forecast(state, PAST, now_ms, ForecastParameters(12 * HOUR_MS))
+    expected = 12 * HOUR_MS / every_ms if overlap == "allow_all" else 1
+    assert found.waiting[-1] == pytest.approx(expected, rel=0.02)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("every_ms", "overlap", "slots"),
+    [(120_000, "skip", 0.5), (40_000, "skip", 0.75), (40_000, "buffer_one", 1), (2_000, "skip", 1)],
+)
+def test_only_the_runs_that_start_take_slots(every_ms: int, overlap: str, slots: float) -> None:
+    limit = SetLimit("queue", "mail", concurrency=2)
+    found = told(state_of(limit, _schedule(every_ms, overlap), jobs("mail", 2_000)))
+    assert 2_000 - found.waiting[-1] == pytest.approx(720 * (2 - slots), rel=0.2)

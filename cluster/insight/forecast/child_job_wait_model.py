@@ -188,7 +188,7 @@ class ChildWaitModel:
             run_part.lasts_ms = pattern.tail_ms if after else max(pattern.tail_ms - idle_ms, 0)
             run_part.after = tuple(after)
         else:
-            run.part = parts.add(DependencyNode((run.part, *after)))
+            parts.extend_run(run, DependencyNode((run.part, *after)))
             run.guesses += () if is_wait_certain else (ASSUMED_WAIT_NOTE,)
 
     def _track_children(self, run: TrackedRun, source: ChildKey, ids: list[int]) -> Iterator[int]:
@@ -237,7 +237,7 @@ class ChildWaitModel:
     def _model_future_run(self, run: TrackedRun, pattern: RunPattern) -> None:
         self._model_first_phase(run, pattern, run.part)
         after = self._add_stages(run, pattern, [run.part])
-        run.part = self._parts.add(DependencyNode(after, lasts_ms=pattern.tail_ms))
+        self._parts.extend_run(run, DependencyNode(after, lasts_ms=pattern.tail_ms))
 
     def _model_first_phase(self, run: TrackedRun, pattern: RunPattern, part_index: int) -> None:
         """Models the first phase of a run, before it submits a child."""

@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from cluster.insight.forecast.discrete_time_model import ENDLESS, DependencyNode
 from cluster.insight.forecast.job_classification import JobKinds
+from cluster.insight.forecast.overlap_model import LimitedRun
 from cluster.machine import views
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
@@ -25,6 +26,7 @@ from cluster.policy.timing import TimingError, next_occurrence
 PARTS_MAX = 20_000
 RUNS_MAX = 5_000  # fire times computed exactly, over all schedules
 RUNS_MIN = 2  # per schedule
+KEEPS_ALL_RUNS = ("allow_all", "buffer_all")
 
 
 class TrackedRun(Struct):
@@ -60,8 +62,8 @@ class DependencyGraph:
         self.workflows: dict[int, TrackedRun] = {}  # by id
         self.part_by_job: dict[int, int] = {}
         self._ranges: list[tuple[int, int, int]] = []  # (first id, end id, part)
-        # (kind, first time, interval) of runs without a part
-        self.extrapolated_runs: list[tuple[int, float, float]] = []
+        # (kind, first time, interval, shared part or -1) of runs that are not tracked
+        self.extrapolated_runs: list[tuple[int, float, float, int]] = []
         self.is_truncated = False  # True if PARTS_MAX was reached
 
     def add(self, part: DependencyNode) -> int:
@@ -140,6 +142,8 @@ class DependencyGraph:
             next_ms = fires_ms[0] - now_ms if fires_ms else None
             self._track_run(row, self._track(row.last_job_id), row.last_fire_ms - now_ms, next_ms)
             self.tracked_runs[-1].job_id = row.last_job_id
+            if run := self._limit_overlap(row, self.tracked_runs[-1].part):
+                run.is_launched = True
         for position, fire_ms in enumerate(fires_ms):
             due_ms = fire_ms - now_ms
             if due_ms >= self._horizon_ms:
@@ -147,9 +151,31 @@ class DependencyGraph:
             part = self.add(DependencyNode(cohorts=((kind, 1),), due_ms=due_ms))
             next_ms = fires_ms[position + 1] - now_ms if position + 1 < len(fires_ms) else None
             self._track_run(row, part, due_ms, next_ms)
+            # A run that replaces the active one adds as much work as a run that waits for it.
+            if (run := self._limit_overlap(row, part)) and row.overlap != "skip":
+                run.waits_until_ms = self._horizon_ms if next_ms is None else next_ms
         if len(fires_ms) > runs_max:  # extrapolate further runs at the same rate
             every_ms = max((fires_ms[-1] - fires_ms[0]) / runs_max, 1.0)
-            self.extrapolated_runs.append((kind, fires_ms[-1] - now_ms + every_ms, every_ms))
+            part = -1 if row.overlap in KEEPS_ALL_RUNS else self.add(DependencyNode())
+            if run := self._limit_overlap(row, part):
+                run.every_ms = every_ms
+            self.extrapolated_runs.append((kind, fires_ms[-1] - now_ms + every_ms, every_ms, part))
+
+    def _limit_overlap(self, row: ScheduleRow, part: int) -> LimitedRun | None:
+        """Subjects a run to its schedule's overlap policy, unless that policy keeps all runs."""
+        if row.overlap in KEEPS_ALL_RUNS:
+            return None
+        ledger = self._state.tables.ledgers.by_id.get(row.id)
+        active_max = 1 if ledger is None else max(ledger.max_active_runs, 1)
+        run = self.all[part].limited_run = LimitedRun(row.id, active_max, part)
+        return run
+
+    def extend_run(self, run: TrackedRun, end: DependencyNode) -> None:
+        """Lets a schedule's run end with a later part."""
+        limited_run = self.all[run.part].limited_run
+        run.part = self.add(end)
+        if limited_run is not None:
+            limited_run.end_part = run.part
 
     def _fires_ms(self, row: ScheduleRow, runs_max: int) -> list[int]:
         """Returns a schedule's next fire times, through the first one after the end of the

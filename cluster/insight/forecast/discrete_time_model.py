@@ -9,11 +9,13 @@ from __future__ import annotations
 import math
 from bisect import bisect_right
 from collections import Counter, deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from heapq import heapify, heappop, heapreplace
 from itertools import accumulate
 
 from msgspec import Struct
+
+from cluster.insight.forecast.overlap_model import LimitedRun, OverlapModel
 
 # -- model input -----------------------------------------------------------------------------------
 # The input of a forecast. Its objects refer to each other by their index in the `ModelInput`
@@ -105,6 +107,7 @@ class DependencyNode(Struct):
     lasts_ms: float = 0.0  # the duration of a part that only waits
     jobs: int = 0
     is_prompt: bool = False
+    limited_run: LimitedRun | None = None
 
 
 class ModelInput(Struct):
@@ -284,6 +287,7 @@ class ModelOutput(Struct):
     queues: dict[str, QueueProjection]
     ended_ms: list[float | None]
     later_ms: list[float]
+    skipped: set[int] = set()  # the last parts of the runs that an overlap policy drops
 
 
 class _ShareUsage:
@@ -423,6 +427,8 @@ class _Simulation:
         self._running: dict[
             tuple[int, int, int], StartedCohort
         ] = {}  # by part, kind and start time
+        self._overlap = OverlapModel(step_ms, self._known_end)
+        self._skipped: set[int] = set()
 
     def _new_kind_queue(self, kind: JobKind, kind_index: int) -> _KindQueue:
         kind_queue = _KindQueue(kind, kind_index, self._step_ms)
@@ -439,6 +445,8 @@ class _Simulation:
     def run(self) -> ModelOutput:
         model_input, steps, step_ms = self._input, self._steps, self._step_ms
         for part_index, part in enumerate(model_input.parts):
+            if part.limited_run is not None and part.limited_run.is_launched:
+                self._overlap.add_launched(part.limited_run)
             for dependency in part.after:
                 self._dependents.setdefault(dependency, []).append(part_index)
             if not part.after:  # Do this first, because a part without jobs left would end at once.
@@ -463,7 +471,10 @@ class _Simulation:
         for queue in self._queues.values():
             queue.waits.append(queue.waiting)
         return ModelOutput(
-            self._queues, self._ended_ms, [each * step_ms for each in self._p90_delays]
+            self._queues,
+            self._ended_ms,
+            [each * step_ms for each in self._p90_delays],
+            self._skipped,
         )
 
     def _resume_running(self, running: RunningCohort) -> None:
@@ -517,13 +528,36 @@ class _Simulation:
         it, and enqueue the jobs that become due. Return the queues with a backlog."""
         for part in self._ending_by_step[step]:  # The list grows during the loop.
             self._finish_part(part, step)
-        for due, kind, jobs, part, ran in sorted(self._due_by_step[step]):
+        for due, kind, jobs, part, ran in self._due_jobs(step):
             kind_queue = self._kind_queues[kind]
             kind_queue.cohorts.append([due, jobs, part, ran])
             kind_queue.queue.waiting += jobs
             self._waiting.add(kind)
         self._ending_by_step[step], self._due_by_step[step] = [], []
         return [self._kind_queues[kind_index].queue for kind_index in self._waiting]
+
+    def _due_jobs(self, step: int) -> Iterator[tuple[float, int, int, int, float]]:
+        """Yield the jobs that become due, without the runs that an overlap policy holds back."""
+        for cohort in sorted(self._due_by_step[step]):
+            due, kind, jobs, part, ran = cohort
+            run = self._input.parts[part].limited_run if part >= 0 else None
+            if run is None or run.is_launched or ran:
+                yield cohort
+                continue
+            run_times = self._kind_queues[kind].runs
+            jobs, due = self._overlap.admit(run, due, jobs, sum(run_times) / len(run_times))
+            if not jobs:
+                self._skipped.add(run.end_part)
+            elif due < step + 1:
+                if run.every_ms:
+                    self._unstarted[part] += jobs
+                yield due, kind, jobs, part, ran
+            elif due < self._steps:
+                self._due_by_step[step + 1].append((due, kind, jobs, part, ran))
+
+    def _known_end(self, part: int) -> float:
+        is_open = self._unstarted[part] or self._open_dependencies[part]
+        return math.inf if is_open else self._last_end[part]
 
     def _start_jobs(self, step: int) -> None:
         """Start waiting jobs in the dispatcher's order: by the tenant's fair share, then priority,
@@ -678,7 +712,10 @@ class _Simulation:
         self._last_end[part] = max(self._last_end[part], at)
         if self._unstarted[part] or self._open_dependencies[part]:
             return
-        if started := self._started_jobs.pop(part, None):
+        started = self._started_jobs.pop(part, None)
+        if (run := self._input.parts[part].limited_run) is not None and run.every_ms:
+            return  # The ends of extrapolated runs are not reported.
+        if started:
             self._p90_delays[part] = math.hypot(self._p90_delays[part], p90_delay(started))
             self._last_end[part] = last_end(started)
         end_time = self._last_end[part] = max(self._last_end[part], self._earliest_end[part])

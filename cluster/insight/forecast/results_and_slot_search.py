@@ -155,6 +155,8 @@ def _is_late(tracked_run: TrackedRun, simulation: ModelOutput, horizon_ms: float
     ended_ms = simulation.ended_ms[tracked_run.part]
     if tracked_run.due_ms is None or tracked_run.waits_for:
         return None
+    if tracked_run.part in simulation.skipped:
+        return False
     if ended_ms is None:
         return True if tracked_run.due_ms <= horizon_ms else None
     return ended_ms > tracked_run.due_ms

@@ -338,12 +338,12 @@ class _InputBuilder:
                     self._dependent[spec.queue, spec.task] += jobs
                 else:
                     self._count_arrivals((spec.queue, spec.task), part.due_ms, jobs)
-        for kind, first_ms, every_ms in self.parts.extrapolated_runs:
+        for kind, first_ms, every_ms, part_index in self.parts.extrapolated_runs:
             spec, at_ms = self.kinds.all[kind], first_ms
             step_ms = max(every_ms, self._bucket_ms)
             while at_ms < self._horizon_ms:
                 jobs = max(round(step_ms / every_ms), 1)
-                self.cohorts.append(JobCohort(kind, jobs, at_ms))
+                self.cohorts.append(JobCohort(kind, jobs, at_ms, part_index))
                 self._count_arrivals((spec.queue, spec.task), at_ms, jobs)
                 at_ms += step_ms
         arrivals = self._statistics.arrivals
