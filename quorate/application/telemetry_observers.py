@@ -23,6 +23,7 @@ from .context import Context, current
 if TYPE_CHECKING:
     from logging import LogRecord
 
+    from ..wire.jobs import JobView
     from .tasks import Task
 
 
@@ -43,6 +44,10 @@ class Watcher(SubmissionWatcher):
 
     def failed(self, context: Context, error_type: str, message: str, outcome: Outcome) -> None:
         """Handles an attempt that has failed outside the function, or whose process has died."""
+
+    def lost(self, job: JobView) -> None:
+        """Handles a job that has failed for good because its worker was lost. Another worker of
+        the task calls it in a thread. Several workers may report the same attempt."""
 
     def ended(self, name: str, queue: str, seconds: float, outcome: Outcome) -> None:
         """Handles the end of any attempt on this worker."""
@@ -131,6 +136,16 @@ def notify_failed(
     for watcher in WATCHERS:
         with log_watcher_errors():
             watcher.failed(context, error_type, message, outcome)
+
+
+def wants_lost_jobs() -> bool:
+    return any(getattr(type(each), "lost", Watcher.lost) is not Watcher.lost for each in WATCHERS)
+
+
+def notify_lost(job: JobView) -> None:
+    for watcher in WATCHERS:
+        with log_watcher_errors():
+            watcher.lost(job)
 
 
 def notify_ended(name: str, queue: str, seconds: float, outcome: Outcome) -> None:

@@ -34,6 +34,7 @@ from msgspec.structs import astuple
 from ..application import declaration_sync
 from ..application.attempts.log_and_print_capture import capture_logs, capture_prints
 from ..application.task_kind_validation import Kind
+from ..application.telemetry_observers import wants_lost_jobs
 from ..clients.client import Client
 from ..clients.connection.credentials import Credentials
 from ..clients.connection.default_retry_duration import RETRY_SECONDS
@@ -414,6 +415,7 @@ class Worker:
             self._declare(),
             self._warn_of_other_cells(),
             self._warn_of_level_13(steps),
+            self._report_lost_jobs({*executors}),
             remove_orphaned_work(executors.values(), self.nodes, self._credentials),
         )
         pending_tasks: list[asyncio.Future[Any]] = [loop.create_task(each) for each in background]
@@ -636,6 +638,13 @@ class Worker:
             check = steps.check_level_13()
             await self.registered.wait()
             await check.has_run()
+
+    async def _report_lost_jobs(self, tasks: set[str]) -> None:
+        await self.registered.wait()
+        if wants_lost_jobs():
+            from .lost_job_reports import report_lost_jobs
+
+            await report_lost_jobs(self._client, tasks, self.queues)
 
     async def _warn_of_other_cells(self) -> None:
         """Warns if the worker serves all queues (`*`) in a cluster with cells but has chosen no

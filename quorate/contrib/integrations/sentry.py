@@ -6,6 +6,7 @@ records each attempt as a span in the trace of the request that submitted the jo
 
 from __future__ import annotations
 
+import uuid
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
@@ -21,6 +22,7 @@ from ...extend import Outcome, Watcher, mask_secrets, watch
 if TYPE_CHECKING:
     from ...application.tasks import Task
     from ...clients.job_request_builder import JobRequest
+    from ...wire.jobs import JobView
 
 ORIGIN = "auto.queue.quorate"
 RELEASE = tuple(int(part) for part in sentry_sdk.VERSION.split(".")[:2])
@@ -103,9 +105,28 @@ class _Sentry(Watcher):
         if integration is None or not _is_issue(integration, outcome):
             return
         with _scope(context):
-            value = {"type": error_type, "value": message, "mechanism": MECHANISM}
-            event: Any = {"level": "error", "exception": {"values": [value]}}
-            sentry_sdk.capture_event({**event, "fingerprint": [context.name, error_type]})
+            sentry_sdk.capture_event(_event_of(context.name, error_type, message))
+
+    def lost(self, job: JobView) -> None:
+        if _integration() is None:
+            return
+        event = _event_of(job.name, job.error_type or "", job.error_message or "")
+        # All workers derive the same id, by which Sentry recognises a duplicate.
+        event["event_id"] = uuid.uuid5(uuid.NAMESPACE_OID, f"{job.id} {job.finished_at}").hex
+        event["timestamp"] = job.finished_at
+        event["transaction"] = job.name
+        with sentry_sdk.isolation_scope() as scope:
+            scope.clear_breadcrumbs()
+            scope.set_tags(
+                {"task": job.name, "job_id": job.id, "attempt": job.attempt, "queue": job.queue}
+            )
+            sentry_sdk.capture_event(event)
+        sentry_sdk.flush()
+
+
+def _event_of(task: str, error_type: str, message: str) -> Any:
+    value = {"type": error_type, "value": message, "mechanism": MECHANISM}
+    return {"level": "error", "exception": {"values": [value]}, "fingerprint": [task, error_type]}
 
 
 def _without_logged_failure(event: Any, hint: dict[str, Any]) -> Any:

@@ -101,6 +101,11 @@ def takes_number(number: int) -> int:
     return number
 
 
+@app.task(max_retries=0)
+def crashes_worker() -> None:
+    os._exit(3)
+
+
 async def play() -> None:
     """Runs the sample jobs. Call it in a separate process, as Sentry patches many libraries."""
     async with local_node() as url:
