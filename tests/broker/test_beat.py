@@ -40,6 +40,7 @@ class Beats:
         app = make_app(self.project.url, beat_schedule={"report": entry}, **settings or {})
         self.stack.enter_context(app)
         scheduler = PersistentScheduler(app, schedule_filename=str(self.project.folder / file))
+        self.stack.callback(scheduler._store.close)
         (code or beat.SharedSchedule)(scheduler, app.backend.cluster)
         return scheduler
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import signal
 from collections.abc import Iterator
 from datetime import timedelta
@@ -24,6 +25,7 @@ def either(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Project]:
         return
     with running_redis(tmp_path) as broker, Project(None, broker.url, tmp_path) as made:
         yield made
+        gc.collect()  # A result unsubscribes from Redis when it is collected.
 
 
 def test_a_key_of_the_backend_expires(either: Project) -> None:
@@ -84,7 +86,7 @@ def test_a_cold_shutdown_is_no_success(either: Project, pool: str, task: str) ->
     until(either.runs)
     worker.send_signal(signal.SIGQUIT)
     if pool == "threads":  # A thread cannot be stopped, so the process stays.
-        until(lambda: "Cold shutdown" in (either.folder / "celery-0.log").read_text())
+        until(lambda: "kill_job" in (either.folder / "celery-0.log").read_text())
         either.kill(worker)
     worker.wait(PATIENCE)
     assert result.state != "SUCCESS"
@@ -92,7 +94,9 @@ def test_a_cold_shutdown_is_no_success(either: Project, pool: str, task: str) ->
         assert either.jobs(result)[0].status != "completed"
         (either.folder / "go").touch()
         either.worker()
-        expected = ("completed", 2) if task == "hold_late" else ("failed", 1)
+        # In the solo pool, Celery's handler of the signal raises an error inside the task.
+        is_returned = task == "hold_late" and pool != "solo"
+        expected = ("completed", 2) if is_returned else ("failed", 1)
         assert (either.ended_job(result).status, either.runs().count("go")) == expected
 
 
