@@ -253,6 +253,7 @@ class StepView(Answer):
     event_number: Annotated[
         int, Meta(description="Events that were sent later have higher numbers.")
     ] = 0
+    opened_at: Annotated[Time | None, Meta(description="When an open wait began.")] = None
 
 
 class SavedStep(StepView):

@@ -466,3 +466,15 @@ class Why(Answer):
     obstacles: list[Obstacle] = []
     position: int | None = None
     estimated_start: StartEstimate | None = None
+
+
+class FoundJobs(Answer):
+    """The matches among the `scanned` jobs, of which the oldest was created at `scanned_to`. Older
+    jobs remain as long as there is a `next_cursor`, even if `items` is empty. `unreadable` counts
+    the scanned jobs whose arguments are not JSON, or are stored outside the cluster."""
+
+    items: list[JobView]
+    next_cursor: str | None = None
+    scanned: int = 0
+    scanned_to: Time | None = None
+    unreadable: int = 0

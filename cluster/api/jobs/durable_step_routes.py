@@ -535,6 +535,7 @@ def _wait_views(waits: Sequence[Wait], now_ms: int) -> Iterator[wire.StepView]:
             due_at=time_field(wait.due_ms),
             due_seconds=max(wait.due_ms - now_ms, 0) / 1000 if wait.due_ms else None,
             job_id=str(wait.awaited_job) if wait.awaited_job else None,
+            opened_at=time_field(wait.opened_ms),
         )  # fmt: skip
 
 

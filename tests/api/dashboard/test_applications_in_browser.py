@@ -66,6 +66,10 @@ async def test_a_canary_is_shown_and_rolled_back_with_a_pin() -> None:
         await at.open("#now")
         deploys = [f"Deployed shop {each}" for each in ("1.1", "1.0", "1.1", "1.0")]
         await expect(at.page.locator(".marks path")).to_contain_text(deploys)
+        plot = await at.page.locator(".chart .tick").first.bounding_box()
+        for mark in await at.page.locator(".marks > *").all():
+            box = await mark.bounding_box()
+            assert box["y"] + box["height"] <= plot["y"]
 
         await at.open("#alerts")
         await at.click("New alert…")

@@ -82,3 +82,31 @@ async def test_a_sleep_beside_a_step_is_shown_once_with_its_duration_and_time() 
             await expect(line.locator("time")).to_contain_text(re.compile(r"\d\d:\d\d"))
             await at.picture("sleep")
         await app.close()
+
+
+async def test_steps_and_waits_form_a_waterfall() -> None:
+    async with local_node() as url, browsing(url) as at:
+        app = Scheduler(url, name="shop")
+
+        @app.task()
+        async def order(ctx: Context) -> None:
+            await ctx.run("reserve", asyncio.sleep, 0.2)
+            await ctx.sleep("nap", 0.3)
+            await ctx.event("paid", timeout="1h")
+
+        async with Worker(app):
+            job = await order.submit()
+            await at.open(f"#jobs?job={job.id}")
+            bars = at.page.locator(".steps .gantt button")
+            await expect(bars).to_contain_text(["reserve", "nap", "paid"])
+            await expect(bars.nth(1)).to_have_accessible_name(re.compile("waited 300 ms"))
+            await expect(bars.last).to_have_accessible_name(re.compile("waiting, started"))
+            await app.client.events.send("paid")
+            await expect(bars.last).to_have_accessible_name(re.compile("completed"))
+            lefts = await bars.locator("i:last-child").evaluate_all(
+                "bars => bars.map((bar) => parseFloat(bar.style.left))"
+            )
+            assert 0 == lefts[0] < lefts[1] < lefts[2]
+            await bars.first.click()
+            await expect(at.page.locator(".steps tr.chosen")).to_contain_text("reserve")
+        await app.close()

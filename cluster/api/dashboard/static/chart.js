@@ -37,26 +37,22 @@ function useWidth(ref) {
 /** The fewest steps shown. A new cluster's short history is stretched to the full width. */
 const SHORTEST = 30;
 
-const LABEL_ROWS = 4;
+const MARKS_HEIGHT = 20;
 const LETTER_WIDTH = 6.5;
 
-/** Draws a vertical line at each mark. Labels that would overlap are stacked, and the oldest are left to the tooltip. */
+/** Draws the marks in a strip above the chart. A label that would overlap a newer one is left to the tooltip. */
 function Marks({ marks, width }) {
-  const taken = [{ row: 0, from: 0, until: 40 }]; // The label of the vertical axis.
-  const placed = marks.toSorted((a, b) => b.ms - a.ms).map((mark) => {
-    const size = mark.text.length * LETTER_WIDTH + 8;
-    const isLeft = mark.x + size > width;
-    const from = isLeft ? mark.x - size : mark.x;
-    let row = 0;
-    while (taken.some((each) => each.row === row && each.from < from + size && from < each.until)) row += 1;
-    if (row < LABEL_ROWS) taken.push({ row, from, until: from + size });
-    return { ...mark, row, isLeft };
-  });
+  const newestFirst = marks.toSorted((a, b) => b.ms - a.ms);
+  const labels = [];
+  for (const mark of newestFirst) {
+    const half = (mark.text.length * LETTER_WIDTH + 8) / 2;
+    const middle = Math.max(half, Math.min(mark.x, width - half));
+    if (middle + half <= (labels.at(-1)?.left ?? width)) labels.push({ ...mark, middle, left: middle - half });
+  }
   const about = (mark) => html`<title>${`Deployed ${mark.text}, ${pointTime(mark.ms)}`}</title>`;
-  return html`<g class="marks">
-    ${placed.map((mark) => html`<path d=${`M${mark.x},${HEIGHT}V8l-4,-6h8l-4,6`}>${about(mark)}</path>`)}
-    ${placed.filter((mark) => mark.row < LABEL_ROWS).map((mark) => html`<text x=${mark.x + (mark.isLeft ? -4 : 4)} y=${21 + mark.row * 13}
-      text-anchor=${mark.isLeft ? "end" : "start"}>${mark.text}${about(mark)}</text>`)}</g>`;
+  return html`<svg class="marks" width=${width} height=${MARKS_HEIGHT}>
+    ${newestFirst.map((mark) => html`<path d=${`M${mark.x},${MARKS_HEIGHT}l-4,-6h8z`}>${about(mark)}</path>`)}
+    ${labels.map((mark) => html`<text x=${mark.middle} y="10" text-anchor="middle">${mark.text}${about(mark)}</text>`)}</svg>`;
 }
 
 function Chart({ lines, unit, marks, axis: { width, x, timeOf, ticks, at, isHovered } }) {
@@ -68,6 +64,7 @@ function Chart({ lines, unit, marks, axis: { width, x, timeOf, ticks, at, isHove
         <b>${line.values[at] == null ? "–" : `${rate(line.values[at])}${unit}`}</b></span>`)}
       <time class="soft">${secondTime(timeOf(at))}</time>
     </figcaption>
+    ${marks.length > 0 && html`<${Marks} marks=${marks} width=${width} />`}
     <svg width=${width} height=${HEIGHT + 1} role="img" aria-label=${lines.map((line) => line.name).join(", ")}>
       <line class="grid" x1="0" x2=${width} y1=${y(top)} y2=${y(top)} />
       <line class="grid" x1="0" x2=${width} y1=${y(0)} y2=${y(0)} />
@@ -77,7 +74,6 @@ function Chart({ lines, unit, marks, axis: { width, x, timeOf, ticks, at, isHove
         return html`<path class=${`area ${each.kind}`} d=${area} /><path class=${`line ${each.kind}`} d=${line} />`;
       })}
       <text x="0" y=${Number(y(top)) + 13}>${top < 10 ? top : brief(top)}${unit}</text>
-      ${marks && html`<${Marks} marks=${marks} width=${width} />`}
       ${isHovered && html`<line class="hover" x1=${x(at)} x2=${x(at)} y1="8" y2=${y(0)} />`}
     </svg>
   </figure>`;
@@ -110,7 +106,7 @@ export function Charts({ charts, marks, stepMs, nowMs }) {
     hover(Math.min(last, Math.max(0, Math.round(((event.clientX - left) / width) * last))));
   };
   return html`<div class="charts" ref=${box} onPointerMove=${onMove} onPointerLeave=${() => hover(null)}>${width > 0 && html`
-    ${charts.map((chart, at) => html`<${Chart} axis=${axis} unit=${chart.unit} marks=${at === 0 && shownMarks}
+    ${charts.map((chart, at) => html`<${Chart} axis=${axis} unit=${chart.unit} marks=${at === 0 ? shownMarks : []}
       lines=${chart.lines.map((line) => ({ ...line, values: line.values.slice(cut) }))} />`)}
     <svg class="axis" width=${width} height=${FOOT}>${axis.ticks.map((tick) => html`<text x=${axis.x(tick)} y=${FOOT - 4}
       text-anchor="middle">${clockTime(axis.timeOf(tick))}</text>`)}</svg>`}</div>`;
@@ -158,7 +154,7 @@ function ticksOf(periods) {
 }
 
 /** `bars` is [{id, status, from, runsFrom, until}], with times in milliseconds. A bar is queued until `runsFrom`. If it has
- * not started, `from` is NaN. */
+ * not started, `from` is NaN. A bar may have a `name` to show in place of its id, and `isWait` if no code runs in it. */
 export function Gantt({ bars, chosen, choose }) {
   const started = bars.filter((bar) => bar.from);
   if (!started.length) return html`<p class="empty">No step has started yet.</p>`;
@@ -169,17 +165,20 @@ export function Gantt({ bars, chosen, choose }) {
     <div class="scale">${ticks.map(({ ms, text }) => html`<span style=${{ left: `${x(ms)}%` }}>${text}</span>`)}
       ${periods.slice(1).map((each, at) => html`<i style=${{ left: `${each.left - gap}%`, width: `${gap}%` }}
         title=${`Nothing ran for ${duration((each.from - periods[at].until) / 1000)}`} />`)}</div>
-    ${bars.map(({ id, status, from, ...bar }) => {
+    ${bars.map(({ id, name = id, status, from, isWait, ...bar }) => {
       const until = Math.max(bar.until, from);
       const runsFrom = Math.min(Math.max(bar.runsFrom, from), until);
       const [queued, ran] = [runsFrom - from, until - runsFrom].map((ms) => duration(ms / 1000));
-      const about = `${id}: ${status}${from ? `, started ${pointTime(from)}, queued ${queued}, ran ${ran}` : ""}`;
+      const spent = isWait ? `waited ${ran}` : `queued ${queued}, ran ${ran}`;
+      const about = `${name}: ${status}${from ? `, started ${pointTime(from)}, ${spent}` : ""}`;
       return html`<button key=${id} aria-pressed=${id === chosen} title=${about} aria-label=${about} onClick=${() => choose(id)}>
-        <span>${id}</span>
-        <span class="track">${from > 0 && html`<i class="queued" style=${between(from, runsFrom)} /><i class=${status} style=${between(runsFrom, until)} />`}</span>
+        <span>${name}</span>
+        <span class="track">${from > 0 && html`<i class="queued" style=${between(from, runsFrom)} /><i class=${isWait ? `wait ${status}` : status} style=${between(runsFrom, until)} />`}</span>
         <span class="soft right">${from ? duration((until - from) / 1000) : status}</span></button>`;
     })}</div>
-    <p class="legend soft"><span><i class="cell queued" />queued or in earlier attempts</span>${periods.length > 1 && html`<span><i class="cell idle" />idle time, left out</span>`}</p>`;
+    <p class="legend soft"><span><i class="cell queued" />queued or in earlier attempts</span>
+      ${bars.some((bar) => bar.isWait) && html`<span><i class="cell wait" />sleep or wait</span>`}
+      ${periods.length > 1 && html`<span><i class="cell idle" />idle time, left out</span>`}</p>`;
 }
 
 export function Spark({ values, label }) {

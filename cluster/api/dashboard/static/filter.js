@@ -1,11 +1,11 @@
 // Parses and writes the text of the filter box, such as `queue:mail error:"no card" name:charge`.
 
-export const FIELDS = ["queue", "name", "tag", "error", "metadata", "description", "group"];
+export const FIELDS = ["queue", "name", "tag", "error", "metadata", "description", "args", "group"];
 const TOKEN = /(?:([a-z_]+):)?(?:"((?:[^"\\]|\\.)*)"|(\S+))/gi;
 
 export class FilterError extends Error {}
 
-/** `{queue, name, tag, error, metadata, description, group}`, where metadata is a list, or `{id}` for a number or a UUID alone. Throws FilterError. */
+/** `{queue, name, tag, error, metadata, description, args, group}`, where metadata and args are lists, or `{id}` for a number or a UUID alone. Throws FilterError. */
 export function parse(text) {
   const found = {};
   if (/^\s*#?\d+\s*$/.test(text)) return { id: text.replace(/\D/g, "") };
@@ -15,7 +15,7 @@ export function parse(text) {
     const key = field.toLowerCase();
     const value = quoted?.replace(/\\(.)/g, "$1") ?? word;
     if (!FIELDS.includes(key))
-      throw new FilterError(`there is no field “${field}”: use ${FIELDS.slice(0, 6).join(", ")}`);
+      throw new FilterError(`there is no field “${field}”: use ${FIELDS.slice(0, -1).join(", ")}`);
     if (word?.startsWith('"')) throw new FilterError('a closing " is missing');
     if (!value) throw new FilterError(`“${key}:” needs a value, like queue:mail`);
     if (key === "metadata") {
@@ -23,9 +23,14 @@ export function parse(text) {
       found.metadata = [...(found.metadata || []), value];
       continue;
     }
+    if (key === "args") {
+      found.args = [...(found.args || []), value];
+      continue;
+    }
     if (found[key]) throw new FilterError(`“${key}” can only be given once`);
     found[key] = value;
   }
+  if (found.args && (found.error || found.group)) throw new FilterError("“args:” cannot be combined with an error: choose the status Failed instead");
   return found;
 }
 

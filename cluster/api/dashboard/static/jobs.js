@@ -8,6 +8,7 @@ import { between, brief, count, duration, jobs, payloadLine } from "./format.js"
 import { html } from "./html.js";
 import { usePoll } from "./live.js";
 import { Action, Given, Status, Time, go, onRowKey } from "./parts.js";
+import { SearchProgress, useSearch } from "./search.js";
 
 const CHIPS = ["", "pending", "running", "completed", "failed", "cancelled"];
 const LIMIT = 50;
@@ -25,11 +26,19 @@ function read(text) {
 const isByError = (fields) => Boolean(fields.error || fields.group);
 
 function pathOf(fields, status, cursor, error) {
-  if (error) return "";
+  if (error || fields.args) return "";
   const wanted = { ...fields, limit: LIMIT, cursor, preview: 500 };
   // List the dead letters, which match the count and can be replayed. The history also has purged jobs.
   if (status === "failed") return `/v1/dlq?${query(wanted)}`;
   return `/v1/jobs?${query({ ...wanted, status })}`;
+}
+
+const searchPathOf = ({ args, ...fields }, status) => (args ? `/v1/jobs/search?${query({ ...fields, argument: args, status, preview: 500 })}` : "");
+
+/** Polls the number of matching jobs. A search by argument has none, so it offers no action on all matches. */
+function useCounts(fields, isWanted = true) {
+  const { data } = usePoll(isWanted && !fields.args ? `/v1/jobs/count?${query({ ...fields, id: "" })}` : "", 2000);
+  return fields.args ? null : data;
 }
 
 export function FilterBox({ text, error, suggest, placeholder }) {
@@ -54,7 +63,7 @@ export function FilterBox({ text, error, suggest, placeholder }) {
 }
 
 function Chips({ status, fields, live }) {
-  const counts = usePoll(`/v1/jobs/count?${query({ ...fields, id: "" })}`, 2000).data;
+  const counts = useCounts(fields);
   const isAll = !Object.keys(fields).length;
   const number = (chip) => {
     if (counts && chip in counts) return counts[chip];
@@ -85,10 +94,10 @@ function Row({ job, isChosen, choose }) {
 }
 
 /** The toolbar of actions for the selected jobs, or for all jobs that match. */
-function Actions({ chosen, items, fields, status, clear }) {
+function Actions({ chosen, items, fields, status, clear, onChanged }) {
   const [isAll, setAll] = useState(false);
   const [dialog, open] = useState("");
-  const counts = usePoll(chosen.size ? `/v1/jobs/count?${query(fields)}` : "", 2000).data;
+  const counts = useCounts(fields, chosen.size > 0);
   useEffect(() => setAll(false), [chosen.size === 0]);
   if (!chosen.size) return null;
   const shown = isByError(fields) ? "failed" : status;
@@ -100,7 +109,7 @@ function Actions({ chosen, items, fields, status, clear }) {
   const toCancel = isAll ? live : liveIds.length;
   const toReplay = isAll ? dead : deadIds.length;
   const canAll = !isAll && chosen.size === items.length && live + dead > items.length;
-  const done = () => { clear(); open(""); };
+  const done = () => { clear(); open(""); onChanged(); };
   const common = { close: () => open(""), onDone: done };
   const example = deadIds[0] || picked.find((job) => job.status === "failed")?.id;
   return html`<div class="actions" role="toolbar" aria-label="Selected jobs">
@@ -123,13 +132,16 @@ export function Jobs({ fields: address, live }) {
   const [chosen, setChosen] = useState(new Set());
   const [isSubmitting, setSubmitting] = useState(false);
   // Stop refreshing the list while jobs are selected.
-  const poll = usePoll(chosen.size ? "" : pathOf(fields, status, address.from, error), 2000);
+  const list = usePoll(chosen.size ? "" : pathOf(fields, status, address.from, error), 2000);
+  const search = useSearch(searchPathOf(fields, status));
+  const poll = fields.args ? search : list;
+  const noMatch = search.data?.next_cursor ? "No match so far." : "No job matches.";
   const queues = usePoll("/v1/queues?limit=200", 30_000).data?.items || [];
   const clear = () => setChosen(new Set());
   useEffect(clear, [address.filter, status, address.from]);
   const items = poll.data?.items || [];
   const names = new Set(items.map((job) => job.name));
-  const suggest = [...queues.map((q) => write({ queue: q.name })), ...[...names].map((name) => write({ name })), "error:", "tag:", "metadata:"];
+  const suggest = [...queues.map((q) => write({ queue: q.name })), ...[...names].map((name) => write({ name })), "args:", "error:", "tag:", "metadata:"];
   const choose = (id) => {
     const next = new Set(chosen);
     if (!next.delete(id)) next.add(id);
@@ -139,12 +151,13 @@ export function Jobs({ fields: address, live }) {
   const rows = useMemo(() => items.map((job) => html`<${Row} key=${job.id} job=${job} isChosen=${chosen.has(job.id)} choose=${choose} />`), [poll.data, chosen]);
   const isWhole = items.length > 0 && items.every((job) => chosen.has(job.id));
   return html`
-    <${FilterBox} text=${address.filter} error=${error} suggest=${suggest} placeholder="queue:mail name:send metadata:order=42 error:timeout, or an id" />
+    <${FilterBox} text=${address.filter} error=${error} suggest=${suggest} placeholder="args:order=42 queue:mail name:send error:timeout, or an id" />
     <div class="toolbar"><${Chips} status=${status} fields=${fields} live=${live} />
       <${Action} onClick=${() => setSubmitting(true)}>Submit a job…<//></div>
     ${isSubmitting && html`<${SubmitJob} close=${() => setSubmitting(false)} />`}
-    <${Actions} chosen=${chosen} items=${items} fields=${fields} status=${status} clear=${clear} />
-    ${!error && html`<${Given} poll=${poll} empty=${status || address.filter ? "No job matches." : "No job yet. Submit one from Python, with quorate submit or POST /v1/jobs."}>
+    <${Actions} chosen=${chosen} items=${items} fields=${fields} status=${status} clear=${clear} onChanged=${search.again} />
+    <${SearchProgress} search=${search} />
+    ${!error && html`<${Given} poll=${poll} empty=${status || address.filter ? noMatch : "No job yet. Submit one from Python, with quorate submit or POST /v1/jobs."}>
       <table class="list" onKeyDown=${onRowKey}>
         <thead><tr><th class="check"><input type="checkbox" aria-label="Select all on this page" checked=${isWhole}
             onChange=${() => setChosen(isWhole ? new Set() : new Set(items.map((job) => job.id)))} /></th>
@@ -154,6 +167,6 @@ export function Jobs({ fields: address, live }) {
       </table><//>`}
     <div class="pages">
       ${address.from && html`<button onClick=${() => go({ from: "" })}>Newest</button>`}
-      ${poll.data?.next_cursor && html`<button onClick=${() => go({ from: poll.data.next_cursor })}>Older</button>`}
+      ${!fields.args && poll.data?.next_cursor && html`<button onClick=${() => go({ from: poll.data.next_cursor })}>Older</button>`}
     </div>`;
 }

@@ -1,16 +1,23 @@
-// The steps of a durable function: finished steps, current waits, and re-running from a step.
-import { useEffect, useState } from "./hooks.js";
+// The steps of a durable function: a waterfall, finished steps, current waits, and re-running from a step.
+import { useEffect, useRef, useState } from "./hooks.js";
 import { change, now, query, read } from "./api.js";
+import { Gantt } from "./chart.js";
 import { count, duration, moment, pointTime, pretty } from "./format.js";
 import { html } from "./html.js";
 import { usePoll } from "./live.js";
 import { Dialog, Time, go, link } from "./parts.js";
 
 const SHOWN = 50;
+const WAITS = ["sleep", "event", "job", "question", "message"];
+const ARGUMENTS = '["(arguments)","(added)"]'; // The record of the default arguments, which is no step.
 const NONE = { ended: [], restarts: -1 };
 
 const nameOf = ({ name }) => (Array.isArray(name) ? name.join(" / ") : String(name));
 const isOpen = (step) => step.status === "waiting" && step.kind !== "sleep";
+const keyOf = (step) => JSON.stringify(step.name);
+const endOf = (step) => Date.parse(step.ended_at || step.due_at);
+const isSleeping = (step) => step.status === "waiting" && Date.parse(step.due_at) > now();
+const statusOf = (step) => (step.status === "waiting" && !isSleeping(step) ? "completed" : step.status);
 const pathOf = (id, fields) => `/v1/jobs/${id}/steps?${query(fields)}`;
 
 /** Polls only for new steps, because a function may have thousands. */
@@ -34,15 +41,39 @@ function useSteps(id, isOver) {
 function byName(steps) {
   const lines = new Map();
   for (const step of steps) {
-    const key = JSON.stringify(step.name);
+    const key = keyOf(step);
     const before = lines.get(key);
     const tries = (before?.tries || 0) + (step.kind === "step");
     // A sleep beside other steps has a second record, which only says when the function woke up.
     const seconds = step.kind === "sleep" && before?.kind === "sleep" ? before.seconds : step.seconds;
     lines.delete(key);
-    lines.set(key, { ...step, tries, seconds });
+    lines.set(key, { ...step, tries, seconds, first: before?.first || step });
   }
+  lines.delete(ARGUMENTS);
   return [...lines.values()];
+}
+
+/** Returns the bars of the waterfall, in the order of their starts. */
+function barsOf(job, records, lines, open) {
+  const latest = job.finished_at ? Date.parse(job.finished_at) : now();
+  const bar = (step, fields) => ({ id: keyOf(step), name: nameOf(step), isWait: WAITS.includes(step.kind), ...fields });
+  const ended = lines.map((line) => {
+    const timed = line.kind === "sleep" ? line.first : line;
+    const until = Math.min(endOf(timed), latest);
+    const runsFrom = line.status === "retrying" ? until : endOf(timed) - timed.seconds * 1000;
+    let from = runsFrom;
+    if (line.first.status === "retrying") {
+      // A failed try records only when the next one is due, so the bar begins where the step before it ended.
+      const before = records.slice(0, line.first.began).map(endOf).findLast((ms) => ms < runsFrom);
+      from = Math.min(before ?? Date.parse(job.created_at), runsFrom);
+    }
+    return bar(line, { status: statusOf(line), from, runsFrom, until });
+  });
+  const waiting = open.map((step) => {
+    const from = Date.parse(step.opened_at);
+    return bar(step, { status: "waiting", from, runsFrom: from, until: latest });
+  });
+  return [...ended, ...waiting].toSorted((a, b) => a.from - b.from);
 }
 
 /** Re-runs a job from a step. A dead letter is retried, and any other job is cloned with its earlier steps. */
@@ -63,43 +94,50 @@ function Again({ id, isDead, step, close }) {
     ${names?.length > SHOWN && html`<p class="soft">and ${count(names.length - SHOWN)} more</p>`}<//>`;
 }
 
-function Line({ id, step, canRepeat, repeat }) {
+function Line({ id, step, isChosen, canRepeat, repeat }) {
   const [result, set] = useState(undefined);
   const show = async () => {
     if (result !== undefined) return set(undefined);
     const { items } = await read(pathOf(id, { after: step.number - 1, limit: 1 }), undefined, "leader");
     return set(items[0]?.result ?? null);
   };
-  const isAsleep = step.status === "waiting" && Date.parse(step.due_at) > now();
-  const status = step.status === "waiting" && !isAsleep ? "completed" : step.status;
+  const isAsleep = isSleeping(step);
+  const status = statusOf(step);
   const endedAt = isAsleep || step.status === "cancelled" ? null : step.ended_at || (step.kind === "sleep" && step.due_at);
   const how = [step.kind !== "step" && step.kind, step.event, step.tries > 1 && `${step.tries} tries`].filter(Boolean);
-  return html`<tr><td class="text"><span class=${`status ${status}`}>${nameOf(step)}</span>
+  return html`<tr class=${isChosen ? "chosen" : ""}><td class="text"><span class=${`status ${status}`}>${nameOf(step)}</span>
         ${how.length > 0 && html`<span class="soft"> · ${how.join(" · ")}</span>`}
         ${status === "missed" && html`<span class="soft"> · timed out</span>`}</td>
-      <td class="soft">${endedAt && html`<time datetime=${endedAt} title=${`Ended ${moment(endedAt)}`}>${pointTime(endedAt)}</time>`}</td>
+      <td class="soft wide">${endedAt && html`<time datetime=${endedAt} title=${`Ended ${moment(endedAt)}`}>${pointTime(endedAt)}</time>`}</td>
       <td>${isAsleep ? html`due <${Time} at=${step.due_at} />` : duration(step.seconds)}</td>
       <td class="right">${step.kind !== "sleep" && html`<button class="quiet" aria-expanded=${result !== undefined} onClick=${show}>Result</button>`}
         ${canRepeat && html`<button class="quiet" onClick=${repeat} title="Run the job again from here">Re-run…</button>`}</td></tr>
     ${result !== undefined && html`<tr><td colspan="4" class="text"><pre tabindex="0">${pretty(result)}</pre></td></tr>`}`;
 }
 
-const Waiting = ({ step }) => html`<tr><td class="text"><span class="status pending">${nameOf(step)}</span>
+const Waiting = ({ step, isChosen }) => html`<tr class=${isChosen ? "chosen" : ""}><td class="text"><span class="status pending">${nameOf(step)}</span>
     <span class="soft"> · waits for </span>${step.job_id ? html`<a href=${link("jobs", { job: step.job_id })}>job ${step.job_id}</a>` : step.event || step.kind}</td>
-  <td /><td colspan="2">${step.due_at && html`due <${Time} at=${step.due_at} />`}</td></tr>`;
+  <td class="wide" /><td colspan="2">${step.due_at && html`due <${Time} at=${step.due_at} />`}</td></tr>`;
 
 export function Steps({ job }) {
   const [ended, open] = useSteps(job.id, Boolean(job.finished_at));
   const [isWhole, showAll] = useState(false);
   const [from, repeat] = useState(null);
+  const [chosen, choose] = useState("");
+  const table = useRef(null);
+  useEffect(() => {
+    table.current?.querySelector(".chosen")?.scrollIntoView({ block: "nearest" });
+  }, [chosen]);
   const lines = byName(ended);
   if (!lines.length && !open.length) return null;
   const hidden = isWhole ? 0 : Math.max(lines.length - SHOWN, 0);
   return html`<section class="block steps"><header><h3>Steps</h3><span class="soft">${count(lines.length)}</span>
       ${hidden > 0 && html`<button class="quiet" onClick=${() => showAll(true)}>Show all</button>`}</header>
-    <table class="plain"><tbody>
-      ${lines.slice(hidden).map((step) => html`<${Line} key=${`${step.number}`} id=${job.id} step=${step} canRepeat=${Boolean(job.finished_at)} repeat=${() => repeat(step)} />`)}
-      ${open.map((step) => html`<${Waiting} key=${`open-${step.number}`} step=${step} />`)}
+    <${Gantt} bars=${barsOf(job, ended, lines.slice(hidden), open)} chosen=${chosen} choose=${choose} />
+    <table class="plain" ref=${table}><tbody>
+      ${lines.slice(hidden).map((step) => html`<${Line} key=${`${step.number}`} id=${job.id} step=${step} isChosen=${keyOf(step) === chosen}
+        canRepeat=${Boolean(job.finished_at)} repeat=${() => repeat(step)} />`)}
+      ${open.map((step) => html`<${Waiting} key=${`open-${step.number}`} step=${step} isChosen=${keyOf(step) === chosen} />`)}
     </tbody></table>
     ${from && html`<${Again} id=${job.id} isDead=${job.status === "failed"} step=${from} close=${() => repeat(null)} />`}</section>`;
 }

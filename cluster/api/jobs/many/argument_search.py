@@ -1,0 +1,108 @@
+"""/v1/jobs/search: finds jobs by their arguments. Payloads have no index, so each request scans a
+bounded part of the list of jobs, and says how far it got."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from msgspec import Meta
+
+from cluster.actors.time_slicing import TimeSlicer
+from cluster.api.access.response_decryption import decrypt_payload
+from cluster.api.access.role_permissions import READ_QUEUE_PAYLOADS
+from cluster.api.access.tenant_name_prefixes import with_tenant
+from cluster.api.endpoint_framework import ApiRequest, Routes
+from cluster.api.job_rendering import time_field
+from cluster.api.jobs.description_and_metadata import build_notes_search
+from cluster.api.jobs.lookup_and_listing import (
+    PageBuilder,
+    decode_cursor,
+    encode_cursor,
+    job_response,
+    list_jobs_page,
+    view_bytes,
+)
+from cluster.api.jobs.many.argument_matching import Term, has_arguments
+from cluster.api.jobs.name_validation import validation_error
+from cluster.api.shared_query_types import MetadataTexts, PageQuery, PreviewBytes, SearchWords
+from cluster.machine import views
+from quorate.wire import jobs as wire
+
+routes = Routes("jobs")
+
+SCANNED_MAX = 5_000
+SCANNED_BYTES_MAX = 4 << 20
+SCAN_MS_MAX = 500  # A busy node answers early, before its client gives up and asks again.
+JOBS_PER_READ = 250
+TERMS_MAX = 10
+
+
+class SearchQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
+    """The other filters are those of `GET /v1/jobs`, and reduce the jobs that are scanned."""
+
+    argument: Annotated[
+        tuple[Annotated[str, Meta(min_length=1, max_length=1_000)], ...],
+        Meta(
+            max_length=TERMS_MAX,
+            description=(
+                "A whole value at any depth, as 42, order=42 or order.id=42. If repeated, all "
+                "must match."
+            ),
+        ),
+    ] = ()
+    preview: PreviewBytes = 0
+    status: Literal["", wire.Status] = ""
+    queue: str = ""
+    name: str = ""
+    tag: str = ""
+    metadata: MetadataTexts = ()
+    description: SearchWords = ""
+
+
+@routes.add(
+    "GET",
+    "/v1/jobs/search",
+    "Find jobs by an argument's value, newest first",
+    need=READ_QUEUE_PAYLOADS,
+    reads_history=True,
+)
+async def search_jobs(call: ApiRequest[None, SearchQuery]) -> wire.FoundJobs:
+    query, services = call.query, call.services
+    if not query.argument:
+        raise validation_error("/argument", "give the value to find, as in argument=order=42")
+    notes = build_notes_search(query.metadata, query.description)
+    job_filter = views.JobFilter(
+        query.status, with_tenant(query.queue), query.name, query.tag, notes=notes
+    )
+    terms = [*map(Term.parse, query.argument)]
+    page = PageBuilder(services, query.limit, query.preview)
+    slicer = TimeSlicer(services.clock)
+    before_id = decode_cursor(query.cursor)
+    scanned = scanned_bytes = unreadable = oldest_ms = 0
+    deadline_ms = services.clock.monotonic_ms() + SCAN_MS_MAX
+    while page.room and scanned < SCANNED_MAX and scanned_bytes < SCANNED_BYTES_MAX:
+        count = min(JOBS_PER_READ, SCANNED_MAX - scanned)
+        jobs, before_id = await list_jobs_page(services, job_filter, before_id, count)
+        for job in jobs:
+            if not page.room:
+                before_id = page.jobs[-1].id
+                break
+            await slicer.step()
+            scanned += 1
+            scanned_bytes += view_bytes(job)
+            oldest_ms = job.created_ms
+            payload = decrypt_payload(services, job.payload)
+            is_match = await slicer.run(has_arguments(payload, job.spec.contract, terms))
+            if is_match:
+                page.add(job)
+            unreadable += is_match is None
+        if not before_id or services.clock.monotonic_ms() >= deadline_ms:
+            break
+    views.add_gate_facts(services.raft.state, page.jobs)
+    return wire.FoundJobs(
+        [job_response(services, job) for job in page.jobs],
+        encode_cursor(before_id) if before_id else None,
+        scanned,
+        time_field(oldest_ms),
+        unreadable,
+    )

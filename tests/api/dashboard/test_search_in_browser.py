@@ -1,0 +1,35 @@
+"""Tests the search by argument, in a real browser."""
+
+from __future__ import annotations
+
+import pytest
+from browser import IN_SHARED_BROWSER, browsing, expect
+
+from cluster.api.jobs.many import argument_search
+from quorate import Client
+from quorate.testing import local_node
+
+pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
+
+
+async def test_a_search_shows_how_far_it_got(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(argument_search, "SCANNED_MAX", 1)
+    async with local_node() as url, Client([url]) as client, browsing(url) as at:
+        for order in (42, *range(23), 42):
+            await client.submit("bill", {"order": order})
+        await at.open("#jobs")
+        await at.sees("Pending 25")
+        box = at.page.locator("[data-filter]")
+        await box.fill("args:order=42")
+        await box.press("Enter")
+        await at.sees("Found 1 in the newest 20 jobs, back to")
+        await at.click("Search older jobs")
+        await at.sees("Found 2 in all 25 jobs.")
+        await at.page.get_by_label("Select all on this page").click()
+        await at.sees("2 selected")
+        await expect(at.page.get_by_text("that match")).to_have_count(0)
+        await at.click("Cancel 2")
+        await at.click("Cancel 2 jobs")
+        await at.page.locator("tbody .status.cancelled").first.wait_for()
+        cancelled = await client.jobs.list(status="cancelled")
+        assert [job.payload for job in cancelled.items] == [{"order": 42}] * 2

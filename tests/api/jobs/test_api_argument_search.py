@@ -1,0 +1,118 @@
+"""Finding jobs by the value of an argument."""
+
+from __future__ import annotations
+
+from typing import Any
+from urllib.parse import urlencode
+
+import pytest
+from api_fakes import Api
+
+from cluster.api.jobs.many import argument_search
+from quorate import Client, QuorateError, Scheduler
+from quorate.testing import local_node
+
+CELERY = {"envelope": {"headers": {"retries": 3}}, "body": [[7], {"order": 42}, {"chord": None}]}
+
+
+async def search(api: Api, *arguments: str, **more: Any) -> Any:
+    return await api.get("/v1/jobs/search?" + urlencode({"argument": arguments, **more}, True))
+
+
+async def test_what_an_argument_matches(api: Api) -> None:
+    payloads = [
+        {"order": 42, "paid": True},
+        {"order": "42", "who": 'Zoë "Z"'},
+        {"order": 420, "count": 42, "token": "a=b"},
+        {"cart": {"order": [41, 42]}},
+        {"order": {"$quorate_input": "Decimal", "$quorate_value": "12.50"}},
+        CELERY,
+    ]
+    ids = [await api.submit(payload=each) for each in payloads]
+    expected = {
+        ("order=42",): [5, 3, 1, 0],
+        ("42",): [5, 3, 2, 1, 0],
+        ("cart.order=42",): [3],
+        ("der=42",): [],
+        ("order=42", "paid=true"): [0],
+        ('who=Zoë "Z"',): [1],
+        ("=a=b",): [2],
+        ("order=12.50",): [4],
+        ("7",): [5],
+        ("3",): [],
+    }
+    for arguments, positions in expected.items():
+        items = (await search(api, *arguments))["items"]
+        assert [ids.index(job["id"]) for job in items] == positions, arguments
+
+
+@pytest.mark.parametrize("limit", [1, 50])
+async def test_a_bounded_scan_continues_through_live_and_finished_jobs(
+    api: Api, monkeypatch: pytest.MonkeyPatch, limit: int
+) -> None:
+    monkeypatch.setattr(argument_search, "SCANNED_MAX", 4)
+    ids = [await api.bury(payload={"order": 0})]
+    ids += [await api.submit(payload={"order": n % 3}, queue="idle") for n in range(1, 14)]
+    await api("POST", "/v1/jobs/cancel", {"ids": ids[2:8]})
+    await api.node.history.flushed(api.node.raft.applied_index)
+    pages = [await search(api, "order=0", limit=limit)]
+    while cursor := pages[-1]["next_cursor"]:
+        pages.append(await search(api, "order=0", limit=limit, cursor=cursor))
+    found = [job for page in pages for job in page["items"]]
+    assert [job["id"] for job in found] == ids[::3][::-1]
+    assert max(page["scanned"] for page in pages) <= 4
+    assert sum(page["scanned"] for page in pages) == len(ids)
+    assert pages[-1]["scanned_to"] == found[-1]["created_at"]
+    assert len((await search(api, "order=0", status="failed"))["items"]) == 1
+
+
+async def test_payloads_that_the_node_cannot_read_are_counted(api: Api) -> None:
+    await api.submit(payload={**CELERY, "body": "gASVBQ=="})
+    await api.submit(payload={"$stored": f"file:///outputs/1-1-{'a' * 32}.json", "bytes": 9})
+    page = await search(api, "42")
+    assert (page["items"], page["scanned"], page["unreadable"]) == ([], 2, 2)
+
+
+async def test_a_search_needs_an_argument(api: Api) -> None:
+    answer = await api("GET", "/v1/jobs/search")
+    assert (answer.status, answer.pointer) == (422, "/argument")
+
+
+async def found_by(client: Client, argument: str) -> list[str]:
+    answer = await client.transport.request("GET", "/v1/jobs/search", params={"argument": argument})
+    return [job["id"] for job in answer.json()["items"]]
+
+
+@pytest.mark.slow
+async def test_positional_arguments_are_found_by_their_names() -> None:
+    async with local_node() as url:
+        app = Scheduler(url, name="shop")
+
+        @app.task()
+        def ship(order: int) -> None: ...
+
+        @app.task()
+        def bill(order: int, cents: int) -> None: ...
+
+        wanted = [await ship.submit(42), await bill.submit(42, 1)]
+        await bill.submit(1, 42)
+        assert await found_by(app.client, "order=42") == [job.id for job in reversed(wanted)]
+        await app.close()
+
+
+@pytest.mark.slow
+async def test_a_key_searches_only_the_payloads_that_it_may_read() -> None:
+    async with local_node() as url, Client(url) as anybody:
+        first = await anybody.access.init(grace=0)
+        async with Client(url, key=first.key) as admin:
+            await admin.submit("ship", {"order": 42})
+            red = await admin.access.create("red", "submitter", tenant="red")
+            mail = await admin.access.create("mail", "submitter", queues=["mail"])
+            viewer = await admin.access.create("ann", "viewer")
+        for limited in (red, mail):
+            async with Client(url, key=limited.key) as client:
+                job = await client.submit("ship", {"order": 42}, queue="mail")
+                assert await found_by(client, "order=42") == [job.id]
+        async with Client(url, key=viewer.key) as client:
+            with pytest.raises(QuorateError, match="payloads"):
+                await found_by(client, "order=42")
