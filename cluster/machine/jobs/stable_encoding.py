@@ -16,6 +16,7 @@ from cluster.machine.alerts.table import DescribeIncident, Incident, MoveInciden
 from cluster.machine.applications.resource_type import StoreVersion, SwitchVersion
 from cluster.machine.applications.tables import Owned, TaskCode, Version
 from cluster.machine.base.cold_values import encode_with_values
+from cluster.machine.broker_records import DeleteRecords
 from cluster.machine.durable import step_journal
 from cluster.machine.durable.child_call_table import Called
 from cluster.machine.jobs.dead_letters import DeadColumns, RetryFunctions
@@ -83,6 +84,7 @@ ALWAYS_ENCODED: dict[type[Struct], str] = {
     Owned: "kind name stored_as stopped_ms was_running",
     Version: "name release manifest outline served allowed created_by rank created_ms completed "
     "failed",
+    DeleteRecords: "names prefixes",
     TaskCode: "queue parameters options",
     StoreVersion: "row",
     SwitchVersion: "name expected_version to served owned read changes",

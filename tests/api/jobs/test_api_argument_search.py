@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
 import pytest
-from api_fakes import Api
+from api_fakes import Api, serving
 
 from cluster.api.jobs.many import argument_search
 from quorate import Client, QuorateError, Scheduler
@@ -38,6 +39,7 @@ async def test_what_an_argument_matches(api: Api) -> None:
         ('who=Zoë "Z"',): [1],
         ("=a=b",): [2],
         ("order=12.50",): [4],
+        (): [5, 4, 3, 2, 1, 0],
         ("7",): [5],
         ("3",): [],
     }
@@ -73,9 +75,13 @@ async def test_payloads_that_the_node_cannot_read_are_counted(api: Api) -> None:
     assert (page["items"], page["scanned"], page["unreadable"]) == ([], 2, 2)
 
 
-async def test_a_search_needs_an_argument(api: Api) -> None:
-    answer = await api("GET", "/v1/jobs/search")
-    assert (answer.status, answer.pointer) == (422, "/argument")
+async def test_encrypted_payloads_are_searched(tmp_path: Path) -> None:
+    async with serving(tmp_path, encryption_key=f"red={'ab' * 32}") as api:
+        assert (await api("PUT", "/v1/tenants/red/encryption", {})).json["enabled"]
+        for order in (41, 42):
+            await api.submit(queue="red.mail", payload={"order": order})
+        (job,) = (await search(api, "order=42"))["items"]
+        assert job["payload"] == {"order": 42}
 
 
 async def found_by(client: Client, argument: str) -> list[str]:

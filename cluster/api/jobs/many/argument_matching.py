@@ -42,6 +42,8 @@ class Term(NamedTuple):
 def has_arguments(payload: bytes, contract: str, terms: Sequence[Term]) -> Yielding[bool | None]:
     """Returns whether all terms match. Returns None if that depends on something that the node
     cannot read, such as a pickle or a file in the store for large payloads."""
+    if not terms:
+        return True
     try:
         arguments = _arguments_of(_decode(payload.decode() or "null"), contract)
     except (ValueError, RecursionError):

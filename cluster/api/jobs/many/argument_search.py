@@ -23,7 +23,6 @@ from cluster.api.jobs.lookup_and_listing import (
     view_bytes,
 )
 from cluster.api.jobs.many.argument_matching import Term, has_arguments
-from cluster.api.jobs.name_validation import validation_error
 from cluster.api.shared_query_types import MetadataTexts, PageQuery, PreviewBytes, SearchWords
 from cluster.machine import views
 from quorate.wire import jobs as wire
@@ -68,8 +67,6 @@ class SearchQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
 )
 async def search_jobs(call: ApiRequest[None, SearchQuery]) -> wire.FoundJobs:
     query, services = call.query, call.services
-    if not query.argument:
-        raise validation_error("/argument", "give the value to find, as in argument=order=42")
     notes = build_notes_search(query.metadata, query.description)
     job_filter = views.JobFilter(
         query.status, with_tenant(query.queue), query.name, query.tag, notes=notes
