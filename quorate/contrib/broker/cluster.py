@@ -208,7 +208,7 @@ class Cluster:
             if not (cursor := page["next_cursor"]):
                 return
 
-    def write(self, put: wire.NewRecord | None = None, **deletions: list[str]) -> None:
+    def write(self, put: wire.NewRecord | None = None, **deletions: Any) -> None:
         changes = wire.RecordChanges(put, **deletions)
         self.request("POST", "/v1/broker/records", changes)
 
