@@ -263,6 +263,9 @@ class Operator:
         kept: set[str] = set()
         if self._rng.random() < 0.7 and (choice := await self._choose_step(case)):
             body["from_step"], repeated, kept = choice
+        takes_over_call = self._style is Style.CALLED_TASK and self.charge_names & kept
+        if takes_over_call and await self.status(case) == "completed":
+            return  # The copy would not get the call's undo.
         response = await self._send(
             case,
             f"jobs/{original}/clone",
