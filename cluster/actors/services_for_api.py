@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING, Any, Protocol
 from weakref import WeakValueDictionary
 
 from cluster.actors.durable_step_backpressure import StepCapacity
-from cluster.actors.proposals.quota_reservations import QuotaReservations
+from cluster.actors.proposals.quota_reservations import QuotaRefusal, QuotaReservations
 from cluster.clock import Clock
 from cluster.consensus.network.certificate_files import CertificateFiles
 from cluster.insight.scaling.recommendation_service import ScalingService
+from cluster.projections.worker_losses import WorkerLosses
 
 if TYPE_CHECKING:
     from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
@@ -91,6 +92,9 @@ class Services:
     storage: StorageAccount
     room: RoomGate
     quota_reservations: QuotaReservations = field(default_factory=QuotaReservations)
+    # The latest refusal by each tenant and name of a quota.
+    quota_refusals: dict[tuple[str, str], QuotaRefusal] = field(default_factory=dict)
+    worker_losses: WorkerLosses = field(default_factory=WorkerLosses)
     # Held during a full scan of the state.
     full_scan_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     # Held while a pool is scaled in, so that concurrent requests do not choose the same workers.
@@ -126,6 +130,12 @@ class Services:
         self.registry.capacity.preemption_costs.run_times = self.scaling.times
         self.metrics.add_source(self.scaling.take)
         self.metrics.add_source(self.registry.usage_metrics)
+        self.raft.on_restored(self.worker_losses.reset)
+        self.raft.on_effects(
+            lambda effects, _: self.worker_losses.feed(self.raft.state, effects),
+            "workers_changed",
+            "workers_departed",
+        )
 
     @property
     def data_keys(self) -> DataKeys:

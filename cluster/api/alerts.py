@@ -85,13 +85,18 @@ class AlertRequest(wire.AlertRequest, forbid_unknown_fields=True):
     RULES = FieldRules(FieldRule(lambda _: None, lambda _: {"anyOf": WATCHED}))
 
 
+def incident_text(row: Incident) -> str:
+    """Returns an incident's text without the parts that the caller may not read."""
+    quotes_output = row.text.startswith(f"{RUN_FAILED}: ")  # the message of a check-in
+    text = RUN_FAILED if quotes_output and not PRINCIPAL.get().sees_payloads else row.text
+    return text if may_see_errors() else without_cause(text)
+
+
 def _incident_view(services: Services, row: Incident) -> IncidentView:
     response = incident_responses(services.raft.state).of(row.id)
     # The notification jobs belong to the cluster.
     job_ids = () if PRINCIPAL.get().tenant else row.job_ids
-    quotes_output = row.text.startswith(f"{RUN_FAILED}: ")  # the message of a check-in
-    text = RUN_FAILED if quotes_output and not PRINCIPAL.get().sees_payloads else row.text
-    text = text if may_see_errors() else without_cause(text)
+    text = incident_text(row)
     return IncidentView(
         str(row.id), without_tenant(row.alert), without_tenant(row.subject) or None, text,
         time_field(row.began_ms), time_field(row.fired_ms), time_field(row.notified_ms),

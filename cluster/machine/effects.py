@@ -55,6 +55,8 @@ class WorkerDeparture(NamedTuple):
     spec: WorkerSpec
     registered_ms: int
     is_lost: bool
+    id: int
+    silent_ms: int  # see `RemoveWorker`
 
 
 class StartedAttempts(RunList[Job]):

@@ -72,6 +72,7 @@ _DECLARED = {
         workflows show cancel retry pause resume rerun mark
     """,
     Scope.STAGED: """
+        problems .
         apps plan deploy
     """,
     Scope.ALL: """

@@ -119,6 +119,7 @@ COMMANDS: dict[str, Command | CommandGroup | Simple | ExtensionCommand] = {
     ),
     "outbox": ExtensionCommand(extension_registry.BUNDLED_COMMANDS["outbox"]),
     "undo": Command("revert a bulk operation, such as a cancellation or a purge", "undo"),
+    "problems": Command("list what needs attention, and how to fix it", "cluster.problems"),
     "report": Command(
         "report success rates, durations and worker time, by task or queue",
         "cluster.outcome_and_cost_report",

@@ -9,7 +9,7 @@ SECTIONS = {
     "everyday commands": "dev worker apps submit jobs why dlq schedules queues workers stats",
     "workflows and events": "workflows events hooks messages questions templates",
     "control jobs": "tasks limits locks calendars undo",
-    "monitor": "alerts channels checkins report forecast",
+    "monitor": "problems alerts channels checkins report forecast",
     "run a cluster": "node cluster backup scaling cells rehearse drill",
     "security": "access secrets audit tls",
     "investigate problems": "debug bisect incident",

@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from .resources.mailbox_messages import Messages
     from .resources.members import Members
     from .resources.outcome_and_cost_report import Reports
+    from .resources.problems import Problems
     from .resources.questions import Questions
     from .resources.queues import Queues, TaskNames
     from .resources.scaling import Scaling
@@ -131,6 +132,7 @@ class Client:
     clock: ClusterClock
     overload: Overload
     apps: Apps
+    problems: Problems
 
     has_outbox = True  # False for the in-memory client, which stores submissions at once.
 

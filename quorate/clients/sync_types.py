@@ -42,6 +42,7 @@ from quorate.wire.mailboxes import MailboxView, MessageView, SentMessage, StateV
 from quorate.wire.oidc_issuers import SignOn, SignOnView
 from quorate.wire.outcome_and_cost_report import By, Order, ReportAnswer, ReportRow, Span
 from quorate.wire.parsing.job_fields import TaskOptions
+from quorate.wire.problems import ProblemView
 from quorate.wire.questions import QuestionView
 from quorate.wire.queues import PurgedQueue, QueueView
 from quorate.wire.scaling import PoolView, ReleasedView
@@ -677,6 +678,12 @@ class SyncApps:
         """Lets the current version follow the live workers again."""
         ...
 
+class SyncProblems:
+    """Lists the problems that the dashboard shows under *Needs attention*."""
+    def list(self, *, consistency: Consistency | None=None) -> Sequence[ProblemView]:
+        """Returns the current problems that the API key may see, the most urgent first."""
+        ...
+
 class SyncJobs:
     """Reads, cancels, retries and changes jobs."""
     def get(self, job_id: str, *, wait: float | None=None, consistency: Consistency | None=None) -> JobView:
@@ -836,6 +843,7 @@ class SyncCalls:
     clock: SyncClusterClock
     overload: SyncOverload
     apps: SyncApps
+    problems: SyncProblems
     jobs: SyncJobs
     large_outputs: SyncLargeOutputStore
     workflows: SyncWorkflows

@@ -17,6 +17,14 @@ class QuotaDemand(NamedTuple):
     room: Callable[[], int]
 
 
+class QuotaRefusal(NamedTuple):
+    """A request that a quota of this `maximum` has refused. `at_ms` is monotonic."""
+
+    maximum: int
+    wanted: int
+    at_ms: int
+
+
 class QuotaReservations:
     """Tracks the quota that in-flight requests have reserved, which the state does not count yet.
 

@@ -250,8 +250,16 @@ class FailureDetector(Actor):
                 ids, attempts = [job.job_id for job in unsent], [job.attempt for job in unsent]
                 session.sink.jobs = []
                 losses.append(self._registry.release(session.worker_id, ids, attempts))
-            losses.append(self._registry.remove_lost(session.worker_id, reason))
+            silent_ms = now_ms - session.seen_ms if self._went_silent(session) else 0
+            losses.append(self._registry.remove_lost(session.worker_id, reason, silent_ms))
         await self._all_committed(losses)
+
+    def _went_silent(self, session: Session) -> bool:
+        """Return whether a lost worker stopped responding while its connection was open."""
+        if session.has_exited:
+            return False
+        silent_before_closing_ms = session.disconnected_at_ms - session.seen_ms
+        return session.sink is not None or silent_before_closing_ms >= self._ttl_ms
 
     def _why_lost(self, session: Session, now_ms: int) -> str:
         """Return why this worker counts as lost, or an empty string if it does not."""

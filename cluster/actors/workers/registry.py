@@ -266,13 +266,13 @@ class WorkerRegistry:
         )
         return result is not Rejected.UNKNOWN_WORKER
 
-    async def remove_lost(self, worker_id: int, reason: str) -> None:
+    async def remove_lost(self, worker_id: int, reason: str, silent_ms: int = 0) -> None:
         """Remove a worker that is presumed dead, unless it first gets time to return. The live logs
         of its jobs are saved with their attempts, because they exist only in this leader's
         memory."""
         held, session = self.held_attempts(worker_id), self.sessions.get(worker_id)
         seen_ms = self.last_seen_ms(worker_id) or self._now_ms()
-        loss = Loss(worker_id, reason, held, self._live.log_texts(held), seen_ms)
+        loss = Loss(worker_id, reason, held, self._live.log_texts(held), seen_ms, silent_ms)
         if session is not None and not session.is_awaited:
             if self.outages.record_loss(session, self.sessions.values(), len(held)):
                 loss = loss._replace(seen_ms=0)

@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 from aiohttp import web
 
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
-from cluster.actors.proposals.quota_reservations import QuotaDemand
+from cluster.actors.proposals.quota_reservations import QuotaDemand, QuotaRefusal
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL, Principal, prefix_for_tenant
 from cluster.api.errors import ProblemError
@@ -47,6 +47,12 @@ def _quota_error(
     )
 
 
+def _note_refusal(services: Services, tenant: str, quota: str, maximum: int, wanted: int) -> None:
+    """Records a refusal for the list of problems."""
+    refusal = QuotaRefusal(maximum, wanted, services.clock.monotonic_ms())
+    services.quota_refusals[tenant, quota] = refusal
+
+
 def jobs_quota(services: Services, principal: Principal, count: int) -> QuotaDemand | None:
     """Returns the quota check for `count` more pending jobs, or None if the tenant has no such
     quota."""
@@ -54,6 +60,7 @@ def jobs_quota(services: Services, principal: Principal, count: int) -> QuotaDem
 
     def room() -> int:
         if (pending_count := count_pending_jobs(services, principal.tenant)) + count > maximum:
+            _note_refusal(services, principal.tenant, "jobs", maximum, count)
             raise _quota_error(
                 "jobs",
                 maximum,
@@ -73,6 +80,7 @@ async def reserve_schedule_quota(services: Services) -> AsyncIterator[None]:
 
     def room() -> int:
         if (schedule_count := count_schedules(services, tenant)) >= maximum:
+            _note_refusal(services, tenant, "schedules", maximum, 1)
             raise _quota_error(
                 "schedules", maximum, f"the tenant already has {schedule_count} schedules"
             )
@@ -145,10 +153,12 @@ class SubmissionQuotas:
         row = views.tenant(services.raft.state, principal.tenant or NO_TENANT)
         maximum = row.submissions_max or (SUBMISSIONS_MAX if principal.tenant else UNLIMITED)
         if self._requests[principal.quota_identity] + count > maximum:
+            _note_refusal(services, row.name, "submissions_per_minute", maximum, count)
             raise self._rate_quota_error(
                 "submissions_per_minute", maximum, principal, "this API key has reached that quota"
             )
         if row.bytes_max and (sent := self._bytes[principal.tenant]) + size > row.bytes_max:
+            _note_refusal(services, row.name, "bytes_per_minute", row.bytes_max, size)
             detail = f"{sent} bytes were sent this minute, and this request has {size}"
             raise self._rate_quota_error("bytes_per_minute", row.bytes_max, principal, detail)
 

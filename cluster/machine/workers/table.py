@@ -15,9 +15,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.machine.applications.tables import WorkerVersion, WorkerVersions
-from cluster.machine.base.feature_levels import BASE_LEVEL, LEVEL_7, LEVEL_10, LEVEL_14
+from cluster.machine.base.feature_levels import BASE_LEVEL, LEVEL_7, LEVEL_10, LEVEL_14, LEVEL_15
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import ResourceType
+from cluster.machine.base.schedule_timing_types import Ms
 from cluster.machine.base.snapshot_record_splitting import DictRows, rows_of_dict
 from cluster.machine.command_results import DONE, Registered, Rejected, Result
 from cluster.machine.jobs.storage.running_jobs import RunningJobs
@@ -71,12 +72,16 @@ class RemoveWorker(Struct, array_like=True, frozen=True, gc=False, tag=17):
     If the worker was lost, each of its jobs uses up an attempt and is retried at once or fails.
     `is_shared` waives that: something else may have caused the loss, because the worker ran several
     jobs or was lost together with other workers.
+
+    If the worker stopped responding without exiting or closing its connection, `silent_ms` is the
+    time since its last message.
     """
 
     worker_id: int
     lost: bool = False
     reason: str = ""
     is_shared: bool = False
+    silent_ms: Ms = 0
 
 
 class UpdateWorker(Struct, array_like=True, frozen=True, gc=False, tag=18):
@@ -402,6 +407,7 @@ RESOURCE_TYPE = ResourceType(
         LEVEL_7: ("RemoveWorker.is_shared",),
         LEVEL_10: (PastPools,),
         LEVEL_14: (ReclaimAttempts,),
+        LEVEL_15: ("RemoveWorker.silent_ms",),
     },
     counts_as="workers",
     tables=(Workers, PastPools),

@@ -14,7 +14,7 @@ export function useApps(everyMs, level = "leader", limit = 500) {
   return (error?.status !== 403 && data?.items) || [];
 }
 
-export const problemsOf = (app) => [app.problem, ...app.stranded].filter(Boolean);
+const problemsOf = (app) => [app.problem, ...app.stranded].filter(Boolean);
 
 /** Returns a mark for a chart at each moment when a version became current. */
 export const deployMarks = (apps) => apps.flatMap((app) => app.deploys.map((each) => (

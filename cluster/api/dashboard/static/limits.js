@@ -17,18 +17,15 @@ const pathOf = (each) => {
 const nameOf = (each) => (each.key ? `${each.key}: ${each.value ?? "each"}` : each.name);
 
 /** Polls the tasks and keys that have a pause, a limit or a circuit breaker. */
-export function useLimits(everyMs = EVERY_MS) {
-  const tasks = usePoll(`/v1/tasks?${query({ limit: 500, limited: true })}`, everyMs);
-  const keys = usePoll(`/v1/limits?${query({ limit: 500 })}`, everyMs);
+function useLimits() {
+  const tasks = usePoll(`/v1/tasks?${query({ limit: 500, limited: true })}`, EVERY_MS);
+  const keys = usePoll(`/v1/limits?${query({ limit: 500 })}`, EVERY_MS);
   const data = (tasks.data || keys.data) && { items: [...(tasks.data?.items || []), ...(keys.data?.items || [])] };
   const look = () => [tasks, keys].map((poll) => poll.look());
   // Task limits apply to all tenants together, so a tenant's admin may only read the limits of keys.
   const error = keys.error || (tasks.error?.status === 403 ? null : tasks.error);
   return { data, error, look };
 }
-
-export const broken = (items) =>
-  (items || []).filter((each) => each.breaker_opened_at).map((each) => ({ name: nameOf(each), since: each.breaker_opened_at }));
 
 function Edit({ row, close }) {
   const [given, set] = useState({

@@ -1,61 +1,16 @@
 // The overview screen: current counts, throughput, and problems that need attention.
 import { useState } from "./hooks.js";
-import { deployMarks, problemsOf, useApps } from "./apps.js";
+import { deployMarks, useApps } from "./apps.js";
 import { Charts } from "./chart.js";
-import { write } from "./filter.js";
-import { ago, brief, count, counted, dayTime, duration, jobs, rate } from "./format.js";
+import { brief, count, dayTime, duration, rate } from "./format.js";
 import { html } from "./html.js";
-import { broken, useLimits } from "./limits.js";
 import { usePoll } from "./live.js";
-import { Empty, Given, Time, link } from "./parts.js";
-
-const HELD = {
-  no_worker: "no worker serves this queue and runs this task",
-  queue_paused: "the queue is paused",
-  task_paused: "the task is paused",
-};
-const OLD_SECONDS = 60;
+import { Given, Time, link } from "./parts.js";
+import { Problems } from "./problems.js";
 
 function Figure({ name, value, unit, note, href, isBad }) {
   return html`<a class=${`figure ${isBad ? "bad" : ""}`} href=${href}>
     <span>${name}</span><b>${value}<small>${unit}</small></b><em>${note}</em></a>`;
-}
-
-/** Lists the problems that need attention, the most urgent first. */
-function needs({ counts, cluster, held, oldest, alerts, limits, apps, late }) {
-  const firing = (alerts || []).flatMap((alert) => alert.incidents.filter((each) => each.fired_at));
-  const found = firing.map((each) => ({ text: `${each.alert}${each.subject ? ` (${each.subject})` : ""}: ${each.text}, ${ago(each.fired_at)}`, href: link("alerts") }));
-  for (const text of cluster?.warnings || []) found.push({ text, href: link("cluster") });
-  for (const member of cluster?.members || [])
-    if (!member.connected) found.push({ text: `node ${member.id} is not connected`, href: link("cluster") });
-  if (counts && !counts.slots && counts.jobs.pending) found.push({ text: "no worker is registered", href: link("cluster") });
-  for (const app of apps)
-    for (const text of problemsOf(app)) found.push({ text: `application ${app.name}: ${text}`, href: link("apps") });
-  for (const { id, late_dates: dates } of late || [])
-    found.push({
-      text: `pipeline ${id}: ${counted(dates.count, "late date")}, ${dates.first}${dates.first === dates.last ? "" : ` to ${dates.last}`}`,
-      href: link("schedules", { grid: id, status: "late" }),
-    });
-  for (const each of broken(limits))
-    found.push({ text: `the circuit breaker of ${each.name} opened ${ago(each.since)}: probing with one job at a time`, href: link("queues") });
-  for (const each of held || [])
-    found.push({
-      text: `${jobs(each.ready)} of ${each.name} in ${each.queue}: ${HELD[each.reason] || each.reason.replaceAll("_", " ")}`,
-      href: link("jobs", { status: "pending", filter: write(each) }),
-    });
-  if (oldest && oldest.seconds > OLD_SECONDS && !held?.some((each) => each.queue === oldest.name))
-    found.push({ text: `the oldest job in queue ${oldest.name} has waited for ${duration(oldest.seconds)}`, href: link("queues") });
-  return found;
-}
-
-const SHOWN = 8;
-
-function Needs({ found, isNew }) {
-  const [isWhole, setWhole] = useState(false);
-  if (isNew) return html`<${Empty}>No worker is running. Start one with <kbd>quorate worker MODULE:APP</kbd>, and submit a job with <kbd>quorate submit</kbd>.<//>`;
-  if (!found.length) return html`<${Empty}>Nothing needs attention.<//>`;
-  return html`<ul class="needs">${found.slice(0, isWhole ? found.length : SHOWN).map((each) => html`<li><a href=${each.href}>${each.text}</a></li>`)}</ul>
-    ${!isWhole && found.length > SHOWN && html`<button class="quiet" onClick=${() => setWhole(true)}>${count(found.length - SHOWN)} more</button>`}`;
 }
 
 const FORECAST_HOURS = { hour: 0.4, days: 12 };
@@ -122,13 +77,9 @@ function Failed() {
   </section>`;
 }
 
-export function Now({ live, cluster }) {
+export function Now({ live }) {
   const { counts, rates } = live;
-  const held = usePoll("/v1/jobs/held?limit=20", 5000).data?.items;
-  const alerts = usePoll("/v1/alerts", 10_000).data?.items;
-  const late = usePoll("/v1/schedules?late=true&limit=100&preview=500", 15_000).data?.items;
-  const limits = useLimits(10_000).data?.items;
-  const apps = useApps(10_000);
+  const apps = useApps(10_000, "stale");
   const queues = usePoll("/v1/queues?limit=500", 5000).data?.items || [];
   const oldest = queues
     .filter((queue) => queue.oldest_ready_seconds != null)
@@ -136,14 +87,13 @@ export function Now({ live, cluster }) {
     .sort((a, b) => b.seconds - a.seconds)[0];
   const isLimited = live.state === "limited";
   const own = usePoll(isLimited ? "/v1/jobs/count" : "", 3000).data;
-  const found = needs({ counts, cluster: isLimited ? null : cluster, held, oldest, alerts, limits, apps, late });
   const waits = oldest ? `oldest ${duration(oldest.seconds)}` : "no job is due";
   if (isLimited) return html`
     ${own && html`<div class="figures three">
       <${Figure} name="Waiting" value=${brief(own.pending)} href=${link("jobs", { status: "pending" })} note=${waits} />
       <${Figure} name="Running" value=${brief(own.running)} href=${link("jobs", { status: "running" })} note="in this key's queues" />
       <${Figure} name="Failed" value=${brief(own.failed)} href=${link("failures")} isBad=${own.failed > 0} note="permanently" /></div>`}
-    <section class="block"><header><h2>Needs attention</h2></header><${Needs} found=${found} /></section>
+    <${Problems} />
     <div class="two"><${Failed} /><${Next} /></div>`;
   if (!counts) return html`<p class="empty">…</p>`;
   const free = Math.max(counts.slots - counts.jobs.running, 0);
@@ -158,7 +108,7 @@ export function Now({ live, cluster }) {
       <${Figure} name="Free slots" value=${count(free)} unit=${` of ${count(counts.slots)}`} href=${link("cluster")}
         isBad=${!counts.slots && counts.jobs.pending > 0} note=${`${count(counts.workers)} ${counts.workers === 1 ? "worker" : "workers"}`} />
     </div>
-    <section class="block"><header><h2>Needs attention</h2></header><${Needs} found=${found} isNew=${!counts.slots && !counts.jobs.completed && !found.length} /></section>
+    <${Problems} isNew=${!counts.slots && !counts.jobs.completed} />
     <${History} apps=${apps} />
     <div class="two"><${Failed} /><${Next} /></div>`;
 }

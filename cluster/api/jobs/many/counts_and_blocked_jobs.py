@@ -91,7 +91,14 @@ async def _count_dead_letters(call: ApiRequest[None, FailuresQuery]) -> int:
 async def held_jobs(call: ApiRequest[None, HeldQuery]) -> HeldAnswer:
     """The largest groups come first. Jobs that only wait for a free slot or for a limit are not
     listed, because they start without intervention."""
-    services, blocked, principal = call.services, list[HeldJobs](), PRINCIPAL.get()
+    blocked = await find_held_jobs(call.services)
+    return HeldAnswer(nlargest(call.query.limit, blocked, key=lambda held: held.ready))
+
+
+async def find_held_jobs(services: Services) -> list[HeldJobs]:
+    """Returns the caller's ready jobs that are paused or have no worker, in groups."""
+    blocked = list[HeldJobs]()
+    principal = PRINCIPAL.get()
     state, slicer = services.raft.state, TimeSlicer(services.clock)
     for lane in list(services.ready.lanes()):  # Copy, because the lanes change during awaits.
         await slicer.step()
@@ -117,4 +124,4 @@ async def held_jobs(call: ApiRequest[None, HeldQuery]) -> HeldAnswer:
         if checkers[placed.key].find(placed.wants)[0]:
             ready = sum(map(len, placed.lines()))
             blocked.append(HeldJobs(without_tenant(placed.queue), placed.name, "no_worker", ready))
-    return HeldAnswer(nlargest(call.query.limit, blocked, key=lambda held: held.ready))
+    return blocked

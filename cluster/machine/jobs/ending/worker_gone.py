@@ -49,7 +49,11 @@ def remove_worker(state: State, command: RemoveWorker, effects: Effects) -> Yiel
         state.tables.versions.count_crash(version, len(worker.running))
     remembered_pools.remember_pool(state, worker.spec)
     departed = effects.workers_departed = effects.workers_departed or []
-    departed.append(WorkerDeparture(worker.spec, worker.registered_ms, command.lost))
+    departed.append(
+        WorkerDeparture(
+            worker.spec, worker.registered_ms, command.lost, worker.id, command.silent_ms
+        )
+    )
     slotless_ms = estimate_slotless_ms(state, worker)
     for count, job_id in enumerate(sorted(worker.running), 1):
         if count % ATTEMPTS_PER_YIELD == 0:

@@ -1,0 +1,149 @@
+"""Every kind of problem, with its text and fix, the most urgent first."""
+
+from __future__ import annotations
+
+from typing import Literal, NamedTuple
+
+from cluster.api.access.role_permissions import READ, READ_QUEUE, READ_TENANT, RequiredPermission
+
+
+class Kind(NamedTuple):
+    """`text` and `fix` are formatted with a finding's facts. `screen` is a screen of the dashboard,
+    and `need` is the permission to see the problem."""
+
+    severity: Literal["critical", "warning"]
+    need: RequiredPermission
+    screen: str
+    text: str
+    fix: str
+
+
+# fmt: off
+KINDS = {
+    "no_leader": Kind(
+        "critical", READ_QUEUE, "cluster",
+        "this node knows no leader, so no job starts, and this list is incomplete",
+        "Start or reconnect a majority of the nodes. `quorate cluster status` shows the members.",
+    ),
+    "node_missing": Kind(
+        "critical", READ, "cluster",
+        "node {subject} is not connected, or does not respond",
+        "Restart the node, or check its network. If it is gone for good, run "
+        "`quorate cluster replace {subject} NEW`.",
+    ),
+    "disk_full": Kind(
+        "critical", READ, "cluster",
+        "the disk of node {subject} is full",
+        "Free some space on that disk, or enlarge it. The node then continues by itself.",
+    ),
+    "alert_firing": Kind(
+        "critical", READ_TENANT, "alerts",
+        "{subject}{about}: {detail}",
+        "Remove the cause. To stop the reminders, run `quorate alerts acknowledge {incident}`.",
+    ),
+    "worker_crash_loop": Kind(
+        "critical", READ_QUEUE, "cluster",
+        "workers of {queues} keep crashing soon after they start, most recently {subject}",
+        "Look for the cause in that worker's log, such as a lack of memory. If a deploy began the "
+        "crashes, roll it back.",
+    ),
+    "worker_frozen": Kind(
+        "critical", READ_QUEUE, "cluster",
+        "worker {subject}{others} of {queues} stopped responding",
+        "The process is frozen, or its machine is unreachable. Restart or replace the worker.",
+    ),
+    "worker_blocked": Kind(
+        "critical", READ_QUEUE, "cluster",
+        "a task has frozen worker {subject}{others} of {queues} by blocking the interpreter",
+        "Restart the worker, or wait for the task. Move a blocking call out of `async def`, and "
+        "run long computations with `quorate worker --processes N`.",
+    ),
+    "work_stranded": Kind(
+        "critical", READ_QUEUE, "jobs",
+        "{detail} (queue {queue})",
+        "Deploy and start a release that can run the jobs, or cancel them. `quorate why ID` "
+        "explains a job.",
+    ),
+    "version_refused": Kind(
+        "critical", READ_TENANT, "apps",
+        "application {subject}: {detail}",
+        "Correct the declaration, and check the code with `quorate apps plan MODULE:APP`.",
+    ),
+    "quota_exceeded": Kind(
+        "critical", READ_TENANT, "queues",
+        "the quota {quota} of tenant {subject} is {maximum}, and refuses new work",
+        "Submit less, or have the cluster's admin run "
+        "`quorate access quotas {subject} --{flag} N`.",
+    ),
+    "queue_full": Kind(
+        "critical", READ_QUEUE, "queues",
+        "queue {subject} is at its limit of {jobs}, and refuses new ones",
+        "Add workers, or raise the limit with `quorate queues limit {subject} N`, up to the node "
+        "setting `queue_jobs_max`.",
+    ),
+    "no_worker": Kind(
+        "critical", READ_QUEUE, "jobs",
+        "{jobs} of {subject} in {queue}: no worker serves this queue and runs this task",
+        "Start one with `quorate worker MODULE:APP --queues {queue}`. If one is running, "
+        "`quorate why ID` says what a job requires.",
+    ),
+    "list_incomplete": Kind(
+        "warning", READ_QUEUE, "cluster",
+        "a follower has answered, so this list lacks the problems that only the leader knows",
+        "Ask the leader with `quorate problems --consistency leader`.",
+    ),
+    "leader_saturated": Kind(
+        "warning", READ, "cluster",
+        "the leader {subject} is saturated ({share} busy), so requests and jobs wait for it",
+        "Give the node a faster core of its own, submit jobs in batches, or add a cell.",
+    ),
+    "node_warning": Kind(
+        "warning", READ, "cluster",
+        "node {subject}: {detail}",
+        "`quorate cluster status` and the node's log have the details.",
+    ),
+    "schedule_stopped": Kind(
+        "warning", READ_TENANT, "schedules",
+        "schedule {subject} has stopped, because the workers of {app} {release} do not declare it",
+        "Start a release that declares it. If you removed it on purpose, run "
+        "`quorate schedules delete {subject}`.",
+    ),
+    "rule_stopped": Kind(
+        "warning", READ_TENANT, "apps",
+        "rule {subject} has stopped, because the workers of {app} {release} do not declare it",
+        "Start a release that declares it. If you removed it on purpose, this entry ends with "
+        "your next release, or with `quorate apps deploy MODULE:APP`.",
+    ),
+    "release_held_back": Kind(
+        "warning", READ_TENANT, "apps",
+        "application {subject} is pinned to {pinned}, which holds back the newer release {newer}",
+        "Run `quorate apps unpin {subject}`, or stop the workers of {newer}.",
+    ),
+    "late_dates": Kind(
+        "warning", READ_QUEUE, "schedules",
+        "pipeline {subject}: {late}, {dates}",
+        "Run or skip them. `quorate schedules dates {subject} --status late` gives the reasons.",
+    ),
+    "breaker_open": Kind(
+        "warning", READ_TENANT, "queues",
+        "the circuit breaker of {subject}{value} is open: probing with one job at a time",
+        "Repair the service that the jobs call. The breaker closes when a probe succeeds.",
+    ),
+    "queue_paused": Kind(
+        "warning", READ_QUEUE, "jobs",
+        "{jobs} of {subject} in {queue}: the queue is paused",
+        "Run `quorate queues resume {queue}`.",
+    ),
+    "task_paused": Kind(
+        "warning", READ_QUEUE, "jobs",
+        "{jobs} of {subject} in {queue}: the task is paused",
+        "Run `quorate tasks resume {subject}`.",
+    ),
+    "queue_delayed": Kind(
+        "warning", READ_QUEUE, "jobs",
+        "the oldest job in queue {subject} has waited for more than a minute",
+        "Add workers, or raise the limit that holds the jobs. `quorate why ID` explains a job.",
+    ),
+}
+# fmt: on
+RANKS = {name: rank for rank, name in enumerate(KINDS)}

@@ -1,0 +1,36 @@
+"""Finds the problems of the cluster's nodes."""
+
+from __future__ import annotations
+
+from cluster.actors.services_for_api import Services
+from cluster.api.nodes.health import node_warnings
+from cluster.api.problems.finding import Finding, Findings
+
+SILENT_MS = 10_000  # A frozen node keeps its connections open.
+
+
+def node_problems(services: Services) -> Findings:
+    raft = services.raft
+    if raft.leader_id is None:
+        yield Finding("no_leader", (), "")
+    elif not raft.is_leader:
+        yield Finding("list_incomplete", (), "")
+    for peer in raft.consensus.peers():
+        is_silent = raft.is_leader and (peer.last_contact_ms or 0) > SILENT_MS
+        if is_silent or not peer.connected:
+            yield Finding("node_missing", (peer.id,), peer.id)
+        elif peer.disk_full:
+            yield Finding("disk_full", (peer.id,), peer.id)
+    if raft.health.disk_is_full:
+        yield Finding("disk_full", (raft.node_id,), raft.node_id)
+
+
+def own_warnings(services: Services) -> Findings:
+    node_id = services.raft.node_id
+    busy = services.vitals.loop.busy
+    warnings = set(node_warnings(services))
+    if services.raft.is_leader and busy.is_saturated():
+        warnings.difference_update(busy.warnings())
+        yield Finding("leader_saturated", (), node_id, {"share": f"{busy.share:.0%}"})
+    for text in warnings:
+        yield Finding("node_warning", (text,), node_id, {"detail": text})

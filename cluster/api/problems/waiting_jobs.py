@@ -1,0 +1,95 @@
+"""Finds the jobs that do not start. Each group of jobs appears under its most specific reason."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+
+from cluster.actors.alerts.watched_values import QUEUE as NOTIFICATIONS
+from cluster.actors.applications.stranded_work import Lane, Stranded, stranded_jobs
+from cluster.actors.services_for_api import Services
+from cluster.api.applications.keeper import ALERT_AFTER_MS
+from cluster.api.problems.finding import Finding, Findings, counted, pending_jobs, stored
+from cluster.machine.workers.remembered_pools import is_or_was_served
+from quorate.wire.bulk_operations import HeldJobs
+
+ROLLOUT_MS = ALERT_AFTER_MS  # how long jobs may lack their workers in a deploy or a restart
+DELAYED_MS = 60_000
+
+
+class WaitingJobs:
+    """`due_ms` has the due time of each queue's oldest ready job."""
+
+    def __init__(self, services: Services, due_ms: Mapping[str, int]) -> None:
+        self._services = services
+        self._state = services.raft.state
+        self._now_ms = services.clock.now_ms()
+        self._due_ms = due_ms
+        self._listed = set[Lane]()
+        self._tasks_in_rollout = set[str]()
+
+    def problems(self, held: Iterable[HeldJobs]) -> Findings:
+        yield from self._stranded()
+        yield from self._held(held)
+        yield from self._delayed()
+
+    def _stranded(self) -> Findings:
+        services = self._services
+        counts = Counter[tuple[str, str, str]]()
+        for row in [*self._state.tables.applications.rows()]:
+            yield None
+            if row.deploys and self._now_ms - row.deploys[-1].at_ms < ROLLOUT_MS:
+                for version in self._state.tables.versions.of(row.name):
+                    self._tasks_in_rollout.update(version.outline.tasks)
+                continue
+            fit = services.registry.code_fit
+            own = Counter[tuple[str, str, str]]()
+            for each in stranded_jobs(self._state, services.ready, fit, row.name):
+                own[each.queue, each.task, each.problem] += each.jobs
+            counts |= own  # Two applications may report the same jobs.
+        for (queue, task, problem), jobs in counts.items():
+            self._listed.add((queue, task))
+            yield Finding(
+                "work_stranded",
+                (queue, task, problem),
+                task,
+                {"detail": Stranded(queue, task, jobs, problem).text, "queue": stored(queue)},
+                link=pending_jobs(queue, task),
+                queues=(queue,),
+            )
+
+    def _held(self, held: Iterable[HeldJobs]) -> Findings:
+        counts = Counter[tuple[str, str, str]]()
+        for each in held:
+            counts[each.queue, each.name, each.reason] += each.ready
+            yield None
+        for (queue, task, reason), jobs in counts.items():
+            yield None
+            is_listed = (queue, task) in self._listed
+            if reason == "no_worker" and (is_listed or self._expects_worker(queue, task)):
+                continue
+            self._listed.add((queue, task))
+            facts = {"jobs": counted(jobs, "job"), "queue": stored(queue)}
+            link = pending_jobs(queue, task)
+            yield Finding(reason, (queue, task), task, facts, link, queues=(queue,))
+
+    def _expects_worker(self, queue: str, task: str) -> bool:
+        if queue == NOTIFICATIONS:
+            return True  # The leader registers its own worker on demand.
+        if self._now_ms - self._due_ms.get(queue, self._now_ms) >= ROLLOUT_MS:
+            return False
+        return task in self._tasks_in_rollout or is_or_was_served(self._state, queue, task)
+
+    def _delayed(self) -> Findings:
+        explained = {queue for queue, _ in self._listed}
+        for queue, due_ms in self._due_ms.items():
+            yield None
+            if self._now_ms - due_ms > DELAYED_MS and queue not in explained:
+                yield Finding(
+                    "queue_delayed",
+                    (queue,),
+                    stored(queue),
+                    link=pending_jobs(queue),
+                    since_ms=due_ms,
+                    queues=(queue,),
+                )

@@ -1,0 +1,69 @@
+"""Finds frozen and crashing workers. A pool has one entry of each kind, whatever its size."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from functools import partial
+from typing import NamedTuple
+
+from cluster.actors.services_for_api import Services
+from cluster.api.access.tenant_name_prefixes import without_tenant
+from cluster.api.problems.finding import Finding, Findings, counted
+from cluster.projections.worker_losses import Pool
+
+QUEUES_SHOWN = 3
+
+
+class Affected(NamedTuple):
+    since_ms: int
+    name: str
+    worker_id: int = 0  # 0 if the worker is no longer registered
+
+
+def worker_problems(services: Services) -> Findings:
+    registry = services.registry
+    now_ms = services.clock.now_ms()
+    groups = defaultdict[tuple[str, Pool], list[Affected]](list)
+    # A shorter block would not even have cost a worker without a watchdog its jobs.
+    blocked_min_s = services.settings.worker_ttl_seconds
+    sessions = registry.sessions.values()
+    for session in [s for s in sessions if s.is_awaited or s.blocked_seconds >= blocked_min_s]:
+        if (row := services.raft.state.tables.workers.get(session.worker_id)) is not None:
+            kind = "worker_blocked" if session.blocked_seconds else "worker_frozen"
+            seen_ms = registry.last_seen_ms(row.id) or now_ms
+            since_ms = seen_ms - round(session.blocked_seconds * 1000)
+            groups[kind, Pool.of(row.spec)].append(Affected(since_ms, row.spec.name, row.id))
+        yield None
+    pools = services.worker_losses.pools.items()
+    for pool, history in [each for each in pools if each[1].has_losses]:
+        for name, since_ms in history.silent_workers(now_ms).items():
+            groups["worker_frozen", pool].append(Affected(since_ms, name))
+            yield None
+        if history.is_crash_looping(now_ms):
+            crashes = history.crashes
+            groups["worker_crash_loop", pool].append(Affected(crashes.first_ms, crashes.last_name))
+        yield None
+    for (kind, pool), workers in groups.items():
+        yield _finding(kind, pool, workers)
+
+
+def _finding(kind: str, pool: Pool, workers: Sequence[Affected]) -> Finding:
+    first = min(workers)
+    others = f" and {counted(len(workers) - 1, 'other worker')}" if len(workers) > 1 else ""
+    return Finding(
+        kind,
+        tuple(pool),
+        first.name,
+        {"others": others, "queues": partial(_listed, pool.queues)},
+        link={"worker": f"w{first.worker_id}"} if first.worker_id else {},
+        since_ms=first.since_ms,
+        queues=pool.queues,
+    )
+
+
+def _listed(queues: Sequence[str]) -> str:
+    noun = "queue" if len(queues) == 1 else "queues"
+    names = ", ".join(map(without_tenant, queues[:QUEUES_SHOWN]))
+    rest = len(queues) - QUEUES_SHOWN
+    return f"{noun} {names} and {rest:,} more" if rest > 0 else f"{noun} {names}"
