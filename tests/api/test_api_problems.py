@@ -8,6 +8,7 @@ import pytest
 from api_fakes import Api
 from tenants_rig import Tenants
 
+from cluster.actors.applications.stranded_work import JOBS_PER_STEP, stranded_jobs
 from cluster.api.problems import survey
 from cluster.machine.commands import RegisterWorker, RemoveWorker
 from cluster.machine.shared_value_types import WorkerSpec
@@ -159,6 +160,19 @@ async def test_a_quota_is_listed_while_it_refuses(
     else:
         wait(api, 60)
     assert await kinds(api, **tenants.keys["red"]) == []
+
+
+async def test_many_stranded_jobs_are_counted_in_steps(api: Api) -> None:
+    manifest = {"release": "1", "queues": ["default"], "tasks": {"t": {}}}
+    announced = await api("POST", "/v1/apps/shop/versions", {"manifest": manifest})
+    await start(api, "one", labels={"quorate.version": announced.json["label"]})
+    await api("POST", "/v1/jobs/batch", [{"name": "t", "release": "gone"}] * 5 * JOBS_PER_STEP)
+    services = api.node.services
+    steps = stranded_jobs(services.raft.state, services.ready, services.registry.code_fit, "shop")
+    assert len([*steps]) >= 5
+    wait(api, 30)
+    (found,) = (await api.get(PATH))["items"]
+    assert f"{5 * JOBS_PER_STEP:,} jobs of task t" in found["text"]
 
 
 async def test_pages_share_a_costly_survey(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:

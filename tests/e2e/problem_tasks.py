@@ -19,7 +19,7 @@ async def echo(text: str) -> str:
 
 @app.task()
 async def block(until_file: str) -> None:
-    while not Path(until_file).exists():  # noqa: ASYNC240
+    while not Path(until_file).exists():
         time.sleep(0.1)  # noqa: ASYNC251
 
 

@@ -33,6 +33,7 @@ from cluster.actors.alerts.incident_commands import (
 from cluster.actors.alerts.lost_subjects import lost_subject, returned_subject
 from cluster.actors.alerts.watched_values import AlertMeasurements, success_record_interval_ms
 from cluster.actors.applications.code_fit import CodeFit
+from cluster.actors.applications.stranded_work import Stranded, stranded_jobs
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals.proposer import Proposer
@@ -184,16 +185,24 @@ class AlertEvaluator(Actor):
             took_s = time.thread_time() - start_s
             self._schedule_check(max(CHECK_INTERVAL_S, min(REST * took_s, PAUSE_S_MAX)))
 
+    async def _watched_stranded_jobs(self) -> list[Stranded]:
+        state = self._raft.state
+        names = state.tables.applications.by_name
+        if not names or all(alert.watch != "stranded" for alert in state.tables.alerts.rows()):
+            return []
+        fit = CodeFit(lambda: state, self._proposer.sealer.data_keys)
+        return await TimeSlicer(self._clock).run(stranded_jobs(state, self._ready, fit, *names))
+
     async def evaluate(self) -> None:
         """Evaluate every alert once."""
+        stranded = await self._watched_stranded_jobs()
         now_ms, slicer = self._now_ms(), TimeSlicer(self._clock)
         previous_round_ms, self._evaluated_ms = self._evaluated_ms - OVERLAP_MS, now_ms
         measures = AlertMeasurements(
             self._raft.state, self._ready, self._outcomes, now_ms, previous_round_ms
         )
         measures.led_since_ms = self._led_since_ms
-        if self._raft.state.tables.applications.by_name:
-            measures.code_fit = CodeFit(lambda: self._raft.state, self._proposer.sealer.data_keys)
+        measures.stranded_jobs = stranded
         self._descriptions = []
         rankings = Rankings(measures, slicer)
         # Also evaluate the subjects of open incidents, which an edited alert may no longer cover.

@@ -9,8 +9,7 @@ from math import ceil
 from typing import TYPE_CHECKING
 
 from cluster.actors.alerts.conditions_and_transitions import MetricReading
-from cluster.actors.applications.code_fit import CodeFit
-from cluster.actors.applications.stranded_work import Stranded, stranded_jobs
+from cluster.actors.applications.stranded_work import Stranded
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.payloads.encryption_envelopes import MARK
 from cluster.machine import views
@@ -56,7 +55,7 @@ class AlertMeasurements:
         self._now_ms = now_ms
         self._previous_round_ms = previous_round_ms
         self.led_since_ms = -REPORT_GRACE_MS
-        self.code_fit: CodeFit | None = None  # None without named applications.
+        self.stranded_jobs: list[Stranded] = []  # Set only if an alert watches them.
         self.baselines: Mapping[AlertSubject, Baseline] | None = (
             None  # None while they are unknown.
         )
@@ -68,7 +67,7 @@ class AlertMeasurements:
         if alert.scope == "checkin":
             return list(checkins(self._state).by_name)
         if alert.watch == "stranded":
-            return [*dict.fromkeys(each.queue for each in self._stranded_jobs)]
+            return [*dict.fromkeys(each.queue for each in self.stranded_jobs)]
         if alert.watch in ("waiting", "oldest"):
             return list(self._queues)
         return [
@@ -266,16 +265,8 @@ class AlertMeasurements:
         rows = self._state.tables.workers.values()
         return sum(row.spec.slots for row in rows if row.spec.tasks == (NOTIFY,))
 
-    @cached_property
-    def _stranded_jobs(self) -> list[Stranded]:
-        if (fit := self.code_fit) is None:
-            return []
-        state, ready = self._state, self._ready
-        names = state.tables.applications.by_name
-        return [*{each: None for name in names for each in stranded_jobs(state, ready, fit, name)}]
-
     def _stranded(self, alert: Alert, subject: str) -> MetricReading:
-        found = [each for each in self._stranded_jobs if subject in ("", each.queue)]
+        found = [each for each in self.stranded_jobs if subject in ("", each.queue)]
         if not found:
             return MetricReading(0, "a live version can run every job")
         text = "; ".join(each.text for each in found[:STRANDED_NAMED_MAX])

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from functools import cache, partial
 from typing import NamedTuple
 
 from cluster.actors.applications.code_fit import CodeFit
@@ -15,9 +14,9 @@ from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.machine.applications.standing import current_versions
 from cluster.machine.applications.tables import Outline, Version, application_of
 from cluster.machine.base.tenant_row_quotas import prefix_owner
+from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
-from cluster.machine.tables import Job
 from cluster.machine.workers.capability_labels import VERSION_PREFIX
 from cluster.machine.workers.job_requirements import RequirementChecker, Wants, release_of
 from quorate.wire.applications import VERSION_LABEL
@@ -25,6 +24,7 @@ from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 from quorate.wire.workers import BUILT_IN_TASKS
 
 ANY_QUEUE = "*"
+JOBS_PER_STEP = 200
 DIFFERS = "their schedule or workflow differs from the code of the live workers"
 STOPPED = "their saved steps do not match the code of the live workers"
 UNFIT = "their arguments do not fit the code of the live workers"
@@ -102,6 +102,10 @@ class Stranded(NamedTuple):
         return f"no live version can run {count} of task {self.task}: {self.problem}"
 
 
+# A search yields None between its steps. The state may change at every yield.
+Search = Iterator[Stranded | None]
+
+
 def jobs_by_lane(state: State) -> Counter[Lane]:
     counts = Counter[Lane]()
     for row in state.tables.specs.values():
@@ -110,10 +114,22 @@ def jobs_by_lane(state: State) -> Counter[Lane]:
 
 
 def stranded_jobs(
-    state: State, ready: ReadyQueues, fit: CodeFit, application: str
-) -> Iterator[Stranded]:
-    """Yield the application's work that no live version can run. While the application has no
+    state: State, ready: ReadyQueues, fit: CodeFit, *applications: str
+) -> Yielding[list[Stranded]]:
+    """Return the applications' work that no live version can run. While an application has no
     workers at all, nothing is known about its next version, and nothing is stranded."""
+    found = list[Stranded]()
+    for application in applications:
+        known = set(found)  # Two applications may report the same jobs.
+        for each in _search(state, ready, fit, application):
+            if each is not None and each not in known:
+                found.append(each)
+            yield
+        yield
+    return found
+
+
+def _search(state: State, ready: ReadyQueues, fit: CodeFit, application: str) -> Search:
     versions = [
         *filter(None, map(state.tables.versions.find, current_versions(state, application)))
     ]
@@ -126,9 +142,7 @@ def stranded_jobs(
     yield from _without_release(state, footprint)
 
 
-def _without_code(
-    state: State, footprint: Footprint, versions: list[Version]
-) -> Iterator[Stranded]:
+def _without_code(state: State, footprint: Footprint, versions: list[Version]) -> Search:
     """Yield the jobs whose task or queue none of the current versions has."""
     tables, outline = state.tables, versions[0].outline
     old_queues = map(tables.queues.get, footprint.queues - {*outline.queues, *versions[0].served})
@@ -143,19 +157,21 @@ def _without_code(
             yield Stranded(*lane, jobs, problems[0])
 
 
-def _without_admitted_worker(state: State, footprint: Footprint) -> Iterator[Stranded]:
+def _without_admitted_worker(state: State, footprint: Footprint) -> Search:
     """Yield the jobs that only retired or undeployed workers offer, and may not take."""
     workers = state.tables.workers.active
     workers.follow_deploys(state)
     if not workers.restrictions:
         return
-    choosing = cache(partial(_jobs_with, state, _chooses_code))
+    choosing: Counter[Lane] | None = None
     requirements = [each for each in state.tables.job_keys.all_wants() if not _chooses_code(each)]
     for lane, jobs in jobs_by_lane(state).items():
         if not jobs or not footprint.has(*lane) or not workers.offers(*lane):
             continue
         if problem := RequirementChecker(state, *lane).find(Wants())[0]:
-            others = jobs - choosing()[lane]
+            if choosing is None:
+                choosing = yield from _jobs_with(state, _chooses_code)
+            others = jobs - choosing[lane]
             if others > 0:
                 yield Stranded(*lane, others, problem)
         else:
@@ -164,7 +180,7 @@ def _without_admitted_worker(state: State, footprint: Footprint) -> Iterator[Str
 
 def _with_requirements_of_old_workers(
     state: State, lane: Lane, requirements: Iterable[Wants]
-) -> Iterator[Stranded]:
+) -> Search:
     """Yield the jobs whose labels or resources only retired or undeployed workers have."""
     workers = state.tables.workers.active
     serving = workers.serving(*lane)
@@ -175,7 +191,8 @@ def _with_requirements_of_old_workers(
             if not admitted:
                 by_problem[problem].add(wants)
     for problem, unmet in sorted(by_problem.items()):
-        if jobs := _jobs_with(state, unmet.__contains__)[lane]:
+        counts = yield from _jobs_with(state, unmet.__contains__)
+        if jobs := counts[lane]:
             yield Stranded(*lane, jobs, problem)
 
 
@@ -184,26 +201,32 @@ def _chooses_code(wants: Wants) -> bool:
     return avoids_version or bool(release_of(wants))
 
 
-def _without_release(state: State, footprint: Footprint) -> Iterator[Stranded]:
+def _without_release(state: State, footprint: Footprint) -> Search:
     """Yield the jobs that require a release without a worker, even if they are not due yet."""
     live = {"", *state.tables.workers.labels.values(RELEASE_LABEL)}
-    for lane, jobs in _jobs_with(state, lambda wants: release_of(wants) not in live).items():
+    counts = yield from _jobs_with(state, lambda wants: release_of(wants) not in live)
+    for lane, jobs in counts.items():
         if footprint.has(*lane):
             yield Stranded(*lane, jobs, NO_RELEASE)
 
 
-def _jobs_with(state: State, matches: Callable[[Wants], bool]) -> Counter[Lane]:
+def _jobs_with(state: State, matches: Callable[[Wants], bool]) -> Yielding[Counter[Lane]]:
     """Count the unfinished jobs whose requirements match."""
     table = state.tables.job_keys
     if not (matching := {*filter(matches, table.all_wants())}):
         return Counter()
-    ids = [job_id for job_id, row in table.jobs.items() if row.wants in matching]
-    return Counter(job.spec_row.lane for job in filter(None, map(state.tables.jobs.get, ids)))
+    counts = Counter[Lane]()
+    ids = [*table.jobs]
+    for start in range(0, len(ids), JOBS_PER_STEP):
+        part = [i for i in ids[start : start + JOBS_PER_STEP] if table.wants(i) in matching]
+        counts.update(job.spec_row.lane for job in filter(None, map(state.tables.jobs.find, part)))
+        yield
+    return counts
 
 
 def _withheld(
     state: State, ready: ReadyQueues, fit: CodeFit, footprint: Footprint, current: Version
-) -> Iterator[Stranded]:
+) -> Search:
     """Yield the jobs that avoid every live version."""
     tables, application, outline = state.tables, current.application, current.outline
     for withheld, wants in withheld_lanes(ready):
@@ -214,15 +237,17 @@ def _withheld(
         if stopped := len(tables.functions.declarations.diverged.intersection(ids)):
             yield Stranded(*withheld.key, stopped, STOPPED)
         others = (each for each in ids if each not in tables.functions.declarations.diverged)
-        waiting, unfit = list[Job](), 0
+        jobs = 0
+        unfit = 0
         for job in filter(None, map(tables.jobs.get, others)):
             if application in map(application_of, refusing_versions(state, job)):
                 unfit += 1
             else:
-                waiting.append(job)
+                jobs += fit.is_bound_to(application, job)
+            yield None
         if unfit:
             yield Stranded(*withheld.key, unfit, UNFIT)
-        if not (jobs := sum(fit.is_bound_to(application, job) for job in waiting)):
+        if not jobs:
             continue
         problem = footprint.problem(outline, current.served, *withheld.key, is_bound=True)
         if not problem:

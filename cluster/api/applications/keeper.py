@@ -97,9 +97,11 @@ class ApplicationKeeper(Actor):
             commands += waiting.commands(self._raft.state)
             if is_slow_round:
                 self._slow_round_ms = now_ms + SLOW_ROUND_MS
-                commands += [*_attempt_counts(services), *_missing_alerts(services)]
+                commands += _attempt_counts(services)
             if commands:
                 await services.proposer.propose_all(commands)
+            if is_slow_round:
+                await _create_missing_alerts(services)
         if self._has_work:
             self._call_in(POLL_S, self.tell, None)
 
@@ -182,15 +184,19 @@ def _attempt_counts(services: Services) -> Iterator[Command]:
         yield CountAttempts(name, min(completed, COUNT_MAX), min(failed, COUNT_MAX))
 
 
-def _missing_alerts(services: Services) -> Iterator[Command]:
+async def _create_missing_alerts(services: Services) -> None:
     """Creates an alert for a tenant's first stranded work, so that the work opens an incident."""
     state, fit = services.raft.state, services.registry.code_fit
     watched = {
         prefix_owner(row.name) for row in state.tables.alerts.rows() if row.watch == "stranded"
     }
-    for name in state.tables.applications.by_name:
+    slicer = TimeSlicer(services.clock)
+    for name in [*state.tables.applications.by_name]:
         tenant = prefix_owner(name)
-        if tenant not in watched and any(stranded_jobs(state, services.ready, fit, name)):
+        if tenant in watched:
+            continue
+        stranded = await slicer.run(stranded_jobs(state, services.ready, fit, name))
+        if stranded:
             watched.add(tenant)
             prefix = f"{tenant}." if tenant else ""
             if state.tables.alerts.find(prefix + ALERT_NAME) is None:
@@ -198,4 +204,4 @@ def _missing_alerts(services: Services) -> Iterator[Command]:
                     prefix + ALERT_NAME, "stranded", 1, "queue", f"{prefix}*",
                     for_ms=ALERT_AFTER_MS, note=ALERT_NOTE,
                 )  # fmt: skip
-                yield SetAlert(row.name, row)
+                await services.proposer.propose(SetAlert(row.name, row))

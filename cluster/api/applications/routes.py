@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from cluster.actors.applications.live_versions import active_workers
 from cluster.actors.applications.stranded_work import Footprint, jobs_by_lane, stranded_jobs
 from cluster.actors.services_for_api import Services
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import OPERATE_TENANT, READ_QUEUE, READ_TENANT, WORK
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
@@ -47,9 +48,10 @@ async def list_apps(call: ApiRequest[None, NamesQuery]) -> Page[wire.AppView]:
     lanes = (
         jobs_by_lane(services.raft.state) if services.raft.state.tables.applications else Counter()
     )
-    return await page_of_rows(
+    page = await page_of_rows(
         call, services.raft.state.tables.applications, lambda row: _view(services, row, lanes)
     )
+    return Page([await _with_stranded(services, each) for each in page.items], page.next_cursor)
 
 
 @routes.add("GET", APP_PATH, "Show an application with its versions", need=READ_TENANT)
@@ -212,14 +214,21 @@ async def _view_in_url(call: ApiRequest[Any, Any]) -> wire.AppView:
     services, row = call.services, _row(call)
     lanes = jobs_by_lane(services.raft.state)
     view = _view(services, row, lanes)
-    return replace(view, releases=await release_views(services, row, lanes))
+    view = replace(view, releases=await release_views(services, row, lanes))
+    return await _with_stranded(services, view)
+
+
+async def _with_stranded(services: Services, view: wire.AppView) -> wire.AppView:
+    name = PRINCIPAL.get().prefix + view.name
+    search = stranded_jobs(services.raft.state, services.ready, services.registry.code_fit, name)
+    found = await TimeSlicer(services.clock).run(search)
+    return replace(view, stranded=[each.text for each in found])
 
 
 def _view(services: Services, row: Application, lanes: Counter[tuple[str, str]]) -> wire.AppView:
     state = services.raft.state
     versions = [_version_view(services, row, each) for each in state.tables.versions.of(row.name)]
     footprint = Footprint(state, row.name)
-    stranded = stranded_jobs(state, services.ready, services.registry.code_fit, row.name)
     own_lanes = (lane for lane in lanes if lane[1] in footprint.tasks and footprint.has(*lane))
     return wire.AppView(
         name=without_tenant(row.name),
@@ -228,7 +237,6 @@ def _view(services: Services, row: Application, lanes: Counter[tuple[str, str]])
         workers=sum(each.workers for each in versions),
         unfinished_jobs=sum(lanes[lane] for lane in own_lanes),
         problem=services.registry.deployments.problems.get(row.name),
-        stranded=[each.text for each in stranded],
         versions=versions,
         deployed=bool(row.releases),
         accepted=[*row.accepted],

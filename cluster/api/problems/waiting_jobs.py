@@ -35,18 +35,18 @@ class WaitingJobs:
 
     def _stranded(self) -> Findings:
         services = self._services
-        counts = Counter[tuple[str, str, str]]()
+        settled = []
         for row in [*self._state.tables.applications.rows()]:
             yield None
             if row.deploys and self._now_ms - row.deploys[-1].at_ms < ROLLOUT_MS:
                 for version in self._state.tables.versions.of(row.name):
                     self._tasks_in_rollout.update(version.outline.tasks)
-                continue
-            fit = services.registry.code_fit
-            own = Counter[tuple[str, str, str]]()
-            for each in stranded_jobs(self._state, services.ready, fit, row.name):
-                own[each.queue, each.task, each.problem] += each.jobs
-            counts |= own  # Two applications may report the same jobs.
+            else:
+                settled.append(row.name)
+        fit = services.registry.code_fit
+        counts = Counter[tuple[str, str, str]]()
+        for each in (yield from stranded_jobs(self._state, services.ready, fit, *settled)):
+            counts[each.queue, each.task, each.problem] += each.jobs
         for (queue, task, problem), jobs in counts.items():
             self._listed.add((queue, task))
             yield Finding(

@@ -79,7 +79,7 @@ function Failed() {
 
 export function Now({ live }) {
   const { counts, rates } = live;
-  const apps = useApps(10_000, "stale");
+  const apps = useApps(30_000, "stale");
   const queues = usePoll("/v1/queues?limit=500", 5000).data?.items || [];
   const oldest = queues
     .filter((queue) => queue.oldest_ready_seconds != null)
