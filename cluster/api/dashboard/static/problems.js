@@ -10,7 +10,7 @@ const SHOWN = 8;
 /** Formats the commands in a text, which are between backticks. */
 const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? html`<code>${part}</code>` : part));
 
-const Problem = ({ problem }) => html`<li class=${problem.severity}>
+const Problem = ({ problem }) => html`<li data-severity=${problem.severity}>
   <span class="hidden">${problem.severity}: </span><a href=${problem.link}>${withCode(problem.text)}</a>
   ${problem.since && html` <span class="soft">· <${Time} at=${problem.since} /></span>`}
   <p class="soft">${withCode(problem.fix)}</p></li>`;
