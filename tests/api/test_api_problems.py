@@ -122,6 +122,14 @@ async def test_only_the_leader_claims_a_whole_list(api: Api) -> None:
         assert (await api.get(f"{PATH}?consistency=stale"))["items"][0]["kind"] == kind
 
 
+async def test_the_leader_lists_the_warnings_of_followers(pair: tuple[Api, Api]) -> None:
+    leader, follower = pair
+    leader.node.log.add_peer("b", follower.url)
+    follower.node.vitals.loop.busy.share = 0.99
+    (found,) = (await leader.get(PATH))["items"]
+    assert found["text"].startswith("node b: the event loop is saturated")
+
+
 async def test_a_key_sees_the_problems_of_its_tenant_and_queues(api: Api, tenants: Tenants) -> None:
     api.node.vitals.loop.busy.share = 0.99
     await tenants("red", "POST", "/v1/jobs", {"name": "t", "queue": "mail"})

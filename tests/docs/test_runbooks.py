@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from cluster.api.errors import KINDS
+from cluster.api.problems.kinds import KINDS as PROBLEM_KINDS
 from cluster.settings import Settings, SettingsError
 from quorate.cli.command_line import build_parser
 from quorate.testing import local_node
@@ -159,7 +160,7 @@ async def test_codes_and_metrics_exist() -> None:
     async with local_node() as url, Client(url) as client:
         await client.submit("nobody", queue="hot")
         text = (await client.transport.request("GET", "/metrics")).body.decode()
-    names = set(METRIC.findall(pages)) - NO_METRICS - SOME_NODES
+    names = set(METRIC.findall(pages)) - NO_METRICS - SOME_NODES - PROBLEM_KINDS.keys()
     assert len(names) > 8
     assert [name for name in sorted(names) if not re.search(rf"^# TYPE {name} ", text, re.M)] == []
 

@@ -8,6 +8,7 @@ import signal
 from pathlib import Path
 
 import pytest
+from aiohttp import ClientSession
 
 from chaos.live.processes import Child, LocalCluster
 from quorate import Client
@@ -122,20 +123,27 @@ async def test_missing_nodes(cluster: LocalCluster, client: Client) -> None:
     await all_end(client)
 
 
-async def test_a_saturated_leader(cluster: LocalCluster, client: Client) -> None:
+@pytest.mark.parametrize("leads", [True, False])
+async def test_a_saturated_node(cluster: LocalCluster, client: Client, leads: bool) -> None:
     leader = await cluster.leader()
+    node = next(each for each in cluster.nodes if (each is leader) == leads)
     jobs = [{"name": "echo", "delay_seconds": 3600}] * 500
     await insist(cluster, "POST", "/v1/jobs/batch", leader, json=jobs)
-    listed = asyncio.ensure_future(appears(client, "leader_saturated"))
+    key = (await client.access.init(grace=0)).key
+    headers = {"Authorization": f"Bearer {key}"}
+    url = f"{node.url}/v1/jobs?limit=500&status=pending&consistency=stale"
+    async with Client(cluster.urls, key=key) as admin, ClientSession(headers=headers) as session:
+        kind = "leader_saturated" if leads else "node_warning"
+        listed = asyncio.ensure_future(appears(admin, kind))
 
-    async def read_on() -> None:
-        async with Client(leader.url) as reader:
+        async def read_on() -> None:
             while not listed.done():
-                await reader.transport.request("GET", "/v1/jobs?limit=500&status=pending")
+                async with session.get(url) as answer:
+                    await answer.read()
 
-    await asyncio.gather(listed, *(read_on() for _ in range(8)))
-    assert listed.result().subject == leader.raft
-    await all_end(client)
+        await asyncio.gather(listed, *(read_on() for _ in range(4)))
+        assert listed.result().subject == node.raft
+        await all_end(admin)
 
 
 async def test_a_quota_that_refuses(cluster: LocalCluster, client: Client) -> None:

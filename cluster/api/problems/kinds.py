@@ -100,7 +100,7 @@ KINDS = {
     "node_warning": Kind(
         "warning", READ, "cluster",
         "node {subject}: {detail}",
-        "`quorate cluster status` and the node's log have the details.",
+        "For details, read that node's log, or run `quorate debug bundle`.",
     ),
     "schedule_stopped": Kind(
         "warning", READ_TENANT, "schedules",

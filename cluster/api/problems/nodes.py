@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from cluster.actors.services_for_api import Services
 from cluster.api.nodes.health import node_warnings
 from cluster.api.problems.finding import Finding, Findings
+from cluster.consensus.public_types import PeerStatus
 
 SILENT_MS = 10_000  # A frozen node keeps its connections open.
+
+
+def is_missing(services: Services, peer: PeerStatus) -> bool:
+    is_silent = services.raft.is_leader and (peer.last_contact_ms or 0) > SILENT_MS
+    return is_silent or not peer.connected
 
 
 def node_problems(services: Services) -> Findings:
@@ -16,8 +24,7 @@ def node_problems(services: Services) -> Findings:
     elif not raft.is_leader:
         yield Finding("list_incomplete", (), "")
     for peer in raft.consensus.peers():
-        is_silent = raft.is_leader and (peer.last_contact_ms or 0) > SILENT_MS
-        if is_silent or not peer.connected:
+        if is_missing(services, peer):
             yield Finding("node_missing", (peer.id,), peer.id)
         elif peer.disk_full:
             yield Finding("disk_full", (peer.id,), peer.id)
@@ -25,12 +32,15 @@ def node_problems(services: Services) -> Findings:
         yield Finding("disk_full", (raft.node_id,), raft.node_id)
 
 
-def own_warnings(services: Services) -> Findings:
+def all_warnings(services: Services, of_followers: Mapping[str, list[str]]) -> Findings:
+    """A warning that several nodes have is listed once."""
     node_id = services.raft.node_id
     busy = services.vitals.loop.busy
     warnings = set(node_warnings(services))
     if services.raft.is_leader and busy.is_saturated():
         warnings.difference_update(busy.warnings())
         yield Finding("leader_saturated", (), node_id, {"share": f"{busy.share:.0%}"})
-    for text in warnings:
-        yield Finding("node_warning", (text,), node_id, {"detail": text})
+    nodes = {text: node for node, texts in of_followers.items() for text in texts}
+    nodes.update(dict.fromkeys(warnings, node_id))
+    for text, node in nodes.items():
+        yield Finding("node_warning", (text,), node, {"detail": text})

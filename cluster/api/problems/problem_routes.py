@@ -8,6 +8,7 @@ from operator import attrgetter
 
 from cluster.api.access.role_permissions import READ_QUEUE
 from cluster.api.endpoint_framework import ApiRequest, Routes
+from cluster.api.http.forwarding import SESSION
 from cluster.api.pagination import NamesQuery, page_by_name
 from cluster.api.problems.finding import Finding
 from cluster.api.problems.survey import Survey
@@ -24,7 +25,8 @@ async def list_problems(call: ApiRequest[None, NamesQuery]) -> Page[ProblemView]
     On a large or busy cluster, the list may be 15 seconds old. Only the leader knows every problem,
     and the list of another node has an entry that says so."""
     may_be_old = call.query.consistency != "linearizable"
-    findings = await call.singleton(Survey).findings(call.services, may_be_old=may_be_old)
+    session = call.request.app[SESSION]
+    findings = await call.singleton(Survey).findings(call.services, session, may_be_old=may_be_old)
     position = attrgetter("position")
 
     def find(after: str, limit: int) -> YieldingSearch[list[Finding]]:

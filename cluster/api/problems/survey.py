@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from itertools import chain
 
+from aiohttp import ClientSession
+
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import ANYBODY, PRINCIPAL
@@ -12,8 +14,9 @@ from cluster.api.jobs.many.counts_and_blocked_jobs import find_held_jobs
 from cluster.api.problems.alerts_and_dates import firing_alerts, late_pipelines
 from cluster.api.problems.applications import application_problems
 from cluster.api.problems.finding import Finding
+from cluster.api.problems.follower_warnings import follower_warnings
 from cluster.api.problems.limits import open_breakers, refusing_limits
-from cluster.api.problems.nodes import node_problems, own_warnings
+from cluster.api.problems.nodes import all_warnings, node_problems
 from cluster.api.problems.waiting_jobs import WaitingJobs
 from cluster.api.problems.workers import worker_problems
 
@@ -26,35 +29,45 @@ class Survey:
     fresh, and a large cluster's list costs the same for any number of callers."""
 
     def __init__(self) -> None:
-        self._lock = asyncio.Lock()
-        self._findings: list[Finding] = []
+        self._task: asyncio.Task[list[Finding]] | None = None
         self._until_ms = 0
         self._leadership: object = None
 
-    async def findings(self, services: Services, *, may_be_old: bool) -> list[Finding]:
-        """Returns the findings of all tenants, ordered by position."""
-        async with self._lock:
-            began_ms = services.clock.monotonic_ms()
-            leadership = services.raft.leader_id, services.raft.is_leader
-            if may_be_old and began_ms < self._until_ms and leadership == self._leadership:
-                return self._findings
-            caller = PRINCIPAL.set(ANYBODY)
-            try:
-                self._findings = await _find_all(services)
-            finally:
-                PRINCIPAL.reset(caller)
-            now_ms = services.clock.monotonic_ms()
-            self._until_ms = now_ms + min(REUSE_FACTOR * (now_ms - began_ms), REUSE_MAX_MS)
+    async def findings(
+        self, services: Services, session: ClientSession, *, may_be_old: bool
+    ) -> list[Finding]:
+        """Returns the findings of all tenants, ordered by position. A survey goes on if its caller
+        gives up, so that a retry gets the result."""
+        leadership = services.raft.leader_id, services.raft.is_leader
+        may_reuse = may_be_old and leadership == self._leadership
+        if self._task is not None and not may_reuse:
+            await asyncio.wait([self._task])
+        is_fresh = may_reuse and services.clock.monotonic_ms() < self._until_ms
+        if self._task is None or (self._task.done() and not is_fresh):
             self._leadership = leadership
-            return self._findings
+            self._task = asyncio.create_task(self._run(services, session))
+        return await asyncio.shield(self._task)
+
+    async def _run(self, services: Services, session: ClientSession) -> list[Finding]:
+        PRINCIPAL.set(ANYBODY)  # only within this task
+        began_ms = services.clock.monotonic_ms()
+        findings = await _find_all(services, await follower_warnings(services, session))
+        now_ms = services.clock.monotonic_ms()
+        self._until_ms = now_ms + min(REUSE_FACTOR * (now_ms - began_ms), REUSE_MAX_MS)
+        return findings
+
+    async def close(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait([self._task])
 
 
-async def _find_all(services: Services) -> list[Finding]:
+async def _find_all(services: Services, warnings: dict[str, list[str]]) -> list[Finding]:
     held = await find_held_jobs(services)
     due_ms = await asyncio.to_thread(services.ready.oldest())
     sources = chain(
         node_problems(services),
-        own_warnings(services),
+        all_warnings(services, warnings),
         worker_problems(services),
         application_problems(services),
         WaitingJobs(services, due_ms).problems(held),

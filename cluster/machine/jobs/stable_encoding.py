@@ -34,6 +34,7 @@ from cluster.machine.schedules.commands import (
 from cluster.machine.schedules.ledger import Interval, IntervalFacts, Ledger
 from cluster.machine.shared_value_types import JobChanges, JobSpec, RetrySpec
 from cluster.machine.workers.job_requirements import Wants
+from cluster.machine.workers.table import RemoveWorker
 from cluster.machine.workflows.commands import Edge, StepPlan, Wait
 from quorate.wire.schedule_logical_time import LogicalTime
 
@@ -85,6 +86,7 @@ ALWAYS_ENCODED: dict[type[Struct], str] = {
     Version: "name release manifest outline served allowed created_by rank created_ms completed "
     "failed",
     DeleteRecords: "names prefixes",
+    RemoveWorker: "worker_id lost reason is_shared",
     TaskCode: "queue parameters options",
     StoreVersion: "row",
     SwitchVersion: "name expected_version to served owned read changes",

@@ -444,6 +444,7 @@ READS = [
     Case("schedules.backfill_progress", ("s", 4), "GET schedules/s/backfills/4", STALE),
     Case("queues.iterate", (), "GET queues", STALE, {"page_size": 3}, {"limit": 3}),
     Case("queues.list", (), "GET queues", STALE, fields={"limit": 500}),
+    Case("problems.list", (), "GET problems", STALE),
     Case("workers.list", (), "GET workers", STALE),
     Case("workers.get", ("w1",), "GET workers/w1", STALE),
     Case("workers.releases", (), "GET workers/releases"),

@@ -1,0 +1,43 @@
+"""Asks the followers for their warnings, such as a lack of memory, which only they know."""
+
+from __future__ import annotations
+
+import asyncio
+
+import aiohttp
+import msgspec
+
+from cluster.actors.services_for_api import Services
+from cluster.api.access.principals import KEY_HEADER, Keyring
+from cluster.api.problems.nodes import is_missing
+from cluster.startup.consensus_settings import api_url
+from quorate.wire import decoders
+from quorate.wire.health import HealthAnswer
+
+ANSWER_S = 1.0
+
+
+async def follower_warnings(
+    services: Services, session: aiohttp.ClientSession
+) -> dict[str, list[str]]:
+    """Returns the warnings by node. A follower that is slow or not ready contributes none."""
+    raft = services.raft
+    if not raft.is_leader:
+        return {}
+    token = Keyring.of(services).node_token()
+    headers = {KEY_HEADER: token} if token else {}
+    peers = [peer for peer in raft.consensus.peers() if not is_missing(services, peer)]
+    answers = await asyncio.gather(*(_ask(session, api_url(peer.meta), headers) for peer in peers))
+    return {peer.id: warnings for peer, warnings in zip(peers, answers, strict=True)}
+
+
+async def _ask(session: aiohttp.ClientSession, url: str, headers: dict[str, str]) -> list[str]:
+    try:
+        async with (
+            asyncio.timeout(ANSWER_S),
+            session.get(f"{url}/readyz?verbose", headers=headers, allow_redirects=False) as answer,
+        ):
+            answer.raise_for_status()
+            return decoders.decode(await answer.read(), type=HealthAnswer).warnings or []
+    except (aiohttp.ClientError, OSError, TimeoutError, msgspec.MsgspecError):
+        return []
