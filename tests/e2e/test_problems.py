@@ -22,11 +22,11 @@ APP = "tests.e2e.problem_tasks:app"
 MINUTE_S = 60
 
 
-async def appears(client: Client, kind: str) -> ProblemView:
+async def appears(client: Client, kind: str, text: str = "") -> ProblemView:
     async with asyncio.timeout(MINUTE_S):
         while True:
             for each in await client.problems.list():
-                if each.kind == kind:
+                if each.kind == kind and text in each.text:
                     return each
             await asyncio.sleep(0.5)
 
@@ -131,10 +131,10 @@ async def test_a_saturated_node(cluster: LocalCluster, client: Client, leads: bo
     await insist(cluster, "POST", "/v1/jobs/batch", leader, json=jobs)
     key = (await client.access.init(grace=0)).key
     headers = {"Authorization": f"Bearer {key}"}
-    url = f"{node.url}/v1/jobs?limit=500&status=pending&consistency=stale"
+    url = f"{node.url}/v1/jobs?limit=100&status=pending&consistency=stale"
     async with Client(cluster.urls, key=key) as admin, ClientSession(headers=headers) as session:
         kind = "leader_saturated" if leads else "node_warning"
-        listed = asyncio.ensure_future(appears(admin, kind))
+        listed = asyncio.ensure_future(appears(admin, kind, "saturated"))
 
         async def read_on() -> None:
             while not listed.done():

@@ -14,13 +14,13 @@ from cluster.startup.consensus_settings import api_url
 from quorate.wire import decoders
 from quorate.wire.health import HealthAnswer
 
-ANSWER_S = 1.0
+ANSWER_S = 3.0
 
 
 async def follower_warnings(
     services: Services, session: aiohttp.ClientSession
 ) -> dict[str, list[str]]:
-    """Returns the warnings by node. A follower that is slow or not ready contributes none."""
+    """Returns the warnings by node. A follower that is not ready or refuses the call has none."""
     raft = services.raft
     if not raft.is_leader:
         return {}
@@ -39,5 +39,7 @@ async def _ask(session: aiohttp.ClientSession, url: str, headers: dict[str, str]
         ):
             answer.raise_for_status()
             return decoders.decode(await answer.read(), type=HealthAnswer).warnings or []
-    except (aiohttp.ClientError, OSError, TimeoutError, msgspec.MsgspecError):
+    except TimeoutError:
+        return [f"its API at {url} has not answered the leader within {ANSWER_S:.0f} seconds"]
+    except (aiohttp.ClientError, OSError, msgspec.MsgspecError):
         return []
