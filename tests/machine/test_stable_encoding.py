@@ -44,7 +44,7 @@ def test_new_fields_are_appended_with_a_default_and_a_level(kind: type[msgspec.S
 def test_released_logs_replay_after_the_spec_has_grown(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "cluster", tmp_path / "cluster")
     module = tmp_path / "cluster/machine/shared_value_types.py"
-    end = "\n\nclass JobChanges("
+    end = "\n\nclass KeyChange("
     module.write_text(
         module.read_text().replace(end, f"    first: int = 0\n    second: str = ''\n{end}")
     )
