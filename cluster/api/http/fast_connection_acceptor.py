@@ -63,23 +63,25 @@ from cluster.api.jobs.fast_submission import (
     submit_batch,
 )
 from cluster.api.jobs.finished_job_peer_lookup import NotInLocalHistoryError
-from cluster.api.jobs.lookup_and_listing import fetch_job_response, live_job_response, public_id_of
+from cluster.api.jobs.lookup_and_listing import find_job, job_response, public_id_of
 from cluster.api.jobs.many.batch_submission import accepted_response, unique_keys_response
 from cluster.api.jobs.validated_options_cache import ValidatedOptions, ValidatedOptionsCache
-from cluster.api.jobs.write_route_helpers import submitted_ids
+from cluster.api.jobs.write_route_helpers import submitted_ids, unique_conflict
 from cluster.api.merging.busy_signal import BusySignal
 from cluster.api.merging.follower import SubmissionMerger
 from cluster.api.merging.leader import MergeReceiver
 from cluster.history import HistoryError
+from cluster.machine import views
 from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.jobs.single_submissions import SingleJob
-from quorate.wire.jobs import JobView
 
 log = logging.getLogger("quorate.api")
 
 # After a refusal, the ordinary server keeps a connection for this many requests. A follower or a
 # client that sends linked jobs then does not pay for a hand-over with every request.
 REQUESTS_AFTER_REFUSAL = 32
+
+_LOCATION = f"Location: {JOBS_PATH}/%d\r\n".encode()
 
 SubmitOutcome = Submitted | Rejected
 
@@ -272,8 +274,7 @@ class Acceptor:
     ) -> bool:
         services, options, quotas = self._services, plan.options, plan.quotas
         if (
-            (job.unique_key and head.path == JOBS_PATH)  # Its response may show an older job.
-            or capacity_error(services, options.spec.queue, 1)
+            capacity_error(services, options.spec.queue, 1)
             or not store_keys(services, principal, options, job)
             or (quotas and not services.quota_reservations.try_reserve(quotas))
         ):
@@ -340,11 +341,11 @@ class Acceptor:
             reply(self._error_response(result, head.path))
         elif isinstance(result, Rejected):
             reply(self._problem(problem_from_rejection(result), head.path))
-        elif head.path == JOBS_PATH:
-            self._respond_with_job(reply, result.first)
         elif result.replayed or (head.path == MESSAGES_PATH and not result.count):
             # The ordinary server looks up what was accepted the first time.
             self._pass_to_server(principal, head, reply)
+        elif head.path == JOBS_PATH:
+            self._respond_with_job(principal, head, reply, result)
         elif head.path == MESSAGES_PATH and self._routes is not None:
             job_id = submitted_ids(result)[0]
             self._routes.finish_message(principal, job_id, reply, self._error_response)
@@ -364,33 +365,43 @@ class Acceptor:
         self.rate_limits.refund(principal, head.length)
         reply(None)
 
-    def _respond_with_job(self, reply: ReplyCallback, job_id: int) -> None:
-        job_view = live_job_response(self._services, job_id)
-        if job_view is None:
-            task = asyncio.create_task(self._respond_from_history(reply, job_id))
+    def _respond_with_job(
+        self, principal: Principal, head: SubmissionHead, reply: ReplyCallback, result: Submitted
+    ) -> None:
+        view = views.job(self._raft.state, result.first) if result.count else None
+        if view is not None:
+            reply(self._render(b"201 Created", view))
+        elif not submitted_ids(result)[0]:
+            reply(self._problem(unique_conflict()))
+        else:
+            task = asyncio.create_task(self._respond_after_lookup(principal, head, reply, result))
             self._history_lookups.add(task)
             task.add_done_callback(self._history_lookups.discard)
-            return
-        reply(self._render(job_id, job_view))
 
-    async def _respond_from_history(self, reply: ReplyCallback, job_id: int) -> None:
-        """Responds for a job that has already ended and must be read from the history."""
+    async def _respond_after_lookup(
+        self, principal: Principal, head: SubmissionHead, reply: ReplyCallback, result: Submitted
+    ) -> None:
+        """Responds with a new job that has already ended, or with the unique key's holder."""
         try:
-            reply(self._render(job_id, await fetch_job_response(self._services, job_id)))
-        except (
-            NotInLocalHistoryError,
-            HistoryError,
-        ):  # The job was accepted, even if it cannot be shown.
+            view = await find_job(self._services, submitted_ids(result)[0])
+            reply(self._render(b"201 Created" if result.count else b"200 OK", view))
+        except NotInLocalHistoryError:
+            if result.count:  # The job was accepted, even if it cannot be shown.
+                reply(self._error_response(outcome_unknown()))
+            else:  # The ordinary server asks the other nodes for the holder.
+                self._pass_to_server(principal, head, reply)
+        except HistoryError:
             reply(self._error_response(outcome_unknown()))
         except Exception as error:
             reply(self._error_response(error))
 
-    def _render(self, job_id: int, job_view: JobView) -> bytes:
-        if public_id := public_id_of(self._services, job_id):
-            job_view = replace(job_view, public_id=public_id)
-        body = decrypt_payload(self._services, encode_json(job_view))
-        headers = {**JSON_HEADERS, "Location": f"{JOBS_PATH}/{job_id}"}
-        return http_response(201, headers, self._common_headers(), body)
+    def _render(self, status: bytes, view: views.JobView) -> bytes:
+        services = self._services
+        shown = job_response(services, view)
+        if public_id := public_id_of(services, view.id):
+            shown = replace(shown, public_id=public_id)
+        headers = _LOCATION % view.id + self._common_headers()
+        return json_response(status, headers, decrypt_payload(services, encode_json(shown)))
 
     def _error_response(self, error: BaseException, path: str = JOBS_PATH) -> bytes:
         problem = problem_from_exception(error)

@@ -62,7 +62,7 @@ _PATHS = {f"POST {path} HTTP/1.1".encode(): path for path in (*SUBMISSION_PATHS,
 # These differ from request to request. They are cut out, so that the rest of a client's heads is
 # always the same, and is parsed once.
 _cut_varying = re.compile(
-    rb"\r\n(?:Idempotency-Key: ([0-9A-Za-z_-]{1,100})|(?i:content-length):[ \t]*([0-9]{1,9}))"
+    rb"\r\n(?:(?i:idempotency-key): ([\x21-\x7e]{1,255})|(?i:content-length):[ \t]*([0-9]{1,9}))"
     rb"(?=\r\n|\Z)"
 ).split
 _wait_line = re.compile(
@@ -72,8 +72,8 @@ _wait_line = re.compile(
 
 
 class SubmissionHead(NamedTuple):
-    """The parsed head of a submission: body length, Host header, API key and path. For a batch it
-    also has the idempotency key and whether the client prefers a minimal response."""
+    """The parsed head of a submission: body length, Host header, API key, path, idempotency key,
+    and whether the client prefers a minimal response."""
 
     length: int
     host: str
@@ -104,12 +104,7 @@ def parse_submission_head(head: bytes) -> SubmissionHead | None:
         first, key, length, second, other_key, other_length, third = parts
         key, length = key or other_key, length or other_length
         constant_fields = _parse_constant_part(first + second + third)
-        if (
-            constant_fields is None
-            or key is None
-            or length is None
-            or constant_fields[2] == JOBS_PATH
-        ):
+        if constant_fields is None or key is None or length is None:
             return None
         return SubmissionHead(int(length), *constant_fields, key.decode())
     if len(parts) != 4 or parts[2] is None:

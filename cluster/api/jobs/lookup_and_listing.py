@@ -205,12 +205,6 @@ async def fetch_job_response(services: Services, job_id: int) -> wire.JobView:
     return job_response(services, await find_job(services, job_id))
 
 
-def live_job_response(services: Services, job_id: int) -> wire.JobView | None:
-    """Returns the API representation of a job that is in the replicated state, or else None."""
-    view = views.job(services.raft.state, job_id)
-    return None if view is None else job_response(services, view)
-
-
 def job_response(services: Services, view: JobView) -> wire.JobView:
     live = services.live
     return render_job(view, live.progress(view.id), live.ends_ms(view.id))

@@ -16,6 +16,7 @@ from zlib import crc32
 
 import msgspec
 from msgspec import UNSET, Struct
+from msgspec.structs import replace
 
 from cluster.actors.proposals.quota_reservations import QuotaDemand
 from cluster.actors.services_for_api import Services
@@ -25,6 +26,7 @@ from cluster.api.http.minimal_http import BATCH_PATH, SUBMISSION_PATHS, Submissi
 from cluster.api.jobs.admission import quotas_of
 from cluster.api.jobs.declared_task_defaults import (
     DeclaredVariants,
+    absent_keys,
     are_defaults_cacheable,
     needs_payload,
     queue_with_key,
@@ -46,7 +48,9 @@ from cluster.machine.jobs.single_submissions import SingleJob
 from cluster.machine.task_declarations import Declarations
 from quorate.wire import decoders
 from quorate.wire.jobs import JobRequest
+from quorate.wire.key_paths import key_in
 from quorate.wire.parsing.encoded_attributes import EXPLICIT_NULL, NO_PAYLOAD, with_traceparent
+from quorate.wire.parsing.job_fields import KeyPaths
 from quorate.wire.parsing.name_validation import is_label
 from quorate.wire.parsing.nesting_depth import SHALLOW_BYTES
 from quorate.wire.parsing.stored_secret_references import EXPLICIT_SECRET
@@ -71,6 +75,7 @@ class ValidatedOptions(Struct, frozen=True, eq=False):
     key_names: list[str]  # as the request spells them
     notes: bytes  # of a job that has none of its own
     variants: DeclaredVariants  # If there are any, the job's queue depends on its unique key.
+    key_paths: KeyPaths  # the limit keys that come from each job's payload
 
 
 class ValidatedOptionsCache:
@@ -98,10 +103,11 @@ class ValidatedOptionsCache:
                 body.decode()  # The decoder does not check the text of a payload.
         except (ValueError, RecursionError):
             return None
-        if request.payload is UNSET or request.command is not None:
+        given_payload = request.payload
+        if given_payload is UNSET or request.command is not None:
             payload = definition_payload(request, self._services.settings)
         else:
-            payload, request.payload = bytes(request.payload), UNSET
+            payload, request.payload = bytes(given_payload), UNSET
             if payload == NO_PAYLOAD:
                 payload = EXPLICIT_NULL
         if request.traceparent is not None:
@@ -120,6 +126,7 @@ class ValidatedOptionsCache:
             or (plan.variants and self.is_key_taken(plan, unique_key))
         ):
             request.unique_key, request.keys = unique_key, keys
+            request.payload = given_payload
             if (plan := self._derive(principal, request, shared)) is None:
                 return None
 
@@ -128,6 +135,12 @@ class ValidatedOptionsCache:
         job = SingleJob(
             payload, head.request_key, fingerprint, ttl_ms, unique_key or "", plan.keys, plan.notes
         )
+        if plan.key_paths:
+            keys = {**(plan.request.keys or {}), **(keys or {})}
+            for name, paths in plan.key_paths.items():
+                if (value := key_in(payload, paths)) is None:
+                    return None  # The ordinary route warns of the missing key.
+                keys[name] = value
         if keys:
             job.keys = ()
             for at, key in enumerate(plan.keys):
@@ -154,7 +167,7 @@ class ValidatedOptionsCache:
             type(options) is not JobGroup
             or (key_set and key_set.wants)
             or not principal.sees(queue)
-            or needs_payload(services, given)
+            or needs_payload(services, request)
             or warnings_of(services, request)
         ):
             return None
@@ -162,11 +175,12 @@ class ValidatedOptionsCache:
             options,
             quotas_of(services, 1, {queue: 1}),
             self._stamp(principal, queue),
-            request,
+            replace(request, payload=UNSET),
             key_set.keys if key_set else (),
             sorted(request.keys or ()),
             notes_of(request),
             variants_for_unique_key(services, given),
+            {name: paths for name, paths in absent_keys(services, given).items() if paths},
         )
         if (
             not (given.run_at or options.run_at_ms or options.expires_at_ms or options.deadline_ms)

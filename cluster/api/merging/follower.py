@@ -24,6 +24,7 @@ from cluster.api.http.cluster_identity import ExpectedCluster, own_generation, o
 from cluster.api.http.fast_connection import ReplyCallback
 from cluster.api.http.forwarding import CONNECT_SECONDS, LEADERLESS_SECONDS, SUPERSEDED_SECONDS
 from cluster.api.http.minimal_http import (
+    JOBS_PATH,
     SubmissionHead,
     common_headers,
     http_response,
@@ -68,7 +69,7 @@ class SubmissionMerger:
         if link is None or len(link.unsent) >= UNSENT_FRAMES_MAX:
             return False
         checked = None
-        if head.request_key and not head.is_minimal:
+        if head.request_key and not head.is_minimal and head.path != JOBS_PATH:
             try:
                 checked = self._cache.check(principal, head, body)
             except Exception:

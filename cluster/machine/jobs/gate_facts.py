@@ -30,7 +30,8 @@ class GateFacts(NamedTuple):
 
 def gate_facts(state: State, queue: str, name: str) -> GateFacts:
     tables = state.tables
-    blocking = _blocking_kinds(state, limit_checks(tables, (queue, name)))
+    checks = limit_checks(tables, (queue, name))
+    blocking = _blocking_kinds(state, checks) if checks else ()
     return GateFacts(
         tables.workers.active.offers(queue, name), *tables.controls.pauses(queue, name),
         "queue" in blocking, "task" in blocking, "breaker" in blocking, "tenant" in blocking,
@@ -78,11 +79,12 @@ def add_gate_facts(state: State, views: list[JobView], *, also_waiting: bool = F
                 view.is_queue_full, view.is_name_full, view.is_broken,
                 view.is_tenant_full,
             ) = facts_by_lane[lane]  # fmt: skip
-            blocking = _blocking_kinds(
-                state, key_limit_checks(state.tables, subject_costs(view.keys))
-            )
-            view.is_key_full = "key" in blocking
-            view.is_broken = view.is_broken or "breaker" in blocking
+            if view.keys:
+                blocking = _blocking_kinds(
+                    state, key_limit_checks(state.tables, subject_costs(view.keys))
+                )
+                view.is_key_full = "key" in blocking
+                view.is_broken = view.is_broken or "breaker" in blocking
             if view.is_offered and (view.wants is not None or _has_restrictions(state)):
                 wants = view.wants or Wants()
                 cache_key = (*lane, wants)

@@ -97,6 +97,11 @@ def may_start(facts: GateInputs) -> bool:
     return next(blocking_gates(facts), None) is None
 
 
+@cache
+def first_blocking_gate(facts: GateInputs) -> str | None:
+    return next(blocking_gates(facts), None)
+
+
 def exhausted_resources(facts: GateInputs, holders: ResourceHolders) -> Iterator[ExhaustedResource]:
     """Yield the resources that waiting jobs keep from this job.
 

@@ -204,10 +204,8 @@ async def test_an_accepted_job_is_never_said_to_be_refused(
     async def unreadable(*asked: object) -> None:
         raise HistoryError("the disk fails")
 
-    monkeypatch.setattr(
-        "cluster.api.http.fast_connection_acceptor.live_job_response", lambda *asked: None
-    )
-    monkeypatch.setattr("cluster.api.jobs.lookup_and_listing.find_job", unreadable)
+    monkeypatch.setattr("cluster.machine.views.job", lambda *asked: None)
+    monkeypatch.setattr("cluster.api.jobs.lookup_and_listing._find", unreadable)
     for door in ("ordinary", "fast", "follower"):
         ((status, _, body),) = await doors.through(door, post())
         assert (status, b"outcome_unknown" in body) == (504, True), door

@@ -143,6 +143,50 @@ async def test_jobs_with_options_are_those_that_the_ordinary_server_creates(
     assert served.acceptor.submitted_total > 20
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("tenant", [None, "red"])
+async def test_the_route_for_one_job_answers_as_the_ordinary_server_does(
+    served: Served, tenant: str | None
+) -> None:
+    caller = await open_access(served)
+    if tenant:
+        caller, _ = await new_key(served, caller, tenant=tenant)
+    declared = {"keys": {"e": "0"}, "key_paths": {"c": [["order", "customer"]]}}
+    await ask(
+        served, "POST", "/v1/tasks", {"queues": ["default"], "tasks": {"u": declared}}, caller
+    )
+
+    async def answers(mark: str, *more: str) -> list[tuple[int, Any, Any]]:
+        rng = Random(0)
+        first_id = served.node.raft.state.next_job_id
+        found = []
+        for number in range(120):
+            job = {"name": rng.choice("tu"), "payload": {"order": {"customer": number % 9 or None}}}
+            job |= {name: rng.choice(some) for name, some in OPTIONS.items() if rng.random() < 0.2}
+            job |= rng.choice([{}, {"unique_key": f"{mark}{rng.randrange(4)}"}])
+            job |= rng.choice([{}, rng.choice(RARE_OPTIONS)])
+            key = rng.choice([(), (f"idempotency-key: {mark}:{rng.randrange(200)}",)])
+            for _ in range(rng.choice((1, 1, 2))):
+                client = await served.connect()
+                client.send(request("POST", "/v1/jobs", job, caller, *key, *more))
+                status, headers, answer = await client.answer()
+                client.close()
+                if status < 300:
+                    assert headers["Location"] == f"/v1/jobs/{answer.pop('job_id')}"
+                    answer["id"] = int(answer["id"]) - first_id
+                    answer["unique_key"] = (answer["unique_key"] or "").removeprefix(mark)
+                for name in answer:
+                    if name.endswith(("_at", "next_run", "public_id")):
+                        answer[name] = bool(answer[name])
+                found.append((status, sorted(headers), answer))
+        return found
+
+    fast = await answers("fast")
+    assert fast == await answers("slow", ORDINARY)
+    assert {status for status, _, _ in fast} >= {200, 201, 409, 422}
+    assert served.acceptor.submitted_total > 50
+
+
 async def test_a_plan_is_derived_once_for_each_task_and_key(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
