@@ -23,7 +23,7 @@ from cluster.machine.effects import Effects, EndedJobs, EndedRun, Finished
 from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage, SetRow
 from cluster.machine.jobs.lifecycle import STATUS
 from cluster.machine.jobs.links.commands import Needs
-from cluster.machine.jobs.storage.rows import JobTiming
+from cluster.machine.jobs.storage.rows import NO_TIMING, JobTiming
 from cluster.machine.shared_value_types import Attempt, JobSpec, text_length
 from cluster.machine.tables import Job, JobExtra, QueueRow, SpecRow
 from cluster.machine.workers.attempt_cost import Spent
@@ -116,7 +116,7 @@ class FinishedBatch:
         return [
             (job_id, extra.schedule_id, extra.nominal_ms, finished.finished_ms)
             for job_id, extra, finished in zip(self.ids, self.extras, self.finished, strict=True)
-            if extra is not None and extra.schedule_id
+            if extra is not None and extra.timing.schedule_id
         ]
 
     def cold_bytes(self, start: int, stop: int) -> int:
@@ -148,7 +148,7 @@ class FinishedBatch:
             "payload": read_all([job.payload for job in jobs]),
             "output": [each.output for each in finished],
         }
-        if _have_rare_fields(finished):
+        if _have_rare_fields(finished[:1]) or _have_rare_fields(finished):
             values |= _rare_columns(finished)
         extras = self.extras[start:stop]
         if not _all_none(extras):
@@ -169,7 +169,8 @@ class BatchPart(msgspec.Struct, gc=False):
         ids, rows, together = self.ids[start:stop], self.rows[start:stop], self.together
         if together is not None:
             outputs, needs = together.outputs[start:stop], together.needs[start:stop]
-            together = replace(together, ids=ids, outputs=outputs, needs=needs)
+            logs = together.logs[start:stop]
+            together = replace(together, ids=ids, outputs=outputs, needs=needs, logs=logs)
         return BatchPart(self.index, ids, rows, together)
 
     def representatives(self) -> tuple[Sequence[Finished], list[int]]:
@@ -189,6 +190,11 @@ class BatchPart(msgspec.Struct, gc=False):
         if self.together is None:
             return [each.output for each in self.rows]
         return self.together.outputs or [None] * len(self.ids)
+
+    def logs(self) -> Sequence[str]:
+        if self.together is None:
+            return [each.log for each in self.rows]
+        return self.together.logs or [""] * len(self.ids)
 
     def needs(self) -> Sequence[Needs | KeyRow | None]:
         if self.together is None:
@@ -245,6 +251,8 @@ class PartitionedBatch(FinishedBatch):
         values["payload"] = ConcatenatedBytes(b"".join(blobs), [*chain.from_iterable(lengths)])
         if any(part.together and part.together.outputs for part in parts):
             values["output"] = [*chain.from_iterable(part.outputs() for part in parts)]
+        if any(part.together and part.together.logs for part in parts):
+            values["log"] = [*chain.from_iterable(part.logs() for part in parts)]
         if any(part.together and part.together.needs for part in parts):
             values["needs"] = [needs_bytes(each) for part in parts for each in part.needs()]
         return values | {"job_id": self.ids[start:stop]}
@@ -370,6 +378,16 @@ def needs_bytes(needs: Needs | KeyRow | None) -> bytes:
     return _encode((needs.locks, needs.keys)) if isinstance(needs, Needs) else b""
 
 
+def _needs_column(needs: list[Needs | KeyRow | None]) -> list[bytes]:
+    """Returns `needs_bytes` for each job. Most jobs have one limit key, with the same name."""
+    if type(first := needs[0]) is KeyUsage:
+        values = [e.value for e in needs if type(e) is KeyUsage and e.name == first.name]
+        if len(values) == len(needs):
+            around = repeat(_needs_prefix_and_suffix(first.name))
+            return [*map(bytes.join, map(_encode, values), around)]
+    return [b"" if each is None else needs_bytes(each) for each in needs]
+
+
 @lru_cache(maxsize=1024)
 def _needs_prefix_and_suffix(key: str) -> tuple[bytes, bytes]:
     """Returns the constant prefix and suffix of the encoded `needs` field for jobs whose only limit
@@ -396,7 +414,7 @@ def size_bytes(finished: Sequence[Finished]) -> int:
     for rows, lazy_run in _segments(finished):
         if isinstance(lazy_run, EndedRun):
             size += lazy_run.some.payload_bytes(lazy_run.ids) + LAZY_ROW_BYTES * len(lazy_run.ids)
-            size += sum(map(len, filter(None, lazy_run.outputs)))
+            size += sum(map(len, filter(None, lazy_run.outputs))) + sum(map(len, lazy_run.logs))
         for each in rows:
             size += len(each.job.payload) + len(each.output or b"") + len(each.log) + ROW_BYTES
             if (extra := each.job.extra) is not None and extra.attempts:
@@ -433,7 +451,7 @@ def _collapse(values: list[Any]) -> list[Any]:
 
 
 def _all_none(values: list[Any]) -> bool:
-    return values.count(None) == len(values)
+    return not (values and values[0] is not None) and values.count(None) == len(values)
 
 
 def _have_rare_fields(finished: list[Finished]) -> bool:
@@ -449,14 +467,15 @@ def _have_rare_fields(finished: list[Finished]) -> bool:
 
 def _rare_columns(finished: list[Finished]) -> ColumnValues:
     values: ColumnValues = {
-        "error_type": [each.error_type for each in finished],
-        "error_message": [each.error_message for each in finished],
         "log": [each.log for each in finished],
-        "needs": [b"" if each.needs is None else needs_bytes(each.needs) for each in finished],
+        "needs": _needs_column([each.needs for each in finished]),
         "notes": [each.notes for each in finished],
-        "uses": [each.uses for each in finished],
-        "repeats": [int(each.is_repeat) for each in finished],
     }
+    if [e for e in finished if e.error_type or e.error_message or e.uses or e.is_repeat]:
+        values["error_type"] = [each.error_type for each in finished]
+        values["error_message"] = [each.error_message for each in finished]
+        values["uses"] = [each.uses for each in finished]
+        values["repeats"] = [int(each.is_repeat) for each in finished]
     spent = [each.spent for each in finished]
     if not _all_none(spent):
         for name in Spent.__struct_fields__:
@@ -465,12 +484,15 @@ def _rare_columns(finished: list[Finished]) -> ColumnValues:
 
 
 def _values_of_extras(extras: list[JobExtra]) -> ColumnValues:
-    return {
-        "schedule_id": [extra.schedule_id for extra in extras],
-        "nominal_ms": [extra.nominal_ms for extra in extras],
-        "unique_key": [extra.unique_key for extra in extras],
-        "expires_at_ms": [extra.expires_at_ms for extra in extras],
-        "deadline_ms": [extra.deadline_ms for extra in extras],
+    values: ColumnValues = {"unique_key": [extra.unique_key for extra in extras]}
+    if not [extra for extra in extras if extra.attempts or extra.timing is not NO_TIMING]:
+        return values
+    timings = [extra.timing for extra in extras]
+    return values | {
+        "schedule_id": [timing.schedule_id for timing in timings],
+        "nominal_ms": [timing.nominal_ms for timing in timings],
+        "expires_at_ms": [timing.expires_at_ms for timing in timings],
+        "deadline_ms": [timing.deadline_ms for timing in timings],
         "attempts": [_past_attempts(extra) if extra.attempts else () for extra in extras],
     }
 

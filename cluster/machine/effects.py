@@ -125,8 +125,8 @@ class SimilarJobs(Protocol):
 
 
 class EndedRun(Struct, frozen=True, gc=False):
-    """A lazy entry of `EndedJobs` for similar jobs that ended in the same way. `outputs` and
-    `needs` are empty if no job has any."""
+    """A lazy entry of `EndedJobs` for similar jobs that ended in the same way. `outputs`, `needs`
+    and `logs` are empty if no job has any."""
 
     some: SimilarJobs
     ids: Sequence[int]
@@ -137,9 +137,10 @@ class EndedRun(Struct, frozen=True, gc=False):
     error_message: str = ""
     spent: Spent | None = None  # per job
     needs: Sequence[KeyRow | None] = ()
+    logs: Sequence[str] = ()
 
     def first(self) -> Finished:
-        """Return the `Finished` of the first job, without its output and keys."""
+        """Return the `Finished` of the first job, without its output, keys and log."""
         job, errors = self.some.row(self.ids[0], self.state), (self.error_type, self.error_message)
         return Finished(job, self.finished_ms, None, *errors, spent=self.spent)
 
@@ -153,7 +154,7 @@ class EndedRun(Struct, frozen=True, gc=False):
 
     def each(self) -> list[Finished]:
         jobs, outputs = self.some.rows(self.ids, self.state), self.outputs or repeat(None)
-        texts = map(repeat, (self.error_type, self.error_message, ""))
+        texts = repeat(self.error_type), repeat(self.error_message), self.logs or repeat("")
         rest: tuple[Any, ...] = (self.needs or repeat(None), repeat(b""), repeat(self.spent))
         return [*map(Finished, jobs, repeat(self.finished_ms), outputs, *texts, *rest)]
 

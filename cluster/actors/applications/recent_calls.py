@@ -54,7 +54,11 @@ class RecentCalls:
             self._second = state.now_ms // 1_000
             self._seen.clear()
         keys = state.tables.job_keys
+        previous = None
         for job in jobs:
+            if job.spec_row is previous:
+                continue
+            previous = None if keys.sets_with_requirements else job.spec_row
             wants = keys.wants(job.id) if keys.sets_with_requirements else None
             kind = version_name, job.spec_row.spec, wants
             if kind not in self._seen:

@@ -154,10 +154,10 @@ class AssignmentSender:
         sendable = self._still_assigned(session, rows_of(jobs, self._raft.state))
         if len(sendable) < len(jobs) and (changed := self._cancelled_or_edited(session, jobs)):
             self._spawn(self._release(session.worker_id, changed))
-        have_extras = [job.extra for job in sendable].count(None) < len(sendable)
-        if have_extras:  # A unique key or earlier attempts do not change what is sent.
-            timings = [job.extra.timing for job in sendable if job.extra is not None]
-            have_extras = timings.count(NO_TIMING) < len(timings)
+        # A unique key or earlier attempts do not change what is sent.
+        have_extras = bool(
+            [job for job in sendable if job.extra is not None and job.extra.timing is not NO_TIMING]
+        )
         if have_extras and (stopping := [*filter(is_stopping, sendable)]):
             sendable = [job for job in sendable if not is_stopping(job)]
             self._spawn(self._release(session.worker_id, stopping))

@@ -213,18 +213,20 @@ class AssignedColumns(AssignedJobs):
 
 def _by_spec(jobs: Sequence[Job]) -> tuple[list[tuple[SpecRow, list[Job]]], Sequence[Job]]:
     """Return the large groups of jobs with the same spec, and the remaining jobs."""
-    if len(jobs) >= HOMOGENEOUS_MIN and [job.spec_row for job in jobs].count(
-        jobs[0].spec_row
-    ) == len(jobs):
-        return [(jobs[0].spec_row, [*jobs])], []
     groups: dict[int, list[Job]] = {}
+    spec_row = None
     for job in jobs:
-        groups.setdefault(id(job.spec_row), []).append(job)
+        if job.spec_row is not spec_row:
+            spec_row = job.spec_row
+            same_spec = groups.setdefault(id(spec_row), [])
+        same_spec.append(job)
     homogeneous = [
         (group[0].spec_row, group) for group in groups.values() if len(group) >= HOMOGENEOUS_MIN
     ]
     if not homogeneous:
         return [], jobs
+    if len(homogeneous) == len(groups):
+        return homogeneous, []
     return homogeneous, [job for job in jobs if len(groups[id(job.spec_row)]) < HOMOGENEOUS_MIN]
 
 

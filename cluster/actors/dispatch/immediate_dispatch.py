@@ -153,6 +153,8 @@ class ImmediateDispatch:
     def _assign_one_by_one(self, command: SubmitEach, reserved: dict[Session, int]) -> None:
         capacity, worker_ids, submission = self._registry.capacity, command.worker_ids, id(reserved)
         room = [0 if each.run_at_ms else self._room_for_new(each.spec) for each in command.options]
+        if not any(room):
+            return
         passed_over = 0  # Their keys may turn out to be free, so each of them keeps a slot.
         for place, job in zip(command.places, command.jobs, strict=True):
             session = None

@@ -275,7 +275,7 @@ class Acceptor:
         services, options, quotas = self._services, plan.options, plan.quotas
         if (
             capacity_error(services, options.spec.queue, 1)
-            or not store_keys(services, principal, options, job)
+            or not store_keys(services, principal, options, (job,))
             or (quotas and not services.quota_reservations.try_reserve(quotas))
         ):
             return False

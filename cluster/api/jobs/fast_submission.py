@@ -4,6 +4,7 @@ without aiohttp. Whatever has to wait for the history or for a quota is left to 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from operator import attrgetter
 from typing import TYPE_CHECKING, cast
 
@@ -29,7 +30,7 @@ from cluster.api.jobs.declared_task_defaults import (
 from cluster.api.jobs.many.batch_body import GroupedBatch, decode_batch
 from cluster.api.jobs.request_to_job_groups import group_jobs
 from cluster.api.jobs.submission_warnings import warnings_of
-from cluster.api.jobs.uncontested_keys import uncontested_key
+from cluster.api.jobs.uncontested_keys import uncontested_keys
 from cluster.api.jobs.write_route_helpers import fingerprint_of
 from cluster.machine.base.yielding_generators import run_if_no_yield, run_to_end
 from cluster.machine.command_results import Rejected, Submitted
@@ -43,19 +44,26 @@ if TYPE_CHECKING:
 
 HETEROGENEOUS_BYTES_MAX = 64 << 10  # A larger body takes the fast path only if it groups quickly.
 UNIQUE_JOBS_MAX = 200  # The ordinary route checks more unique keys than this faster.
+_unique_key_of = attrgetter("unique_key")
 _queue_of = attrgetter("spec.queue")
 
 
-def store_keys(services: Services, principal: Principal, options: JobGroup, job: SingleJob) -> bool:
-    """Puts a job's unique key and idempotency key into their stored form. Returns False if only the
-    ordinary route can do so."""
-    if job.unique_key:
-        if not (stored := uncontested_key(services, principal, options, job.unique_key)):
+def store_keys(
+    services: Services, principal: Principal, options: JobGroup, jobs: Sequence[SingleJob]
+) -> bool:
+    """Puts the unique keys and idempotency keys of one plan's jobs into their stored form. Returns
+    False, and changes nothing, if only the ordinary route can do so for one of the jobs."""
+    if jobs[0].unique_key:
+        stored = uncontested_keys(services, principal, options, [*map(_unique_key_of, jobs)])
+        if stored is None:
             return False
-        job.unique_key = stored
-    if job.request_key and (principal.queues or services.raft.state.tables.keys.limited):
+        for job, key in zip(jobs, stored, strict=True):
+            job.unique_key = key
+    if principal.queues or services.raft.state.tables.keys.limited:
         queues = (options.spec.queue,)
-        job.request_key = stored_request_key(services, job.request_key, job.fingerprint, queues)
+        for job in jobs:
+            if key := job.request_key:
+                job.request_key = stored_request_key(services, key, job.fingerprint, queues)
     return True
 
 
@@ -90,9 +98,9 @@ def read_batch(services: Services, principal: Principal, body: bytes) -> Grouped
         if keys := group.unique_keys:
             if pointer or len(grouped.accepted) > UNIQUE_JOBS_MAX:
                 return None
-            keys[:] = [uncontested_key(services, principal, group, key) for key in keys]
-            if "" in keys:
+            if (stored := uncontested_keys(services, principal, group, keys)) is None:
                 return None
+            keys[:] = stored
     return grouped
 
 

@@ -5,6 +5,9 @@
 
 from __future__ import annotations
 
+from itertools import repeat
+from operator import add
+
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import Principal
@@ -15,22 +18,29 @@ from cluster.machine.jobs.storage.submit_commands import ON_CONFLICT_CACHE, JobG
 from quorate.wire.parsing.encoded_attributes import SCOPE_SEPARATOR, queue_scoped_key, stored_key
 
 
-def uncontested_key(services: Services, principal: Principal, group: JobGroup, key: str) -> str:
-    """Returns the stored form of a unique key, or "" if the form depends on a job that holds the
+def uncontested_keys(
+    services: Services, principal: Principal, group: JobGroup, keys: list[str]
+) -> list[str] | None:
+    """Returns the stored forms of unique keys, or None if a form depends on a job that holds the
     key. `scope_unique_keys` then decides, which may have to read the history."""
     state, queue = services.raft.state, group.spec.queue
-    if state.level < LEVEL_13 or group.on_conflict == ON_CONFLICT_CACHE or SCOPE_SEPARATOR in key:
-        return ""
+    if state.level < LEVEL_13 or group.on_conflict == ON_CONFLICT_CACHE:
+        return None
+    if SCOPE_SEPARATOR in "".join(keys):
+        return None
     table, scope = state.tables.uniques, queue + SCOPE_SEPARATOR
-    wide = stored_key(key, group.spec.name)
+    wide = [*map(add, keys, repeat(stored_key("", group.spec.name)))]
+    scoped = [*map(add, repeat(scope), wide)]
     if principal.queues:
-        is_held = table.has(scope + key) or table.has(wide) or table.has(scope + wide)
-        return "" if is_held else scope + wide
-    if table.has(key):
-        return ""
+        forms = [*map(add, repeat(scope), keys)], wide, scoped
+        return None if any(map(table.has_any, forms)) else scoped
+    if table.has_any(keys):
+        return None
     if "." in queue and (tenant := services.data_keys.owner_of(queue)) != NO_TENANT:
-        others = [queue_scoped_key(each, wide) for each in other_queues(state, tenant, queue)]
-        return "" if table.has_any([wide, *others]) else scope + wide
-    if wide in table.plain and (has_tenants(state) or services.data_keys.is_on):
-        return ""
-    return "" if table.has(scope + wide) else wide
+        queues = other_queues(state, tenant, queue)
+        others = [queue_scoped_key(each, key) for each in queues for key in wide]
+        return None if table.has_any(wide + others) else scoped
+    is_held = not table.plain.keys().isdisjoint(wide)
+    if is_held and (has_tenants(state) or services.data_keys.is_on):
+        return None
+    return None if table.has_any(scoped) else wide

@@ -215,11 +215,13 @@ class _Stream:
         """Puts the jobs' keys into their stored form, and returns the positions of the jobs for
         which that is possible without the ordinary route."""
         services, cache = self._services, self._acceptor.options_cache
+        if not plan.variants and store_keys(services, principal, plan.options, part.jobs):
+            return range(len(part.jobs))
         return [
             position
             for position, job in enumerate(part.jobs)
             if not (plan.variants and cache.is_key_taken(plan, job.unique_key))
-            and store_keys(services, principal, plan.options, job)
+            and store_keys(services, principal, plan.options, (job,))
         ]
 
     def _on_submitted(

@@ -128,7 +128,9 @@ class ResultCommitter:
 
     def _build_report(self, successes: Completed) -> CompletionReport:
         """Builds a report whose callback is this committer, so `on_applied` follows the commit."""
-        logs = successes.logs and [frame_codec.truncate_log(text) for text in successes.logs]
+        logs = successes.logs
+        if logs and sum(map(len, filter(None, logs))) > frame_codec.LOG_CHARACTERS_MAX:
+            logs = [frame_codec.truncate_log(text) for text in logs]
         return CompletionReport(
             self._worker_id, successes.job_ids, successes.attempts, successes.outputs, logs, self
         )

@@ -8,6 +8,7 @@ false positives are possible. A chunk without notes has no index row.
 from __future__ import annotations
 
 import sqlite3
+import struct
 import zlib
 from collections.abc import Iterable
 
@@ -28,14 +29,14 @@ def write(db: sqlite3.Connection, chunk_id: int, notes: Iterable[bytes]) -> None
     """Indexes the notes of a chunk's jobs in the open transaction."""
     texts = {*notes} - {b""}
     if texts:
-        terms = sorted({*map(_hash_term, index_terms(texts))})
-        hashes = b"".join(terms) if len(terms) * HASH_BYTES <= BYTES_MAX else None
+        terms = index_terms(texts)
+        hashes = _hashes(terms) if len(terms) * HASH_BYTES <= BYTES_MAX else None
         db.execute("INSERT INTO noted VALUES (?, ?)", (chunk_id, hashes))
 
 
 def condition(search: Search) -> tuple[str, list[bytes]]:
     """Returns a SQL condition, with its arguments, for chunks that may have matching notes."""
-    terms = [_hash_term(term) for term in search.terms]
+    terms = [_hashes([term]) for term in search.terms]
     match_sql = " AND ".join(["1", *["instr(noted.said, ?) > 0"] * len(terms)])
     return (
         "EXISTS (SELECT 1 FROM noted WHERE noted.id = chunk.id"
@@ -43,5 +44,9 @@ def condition(search: Search) -> tuple[str, list[bytes]]:
     ), terms
 
 
-def _hash_term(term: str) -> bytes:
-    return zlib.crc32(term.encode()).to_bytes(4, "big")[:HASH_BYTES]
+def _hashes(terms: Iterable[str]) -> bytes:
+    """Returns the first three bytes of each term's checksum, in ascending order."""
+    checksums = sorted(map(zlib.crc32, map(str.encode, terms)))
+    packed = bytearray(struct.pack(f">{len(checksums)}I", *checksums))
+    del packed[HASH_BYTES :: HASH_BYTES + 1]
+    return bytes(packed)

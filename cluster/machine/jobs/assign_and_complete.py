@@ -16,7 +16,7 @@ from cluster.machine.commands import AssignJobs, AssignMany, CompleteJobs, Compl
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle, per_job_cost_totals
 from cluster.machine.jobs.ending.cancel_while_running import record_stopped
-from cluster.machine.jobs.ending.side_data_for_history import needs_lookup, take_notes
+from cluster.machine.jobs.ending.side_data_for_history import needs_lookup
 from cluster.machine.jobs.has_side_table_entries import has_any
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import release_unique
 from cluster.machine.jobs.storage import bulk_fast_paths
@@ -104,8 +104,6 @@ def _complete_and_clean_up(
     jobs, ids, counts, refused = _remove_completed(state, command, worker_ids, effects)
     tables = state.tables
     # These tables belong to optional features. An ordinary job is in none of them.
-    if has_any(tables.job_notes.by_job, ids):
-        take_notes(tables, effects.jobs_finished, len(jobs))
     if has_any(tables.checkpoints.states, ids):
         for job in jobs:
             tables.checkpoints.drop(job.id)

@@ -138,6 +138,12 @@ class _Admission:
             not tables.breakers.open and not limits.keys_with_rate_or_pause
         )
 
+    def has_rate_limit(self, lane: tuple[str, str]) -> bool:
+        """Return whether the lane's starts are recorded. Each record also prunes the table, so
+        admitting such rows together would leave another state than admitting one after another."""
+        checks = limit_checks(self._tables, lane) if self._has_lane_limits else ()
+        return any(check.limit.rate.count for check in checks)
+
     def admits(self, job: Job, worker_id: int) -> bool:
         """Admit one job. Its lane is checked only once if no limit or pause concerns the lane."""
         lane, row = job.spec_row.lane, self._key_rows.get(job.id)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
@@ -46,8 +46,11 @@ def create_job(state: State, options: JobGroup, payload: bytes, effects: Effects
     return job
 
 
-def create_group(state: State, group: JobGroup, effects: Effects) -> range:
-    """Create all jobs of a group; they share a spec, a due time and one timer."""
+def create_group(
+    state: State, group: JobGroup, effects: Effects, extras: Iterable[JobExtra | None] | None = None
+) -> range:
+    """Create all jobs of a group; they share a spec, a due time and one timer. With `extras`, each
+    job gets its own row with one of them, and the group must have several jobs of one priority."""
     tables, now_ms = state.tables, state.now_ms
     first_id, count = state.next_job_id, len(group.payloads)
     ids = range(first_id, first_id + count)
@@ -66,9 +69,12 @@ def create_group(state: State, group: JobGroup, effects: Effects) -> range:
     job_state = lifecycle.READY if is_due else lifecycle.SCHEDULED
     tables.count_by_spec(spec_row, job_state, count)
     due_ms = now_ms if is_due else group.run_at_ms
-    entries = create_delay_discard.create(
-        state, Job(first_id, spec_row, b"", job_state, now_ms, due_ms), group.payloads, effects
-    )
+    template = Job(first_id, spec_row, b"", job_state, now_ms, due_ms)
+    entries: Sequence[JobEntry]
+    if extras is None:
+        entries = create_delay_discard.create(state, template, group.payloads, effects)
+    else:
+        entries = create_delay_discard.create_rows(state, template, group.payloads, extras)
     if is_due:
         effects.jobs_ready += entries
     else:

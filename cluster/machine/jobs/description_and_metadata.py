@@ -9,8 +9,8 @@ from __future__ import annotations
 import re
 from array import array
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator
-from itertools import accumulate, chain, islice
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate, chain, islice, repeat
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
@@ -116,9 +116,9 @@ class Search(Struct, frozen=True, gc=False):
 def index_terms(texts: Iterable[bytes]) -> set[str]:
     """Return the index terms of these notes: words, and metadata pairs joined by a line break."""
     notes = _decode_all(b"[%b]" % b",".join(texts))
-    pairs = {*chain.from_iterable([each.metadata.items() for each in notes])}
+    pairs = chain.from_iterable([each.metadata.items() for each in notes])
     words = [split_search_words(each.description) for each in notes if each.description]
-    return {f"{name}\n{value}" for name, value in pairs}.union(*words)
+    return {*map("\n".join, pairs), *chain.from_iterable(words)}
 
 
 class NotedJob(Struct, array_like=True, frozen=True, gc=False):
@@ -208,6 +208,11 @@ class JobNotes:
         """Remove and return a job's notes."""
         stored = self.by_job.pop(job_id, b"")
         return stored if isinstance(stored, bytes) else self._read(stored, job_id)
+
+    def take_each(self, job_ids: Sequence[int]) -> list[bytes]:
+        """Do `take` for each of these jobs."""
+        pairs = zip(map(self.by_job.pop, job_ids, repeat(b"")), job_ids, strict=True)
+        return [each if isinstance(each, bytes) else self._read(each, i) for each, i in pairs]
 
     def matching_ids(self, search: Search, before_id: int) -> Iterator[list[int]]:
         """Yield the matching job ids below `before_id` in descending order, in chunks that may be

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import partial
+from itertools import compress, repeat
 
 from msgspec.structs import replace
 
@@ -35,7 +36,7 @@ from cluster.machine.jobs.create_cancel_expire import cancel_one, create_group, 
 from cluster.machine.jobs.keys import unique_and_idempotency_keys
 from cluster.machine.jobs.keys.in_order_and_debounce import replace_waiting_job, submit_in_order
 from cluster.machine.jobs.keys.key_table import UniqueRecord
-from cluster.machine.jobs.keys.request_runs import remember_if_all_new
+from cluster.machine.jobs.keys.request_runs import are_unique_keys_free, remember_if_all_new
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import forms_in_use
 from cluster.machine.jobs.single_submissions import RUN_JOBS_MIN, SingleJob, SubmitEach
 from cluster.machine.jobs.storage import bulk_fast_paths
@@ -127,21 +128,62 @@ def submit_each(state: State, command: SubmitEach, effects: Effects) -> Yielding
 def _submit_runs(
     state: State, command: SubmitEach, results: list[Submitted | Rejected], effects: Effects
 ) -> Yielding[None]:
-    """Append each request's result. A run of new requests whose jobs differ only in their payloads
-    is created as one group, so that it is stored and dispatched like a batch."""
+    """Append each request's result. A run of new requests is created as one group, so that it is
+    stored and dispatched like a batch."""
     for options, jobs in command.runs():
-        if (
-            len(jobs) >= RUN_JOBS_MIN
-            and not [job for job in jobs if job.unique_key or job.keys or job.notes]
-            and remember_if_all_new(state, jobs)
-        ):
-            group = replace(options, payloads=[job.payload for job in jobs], unique_keys=None)
-            results += [Submitted(job_id, 1) for job_id in create_group(state, group, effects)]
+        if len(jobs) >= RUN_JOBS_MIN and (created := _submit_run(state, options, jobs, effects)):
+            results += created
             continue
         for job in jobs:
             results.append(_submit_single(state, options, job, effects))
             if not len(results) % CREATIONS_PER_YIELD:
                 yield
+
+
+def _submit_run(
+    state: State, options: JobGroup, jobs: list[SingleJob], effects: Effects
+) -> list[Submitted]:
+    """Return the results of these requests. Return [], and change nothing, unless all are new."""
+    group = replace(options, payloads=[job.payload for job in jobs], unique_keys=None)
+    if not (jobs[0].unique_key or [j for j in jobs if j.unique_key or j.keys or j.notes]):
+        is_new = remember_if_all_new(state, jobs)
+        return [*map(Submitted, create_group(state, group, effects), repeat(1))] if is_new else []
+    unique_keys = [job.unique_key for job in jobs]
+    if not (
+        state.uses_fast_paths
+        and (not any(unique_keys) or _may_create_together(state, group, unique_keys))
+        and remember_if_all_new(state, jobs)
+    ):
+        return []
+    if unique_keys[0]:
+        ids = _create_with_free_keys(state, group, unique_keys, effects)
+        results = [Submitted(job_id, 1, [job_id]) for job_id in ids]
+    else:  # They get rows, because `ready_individually` must give what earlier releases gave.
+        ids = [*create_group(state, group, effects, repeat(None))]
+        results = [Submitted(job_id, 1) for job_id in ids]
+    state.tables.job_keys.add_each(ids, [job.keys for job in jobs])
+    notes = [job.notes for job in jobs]
+    state.tables.job_notes.by_job.update(compress(zip(ids, notes, strict=True), notes))
+    return results
+
+
+def _may_create_together(state: State, group: JobGroup, keys: list[str]) -> bool:
+    return (
+        len(keys) >= RUN_JOBS_MIN
+        and state.uses_fast_paths
+        and type(group) is JobGroup
+        and group.on_conflict not in IN_ORDER_POLICIES
+        and are_unique_keys_free(state, group.spec.queue, keys)
+    )
+
+
+def _create_with_free_keys(
+    state: State, group: JobGroup, keys: list[str], effects: Effects
+) -> list[int]:
+    extras = map(JobExtra, keys, repeat(shared_number(group.unique_ttl_ms)))
+    ids = [*create_group(state, group, effects, extras)]
+    state.tables.uniques.plain.update(zip(keys, map(UniqueRecord, ids, repeat(0)), strict=True))
+    return ids
 
 
 def _submit_single(
@@ -191,16 +233,22 @@ def _assign_new(
 def _create_unique(
     state: State, group: JobGroup, ids: list[int], effects: Effects
 ) -> Yielding[None]:
-    """Create jobs one by one under their unique keys, and append their ids to `ids` (0:
-    refused)."""
+    """Create jobs under their unique keys, and append their ids to `ids` (0: refused)."""
     assert group.unique_keys is not None
     keys = group.unique_keys
     if state.tables.keys.limited:
         keys = forms_in_use(state, group.spec.queue, keys)
-    for count, (key, payload) in enumerate(zip(keys, group.payloads, strict=True), 1):
-        if count % CREATIONS_PER_YIELD == 0:
+    for start in range(0, len(keys), CREATIONS_PER_YIELD):
+        if start:
             yield
-        ids.append(_create_one_unique(state, group, key, payload, effects))
+        part = keys[start : start + CREATIONS_PER_YIELD]
+        payloads = group.payloads[start : start + CREATIONS_PER_YIELD]
+        if _may_create_together(state, group, part):
+            same = replace(group, payloads=payloads, unique_keys=None)
+            ids += _create_with_free_keys(state, same, part, effects)
+            continue
+        for key, payload in zip(part, payloads, strict=True):
+            ids.append(_create_one_unique(state, group, key, payload, effects))
 
 
 def _create_one_unique(

@@ -23,8 +23,8 @@ from cluster.actors.dispatch.queues.lanes import READY, Lane, Line
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.queue_position import is_still_in_lane, jobs_before
 from cluster.machine.jobs.keys.limit_key_table import KeyRow
-from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey, QueueEntry
-from cluster.machine.tables import Job
+from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey, QueueEntry, to_queue_entry
+from cluster.machine.tables import Job, JobEntry
 from cluster.machine.workers.job_requirements import Wants
 
 STALE_MIN = 1_024
@@ -161,6 +161,14 @@ class KeyedLane:
             self._add_to_lines(entry)
         else:
             self.fifo.add(entry)
+
+    def add_all(self, priority: int, entries: Sequence[JobEntry | QueueEntry]) -> None:
+        """Do `add` for many entries of one priority."""
+        if self.fair_by and not self.fifo:
+            for entry in entries:
+                self._add_to_lines(to_queue_entry(entry))
+        else:
+            self.fifo.add_all(priority, entries)
 
     def _add_to_lines(self, entry: QueueEntry) -> None:
         for row, part in entry.parts(self.context.keys_by_job.get):

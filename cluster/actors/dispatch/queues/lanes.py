@@ -17,6 +17,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage.waiting_job_ranges import (
     HeadKey,
     QueueEntry,
+    front_ids,
     split_off,
     sub_span,
     take_front,
@@ -226,9 +227,9 @@ class Lane(Line):
         return self.level(priority)
 
     def next_ids(self, head: HeadKey, bound: HeadKey | None, count: int) -> Sequence[int]:
-        """Return the ids of the first job, `head`, and of the jobs in its entry that `take` would
-        take with it."""
-        return self.first_level(head[0])[0].next_ids(head, bound, count)
+        """Return the ids of the first job, `head`, and of some jobs that `take` would take
+        next."""
+        return front_ids(self.first_level(head[0]), head, bound, count)
 
     def move_first(self, priority: float, end: int) -> QueueEntry:
         """Remove and return those jobs of a level's first entry whose ids are below `end`."""

@@ -40,6 +40,7 @@ from cluster.machine.jobs.keys.limit_key_table import JobKey, JobKeys, KeyRow, s
 from cluster.machine.jobs.storage.waiting_job_ranges import (
     HeadKey,
     QueueEntry,
+    surely_all_in,
     surely_none_in,
     to_queue_entry,
 )
@@ -64,6 +65,7 @@ __all__ = ["Lane", "ReadyQueues"]
 
 READY = lifecycle.READY
 Names = Sequence[str]
+KEYED_ADD_THRESHOLD = 16  # Like the next threshold, for jobs with keys.
 BULK_ADD_THRESHOLD = 100  # Larger batches are added by spec instead of one by one.
 SUBMISSION_ORDERS_MAX = 10_000  # Bounds a set of queues, whose names users choose.
 LANES_KEPT_MIN = 1_000  # Above this many lanes, the empty ones are dropped.
@@ -379,11 +381,18 @@ class ReadyQueues:
         if self._held:
             entries = [each for each in entries if not self._add_if_held(each)]
         if len(entries) > BULK_ADD_THRESHOLD and (not keyed or surely_none_in(keyed, entries)):
-            levels: dict[tuple[tuple[str, str], int], list[NewlyReadyEntry]] = {}
-            for spec_row, same_spec in groupby(entries, key=spec_row_of):
-                levels.setdefault((spec_row.lane, spec_row.spec.priority), []).extend(same_spec)
-            for (key, priority), level_entries in levels.items():
+            for (key, priority), level_entries in _by_level(entries).items():
                 self._lane(key).add_all(priority, level_entries)
+            return
+        if (
+            len(entries) > KEYED_ADD_THRESHOLD
+            and keyed
+            and not self._keys.sets_with_requirements
+            and surely_all_in(keyed, entries)
+        ):
+            waiting = [entry for entry in entries if entry.state == READY]
+            for (key, priority), level_entries in _by_level(waiting).items():
+                self._keyed_lane(key, None).add_all(priority, level_entries)
             return
         for entry in entries:
             if entry.state != READY:
@@ -635,3 +644,13 @@ class ReadyQueues:
                 levels.setdefault((job.spec_row.lane, job.spec_row.spec.priority), []).append(job)
         for (key, priority), taken in levels.items():
             self._lane(key).put_back(priority, taken)
+
+
+def _by_level(
+    entries: Sequence[NewlyReadyEntry],
+) -> dict[tuple[tuple[str, str], int], list[NewlyReadyEntry]]:
+    """Group entries by their lane and priority."""
+    levels: dict[tuple[tuple[str, str], int], list[NewlyReadyEntry]] = {}
+    for spec_row, same_spec in groupby(entries, key=spec_row_of):
+        levels.setdefault((spec_row.lane, spec_row.spec.priority), []).extend(same_spec)
+    return levels

@@ -24,14 +24,6 @@ def with_side_data(tables: Tables, finished: Finished) -> Finished:
     return replace(finished, needs=needs, notes=notes) if notes or needs is not None else finished
 
 
-def take_notes(tables: Tables, finished: list[Finished], count: int) -> None:
-    """Move the notes of the last `count` finished jobs from the table into their effects."""
-    start = len(finished) - count
-    for index, entry in enumerate(finished[start:], start):
-        if notes := tables.job_notes.take(entry.job.id):
-            finished[index] = replace(entry, notes=notes)
-
-
 def needs_of(tables: Tables, job_id: int) -> Needs | KeyRow | None:
     lock_row, key_row = tables.lock_queues.get(job_id), tables.job_keys.jobs.get(job_id)
     if lock_row is None:

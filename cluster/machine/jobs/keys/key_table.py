@@ -18,8 +18,7 @@ from bisect import bisect_left, insort
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache, partial
-from hashlib import blake2s
-from itertools import chain
+from itertools import accumulate, chain
 from typing import Any, Generic, TypeVar
 
 import msgspec
@@ -41,6 +40,7 @@ PAGES_PER_YIELD = 8
 _SHARD_MASK = (1 << 10) - 1
 _PAGE_MASK = (1 << 32) - 1  # An entry of the index is 32 bits of the hash, then the page's number.
 _TAG_MASK = _PAGE_MASK << 32
+_TAG_SHIFT = 22  # The tag has the bits that follow those of the shard.
 
 
 class KeyRecord(Struct, array_like=True, gc=False):
@@ -98,8 +98,9 @@ class Page(Struct, gc=False):
     set_back_ms: int = 0
 
 
-def _hash(key: str) -> int:
-    return int.from_bytes(blake2s(key.encode(errors="replace"), digest_size=8).digest())
+# Python's hash differs between processes. That is safe here alone: it only chooses which pages a
+# lookup reads, and never its result.
+_hash: Callable[[str], int] = hash
 
 
 def _encode(content: object) -> bytes:
@@ -155,18 +156,15 @@ class KeyTable(Generic[R]):
         found = self._find(key)
         return None if found is None else found[2]
 
-    def has(self, key: str) -> bool:
-        """Return `has_any` for one key."""
-        if key in self.plain or key in self._buffer:
-            return True
-        return (SCOPE_SEPARATOR in key, "\n" in key) in self._paged_forms and key in self
-
     def has_any(self, keys: list[str]) -> bool:
         """Return whether one of the keys is stored. Pages are skipped if none has such a form."""
         if not (self.plain.keys().isdisjoint(keys) and self._buffer.keys().isdisjoint(keys)):
             return True
-        may_be_paged = bool(self.pages) and not self._paged_forms.isdisjoint(key_forms(keys))
-        return may_be_paged and any(map(self._find, keys))
+        for has_scope, has_task in self._paged_forms if self.pages else ():
+            for key in keys:
+                if (SCOPE_SEPARATOR in key) is has_scope and ("\n" in key) is has_task:
+                    return any(map(self._find, keys))
+        return False
 
     def items(self) -> Iterator[tuple[str, R]]:
         """Yield all keys with their records. This reads every page."""
@@ -192,7 +190,8 @@ class KeyTable(Generic[R]):
     def _find(self, key: str) -> tuple[int, int, R] | None:
         """Return the number of the key's page, its position there, and its record."""
         hashed = _hash(key)
-        shard, tag = self._index.get(hashed & _SHARD_MASK, ()), hashed & _TAG_MASK
+        shard = self._index.get(hashed & _SHARD_MASK, ())
+        tag = hashed << _TAG_SHIFT & _TAG_MASK
         at = bisect_left(shard, tag)
         while at < len(shard) and (number := shard[at] - tag) <= _PAGE_MASK:
             page = self.pages[number]
@@ -214,7 +213,13 @@ class KeyTable(Generic[R]):
         return [(keys[position], records[position]) for position in _positions(page.live)]
 
     def _sorted_buffer(self) -> list[tuple[str, R]]:
-        return sorted(self._buffer.items(), key=lambda item: (item[1].expires_ms, item[0]))
+        return [*zip(*self._buffer_columns(), strict=True)]
+
+    def _buffer_columns(self) -> tuple[list[str], list[R]]:
+        """Return the buffer's keys and records, sorted by expiry and then by key."""
+        expiry = {key: record.expires_ms for key, record in self._buffer.items()}
+        keys = sorted(sorted(expiry), key=expiry.__getitem__)
+        return keys, [*map(self._buffer.__getitem__, keys)]
 
     # -- changing --------------------------------------------------------------------------------
 
@@ -237,6 +242,18 @@ class KeyTable(Generic[R]):
         if self.plain.pop(key, None) is None:
             self._discard_packed(key)
         self._add_to_buffer(key, record)
+
+    def pack_new(self, keys: list[str], records: list[R]) -> None:
+        """Do `pack` for distinct keys that are not stored. Each record must have the weight 1."""
+        start = 0
+        while start < len(keys):
+            end = min(start + BUFFER_WEIGHT - self._buffer_weight, len(keys))
+            self._buffer.update(zip(keys[start:end], records[start:end], strict=True))
+            self._buffer_weight += end - start
+            self.packed_count += end - start
+            if self._buffer_weight >= BUFFER_WEIGHT:
+                self._flush()
+            start = end
 
     def expire(self, until_ms: int) -> Yielding[None]:
         """Remove the packed keys that expire by `until_ms`."""
@@ -286,17 +303,19 @@ class KeyTable(Generic[R]):
             self._flush()
 
     def _flush(self) -> None:
-        items = self._sorted_buffer()
+        keys, records = self._buffer_columns()
+        weight_before: Sequence[int] = range(len(keys) + 1)
+        if self._buffer_weight > len(keys):
+            weight_before = [*accumulate([record.weight for record in records], initial=0)]
         self._buffer, self._buffer_weight = {}, 0
-        self.packed_count -= len(items)
-        start = weight = 0
-        for end, (_, record) in enumerate(items, 1):
-            weight += record.weight
-            if weight >= PAGE_WEIGHT or end == len(items):
-                keys, records = zip(*items[start:end], strict=True)
-                live = (1 << len(keys)) - 1
-                self._add_page(Page(_encode((keys, records)), live, records[0].expires_ms), keys)
-                start, weight = end, 0
+        self.packed_count -= len(keys)
+        start = 0
+        while start < len(keys):
+            end = min(bisect_left(weight_before, weight_before[start] + PAGE_WEIGHT), len(keys))
+            data = _encode((keys[start:end], records[start:end]))
+            live = (1 << end - start) - 1
+            self._add_page(Page(data, live, records[start].expires_ms), keys[start:end])
+            start = end
 
     def _add_page(self, page: Page, live_keys: Sequence[str]) -> None:
         self._paged_forms.update(key_forms(live_keys))
@@ -308,7 +327,7 @@ class KeyTable(Generic[R]):
         self.packed_count += page.live.bit_count()
         self._by_expiry.add((page.expires_ms, number))
         for hashed in map(_hash, live_keys):
-            insort(index[hashed & _SHARD_MASK], hashed & _TAG_MASK | number)
+            insort(index[hashed & _SHARD_MASK], hashed << _TAG_SHIFT & _TAG_MASK | number)
 
     def _remove_from(
         self, number: int, is_removed: Callable[[str, R], bool], *, dissolves: bool = False
@@ -322,7 +341,7 @@ class KeyTable(Generic[R]):
         for at in live if dissolves else {*live}.difference(kept):
             hashed = _hash(keys[at])
             shard = self._index[hashed & _SHARD_MASK]
-            del shard[bisect_left(shard, hashed & _TAG_MASK | number)]
+            del shard[bisect_left(shard, hashed << _TAG_SHIFT & _TAG_MASK | number)]
             if not shard:
                 del self._index[hashed & _SHARD_MASK]
             page.live ^= 1 << at
@@ -347,7 +366,7 @@ class KeyTable(Generic[R]):
                 yield is_unique, PageEntry(bytes(page.data), live, page.set_back_ms)
 
         def of_buffer(_buffers: object) -> Iterator[tuple[bool, PageEntry]]:
-            yield is_unique, PageEntry(_encode([*zip(*self._sorted_buffer(), strict=True)]))
+            yield is_unique, PageEntry(_encode(self._buffer_columns()))
 
         buffers = [{0: self._buffer}] if self._buffer else []
         return [ValueRecords([self.pages], of_pages), ValueRecords(buffers, of_buffer)]

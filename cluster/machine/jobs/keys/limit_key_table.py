@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain, filterfalse, repeat
+from itertools import chain, compress, repeat
 from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, Struct
@@ -190,9 +190,7 @@ class UsageByValue(dict[str, KeyUsage]):
 
     def all_of(self, values: Sequence[str]) -> list[KeyRow]:
         """Return the `KeyUsage` of each value, creating the missing ones."""
-        new = list(filterfalse(self.__contains__, dict.fromkeys(values)))
-        self.update(zip(new, map(KeyUsage, repeat(self.name), new), strict=True))
-        return list(map(self.__getitem__, values))
+        return list(map(self.setdefault, values, map(KeyUsage, repeat(self.name), values)))
 
 
 class JobKeys:
@@ -317,6 +315,17 @@ class JobKeys:
         row = self.jobs[job_id] = values.setdefault(key.value, KeyUsage(values.name, key.value))
         row.jobs += 1
 
+    def add_each(self, job_ids: Sequence[int], keys: Sequence[tuple[JobKey, ...]]) -> None:
+        """Do `add` for each of these jobs that has keys."""
+        if {*map(len, keys)} == {1}:
+            name = keys[0][0].name
+            values = [key.value for (key,) in keys if key.name == name and key.cost == 1]
+            if len(values) == len(keys):
+                self.attach_all(job_ids, self.rows_of((name,), (values,)))
+                return
+        for job_id, own in compress(zip(job_ids, keys, strict=True), keys):
+            self.add(job_id, own)
+
     def attach(self, job_id: int, row: KeyRow) -> None:
         row.jobs += 1
         self.jobs[job_id] = row
@@ -327,7 +336,7 @@ class JobKeys:
         self.put(job_id, keys)
         self._release_row(old)
 
-    def attach_all(self, job_ids: range, rows: Sequence[KeyRow]) -> None:
+    def attach_all(self, job_ids: Sequence[int], rows: Sequence[KeyRow]) -> None:
         """Attach rows to many jobs that have no keys yet."""
         self.jobs.update(zip(job_ids, rows, strict=True))
         for row in rows:
@@ -404,23 +413,24 @@ class JobKeys:
     def complete(self, jobs: Iterable[Job]) -> None:
         """Lower the running counts of completed jobs and remove their keys. This does what `end`
         and `drop` do, inlined for speed."""
-        take, freed, forget = self.jobs.pop, self.freed, self._forget
+        take, freed = self.jobs.pop, self.freed
         for job in jobs:
             row = take(job.id, None)
             if row is None:
                 continue
             if type(row) is KeyUsage:
                 row.running -= 1
+                row.jobs -= 1
                 freed.append(row)
+                if not (row.jobs or row.sets):
+                    self._drop_usage(row)
             else:
                 if row.wants is not None:
                     self.reservations.reserve(job.worker_id, row.wants, -1)
                 for usage in row.places:
                     usage.running -= 1
                 freed += row.places
-            row.jobs -= 1
-            if not row.jobs:
-                forget(row)
+                self._release_row(row)
 
     def count(self, tables: Tables) -> None:
         """Rebuild the running counts and resource reservations after loading a snapshot."""

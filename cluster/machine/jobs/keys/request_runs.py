@@ -1,21 +1,34 @@
-"""Stores the idempotency keys of a run of single submissions in one step."""
+"""Stores and releases the keys of a run of jobs in one step. Each function leaves the same state as
+the functions of `unique_and_idempotency_keys` do for one job after the other."""
 
 from __future__ import annotations
 
-from cluster.machine.jobs.keys.key_table import KeyRecord
+from collections import deque
+from itertools import repeat
+from typing import TYPE_CHECKING, Any
+
+from cluster.machine.base.feature_levels import LEVEL_13
+from cluster.machine.jobs.keys.key_table import KeyRecord, UniqueRecord
 from cluster.machine.jobs.keys.outbox_deduplication import NUMBERED_PREFIX
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
     PACKED_LIFETIME_MS,
     REQUEST,
-    keep_until_expiry,
+    UNIQUE,
+    forms_in_use,
+    release_unique,
 )
-from cluster.machine.jobs.single_submissions import SingleJob
-from cluster.machine.state import State
+from quorate.wire.parsing.encoded_attributes import SCOPE_SEPARATOR
+
+if TYPE_CHECKING:
+    from cluster.machine.jobs.single_submissions import SingleJob
+    from cluster.machine.jobs.storage.rows import JobExtra
+    from cluster.machine.state import State
 
 
 def remember_if_all_new(state: State, jobs: list[SingleJob]) -> bool:
     """Do `remember_request` for requests whose jobs will get the next ids. Return False, and store
-    nothing, unless their keys are all ordinary, distinct and unknown, and have the same TTL."""
+    nothing, unless their keys are all ordinary, distinct and unknown, and have the same TTL.
+    Either all of the jobs have a unique key, or none has."""
     ttl_ms, table = jobs[0].request_ttl_ms, state.tables.requests
     expires_ms = max(state.now_ms + ttl_ms, 1)
     records = {
@@ -28,10 +41,51 @@ def remember_if_all_new(state: State, jobs: list[SingleJob]) -> bool:
     keys = [*records]
     if len(keys) < len(jobs) or NUMBERED_PREFIX in "".join(keys) or table.has_any(keys):
         return False
-    if ttl_ms >= PACKED_LIFETIME_MS[REQUEST]:
-        for key, record in records.items():
-            keep_until_expiry(state, REQUEST, key, record)
-    else:
-        table.plain.update(records)
-        state.timers.expire_keys([REQUEST + key for key in keys], expires_ms)
+    if jobs[0].unique_key:
+        for record in records.values():
+            record.ids = [record.first]
+    _keep_new_until(state, REQUEST, keys, [*records.values()], expires_ms)
     return True
+
+
+def _keep_new_until(
+    state: State, prefix: str, keys: list[str], records: list[Any], expires_ms: int
+) -> None:
+    table = state.tables.key_tables[prefix]
+    if _are_packed(state, prefix, expires_ms - state.now_ms):
+        table.pack_new(keys, records)
+        state.timers.expire_packed_keys(expires_ms)
+    else:
+        table.plain.update(zip(keys, records, strict=True))
+        state.timers.expire_keys([prefix + key for key in keys], expires_ms)
+
+
+def _are_packed(state: State, prefix: str, ttl_ms: int) -> bool:
+    return ttl_ms >= PACKED_LIFETIME_MS[prefix] and state.level >= LEVEL_13
+
+
+def are_unique_keys_free(state: State, queue: str, keys: list[str]) -> bool:
+    """Return whether these unique keys are distinct and unused, in each of their forms."""
+    if not all(keys) or len({*keys}) < len(keys) or state.tables.uniques.has_any(keys):
+        return False
+    if not state.tables.keys.limited:
+        return True
+    scoped = map((queue + SCOPE_SEPARATOR).__add__, keys)
+    return {*keys}.isdisjoint(scoped) and forms_in_use(state, queue, keys) == keys
+
+
+def release_completed(state: State, job_ids: list[int], extras: list[JobExtra]) -> None:
+    """Do `release_unique` for completed jobs that have no predecessors."""
+    held = state.tables.uniques.plain
+    ttl_ms = extras[0].unique_ttl_ms
+    keys = [extra.unique_key for extra in extras if extra.unique_ttl_ms == ttl_ms]
+    holders = [record.job_id for record in filter(None, map(held.get, keys))]
+    if holders == job_ids and _are_packed(state, UNIQUE, ttl_ms):
+        deque(map(held.pop, keys), maxlen=0)
+        expires_ms = state.now_ms + ttl_ms
+        records = [*map(UniqueRecord, job_ids, repeat(expires_ms))]
+        _keep_new_until(state, UNIQUE, keys, records, expires_ms)
+        return
+    for job_id, extra in zip(job_ids, extras, strict=True):
+        if extra.unique_key:
+            release_unique(state, extra, job_id, has_completed=True)

@@ -6,7 +6,7 @@ A row is changed in place. Jobs of a block leave it together, as a slice or as n
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from itertools import groupby
+from itertools import groupby, repeat
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
@@ -17,7 +17,7 @@ from cluster.machine.jobs.assignment_limit_checks import admission_filter, conse
 from cluster.machine.jobs.storage import slices
 from cluster.machine.jobs.storage.blocks import Block
 from cluster.machine.jobs.storage.bulk_fast_paths import may_stay_in_slice
-from cluster.machine.jobs.storage.rows import Job, SpecRow
+from cluster.machine.jobs.storage.rows import NO_TIMING, Job, SpecRow
 from cluster.machine.jobs.storage.slices import Slice
 from cluster.machine.jobs.storage.table import JobTable
 from cluster.machine.time.replicated_timers import (
@@ -32,6 +32,9 @@ if TYPE_CHECKING:
 SHARE_JOBS_MIN = 8  # With fewer jobs per worker, splitting a run by worker is no faster.
 STATE_AFTER_ASSIGN = lifecycle.transitions("assign")
 
+# Takes a spec, job ids and their workers, and returns the ids that may start.
+Admit = Callable[[SpecRow, Sequence[int], Sequence[int]], Sequence[int]]
+
 
 def start_attempts(
     state: State, ids: Sequence[int], worker_ids: Sequence[int], effects: Effects
@@ -41,8 +44,22 @@ def start_attempts(
     table, index, overdue = state.tables.jobs, 0, _OverdueTimers(state)
     admit = admission_filter(state)
     refused: list[int] = []
+    last_run_start = len(ids) - SHARE_JOBS_MIN if state.uses_fast_paths else -1
+    previous = None  # While the specs of single rows alternate, a search for a run is wasted.
     while index < len(ids):
         job = table.find(ids[index])
+        if index <= last_run_start and isinstance(job, Job):
+            is_alike = previous is None or previous is job.spec_row
+            if is_alike and admit is not None and admit.has_rate_limit(job.spec_row.lane):
+                last_run_start = -1
+                continue
+            rows = _similar_rows(state, job, ids, worker_ids, index) if is_alike else []
+            if len(rows) > 1:
+                refused += _start_rows(state, rows, worker_ids[index], admit, overdue, effects)
+                index += len(rows)
+                previous = None
+                continue
+            previous = job.spec_row
         if isinstance(job, Block) and job.state in STATE_AFTER_ASSIGN:
             index += _start_in_block(
                 state, job, ids, worker_ids, index, admit, overdue.timer, refused, effects
@@ -72,7 +89,7 @@ class _OverdueTimers:
         self._state = state
         self._by_timeout: dict[int, Timer] = {}
 
-    def timer(self, spec_row: SpecRow, job_ids: range) -> Timer:
+    def timer(self, spec_row: SpecRow, job_ids: Sequence[int]) -> Timer:
         timeout_ms, timers = spec_row.spec.timeout_ms, self._state.timers
         timer = self._by_timeout.get(timeout_ms)
         if timer is not None:
@@ -103,13 +120,84 @@ def _start_attempt(state: State, job: Job, worker_id: int, overdue: _OverdueTime
         state.timers.release_expiry(job.extra)
 
 
+def _similar_rows(
+    state: State, first: Job, ids: Sequence[int], worker_ids: Sequence[int], index: int
+) -> list[Job]:
+    """Return the rows from `ids[index]` on that can start together as the jobs of a block do: they
+    are consecutive, have never started, need no lock, and share a spec, due time and worker."""
+    if first.id < state.first_id_after_restore:
+        return []  # The number of its first attempt may differ from that of the next job.
+    tables = state.tables
+    page = tables.jobs.rows.page_of(first.id)
+    worker_id = worker_ids[index]
+    rows: list[Job] = []
+    for job_id, position in enumerate(range(index, len(ids)), first.id):
+        job = page.get(job_id)
+        if (
+            job is None
+            or ids[position] != job_id
+            or worker_ids[position] != worker_id
+            or job.spec_row is not first.spec_row
+            or job.run_at_ms != first.run_at_ms
+            or job.attempt
+            or job.state != lifecycle.READY
+            or job_id in tables.lock_queues.by_job
+        ):
+            break
+        rows.append(job)
+    return rows
+
+
+def _start_rows(
+    state: State,
+    rows: list[Job],
+    worker_id: int,
+    admit: Admit | None,
+    overdue: _OverdueTimers,
+    effects: Effects,
+) -> list[int]:
+    """Start the result of `_similar_rows`, and return the ids that `admit` has refused."""
+    spec_row = rows[0].spec_row
+    ids: Sequence[int] = [job.id for job in rows]
+    refused: list[int] = []
+    if admit is not None:
+        admitted = admit(spec_row, ids, [worker_id] * len(ids))
+        if len(admitted) < len(ids):
+            refused = sorted({*ids}.difference(admitted))
+            rows = [rows[job_id - ids[0]] for job_id in admitted]
+            ids = admitted
+    if not rows:
+        return refused
+    timer = overdue.timer(spec_row, ids)
+    for job in rows:
+        job.state = lifecycle.RUNNING
+        job.attempt = 1
+        job.worker_id = worker_id
+        job.started_ms = state.now_ms
+        job.timer = timer
+        if job.extra is not None and job.extra.timing is not NO_TIMING:
+            state.timers.release_expiry(job.extra)
+    state.tables.workers[worker_id].running.update(zip(ids, repeat(1)))
+    effects.jobs_assigned.add_run(rows)
+    _count_started(state, spec_row, len(rows))
+    return refused
+
+
+def _count_started(state: State, spec_row: SpecRow, count: int) -> None:
+    spec_row.queue.ready -= count
+    spec_row.queue.running += count
+    spec_row.task.running += count
+    if state.tables.tenants_running:
+        state.tables.count_tenant(spec_row, count)
+
+
 def _start_in_block(
     state: State,
     block: Block,
     ids: Sequence[int],
     worker_ids: Sequence[int],
     index: int,
-    admit: Callable[[SpecRow, Sequence[int], Sequence[int]], Sequence[int]] | None,
+    admit: Admit | None,
     overdue: Callable[[SpecRow, range], Timer],
     refused: list[int],
     effects: Effects,
@@ -156,7 +244,7 @@ def _start_run(
     of: Sequence[int] = (),
 ) -> None:
     """Start the first attempt of consecutive jobs of a block. `of` is all jobs of the command."""
-    count, queue, workers = len(ids), block.spec_row.queue, state.tables.workers
+    count, workers = len(ids), state.tables.workers
     attempt = state.first_attempt(ids[0])
     job_slice = None
     if (
@@ -180,11 +268,7 @@ def _start_run(
         for job in rows if block.extra is not None else ():
             if job.extra is not None:
                 state.timers.release_expiry(job.extra)
-    queue.ready -= count
-    queue.running += count
-    block.spec_row.task.running += count
-    if state.tables.tenants_running:
-        state.tables.count_tenant(block.spec_row, count)
+    _count_started(state, block.spec_row, count)
 
 
 class _StartedRun(Struct, frozen=True, gc=False):

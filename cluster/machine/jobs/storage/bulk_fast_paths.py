@@ -22,6 +22,8 @@ from itertools import chain, groupby, pairwise, repeat
 from operator import sub
 from typing import TYPE_CHECKING, Generic, NamedTuple, ParamSpec, TypeVar
 
+from msgspec.structs import replace
+
 from cluster.machine.base.cold_values import ColdBytes
 from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.base.yielding_generators import Yielding
@@ -31,10 +33,11 @@ from cluster.machine.jobs import lifecycle, per_job_cost_totals
 from cluster.machine.jobs.dead_letters import DeadJob, encode_dead_letters, expand_dead_columns
 from cluster.machine.jobs.ending.side_data_for_history import needs_lookup
 from cluster.machine.jobs.has_side_table_entries import has_any, have_side_data
+from cluster.machine.jobs.keys.request_runs import release_completed
 from cluster.machine.jobs.links.commands import Needs
 from cluster.machine.jobs.storage import blocks, slices
 from cluster.machine.jobs.storage.blocks import Block
-from cluster.machine.jobs.storage.rows import Job
+from cluster.machine.jobs.storage.rows import NO_TIMING, Job
 from cluster.machine.jobs.storage.running_jobs import CompletionSummary, SpecRuns
 from cluster.machine.jobs.storage.slices import Slice
 from cluster.machine.jobs.storage.snapshot_columns import column_values
@@ -120,11 +123,7 @@ def _complete_slices(
     tables, ids = state.tables, command.job_ids
     unordered = tables.jobs.unordered
     slice_runs = unordered.slices_of(ids)
-    if (
-        slice_runs is None
-        or (command.logs and any(command.logs))
-        or not may_stay_in_slice(tables, ids)
-    ):
+    if slice_runs is None or not may_stay_in_slice(tables, ids):
         return None
     index = 0
     for job_slice, count in slice_runs:
@@ -145,6 +144,8 @@ def _complete_slices(
         rate = tables.workers.rates.get(job_slice.template.worker_id)
         spent = None if rate is None else rate.spent(state.now_ms - job_slice.template.started_ms)
         ended = EndedRun(job_slice.ended(), part, state.now_ms, outputs[start:index], spent=spent)
+        if command.logs:
+            ended = replace(ended, logs=[log or "" for log in command.logs[start:index]])
         effects.jobs_finished.add_lazy_run(ended.first(), count, ended)
     unordered.drop_slices(ids, slice_runs)
     return [
@@ -163,21 +164,24 @@ def _complete_rows(
         jobs, id_set = [*map(rows.page_of(ids[0]).__getitem__, ids)], {*ids}
     except KeyError:
         return None
-    if jobs[0].extra is not None or len(id_set) < len(ids) or has_any(tables.spending, id_set):
+    extras = [job.extra for job in jobs if job.extra is not None]
+    if (
+        len(id_set) < len(ids)
+        or has_any(tables.spending, id_set)
+        or [extra for extra in extras if extra.timing is not NO_TIMING]
+        or (extras and tables.dependents.has_any(range(min(ids), max(ids) + 1)))
+    ):
         return None
     runs: SpecRuns = []
     spans: list[tuple[int, int, int]] = []  # (start, end, worker id)
     index = 0
     # A comprehension reads attributes in half the time that `attrgetter` takes.
-    run_keys = [
-        (j.spec_row, j.timer, j.worker_id, j.attempt, j.state, j.extra, j.started_ms) for j in jobs
-    ]
-    for (spec_row, timer, worker_id, attempt, job_state, extra, _), run in groupby(run_keys):
+    run_keys = [(j.spec_row, j.timer, j.worker_id, j.attempt, j.state, j.started_ms) for j in jobs]
+    for (spec_row, timer, worker_id, attempt, job_state, _), run in groupby(run_keys):
         start, index = index, index + len(list(run))
         reporters, count = worker_ids[start:index], index - start
         if (
-            extra is not None
-            or job_state not in STATE_AFTER_COMPLETE
+            job_state not in STATE_AFTER_COMPLETE
             or command.attempts[start:index].count(attempt) < count
             or reporters.count(worker_id) + (reporters.count(0) if worker_id else 0) < count
         ):
@@ -191,13 +195,17 @@ def _complete_rows(
     rows.drop(ids)
     for job in jobs:
         job.state = lifecycle.COMPLETED
+    if extras:
+        owners = ids if len(extras) == len(ids) else [j.id for j in jobs if j.extra is not None]
+        release_completed(state, owners, extras)
+    notes = tables.job_notes.take_each(ids) if has_any(tables.job_notes.by_job, id_set) else None
     have_needs = has_any(tables.lock_queues.by_job, id_set) or has_any(tables.job_keys.jobs, id_set)
     needs_of = needs_lookup(tables) if have_needs else None
     logs, has_prices = command.logs, bool(tables.workers.rates)
     ended = effects.jobs_finished
     for start, index, _ in spans:
         ended.note_run(len(ended) + start, index - start)
-    has_details = command.outputs or logs or needs_of is not None or has_prices
+    has_details = command.outputs or logs or notes or needs_of is not None or has_prices
     if not has_details:  # the common case
         ended += map(Finished, jobs, repeat(state.now_ms))
     else:
@@ -210,7 +218,7 @@ def _complete_rows(
             repeat(""),
             repeat("") if logs is None else [log or "" for log in logs],
             repeat(None) if needs_of is None else map(needs_of, ids),
-            repeat(b""),
+            notes or repeat(b""),
             per_job_cost_totals.attempt_costs(tables, jobs, state.now_ms)
             if has_prices
             else repeat(None),

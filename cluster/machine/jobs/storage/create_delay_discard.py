@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from copy import copy
-from itertools import pairwise
+from itertools import pairwise, repeat
 from typing import TYPE_CHECKING
 
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage import blocks, slices
 from cluster.machine.jobs.storage.blocks import Block
-from cluster.machine.jobs.storage.rows import Job
+from cluster.machine.jobs.storage.rows import Job, JobExtra
 from cluster.machine.jobs.storage.table import JobEntry
 from cluster.machine.time.replicated_timers import BLOCK_DUE, DEADLINE, DUE, EXPIRE
 
@@ -47,6 +47,16 @@ def create(state: State, template: Job, payloads: list[bytes], effects: Effects)
         jobs.add_all(ids, rows)
         entries += rows
     return entries
+
+
+def create_rows(
+    state: State, template: Job, payloads: list[bytes], extras: Iterable[JobExtra | None]
+) -> list[Job]:
+    """Store new jobs as rows that equal `template` except for id, payload and `extra`."""
+    ids = [*range(template.id, template.id + len(payloads))]  # The rows and the table share them.
+    rows = slices.rows_from_template(template, ids, payloads, template.state, repeat(0), extras)
+    state.tables.jobs.add_all(ids, rows)
+    return rows
 
 
 def payloads_in_parts(payloads: Iterable[bytes]) -> Iterator[list[bytes]]:

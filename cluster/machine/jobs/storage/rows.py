@@ -159,9 +159,6 @@ class Job(Struct, gc=False):
     def count(self, end: int = 0) -> int:
         return 1 if self.state == READY and not 0 < end <= self.id else 0
 
-    def next_ids(self, head: object, bound: object, count: int) -> Sequence[int]:
-        return (self.id,)
-
     def take(self, count: int, below: int) -> Sequence[Job]:
         return (self,)
 

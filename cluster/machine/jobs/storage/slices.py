@@ -17,7 +17,7 @@ from msgspec import Struct
 
 from cluster.machine.base.cold_values import ColdBytes, ColdField
 from cluster.machine.jobs.lifecycle import RUNNING
-from cluster.machine.jobs.storage.rows import Job
+from cluster.machine.jobs.storage.rows import Job, JobExtra
 
 SLICE_JOBS_MIN = 8  # for fewer jobs, rows are no more expensive
 # In an assignment of at least this many times SLICE_JOBS_MIN jobs, a short first or last run also
@@ -199,8 +199,9 @@ def rows_from_template(
     payloads: Iterable[ColdBytes],
     state: int,
     worker_ids: Iterable[int],
+    extras: Iterable[JobExtra | None] = repeat(None),
 ) -> list[Job]:
-    """Build a row for each id from the template row `template`, without an `extra`."""
+    """Build a row for each id from the template row `template`, without its `extra`."""
     return list(
         map(
             Job,
@@ -215,5 +216,6 @@ def rows_from_template(
             worker_ids,
             repeat(template.started_ms),
             repeat(template.timer),
+            extras,
         )
     )

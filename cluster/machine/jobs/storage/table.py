@@ -106,12 +106,12 @@ class JobTable(Mapping[int, Job]):
 
     def all_running_on(self, worker_id: int, jobs: Sequence[Job]) -> bool:
         """Return whether all these rows are live and running on this worker. It may wrongly return
-        False for jobs that were never in a block or are not neighbours."""
-        count = len(jobs)
-        if [job.state for job in jobs].count(RUNNING) < count or [
-            job.worker_id for job in jobs
-        ].count(worker_id) < count:
+        False for jobs that are not neighbours."""
+        if [job for job in jobs if job.state != RUNNING or job.worker_id != worker_id]:
             return False
+        page = self.rows.page_of(jobs[0].id)
+        if jobs[0].id in page:
+            return not [job for job in jobs if page.get(job.id) is not job]
         return self.unordered.has_rows(jobs)
 
     def all_rows(self) -> Iterator[Job]:
@@ -175,7 +175,7 @@ class JobTable(Mapping[int, Job]):
         """Add a new job, whose id must be higher than all others."""
         self.rows.put(job)
 
-    def add_all(self, ids: range, rows: list[Job]) -> None:
+    def add_all(self, ids: Sequence[int], rows: list[Job]) -> None:
         self.rows.put_run(ids, rows)
 
     def add_block(self, block: Block) -> None:

@@ -8,10 +8,11 @@ apart.
 
 from __future__ import annotations
 
+import sys
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import accumulate, chain, groupby
+from itertools import accumulate, chain, groupby, islice
 from operator import attrgetter
 from typing import NamedTuple, SupportsIndex, TypeGuard, TypeVar, overload
 
@@ -25,6 +26,7 @@ from cluster.machine.state import State
 T = TypeVar("T")
 HeadKey = tuple[float, int, int]  # The sort key of a ready job: priority, due time, id.
 BULK_ASSIGN_MIN = SLICE_JOBS_MIN  # Fewer jobs for one worker are handled one by one.
+ROWS_AHEAD_MAX = 32  # The work is wasted for the rows after one that must wait for its key.
 LARGE_BATCH_MIN = (
     EDGES_FACTOR * SLICE_JOBS_MIN
 )  # In an assignment of this size, short runs stay lazy too.
@@ -113,7 +115,7 @@ class BlockSpan:
 
 # One or more ready jobs in a queue, with ids from `id` up to `end`. Code outside this package may
 # also use `live`, `spec_row`, `state`, `attempt`, `created_ms`, `run_at_ms`, `started_ms`, `extra`,
-# `ids`, `head`, `count`, `next_ids`, `parts` and `take`, which `BlockSpan` describes. An entry
+# `ids`, `head`, `count`, `parts` and `take`, which `BlockSpan` describes. An entry
 # whose `head` is 0 is stale. An entry of one job may not record a `take`, so remove it from its
 # queue first.
 QueueEntry = Job | BlockSpan
@@ -143,6 +145,11 @@ def surely_none_in(by_job: Mapping[int, object], entries: Sequence[JobEntry | Qu
     return _are_rows(entries) and by_job.keys().isdisjoint(map(attrgetter("id"), entries))
 
 
+def surely_all_in(by_job: Mapping[int, object], entries: Sequence[JobEntry | QueueEntry]) -> bool:
+    """Return True if a quick check shows that all the jobs are in `by_job`."""
+    return _are_rows(entries) and not [row for row in entries if row.id not in by_job]
+
+
 def _are_rows(entries: Sequence[object]) -> TypeGuard[Sequence[Job]]:
     return set(map(type, entries)) == {Job}
 
@@ -162,6 +169,28 @@ def split_off(entry: QueueEntry, end: int) -> QueueEntry:
     front = BlockSpan(entry.block, range(entry.id, end), min(end - entry.id, entry.live))
     entry.id, entry.live = end, min(entry.end - end, entry.live)
     return front
+
+
+def front_ids(
+    entries: deque[QueueEntry], head: HeadKey, bound: HeadKey | None, count: int
+) -> Sequence[int]:
+    """Return the ids of up to `count` jobs that `take_front` takes first: those of the first span,
+    or the first rows that share a due time. `head` is the first job, and sorts before `bound`."""
+    if isinstance(first := entries[0], BlockSpan):
+        return first.next_ids(head, bound, count)
+    due_ms = first.run_at_ms
+    last_id = bound[2] if bound is not None and bound[:2] == head[:2] else sys.maxsize
+    ids: list[int] = []
+    for row in islice(entries, min(count, ROWS_AHEAD_MAX)):
+        if (
+            type(row) is not Job
+            or row.state != READY
+            or row.run_at_ms != due_ms
+            or row.id > last_id
+        ):
+            break
+        ids.append(row.id)
+    return ids
 
 
 def take_front(
