@@ -34,7 +34,6 @@ from quorate.wire.parsing.encoded_attributes import (
 )
 
 NULL = msgspec.Raw(b"null")
-_DELAYED = (lifecycle.SCHEDULED, lifecycle.RETRYING)
 EPOCH_ORDINAL = date(1970, 1, 1).toordinal()
 DAY_S = 86_400
 # A response may have tens of thousands of timestamps. Building them from these tables is ten times
@@ -101,8 +100,11 @@ def render_job(
     """Returns a live job, dead letter or finished job as clients see it."""
     spec, state = view.spec, view.state
     text_id = str(view.id)
-    shown = replace(
-        _view_of_spec(spec, PRINCIPAL.get().prefix),
+    is_delayed = state in (lifecycle.SCHEDULED, lifecycle.RETRYING)
+    due = time_field(view.run_at_ms)
+    description, metadata = _description_and_metadata(view.notes)
+    return replace(
+        view_of_spec(spec, PRINCIPAL.get().prefix),
         job_id=text_id,
         id=text_id,
         status=lifecycle.STATUS[state],
@@ -110,66 +112,33 @@ def render_job(
         attempt=view.attempt,
         failures=view.failures,
         payload=msgspec.Raw(view.payload.rstrip()) if view.payload else NULL,
-        created_at=_recent_time(view.created_ms),
-        scheduled_at=_recent_time(view.run_at_ms),
+        created_at=time_field(view.created_ms),
+        scheduled_at=due,
+        next_run=due if is_delayed else None,
+        started_at=time_field(view.started_ms),
+        finished_at=time_field(view.finished_ms),
+        worker_id=format_worker_id(view.worker_id),
+        error_message=visible_error(view.error_message) or None,
+        error_type=view.error_type or None,
+        output=output_json(view.output),
+        unique_key=given_key(spec.queue, view.unique_key) if view.unique_key else None,
+        schedule_id=without_tenant(view.schedule_id) if view.schedule_id else None,
+        nominal_at=time_field(view.nominal_ms),
+        expires_at=time_field(view.expires_at_ms),
+        total_timeout_seconds=total_timeout_seconds(view),
+        progress=wire.Progress(*progress, time_field(ends_ms)) if progress is not None else None,
+        keys={without_tenant(key.name): key.value for key in view.keys} if view.keys else None,
+        placement=None if view.wants is None else _placement(view.wants, view.unmet),
+        description=description,
+        metadata=metadata,
+        cost=_cost(view) if view.spent is not None or view.uses else None,
     )
-    optional = _optional_fields(view)
-    if progress is not None:
-        optional["progress"] = wire.Progress(*progress, time_field(ends_ms))
-    return replace(shown, **optional) if optional else shown
-
-
-_recent_time = lru_cache(maxsize=64)(time_field)  # Neighbouring jobs share most of their times.
-
-
-def _optional_fields(view: JobView) -> dict[str, Any]:  # noqa: PLR0912 - one for each field
-    """Returns the fields that are not null for this job."""
-    fields: dict[str, Any] = {}
-    if view.state in _DELAYED:
-        fields["next_run"] = _recent_time(view.run_at_ms)
-    if view.started_ms:
-        fields["started_at"] = _recent_time(view.started_ms)
-    if view.finished_ms:
-        fields["finished_at"] = _recent_time(view.finished_ms)
-    if view.worker_id:
-        fields["worker_id"] = format_worker_id(view.worker_id)
-    if view.error_message:
-        fields["error_message"] = visible_error(view.error_message) or None
-    if view.error_type:
-        fields["error_type"] = view.error_type
-    if view.output is not None:
-        fields["output"] = output_json(view.output)
-    if view.unique_key:
-        fields["unique_key"] = given_key(view.spec.queue, view.unique_key)
-    if view.schedule_id:
-        fields["schedule_id"] = without_tenant(view.schedule_id)
-    if view.nominal_ms:
-        fields["nominal_at"] = time_field(view.nominal_ms)
-    if view.expires_at_ms:
-        fields["expires_at"] = time_field(view.expires_at_ms)
-    if view.deadline_ms:
-        fields["total_timeout_seconds"] = total_timeout_seconds(view)
-    if view.keys:
-        fields["keys"] = {without_tenant(key.name): key.value for key in view.keys}
-    if view.wants is not None:
-        fields["placement"] = _placement(view.wants, view.unmet)
-    if view.notes:
-        notes = decode_notes(view.notes)
-        fields["description"] = notes.description or None
-        fields["metadata"] = notes.metadata or None
-    if view.spent is not None or view.uses:
-        fields["cost"] = _cost(view)
-    return fields
 
 
 @lru_cache(maxsize=1024)
-def _view_of_spec(spec: JobSpec, prefix: str) -> wire.JobView:
+def view_of_spec(spec: JobSpec, prefix: str) -> wire.JobView:
     return wire.JobView(
-        "",
-        output=NULL,
-        created_by=spec.created_by,
-        contract=spec.contract or None,
-        **spec_fields(spec, prefix),
+        "", created_by=spec.created_by, contract=spec.contract or None, **spec_fields(spec, prefix)
     )
 
 
@@ -178,6 +147,13 @@ def _cost(view: JobView) -> Any:
     measured = [use for use in view.uses if use.cpu_us or use.memory_bytes]
     uses = [wire.UseAnswer(e.attempt, e.cpu_us / 1e6, e.memory_bytes or None) for e in measured]
     return wire.CostAnswer(to_micros(spent.paid), to_micros(spent.wasted), uses)
+
+
+def _description_and_metadata(text: bytes) -> tuple[str | None, dict[str, str] | None]:
+    if not text:
+        return None, None
+    notes = decode_notes(text)
+    return notes.description or None, notes.metadata or None
 
 
 def _placement(wants: Wants, unmet: str) -> Any:

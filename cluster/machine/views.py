@@ -211,12 +211,15 @@ def _dead_view(dead: DeadJob) -> JobView:
 
 def job(state: State, job_id: int) -> JobView | None:
     """Return the view of a live job or dead letter, or None for any other id."""
-    row, dead = state.tables.jobs.get(job_id), state.tables.dead
-    if row is None and job_id not in dead:
+    tables = state.tables
+    if (entry := tables.jobs.find(job_id)) is not None:
+        view = _live_view(entry.peek(job_id))
+    elif job_id in tables.dead:
+        view = _dead_view(tables.dead[job_id])
+    else:
         return None
-    view = _live_view(row) if row is not None else _dead_view(dead[job_id])
     add_gate_facts(state, [view])
-    return _with_locks(state, view)
+    return _with_locks(state, view) if tables.lock_queues.by_job else view
 
 
 def queue_of(state: State, job_id: int) -> str | None:

@@ -11,12 +11,14 @@ that name the job's cell are masked with the tag itself, so that every cell can 
 from __future__ import annotations
 
 import re
+import struct
 from functools import lru_cache
 from hashlib import blake2b
 
 CELL_SHIFT = 44  # A job's number has the number of its cell above these bits.
 _TAG_MASK = (1 << 62) - 1
 _CELL_MASK = (1 << 60) - (1 << CELL_SHIFT)
+_pack = struct.Struct(">QQ").pack
 _FORMAT = r"(?ai)([0-9a-f]{8})-([0-9a-f]{4})-8([0-9a-f]{3})-([89ab][0-9a-f]{3})-([0-9a-f]{12})"
 
 
@@ -30,8 +32,8 @@ class PublicIdCipher:
     def get(self, number: int) -> str:
         """Returns the public id of the job with this number."""
         tag = _hash(self._tag_hash, number) & _TAG_MASK
-        head, tail = f"{number ^ self._mask(tag):015x}", f"{2 << 62 | tag:x}"
-        return f"{head[:8]}-{head[8:12]}-8{head[12:]}-{tail[:4]}-{tail[4:]}"
+        text = _pack(number ^ self._mask(tag), 2 << 62 | tag).hex()  # The first digit is 0.
+        return f"{text[1:9]}-{text[9:13]}-8{text[13:16]}-{text[16:20]}-{text[20:]}"
 
     def number_of(self, text: str) -> int | None:
         """Returns the job's number, or None if this cluster did not issue the id."""

@@ -65,6 +65,7 @@ from cluster.api.jobs.fast_submission import (
 from cluster.api.jobs.finished_job_peer_lookup import NotInLocalHistoryError
 from cluster.api.jobs.lookup_and_listing import find_job, job_response, public_id_of
 from cluster.api.jobs.many.batch_submission import accepted_response, unique_keys_response
+from cluster.api.jobs.new_job_answer import NewJobAnswers
 from cluster.api.jobs.validated_options_cache import ValidatedOptions, ValidatedOptionsCache
 from cluster.api.jobs.write_route_helpers import submitted_ids, unique_conflict
 from cluster.api.merging.busy_signal import BusySignal
@@ -119,6 +120,7 @@ class Acceptor:
         self._origins = OriginChecker(services.settings)
         self.rate_limits = rate_limits or SubmissionQuotas()
         self.options_cache = ValidatedOptionsCache(services)
+        self._new_jobs = NewJobAnswers(services)
         self.waits = JobLongPolls(services, self._keyring)
         self._receiver = MergeReceiver(services, self)
         self._merger: SubmissionMerger | None = None
@@ -299,22 +301,21 @@ class Acceptor:
         reply: ReplyCallback,
         outcomes: SingleOutcomes | BaseException,
     ) -> None:
-        """Responds with the new job's id. `respond` handles all other outcomes."""
+        """Responds with the job or its id. `respond` handles all other outcomes."""
         if quotas:
             self._services.quota_reservations.end(quotas)
         result = outcomes if isinstance(outcomes, BaseException) else outcomes[0]
-        if (
-            type(result) is not Submitted
-            or result.replayed
-            or not result.count
-            or head.is_minimal
-            or head.path != BATCH_PATH
-        ):
+        if type(result) is not Submitted or result.replayed:
             self.respond(principal, head, reply, result)
-            return
-        raft = self._raft
-        headers = common_headers(raft.applied_index, raft.leader_http) + self.busy.header
-        reply(json_response(b"201 Created", headers, b'{"ids":["%d"],"errors":[]}' % result.first))
+        elif head.path == BATCH_PATH and result.count and not head.is_minimal:
+            raft = self._raft
+            headers = common_headers(raft.applied_index, raft.leader_http) + self.busy.header
+            body = b'{"ids":["%d"],"errors":[]}' % result.first
+            reply(json_response(b"201 Created", headers, body))
+        elif head.path == JOBS_PATH:
+            self._respond_with_job(principal, head, reply, result)
+        else:
+            self.respond(principal, head, reply, result)
 
     def _submit_batch(
         self, principal: Principal, head: SubmissionHead, body: bytes, reply: ReplyCallback
@@ -344,8 +345,6 @@ class Acceptor:
         elif result.replayed or (head.path == MESSAGES_PATH and not result.count):
             # The ordinary server looks up what was accepted the first time.
             self._pass_to_server(principal, head, reply)
-        elif head.path == JOBS_PATH:
-            self._respond_with_job(principal, head, reply, result)
         elif head.path == MESSAGES_PATH and self._routes is not None:
             job_id = submitted_ids(result)[0]
             self._routes.finish_message(principal, job_id, reply, self._error_response)
@@ -368,8 +367,9 @@ class Acceptor:
     def _respond_with_job(
         self, principal: Principal, head: SubmissionHead, reply: ReplyCallback, result: Submitted
     ) -> None:
-        view = views.job(self._raft.state, result.first) if result.count else None
-        if view is not None:
+        if result.count and (body := self._new_jobs.encode(result.first, principal.prefix)):
+            reply(self._job_response(b"201 Created", result.first, body))
+        elif result.count and (view := views.job(self._raft.state, result.first)):
             reply(self._render(b"201 Created", view))
         elif not submitted_ids(result)[0]:
             reply(self._problem(unique_conflict()))
@@ -396,12 +396,14 @@ class Acceptor:
             reply(self._error_response(error))
 
     def _render(self, status: bytes, view: views.JobView) -> bytes:
-        services = self._services
-        shown = job_response(services, view)
-        if public_id := public_id_of(services, view.id):
+        shown = job_response(self._services, view)
+        if public_id := public_id_of(self._services, view.id):
             shown = replace(shown, public_id=public_id)
-        headers = _LOCATION % view.id + self._common_headers()
-        return json_response(status, headers, decrypt_payload(services, encode_json(shown)))
+        return self._job_response(status, view.id, encode_json(shown))
+
+    def _job_response(self, status: bytes, job_id: int, body: bytes) -> bytes:
+        headers = _LOCATION % job_id + self._common_headers()
+        return json_response(status, headers, decrypt_payload(self._services, body))
 
     def _error_response(self, error: BaseException, path: str = JOBS_PATH) -> bytes:
         problem = problem_from_exception(error)

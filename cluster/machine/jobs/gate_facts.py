@@ -61,8 +61,8 @@ def add_gate_facts(state: State, views: list[JobView], *, also_waiting: bool = F
     for view in views:
         if view.id in job_keys.jobs:  # a finished job has its keys from the history
             view.keys, view.wants = job_keys.of(view.id), job_keys.wants(view.id)
-        if notes := job_notes.of(view.id):
-            view.notes = notes
+        if view.id in job_notes.by_job:
+            view.notes = job_notes.of(view.id)
         if (row := spending.get(view.id)) is not None:
             view.spent, view.uses = row.spent, row.uses
         if view.run_at_ms == lifecycle.BLOCKED_DUE_MS:

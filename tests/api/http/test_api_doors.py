@@ -205,6 +205,7 @@ async def test_an_accepted_job_is_never_said_to_be_refused(
         raise HistoryError("the disk fails")
 
     monkeypatch.setattr("cluster.machine.views.job", lambda *asked: None)
+    monkeypatch.setattr("cluster.api.jobs.new_job_answer.NewJobAnswers.encode", lambda *asked: None)
     monkeypatch.setattr("cluster.api.jobs.lookup_and_listing._find", unreadable)
     for door in ("ordinary", "fast", "follower"):
         ((status, _, body),) = await doors.through(door, post())

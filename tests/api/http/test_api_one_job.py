@@ -14,6 +14,10 @@ from api_fakes import until
 
 from cluster.api.http import fast_connection_acceptor, fast_result_waits
 from cluster.api.jobs import validated_options_cache as one
+from cluster.api.jobs.lookup_and_listing import fetch_job_response, public_id_of
+from cluster.api.jobs.new_job_answer import NewJobAnswers
+from cluster.machine.commands import AssignJobs, RegisterWorker
+from cluster.machine.shared_value_types import WorkerSpec
 from quorate import Client
 
 ORDINARY = "X-Nobody-Knows: this"
@@ -185,6 +189,25 @@ async def test_the_route_for_one_job_answers_as_the_ordinary_server_does(
     assert fast == await answers("slow", ORDINARY)
     assert {status for status, _, _ in fast} >= {200, 201, 409, 422}
     assert served.acceptor.submitted_total > 50
+
+
+async def test_a_new_job_is_encoded_as_the_reference_renders_it(served: Served) -> None:
+    services = served.acceptor._services
+    await ask(served, "PUT", "/v1/limits/c", {"concurrency": 1})
+    await served.node.proposer.propose(RegisterWorker(WorkerSpec("w", 9, ("*",), ("t",))))
+    keyed = {"keys": {"c": "%s"}, "metadata": {"a": "ä"}, "description": "5 %", "tags": ["100%d"]}
+    jobs = [keyed, keyed | {"unique_key": '"u"'}, {"payload": "%b"}, {"name": "other"}, {}]
+    ids = [int((await ask(served, "POST", "/v1/jobs", {"name": "t"} | j))["id"]) for j in jobs]
+    answers = NewJobAnswers(services)
+    reasons = set()
+    for assigned in ([], ids[:1]):
+        await served.node.proposer.propose(AssignJobs(1, assigned))
+        for job_id in ids:
+            shown = await fetch_job_response(services, job_id)
+            shown = msgspec.structs.replace(shown, public_id=public_id_of(services, job_id))
+            assert answers.encode(job_id, "") == msgspec.json.encode(shown)
+            reasons.add(shown.reason)
+    assert reasons == {None, "ready", "key_limit", "no_worker"}
 
 
 async def test_a_plan_is_derived_once_for_each_task_and_key(

@@ -130,6 +130,7 @@ class KeyTable(Generic[R]):
         self._by_expiry: Any = ()  # a SortedList of (expires_ms, number), from the first page on
         self._next_number = self._first_new_page = 0
         self._paged_forms: set[tuple[bool, bool]] = set()  # the `key_forms` of all pages so far
+        self._last_missing: str | None = None  # It is in no page, and is usually stored next.
 
     # -- reading ---------------------------------------------------------------------------------
 
@@ -189,6 +190,8 @@ class KeyTable(Generic[R]):
 
     def _find(self, key: str) -> tuple[int, int, R] | None:
         """Return the number of the key's page, its position there, and its record."""
+        if key is self._last_missing:
+            return None
         hashed = _hash(key)
         shard = self._index.get(hashed & _SHARD_MASK, ())
         tag = hashed << _TAG_SHIFT & _TAG_MASK
@@ -199,6 +202,7 @@ class KeyTable(Generic[R]):
             if key in keys and page.live >> (position := keys.index(key)) & 1:
                 return number, position, records[position]
             at += 1
+        self._last_missing = key
         return None
 
     def _read(self, page: Page) -> tuple[list[str], list[R]]:
@@ -318,6 +322,7 @@ class KeyTable(Generic[R]):
             start = end
 
     def _add_page(self, page: Page, live_keys: Sequence[str]) -> None:
+        self._last_missing = None
         self._paged_forms.update(key_forms(live_keys))
         if not self.pages:
             self._by_expiry = SortedList()
