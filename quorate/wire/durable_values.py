@@ -81,7 +81,9 @@ class RepeatState(RetryState):
     the case that it is a random value."""
 
     key_round: int | None = None
-    result: msgspec.Raw = msgspec.Raw(b"null")
+    result: Annotated[Raw, Meta(description="Any JSON value.")] = msgspec.field(
+        default_factory=lambda: Raw(b"null")
+    )
 
 
 class CallOutcome(msgspec.Struct):
