@@ -55,6 +55,9 @@ ALWAYS_HIDDEN = {"POST /v1/steps /moves/0/name", "POST /v1/steps /moves/0/questi
 SHOWN: dict[str, str] = {
     "POST /v1/steps /moves/0/name": "Operators see which step a function has reached.",
     "PUT /v1/jobs/{job_id}/progress /message": "It is a status line for operators, like a note.",
+    "POST /v1/tasks /tasks/key_paths/0/0": "It is the name of a parameter.",
+    "POST /v1/apps/{name}/deploy /manifest/tasks/result": "It is a type, which callers need.",
+    "POST /v1/apps/{name}/versions /manifest/tasks/result": "It is a type, which callers need.",
 }
 NOT_READ: dict[str, str] = {
     "GET /v1/workers/stream": "It is the socket of workers, which a viewer cannot open.",
