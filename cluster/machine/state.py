@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 
-from cluster.machine.base.feature_levels import LEVEL_14
+from msgspec.structs import replace
+
+from cluster.machine.base.feature_levels import LEVEL_14, LEVEL_15
 from cluster.machine.command_results import Result, Submitted
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.feature_level_support import (
@@ -247,6 +249,8 @@ class State:
         functions = self.tables.functions
         for job in jobs:
             if job.id in functions.by_job and (ended := functions.drop(job.id)) is not None:
+                if self.level >= LEVEL_15 and (undos := self.tables.callers.unused_undos(job.id)):
+                    ended = replace(ended, unused_undos=undos)
                 effects.functions_ended.append((job, ended))
 
     def dead_letter(self, job: Job, finished: Finished, effects: Effects) -> None:

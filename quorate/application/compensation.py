@@ -32,19 +32,35 @@ class Undoable:
     def undo(self, function: Callable[..., Any], /) -> Task[Any]: ...
     @overload
     def undo(
-        self, /, **options: Unpack[TaskOptions]
+        self, /, *, finish_calls: bool = False, **options: Unpack[TaskOptions]
     ) -> Callable[[Callable[..., Any]], Task[Any]]: ...
     def undo(
-        self, function: Callable[..., Any] | None = None, /, **options: Unpack[TaskOptions]
+        self,
+        function: Callable[..., Any] | None = None,
+        /,
+        *,
+        finish_calls: bool = False,
+        **options: Unpack[TaskOptions],
     ) -> Any:
         """Declares the decorated function as the undo (saga compensation), which runs when a later
         part of the work fails.
 
         The function takes `job: EndedJob`. The options are those of `app.task`.
+
+        Args:
+            finish_calls: Once a `ctx.call` of this task has begun, a cancellation lets it finish,
+                with its retries, and then undoes it. An interrupted call has no result to undo.
         """
+        if finish_calls:
+            self._let_calls_finish()
         if function is None:
             return partial(self._declare_undo, options)
         return self._declare_undo(options, function)
+
+    def _let_calls_finish(self) -> None:
+        raise TaskDefinitionError(
+            f"{self._title}: finish_calls applies only to a task that ctx.call runs, so omit it"
+        )
 
     def _declare_undo(self, options: Mapping[str, Any], function: Callable[..., Any]) -> Task[Any]:
         if self.undo_task is not None:

@@ -160,6 +160,7 @@ class Task(Undoable, Generic[R]):
         self.cache = 0.0  # How long a successful result is reused, in seconds.
         self.clean_up = True  # A durable function is resumed for a cancellation or deadline.
         self._fixer: ArgumentFixer | None = None  # It is set together with the signature.
+        self._finishes_calls = False
         self.on_error = "fail"  # With "stop", a bug stops a durable function.
         self.repeats: Collection[str] = INTERRUPTIONS
         self.fallback_timeout = 0.0  # In seconds, for jobs that have NO_TIMEOUT_SECONDS.
@@ -254,6 +255,9 @@ class Task(Undoable, Generic[R]):
     @property
     def _title(self) -> str:
         return f"task {self.name}"
+
+    def _let_calls_finish(self) -> None:
+        self._finishes_calls = True
 
     def _declare(self, function: Callable[..., Any], options: Mapping[str, Any]) -> Task[Any]:
         task: Task[Any] = self.app.task(**options)(function)

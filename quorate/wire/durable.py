@@ -130,11 +130,13 @@ class CallRequest(Request):
     """A child job that a durable function calls. `job` is as for POST /v1/jobs. `undo` is the
     compensation job that runs if the caller fails permanently; its payload is an object that gets
     the field `job`, as with `on_success`. `inherit` lists what the child inherits, by default the
-    metadata."""
+    metadata. With `must_finish`, a child that has begun is not cancelled, so that `undo` gets its
+    result."""
 
     job: JobRequest
     undo: LaterRequest | None = None
     inherit: list[Literal["metadata", "keys"]] | None = None
+    must_finish: bool = False
 
 
 # The types inside `Move.value` and `StepView.result`, for the OpenAPI document.

@@ -235,7 +235,10 @@ class Runner(AttemptTasks):
         self._stop_keys(keys, STOPPED)
         for job_id, attempt in may_finish:
             run = self.running.get((job_id, attempt))
-            if run is not None and run.stop_reason == STOPPED and not run.interrupted:
+            if run is None:
+                continue
+            run.has_undo = True
+            if run.stop_reason == STOPPED and not run.interrupted:
                 run.may_finish = run.definition.executor.is_plain and not self._is_releasing
 
     def drop(self, keys: Iterable[Sequence[int]]) -> None:

@@ -426,6 +426,8 @@ def _steps_answer(
     job = tables.jobs.get(view.id)
     logical = None if job is None else logical_time_of(job)
     declaration = tables.functions.declarations.by_job.get(view.id)
+    if declaration is not None:
+        repair = repair.for_release(declaration.release)
     # An older worker that ignores the cancellation then suspends at once, which ends the job.
     should_leave = (
         view.state == lifecycle.RUNNING

@@ -25,12 +25,13 @@ from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.response_decryption import decrypt_payload, decrypted_text
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.applications.job_versions import version_of_attempt
-from cluster.api.errors import ProblemError
+from cluster.api.errors import ProblemError, problem_from_rejection
 from cluster.api.job_rendering import time_field, time_text
 from cluster.api.jobs.name_validation import validation_error
 from cluster.history import HistoryError
 from cluster.history.step_journals import OmittedValue
 from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_15
+from cluster.machine.command_results import Rejected
 from cluster.machine.durable.cleanup_on_cancel import FORCE_AFTER_MS
 from cluster.machine.durable.step_journal import (
     COMPLETED,
@@ -43,6 +44,7 @@ from cluster.machine.durable.step_journal import (
     Begin,
     Function,
     Record,
+    UnusedUndo,
 )
 from cluster.machine.durable.steps_kept_on_retry import (
     UNDONE_MARK,
@@ -161,6 +163,9 @@ async def copy_steps_command(
             f"An undo of job {view.id} is unfinished, so a copy cannot build on its steps. Finish "
             f"the undos first with `quorate jobs retry {view.id}`, or clone the whole job.",
         )
+    callers = services.raft.state.tables.callers
+    if view.state == lifecycle.FAILED and callers.stopping_calls(view.id):
+        raise problem_from_rejection(Rejected.CALLS_STOPPING)  # Its undos have yet to start.
     records = row.records if row is not None else ()
     marked = _with_undone_calls(view, records)
     if values := spent_random_values(Function(view.id, marked), record_count):
@@ -192,7 +197,19 @@ async def copy_steps_command(
     taken_over = tuple(replace(each, attempt=0) for each in _with_undone_calls(view, loaded))
     if has_new_payload and services.raft.feature_level >= LEVEL_15:
         taken_over += (NO_ARGUMENTS,)
-    return AdvanceFunctions(0, [Begin(0, 0, 0, taken_over)])
+    names = {each.name for each in taken_over}
+    undos = tuple(each for each in _unused_undos(services, view, row) if each.wait.name in names)
+    return AdvanceFunctions(0, [Begin(0, 0, 0, taken_over, undos)])
+
+
+def _unused_undos(services: Services, view: JobView, row: Function | None) -> Sequence[UnusedUndo]:
+    """An unfinished job keeps its undos, because it may yet run them. A dead letter has unused
+    undos only for calls that were retried by hand."""
+    if row is None or services.raft.feature_level < LEVEL_15:
+        return ()
+    if view.state == lifecycle.FAILED:
+        return services.raft.state.tables.callers.unused_undos(view.id)
+    return row.unused_undos if view.state == lifecycle.COMPLETED else ()
 
 
 def _with_undone_calls(view: JobView, records: Sequence[Record]) -> tuple[Record, ...]:

@@ -21,7 +21,14 @@ from cluster.machine.base.snapshot_record_splitting import (
     chunks_by_weight,
     encoded_rows,
 )
-from cluster.machine.durable.step_journal import UNDOABLE_MARK, Call, Wait
+from cluster.machine.durable.step_journal import (
+    ENDED,
+    UNDOABLE_MARK,
+    Call,
+    Function,
+    UnusedUndo,
+    Wait,
+)
 from cluster.machine.jobs.links.commands import Callback
 from cluster.machine.jobs.links.notify_dependents_of_job_end import JobWatcher, WatcherIndex
 
@@ -41,6 +48,7 @@ class Called(Struct, array_like=True, frozen=True, gc=False):
 
     From feature level 14 on, `is_named` says that the caller belongs to a named application, and
     `has_new_inputs` that a retry of the caller repeats work from before the call.
+    `must_finish` is as in `Call`.
     """
 
     wait: Wait
@@ -50,6 +58,7 @@ class Called(Struct, array_like=True, frozen=True, gc=False):
     has_failed: bool = False
     is_named: bool = False
     has_new_inputs: bool = False
+    must_finish: bool = False
 
     def mark_of_result(self, level: int) -> int:
         return UNDOABLE_MARK if self.undo is not None and level >= LEVEL_15 else 0
@@ -142,6 +151,24 @@ class Callers(KeyedTable[int, Caller]):
     def callers_of(self, job_id: int) -> list[Caller]:
         """Return the functions that watch for the end of this job, ordered by id."""
         return [self._rows[each.id] for each in self._watched.of(job_id) if each.kind == CALLS]
+
+    def unused_undos(self, job_id: int) -> tuple[UnusedUndo, ...]:
+        """Return the undos that a failure of this function would run, in the order of its calls."""
+        row = self._rows.get(job_id)
+        return tuple(
+            UnusedUndo(each.wait, each.undo)
+            for each in (row.calls.values() if row is not None else ())
+            if each.undo is not None and each.outcome and not each.is_abandoned
+        )
+
+    def take_over(self, clone: Function, undos: Iterable[UnusedUndo]) -> None:
+        """Give a clone the undos of the calls whose results it has copied."""
+        outcomes = {each.name: each.value for each in clone.records if each.kind == ENDED}
+        for each in undos:
+            if outcome := outcomes.get(each.wait.name):
+                job_id = each.wait.awaited_job
+                self.add(clone.job_id, job_id, Called(each.wait, False, each.undo))
+                self.complete(self._rows[clone.job_id], job_id, bytes(outcome))
 
     def abandon(self, row: Caller, job_id: int) -> None:
         called = row.calls[job_id]

@@ -9,7 +9,8 @@ its completed calls are undone (saga compensation), the latest first.
 From feature level 12 on, a call that another function waits for passes to that function instead of
 being cancelled. A running call that has an undo is asked to stop and stays in the table as
 abandoned. If it completes all the same, it is undone. The undos of its caller's other calls wait
-for its end, so that their order holds.
+for its end, so that their order holds. A call that must finish is abandoned in the same way, but is
+not asked to stop, and keeps its retries.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from cluster.machine.durable.child_call_table import (
     Caller,
     with_payload_digest,
 )
-from cluster.machine.durable.cleanup_on_cancel import ask_to_stop, begin_clean_up
+from cluster.machine.durable.cleanup_on_cancel import ask_to_stop, begin_clean_up, must_finish
 from cluster.machine.durable.key_seeds import remember_call
 from cluster.machine.durable.resumed_calls import follow_rename, outcome_of, resume_call
 from cluster.machine.durable.step_journal import (
@@ -118,7 +119,8 @@ def call_child(
         state, move.undo, tables.jobs[child_id].spec_row.spec.queue
     )
     is_named = state.level >= LEVEL_14 and tables[WorkerVersions].find(job.worker_id) is not None
-    tables.callers.add(job.id, child_id, Called(wait, is_own, undo, is_named=is_named))
+    called = Called(wait, is_own, undo, is_named=is_named, must_finish=move.must_finish)
+    tables.callers.add(job.id, child_id, called)
     if not is_own:
         _adopt(state, job.id, child_id, effects)
         raise_priority(state, [child_id], job.spec_row.spec.priority, effects)
@@ -217,6 +219,8 @@ def _save_outcome(state: State, row: Caller, job: Job, outcome: bytes, effects: 
 def _abandoned_ended(state: State, row: Caller, job: Job, outcome: bytes, effects: Effects) -> None:
     if job.state == lifecycle.COMPLETED:
         state.tables.callers.complete(row, job.id, outcome)
+    elif job.state == lifecycle.FAILED and row.calls[job.id].must_finish:
+        state.tables.callers.fail(row, job.id)  # Its retry may get the result to undo.
     else:
         state.tables.callers.remove(row, job.id)
     _undo_abandoned(state, row, effects)
@@ -228,6 +232,7 @@ def _undo_abandoned(state: State, row: Caller, effects: Effects) -> None:
     if tables.callers.stopping_calls(row.job_id) or row.job_id in tables.stopping.by_job:
         return
     abandoned_ids = [i for i in reversed(row.calls) if row.calls[i].is_abandoned]
+    abandoned_ids = [i for i in abandoned_ids if row.calls[i].outcome]
     undone = [row.calls[i] for i in abandoned_ids]
     last_undo = run_to_end(_create_undos(state, undone, effects))
     for job_id in abandoned_ids:
@@ -261,7 +266,11 @@ def _replace_failure_record(state: State, row: Function, called: Called, outcome
 @on_purge(CALLS)
 def forget_call(state: State, watcher: JobWatcher, job_id: int, payload: ColdBytes) -> None:
     callers = state.tables.callers
-    callers.remove(callers.get(watcher.id), job_id)
+    row = callers.get(watcher.id)
+    was_abandoned = row.calls[job_id].is_abandoned
+    callers.remove(row, job_id)
+    if was_abandoned and not row.calls:  # The caller may have ended.
+        callers.drop(row.job_id)
 
 
 # -- the end of callers ----------------------------------------------------------------------------
@@ -319,7 +328,7 @@ def _cancel(state: State, row: Caller, job_id: int, caller_outcome: str, effects
             if wait.awaited_job == job_id:
                 durable_functions(state).close(function, wait)
     should_cancel = called.is_own and not _transfer_ownership(state, row, job_id)
-    job = state.mutable_job(job_id) if should_cancel else None
+    job = state.mutable_job(job_id) if should_cancel and not must_finish(state, job_id) else None
     may_need_undo = called.undo is not None and state.level >= LEVEL_12
     reason = f"job {row.job_id}, which called it, {caller_outcome}"
     if job is not None and function is not None and state.level >= LEVEL_14:

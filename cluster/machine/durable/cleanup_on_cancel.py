@@ -96,6 +96,15 @@ def begin_clean_up(state: State, job: Job, reason: str, effects: Effects) -> boo
 STOP_TIMEOUT_MS = 24 * 3_600_000  # After this time the call is cancelled whatever it does.
 
 
+def must_finish(state: State, job_id: int) -> bool:
+    """Return whether this job is a call that has begun, and whose undo has `finish_calls`."""
+    callers = state.tables.callers.callers_of(job_id)
+    if not any(row.calls[job_id].must_finish for row in callers):
+        return False
+    job = state.tables.jobs.get(job_id)
+    return job is not None and job.attempt > 0
+
+
 def cancel_awaits_report(state: State, job_id: int) -> bool:
     """Return whether a cancellation of this job has to wait for its worker's report. A second
     cancellation does not, unless it comes so soon that it may be a repeated request."""

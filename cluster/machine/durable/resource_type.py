@@ -52,7 +52,12 @@ RESOURCE_TYPE = ResourceType(
             "Wait.payload_digest",
         ),
         LEVEL_15: (
+            "Begin.undos",
             "Call.other_names",
+            "Call.must_finish",
+            "Called.must_finish",
+            "Function.unused_undos",
+            "Repair.accepted_release",
             "Function.call_seeds",
             "Repair.earlier_rounds",
             "Repair.payload_release",
@@ -93,6 +98,11 @@ RESOURCE_TYPE = ResourceType(
             "not_retryable",
             "A job that this function called is still running, and will be undone if it "
             "completes. Retry when that job has ended.",
+        ),
+        Rejected.MUST_FINISH: (
+            "not_cancellable",
+            "This call has begun, and must finish so that it can be undone. Cancel its caller "
+            "instead. To end the call without its undo, pass `--no-clean-up`.",
         ),
         Rejected.CALLED: ("conflict", "the function that called this job no longer waits for it"),
     },

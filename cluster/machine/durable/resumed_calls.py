@@ -92,8 +92,10 @@ def resume_call(state: State, row: Function, move: Call, spec: JobSpec, effects:
     if caller is None or not (job_id := _failed_job(caller, move.wait)):
         return False
     called, letter = caller.calls[job_id], tables.dead.get(job_id)
+    called = replace(called, wait=replace(called.wait, awaited_job=job_id))  # It may be abandoned.
     if state.level >= LEVEL_15 and move.undo is not None and letter is not None:
         called = replace(called, undo=with_compensation_queue(state, move.undo, spec.queue))
+        called = replace(called, must_finish=move.must_finish)
     child = function_to_continue(state, job_id, called)
     is_same = _is_same_work(letter, called, move)
     if letter is not None and _continues_task(state, letter, called, move):
@@ -173,7 +175,11 @@ def _fail(
 
 def _failed_job(caller: Caller, wait: Wait) -> int:
     name = wait.stable_name
-    failed = (i for i, each in caller.calls.items() if each.has_failed and not each.is_abandoned)
+    failed = (
+        job_id
+        for job_id, each in caller.calls.items()
+        if each.has_failed and (not each.is_abandoned or (each.must_finish and not each.outcome))
+    )
     return max((i for i in failed if caller.calls[i].wait.stable_name == name), default=0)
 
 

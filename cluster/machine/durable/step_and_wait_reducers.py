@@ -9,7 +9,7 @@ from collections.abc import Container
 from msgspec import json
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13, LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13, LEVEL_14, LEVEL_15
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding, run_to_end
 from cluster.machine.command_results import DONE, PerJobCodes, Rejected, Result
@@ -183,6 +183,8 @@ def accept_changes(state: State, command: AcceptChanges, effects: Effects) -> Re
         payload_release=None,
         may_have_compensated=False,
     )
+    if state.level >= LEVEL_15:
+        row.note_repair(accepted_release=table.declarations.by_job[command.job_id].release)
     return DONE
 
 
@@ -199,7 +201,7 @@ def advance_functions(
             yield
         for move in command.moves[start : start + MOVES_PER_YIELD]:
             if isinstance(move, Begin):
-                seed_journal(state, move.records)
+                seed_journal(state, move)
             elif code := _apply_move(state, command.worker_id, move, refused, effects):
                 refused.add(move.job_id)
                 codes.append(int(code))
@@ -357,7 +359,7 @@ def _apply_control_move(
             row.awaited = None
             if row.repair is not None and row.repair.payload_release is None:
                 # The worker has recorded what its replay has left out.
-                row.note_repair(unchecked=None, is_accepted=False)
+                row.note_repair(unchecked=None, is_accepted=False, accepted_release="")
         else:
             table.drop(job.id)  # It waits for room for its first step, and has not begun.
         suspend_attempt(state, job, move.run_at_ms, effects)

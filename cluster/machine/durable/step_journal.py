@@ -21,7 +21,7 @@ from cluster.machine.durable.questions import Question
 from cluster.machine.jobs.description_and_metadata import NoteText
 from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.jobs.links.commands import Callback, LinkedGroup
-from quorate.wire.durable import CANCELLATION_NAME, RELEASE_CHARACTERS_MAX
+from quorate.wire.durable import CANCELLATION_NAME, RELEASE_CHARACTERS_MAX, UNKNOWN_RELEASE
 
 # Record kinds. SLEPT: a sleep that ends at `at_ms`, which may be in the future. RECEIVED: `event`
 # arrived. WAIT_TIMED_OUT: a wait timed out. ENDED: the awaited job completed. JOB_UNSUCCESSFUL: the
@@ -165,6 +165,13 @@ class CallUndo(Struct, array_like=True, frozen=True, gc=False):
     job_id: int
 
 
+class UnusedUndo(Struct, array_like=True, frozen=True, gc=False):
+    """The undo of a completed call. A clone that takes the call over also gets its undo."""
+
+    wait: Wait
+    undo: Callback
+
+
 class CallSeed(Struct, array_like=True, frozen=True, gc=False):
     """The key seed of the job of the call `name`.
 
@@ -201,6 +208,8 @@ class Repair(Struct, array_like=True, frozen=True, gc=False):
       now has another payload is retried in the same way.
     * `may_have_compensated`: `unchecked` is due to a new payload, and no operator has ruled out
       that steps have compensated for others. See `records_before_second_step`.
+    * `accepted_release`: the release whose changes an operator has accepted. `unchecked` applies to
+      no other release.
     """
 
     key_round: int | None = None
@@ -217,6 +226,16 @@ class Repair(Struct, array_like=True, frozen=True, gc=False):
     payload_release: str | None = None
     keeps_steps: bool | None = None
     may_have_compensated: bool = False
+    accepted_release: str = ""
+
+    def for_release(self, release: str) -> Repair:
+        """Return what applies to an attempt of this release. Workers that have no release cannot
+        be told apart."""
+        releases = self.accepted_release, release
+        are_unknown = all(each.startswith(UNKNOWN_RELEASE) for each in releases)
+        if are_unknown or self.accepted_release in ("", release):
+            return self
+        return replace(self, unchecked=None, is_accepted=False)
 
     def times_cancelled(self, name: bytes) -> int:
         return self.cancelled_calls.get(crc32(name), 0)
@@ -236,6 +255,7 @@ class Function(Struct, array_like=True, gc=False):
       the events that its wait was open for.
     * `call_seeds`: from level 15 on, by `Wait.stable_name`, the name and the key seed of each
       function that it has called, and that has ended.
+    * `unused_undos`: set only in the history, from level 15 on. Until then, `Callers` has them.
     """
 
     job_id: int
@@ -254,6 +274,7 @@ class Function(Struct, array_like=True, gc=False):
     key_seed: str = ""
     awaited: dict[int, tuple[str, ...]] | None = None
     call_seeds: dict[bytes, CallSeed] | None = None
+    unused_undos: tuple[UnusedUndo, ...] = ()
 
     def note_repair(self, **changes: Any) -> None:
         self.repair = replace(self.repair or Repair(), **changes)
@@ -357,7 +378,8 @@ class Call(_Move, array_like=True, frozen=True, gc=False, tag=4):
 
     `undo` compensates for the job if the function fails permanently. `end` is the outcome of a
     finished job that has the same unique key and exists only in the history. From level 15 on,
-    `other_names` has the `stable_name` of each name that the call has had in other releases.
+    `other_names` has the `stable_name` of each name that the call has had in other releases, and
+    `must_finish` keeps the job from being cancelled once it has begun.
     """
 
     wait: Wait
@@ -367,6 +389,7 @@ class Call(_Move, array_like=True, frozen=True, gc=False, tag=4):
     end: Record | None = None
     notes: NoteText = b""
     other_names: tuple[StepValueBytes, ...] = ()
+    must_finish: bool = False
 
 
 class Renew(_Move, array_like=True, frozen=True, gc=False, tag=5):
@@ -426,6 +449,7 @@ class Begin(_Move, array_like=True, frozen=True, gc=False, tag=6):
     """
 
     records: tuple[Record, ...]
+    undos: tuple[UnusedUndo, ...] = ()
 
 
 class AdvanceFunctions(Struct, array_like=True, frozen=True, gc=False, tag=140):

@@ -24,6 +24,7 @@ from cluster.machine.durable.step_journal import (
     RANDOM_MARK,
     TRIED,
     UNDO_MARK,
+    Begin,
     Function,
     Record,
     Repair,
@@ -420,7 +421,9 @@ def _repair_of(
             is_neutral = is_undone(record) or (rewinds and not is_failure(record))
             last_follower = after if is_neutral else until
             repeated.append(Repeated(record.name, after, last_follower, until if rewinds else 0))
-    if old.unchecked and old.payload_release is not None and len(repeated) <= REPEATED_MAX:
+    is_for_one_release = old.payload_release is not None or old.accepted_release
+    if old.unchecked and is_for_one_release and len(repeated) <= REPEATED_MAX:
+        repair = replace(repair, accepted_release=old.accepted_release)
         unchecked = 0, renumbered(old.unchecked[1])
         repair = replace(repair, unchecked=unchecked, payload_release=old.payload_release)
         return replace(repair, repeated=(*repeated,), may_have_compensated=old.may_have_compensated)
@@ -430,7 +433,7 @@ def _repair_of(
     return replace(repair, unchecked=(min(starts), until))
 
 
-def seed_journal(state: State, records: tuple[Record, ...]) -> None:
+def seed_journal(state: State, move: Begin) -> None:
     """Start the step journal of the job that was just submitted with records copied from another
     job. Do nothing if the submission found an existing job."""
     submitted, table = state.submitted, state.tables.functions
@@ -439,8 +442,9 @@ def seed_journal(state: State, records: tuple[Record, ...]) -> None:
     job = state.tables.jobs.get(submitted.first)
     if job is not None and submitted.count == 1 and job.id not in table.by_job:
         row = table.by_job[job.id] = table.new(job)
-        table.put_records(row, records)
-        trim_for_retry(state, job.id, len(records))
+        table.put_records(row, move.records)
+        trim_for_retry(state, job.id, len(move.records))
+        state.tables.callers.take_over(row, move.undos)
 
 
 def _filter_records(records: Sequence[Record], keep_mask: Sequence[bool]) -> tuple[Record, ...]:

@@ -27,6 +27,7 @@ from cluster.machine.durable.cleanup_on_cancel import (
     ask_to_stop,
     begin_clean_up,
     cancel_awaits_report,
+    must_finish,
     would_clean_up,
 )
 from cluster.machine.effects import Effects
@@ -304,10 +305,9 @@ def _cleaning_up(state: State, job_ids: list[int]) -> set[int]:
 
 
 def _calls_to_stop(state: State, job_ids: list[int]) -> set[int]:
-    """Return the running calls among these jobs that may still complete and then need
-    compensation."""
+    """Return the calls among these jobs that may still complete and then need compensation."""
     return (
-        {i for i in job_ids if cancel_awaits_report(state, i)}
+        {i for i in job_ids if cancel_awaits_report(state, i) or must_finish(state, i)}
         if len(state.tables.callers)
         else set()
     )
@@ -361,6 +361,9 @@ def _cancel_rows(
             continue
         if job_id in running_ids:
             codes.append(int(Rejected.NOT_READY))
+            continue
+        if job_id in calls and must_finish(state, job_id):
+            codes.append(int(Rejected.MUST_FINISH))
             continue
         if job_id in calls and not would_clean_up(state, job_id):
             ask_to_stop(state, job, effects)

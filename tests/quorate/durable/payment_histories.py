@@ -91,6 +91,7 @@ class Shop:
                     current = previous
                     await self._roll_out(current)
             await self._settle()
+            await self._operator.wait_for_refunds()
 
     # -- releases and workers ----------------------------------------------------------------------
 
@@ -122,7 +123,7 @@ class Shop:
             await self._orders[number].refund(receipt, ctx.public_id)
 
         if release.has_undo:
-            pay.undo(refund)
+            pay.undo(finish_calls=True)(refund)
         else:
             app.task()(refund)  # Older orders may need it.
         return pay

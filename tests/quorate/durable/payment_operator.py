@@ -23,7 +23,6 @@ from tests.quorate.durable.payment_ledger import Order, Refunded, Requested
 ADDRESS = "1 Main Street"
 SECOND_CANCELLATION_S = 30  # After this time, another cancellation by id ends the clean-up.
 PAYMENT_WAIT_S = 60
-RESUMPTION_S = 0.5
 UNFINISHED = ("pending", "running")
 
 
@@ -61,7 +60,8 @@ class Operator:
 
     async def act(self, case: Case) -> None:
         """Gives one of the commands that suit the state of the order."""
-        await self._wait_for_payment_jobs()
+        if self._style is Style.CALLED_TASK and await self.status(case) not in UNFINISHED:
+            await self.wait_for_refunds()
         await self._purge_replaced_job(case)
         status = await self.status(case)
         commands: list[Command]
@@ -79,9 +79,9 @@ class Operator:
             commands += [self.repair_caller] * (weight if case.caller_id else 0)
         await self._rng.choice(commands)(case)
 
-    async def _wait_for_payment_jobs(self) -> None:
-        """Unlike a step with an undo, a called task is cut short by a cancellation, and then has
-        no result to undo. Its undo runs only after the order has ended."""
+    async def wait_for_refunds(self) -> None:
+        """The undo of a call runs only after the order has ended. The audit would attribute that
+        refund to the order's next job."""
         for _ in range(PAYMENT_WAIT_S if self._style is Style.CALLED_TASK else 0):
             pages = [await self._client.jobs.list(status=each) for each in UNFINISHED]
             if all(job.name in ("fulfil", "checkout") for page in pages for job in page.items):
@@ -186,7 +186,6 @@ class Operator:
         await self._maybe_take_back(case, response)
 
     async def cancel_plainly(self, case: Case) -> None:
-        await self._wait_for_payment_jobs()
         await self._send(case, "jobs/cancel", _by_filter(case), cancels=True)
 
     async def resume_plainly(self, case: Case) -> None:
@@ -197,7 +196,7 @@ class Operator:
         if self._rng.random() < 0.5 or self._is_refunded_by_hand(case):
             await self.resume_plainly(case)
             return
-        response = await self._send(
+        await self._send(
             case,
             f"jobs/{case.order.job_id}/retry",
             {"accept_changes": True},
@@ -205,8 +204,6 @@ class Operator:
             repeats_charge=len(self.charge_names) > 1,
             gives_up_refund=True,
         )
-        if response:  # The next attempt accepts any code, so no deploy may come before it.
-            await asyncio.sleep(RESUMPTION_S)
 
     async def change(self, case: Case) -> None:
         body = self._rng.choice([{"payload": case.payload | {"address": ADDRESS}}, {"priority": 1}])
@@ -222,7 +219,7 @@ class Operator:
         await self._restart(case, f"jobs/{case.order.job_id}/retry", body)
 
     async def retry_plainly(self, case: Case) -> None:
-        await self._wait_for_payment_jobs()
+        await self.wait_for_refunds()
         await self._restart(case, f"jobs/{case.order.job_id}/retry", {})
 
     async def retry_from(self, case: Case) -> None:
@@ -263,9 +260,6 @@ class Operator:
         kept: set[str] = set()
         if self._rng.random() < 0.7 and (choice := await self._choose_step(case)):
             body["from_step"], repeated, kept = choice
-        takes_over_call = self._style is Style.CALLED_TASK and self.charge_names & kept
-        if takes_over_call and await self.status(case) == "completed":
-            return  # The copy would not get the call's undo.
         response = await self._send(
             case,
             f"jobs/{original}/clone",

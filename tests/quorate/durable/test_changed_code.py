@@ -501,6 +501,24 @@ async def test_an_operator_accepts_one_difference(named: Shop) -> None:
     assert named.done == ["mail", "charge", "ship"]
 
 
+@pytest.mark.parametrize("has_context", [True, False])
+async def test_an_operator_accepts_no_later_release(named: Shop, has_context: bool) -> None:
+    async def without_context() -> None:
+        named.done.append("pay")
+
+    await named.begin(order_of(named, "mail", "charge", "go", "ship"))
+    accepted = order_of(named, "charge", "go", "ship")
+    await named.deploy(accepted)
+    await named.stop()
+    await named.retry(accept_changes=True)
+    await named.deploy(order_of(named, "pay", "go", "ship") if has_context else without_context)
+    assert named.done == ["mail", "charge"]
+    await named.site.start(named.app(accepted), release="2")
+    await named.send()
+    await asyncio.sleep(5)
+    assert named.done == ["mail", "charge", "ship"]
+
+
 async def test_the_command_accepts_a_difference(named: Shop) -> None:
     await named.begin(order_of(named, "mail", "go", "ship"))
     await named.deploy(order_of(named, "go", "ship"))

@@ -23,9 +23,7 @@ Quorate does not keep that sentence in two cases, which the audit excuses:
   that step another name without a declaration. Only a write before every step could tell that the
   old step has begun. A step with `ctx.renamed` has such a write, until its job is restarted.
 
-The histories use each `Style` of payment. They never cancel an order while a called task charges
-it, because a call that is cut short is not undone. Nor does a clone take over such a charge from a
-completed order, because the clone would lack its undo.
+The histories use each `Style` of payment.
 
 A failure prints the order's record, the source of each release, and the history.
 """

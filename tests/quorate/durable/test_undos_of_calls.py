@@ -1,0 +1,153 @@
+"""A call that has charged is refunded, even if it is cancelled halfway or a clone takes it over."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+from shop_releases import Shop, open_shop
+
+from quorate import Context, EndedJob, Retry, Scheduler
+from quorate.errors import Conflict, TaskDefinitionError
+
+pytestmark = pytest.mark.slow
+
+CHARGING_S = 2
+BETWEEN_TRIES_S = 7
+
+
+@pytest.fixture(params=["shop", pytest.param(None, marks=pytest.mark.extended)])
+async def shop(request: pytest.FixtureRequest) -> AsyncIterator[Shop]:
+    async with open_shop(request.param) as found:
+        found.options = {"max_retries": 0}
+        yield found
+
+
+async def place_order(
+    shop: Shop, timeouts: int = 0, delay: int = 0, patience: int | None = None, **undo: Any
+) -> set[str]:
+    """Returns the keys of the charges. `shop.done` gets the keys of the refunded ones."""
+    charges: set[str] = set()
+
+    async def order(ctx: Context) -> None:
+        async with asyncio.timeout(patience):
+            await ctx.call("charge", pay.with_options(delay=delay))
+        await ctx.run("pack", int)
+        await shop.wait()
+
+    app = shop.app(order)
+
+    @app.task(max_retries=1, retry=Retry(strategy="fixed", base_seconds=5, jitter=False))
+    async def pay(ctx: Context) -> str:
+        charges.add(ctx.public_id)
+        await asyncio.sleep(5)
+        if ctx.attempt <= timeouts:
+            raise TimeoutError
+        return ctx.public_id
+
+    @pay.undo(**undo)
+    async def refund(job: EndedJob) -> None:
+        shop.done.append(job.output)
+
+    await shop.site.start(app, release="1")
+    shop.job = await app.submit("order")
+    return charges
+
+
+async def payment(shop: Shop) -> Any:
+    (job,) = (await shop.jobs.list(name="pay")).items
+    return job
+
+
+@pytest.mark.parametrize(
+    ("timeouts", "seconds"), [(0, CHARGING_S), (1, CHARGING_S), (1, BETWEEN_TRIES_S)]
+)
+async def test_a_begun_call_finishes_and_is_undone(shop: Shop, timeouts: int, seconds: int) -> None:
+    charges = await place_order(shop, timeouts, finish_calls=True)
+    await asyncio.sleep(seconds)
+    await shop.job.cancel()
+    await asyncio.sleep(20)
+    assert await shop.job.status() == "cancelled"
+    assert shop.done == [*charges] != []
+
+
+async def test_a_call_that_has_not_begun_is_cancelled(shop: Shop) -> None:
+    charges = await place_order(shop, delay=5, finish_calls=True)
+    await asyncio.sleep(2)
+    await shop.job.cancel()
+    await asyncio.sleep(10)
+    assert (await payment(shop)).status == "cancelled"
+    assert not charges
+
+
+async def test_an_interrupted_call_names_the_option(
+    shop: Shop, caplog: pytest.LogCaptureFixture
+) -> None:
+    await place_order(shop)
+    await asyncio.sleep(CHARGING_S)
+    await shop.job.cancel()
+    await asyncio.sleep(10)
+    assert (await payment(shop)).status == "cancelled"
+    assert caplog.text.count("finish_calls=True") == 1
+
+
+@pytest.mark.parametrize("seconds", [CHARGING_S, BETWEEN_TRIES_S])
+async def test_only_skipping_the_clean_up_ends_a_begun_call(shop: Shop, seconds: int) -> None:
+    await place_order(shop, timeouts=1, finish_calls=True)
+    await asyncio.sleep(seconds)
+    job = await payment(shop)
+    await shop.site.client.transport.json("POST", "/v1/jobs/cancel", {"filter": {"name": "pay"}})
+    await shop.site.client.queues.purge(job.queue)
+    with pytest.raises(Conflict, match="--no-clean-up"):
+        await shop.jobs.cancel(job.id)
+    await shop.jobs.cancel(job.id, clean_up=False)
+    assert (await payment(shop)).status == "cancelled"
+
+
+async def test_the_retry_of_a_call_without_a_receipt_refunds(shop: Shop) -> None:
+    charges = await place_order(shop, timeouts=2, finish_calls=True)
+    await asyncio.sleep(CHARGING_S)
+    await shop.job.cancel()
+    await asyncio.sleep(20)
+    await shop.jobs.retry((await payment(shop)).id)
+    await asyncio.sleep(10)
+    assert shop.done == [*charges] != []
+
+
+async def test_a_retried_caller_continues_a_call_without_a_receipt(shop: Shop) -> None:
+    charges = await place_order(shop, timeouts=2, patience=BETWEEN_TRIES_S, finish_calls=True)
+    await asyncio.sleep(25)
+    await shop.retry(failed_steps="repeat")
+    await asyncio.sleep(10)
+    assert (await payment(shop)).status == "completed"
+    assert len(charges) == 1
+    assert shop.done == []
+
+
+def test_a_workflow_step_refuses_the_option() -> None:
+    @Scheduler().workflow("order").task()
+    async def pay() -> None: ...
+
+    async def refund(job: EndedJob) -> None: ...
+
+    with pytest.raises(TaskDefinitionError, match=r"ctx\.call"):
+        pay.undo(finish_calls=True)(refund)
+
+
+@pytest.mark.parametrize(("step", "clones"), [("pack", 1), ("pack", 2), ("charge", 1)])
+async def test_a_clone_undoes_only_its_own_charge(shop: Shop, step: str, clones: int) -> None:
+    charges = await place_order(shop)
+    await asyncio.sleep(10)
+    (first_charge,) = charges
+    for _ in range(clones):
+        await shop.send()
+        assert await shop.job.status() == "completed"
+        clone = await shop.jobs.clone(shop.job.id, from_step=step)
+        shop.job = shop.site.client.handle(clone.id)
+        await asyncio.sleep(10)
+    await shop.job.cancel()
+    await asyncio.sleep(5)
+    assert len(shop.done) == 1
+    assert (shop.done == [first_charge]) == (step == "pack")
