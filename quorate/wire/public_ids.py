@@ -18,6 +18,7 @@ from hashlib import blake2b
 CELL_SHIFT = 44  # A job's number has the number of its cell above these bits.
 _TAG_MASK = (1 << 62) - 1
 _CELL_MASK = (1 << 60) - (1 << CELL_SHIFT)
+_from_bytes = int.from_bytes
 _pack = struct.Struct(">QQ").pack
 _FORMAT = r"(?ai)([0-9a-f]{8})-([0-9a-f]{4})-8([0-9a-f]{3})-([89ab][0-9a-f]{3})-([0-9a-f]{12})"
 
@@ -68,7 +69,7 @@ def cell_number_of(text: str) -> int | None:
 def _hash(keyed: blake2b, number: int) -> int:
     digest = keyed.copy()
     digest.update(number.to_bytes(8))
-    return int.from_bytes(digest.digest())
+    return _from_bytes(digest.digest())
 
 
 def _split(text: str) -> tuple[int, int] | None:

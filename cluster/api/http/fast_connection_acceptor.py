@@ -82,7 +82,7 @@ log = logging.getLogger("quorate.api")
 # client that sends linked jobs then does not pay for a hand-over with every request.
 REQUESTS_AFTER_REFUSAL = 32
 
-_LOCATION = f"Location: {JOBS_PATH}/%d\r\n".encode()
+_LOCATION = f"Location: {JOBS_PATH}/%d\r\n%b%b".encode()  # with the headers that follow it
 
 SubmitOutcome = Submitted | Rejected
 
@@ -120,6 +120,7 @@ class Acceptor:
         self._origins = OriginChecker(services.settings)
         self.rate_limits = rate_limits or SubmissionQuotas()
         self.options_cache = ValidatedOptionsCache(services)
+        self._data_keys = services.data_keys
         self._new_jobs = NewJobAnswers(services)
         self.waits = JobLongPolls(services, self._keyring)
         self._receiver = MergeReceiver(services, self)
@@ -402,8 +403,10 @@ class Acceptor:
         return self._job_response(status, view.id, encode_json(shown))
 
     def _job_response(self, status: bytes, job_id: int, body: bytes) -> bytes:
-        headers = _LOCATION % job_id + self._common_headers()
-        return json_response(status, headers, decrypt_payload(self._services, body))
+        if self._data_keys.is_on:
+            body = decrypt_payload(self._services, body)
+        common = common_headers(self._raft.applied_index, self._raft.leader_http)
+        return json_response(status, _LOCATION % (job_id, common, self.busy.header), body)
 
     def _error_response(self, error: BaseException, path: str = JOBS_PATH) -> bytes:
         problem = problem_from_exception(error)

@@ -62,8 +62,8 @@ _PATHS = {f"POST {path} HTTP/1.1".encode(): path for path in (*SUBMISSION_PATHS,
 # These differ from request to request. They are cut out, so that the rest of a client's heads is
 # always the same, and is parsed once.
 _cut_varying = re.compile(
-    rb"\r\n(?:(?i:idempotency-key): ([\x21-\x7e]{1,255})|(?i:content-length):[ \t]*([0-9]{1,9}))"
-    rb"(?=\r\n|\Z)"
+    rb"\r\n(?:[Ii]dempotency-[Kk]ey: ([\x21-\x7e]{1,255})"
+    rb"|[Cc](?i:ontent-length):[ \t]*([0-9]{1,9}))(?=\r\n|\Z)"
 ).split
 _wait_line = re.compile(
     rb"GET /v1/jobs/([0-9]{1,18})(?:\?wait=((?:0|[1-9][0-9]{0,2})(?:\.[0-9]{1,6})?))? "

@@ -26,10 +26,9 @@ _NULL = b"null"
 # The fields that differ between new jobs, in the order of the answer. JSON has no byte 0, which
 # stands for the percent sign until the template is complete.
 _PLACEHOLDERS = {
-    "job_id": b'"\0d"',
-    "id": b'"\0d"',
+    "job_id": b'"\0b"',
+    "id": b'"\0b"',
     "reason": b"\0b",
-    "attempt": b"\0d",
     "payload": b"\0b",
     "created_at": b"\0b",
     "scheduled_at": b"\0b",
@@ -44,9 +43,11 @@ _PLACEHOLDERS = {
 
 
 @lru_cache(maxsize=1024)
-def _template(spec: JobSpec, prefix: str, state: int) -> bytes:
+def _template(spec: JobSpec, prefix: str, state: int, attempt: int) -> bytes:
     placeholders = {name: Raw(text) for name, text in _PLACEHOLDERS.items()}
-    view = replace(view_of_spec(spec, prefix), status=STATUS[state], **placeholders)
+    view = replace(
+        view_of_spec(spec, prefix), status=STATUS[state], attempt=attempt, **placeholders
+    )
     return encode_json(view).replace(b"%", b"%%").replace(b"\0", b"%")
 
 
@@ -77,7 +78,7 @@ class NewJobAnswers:
         entry = tables.jobs.find(job_id)
         if entry is None or entry.state not in (READY, RUNNING) or not state.public_id_secret:
             return None
-        job = entry.peek(job_id)
+        job = entry if type(entry) is Job else entry.peek(job_id)
         spec = job.spec_row.spec
         unique_key = keys = description = metadata = _NULL
         if (extra := job.extra) is not None:
@@ -92,15 +93,17 @@ class NewJobAnswers:
             notes = decode_notes(tables.job_notes.of(job_id))
             description = encode_json(notes.description or None)
             metadata = encode_json(notes.metadata or None)
-        return _template(spec, prefix, job.state) % (
-            job_id,
-            job_id,
+        created = _time_json(job.created_ms)
+        payload = job.payload if type(job.payload) is bytes else bytes(job.payload)
+        digits = b"%d" % job_id
+        return _template(spec, prefix, job.state, job.attempt) % (
+            digits,
+            digits,
             _NULL if job.state == RUNNING else self._reason(job, has_keys=row is not None),
-            job.attempt,
-            bytes(job.payload).rstrip() or _NULL,
-            _time_json(job.created_ms),
-            _time_json(job.run_at_ms),
-            _time_json(job.started_ms),
+            payload.rstrip() or _NULL,
+            created,
+            created if job.run_at_ms == job.created_ms else _time_json(job.run_at_ms),
+            created if job.started_ms == job.created_ms else _time_json(job.started_ms),
             _worker_json(job.worker_id),
             unique_key,
             keys,

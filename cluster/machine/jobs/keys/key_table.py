@@ -190,8 +190,6 @@ class KeyTable(Generic[R]):
 
     def _find(self, key: str) -> tuple[int, int, R] | None:
         """Return the number of the key's page, its position there, and its record."""
-        if key is self._last_missing:
-            return None
         hashed = _hash(key)
         shard = self._index.get(hashed & _SHARD_MASK, ())
         tag = hashed << _TAG_SHIFT & _TAG_MASK
@@ -243,7 +241,8 @@ class KeyTable(Generic[R]):
 
     def pack(self, key: str, record: R) -> None:
         """Store a key that `expire` will remove."""
-        if self.plain.pop(key, None) is None:
+        may_be_packed = key is not self._last_missing or key in self._buffer
+        if self.plain.pop(key, None) is None and may_be_packed:
             self._discard_packed(key)
         self._add_to_buffer(key, record)
 
