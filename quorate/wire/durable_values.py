@@ -64,7 +64,9 @@ class SavedError(msgspec.Struct, omit_defaults=True):
 
 # The field `known` of the move `completed` says what a retry by hand must know about the result.
 RANDOM_RESULT = 1  # It is a random value.
-KEYLESS_RESULT = 2  # Its step has an undo, follows a random value, and has not read its step key.
+# Its step has an undo, follows a random value, and has not read its step key. On the result of an
+# undo, it says that the step followed a random value, and ran before it had that undo.
+KEYLESS_RESULT = 2
 
 
 class RetryState(msgspec.Struct):

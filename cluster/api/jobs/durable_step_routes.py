@@ -334,9 +334,14 @@ def _operation_of(
     if services.raft.feature_level >= LEVEL_14:
         record = replace(record, event_number=mark_of(name, services.raft.feature_level))
     if move.kind == "completed" and move.known and services.raft.feature_level >= LEVEL_15:
-        mark = records.KEYLESS_MARK if move.known == KEYLESS_RESULT else records.RANDOM_MARK
-        record = replace(record, event_number=mark)
+        record = replace(record, event_number=_mark_of_result(record, move.known))
     return Save(*move_identity, record), pause_ms
+
+
+def _mark_of_result(record: Record, known: int) -> int:
+    if known != KEYLESS_RESULT:
+        return records.RANDOM_MARK
+    return records.KEYLESS_UNDO_MARK if is_completed_undo(record) else records.KEYLESS_MARK
 
 
 def mark_of(name: bytes, level: int) -> int:

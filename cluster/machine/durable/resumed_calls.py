@@ -31,6 +31,7 @@ from cluster.machine.durable.steps_kept_on_retry import (
 )
 from cluster.machine.durable.wakeups import durable_functions, end_wait
 from cluster.machine.effects import Effects, Finished
+from cluster.machine.jobs.create_cancel_expire import extra_of
 from cluster.machine.jobs.dead_letters import (
     DeadJob,
     RetryFunctions,
@@ -44,8 +45,10 @@ from cluster.machine.jobs.ending.outcome_json_for_dependents import (
 )
 from cluster.machine.jobs.keys.argument_keys import replacing_keys
 from cluster.machine.jobs.links.compensation_queue_choice import with_compensation_queue
+from cluster.machine.jobs.links.dependencies_and_callbacks import attach_callbacks
 from cluster.machine.shared_value_types import JobChanges, JobSpec
 from cluster.machine.state import State
+from cluster.machine.time.replicated_timers import DEADLINE, EXPIRE
 
 OTHER_ARGUMENTS = (
     "Job {id} was called with other arguments before the retry, and may have had effects. Check "
@@ -102,11 +105,12 @@ def resume_call(state: State, row: Function, move: Call, spec: JobSpec, effects:
         wait = replace(move.wait, awaited_job=job_id, opened_ms=state.now_ms)
         durable_functions(state).open(row, wait)
         caller.calls[job_id] = replace(called, wait=wait, has_failed=False, has_new_inputs=False)
-        tables.job_keys.drop(job_id)
-        if move.keys is not None:
-            tables.job_keys.put(job_id, move.keys)
         changes = JobChanges(None if is_same else move.groups[0].payloads[0])
-        revive_dead_letter(state, letter, RetryFunctions([job_id], changes=changes), effects, spec)
+        command = RetryFunctions([job_id], move.groups[0].run_at_ms, changes)
+        _set_side_data(state, job_id, move)
+        revive_dead_letter(state, letter, command, effects, spec)
+        tables.checkpoints.drop(job_id)
+        _set_time_limits(state, job_id, move)
         return True
     if letter is not None and (
         child is None or not (is_same or would_repeat_effects(state, child))
@@ -147,15 +151,47 @@ def resume_call(state: State, row: Function, move: Call, spec: JobSpec, effects:
     return True
 
 
+def _set_side_data(state: State, job_id: int, move: Call) -> None:
+    """Give a continued task the keys, notes and follow-up jobs that a new job would get."""
+    tables = state.tables
+    tables.job_keys.drop(job_id)
+    if move.keys is not None:
+        tables.job_keys.put(job_id, move.keys)
+    tables.job_notes.put(job_id, move.notes)
+    if (old := tables.callbacks.find(job_id)) is not None:
+        tables.callbacks.put(replace(old, left=0))
+    attach_callbacks(state, move.groups[0], range(job_id, job_id + 1))
+
+
+def _set_time_limits(state: State, job_id: int, move: Call) -> None:
+    """Give a continued task the time limits of its call, because a retry by hand has none."""
+    group = move.groups[0]
+    job = state.mutable_job(job_id)
+    assert job is not None
+    extra = extra_of(job)
+    state.timers.release_extra(extra)
+    extra.expires_at_ms = group.expires_at_ms
+    if group.queue_timeout_ms:
+        extra.expires_at_ms = max(group.run_at_ms, state.now_ms) + group.queue_timeout_ms
+    if extra.expires_at_ms:
+        extra.expire_timer = state.timers.add(extra.expires_at_ms, EXPIRE, [job_id])
+    if group.deadline_ms:
+        extra.deadline_ms = group.deadline_ms
+        extra.deadline_timer = state.timers.add(group.deadline_ms, DEADLINE, [job_id])
+
+
 def _continues_task(state: State, letter: DeadJob, called: Called, move: Call) -> bool:
     """Return whether the call retries this dead letter, which has no steps. Like a step, the job
-    keeps its key although its arguments change. But a retry cannot change a unique key or locks."""
+    keeps its key although its arguments change. But a retry cannot change a unique key or locks,
+    nor wait for dependencies."""
     if state.level < LEVEL_15 or not (called.is_own and called.is_resumable):
         return False
     row = state.tables.functions.find(letter.job.id)
     if not letter.job.attempt or (row is not None and not all(map(is_lasting, row.records))):
         return False
     group = move.groups[0]
+    if any(each.status != "completed" for each in group.depends_on):
+        return False
     if (group.unique_keys or group.locks) and not _is_same_work(letter, called, move):
         return False
     is_same_task = letter.spec_row.spec.name == group.spec.name

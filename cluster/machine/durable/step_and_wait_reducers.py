@@ -30,7 +30,7 @@ from cluster.machine.durable.step_journal import (
     NOTE_MARKS,
     RECEIVED,
     SELF_SAVED_KINDS,
-    UNDO_MARK,
+    UNDO_MARKS,
     AcceptChanges,
     AdvanceFunctions,
     Await,
@@ -338,7 +338,7 @@ def _save(state: State, table: Functions, job: Job, row: Function, move: Save) -
 
 def _fits_reserve(table: Functions, row: Function, record: Record, level: int) -> bool:
     """Return whether a record may exceed the limits of its job, so that the undos can run."""
-    if level < LEVEL_14 or record.event_number not in (UNDO_MARK, *NOTE_MARKS):
+    if level < LEVEL_14 or record.event_number not in (*UNDO_MARKS, *NOTE_MARKS):
         return False
     fits = len(row.records) < RECORDS_MAX and row.size + record.size <= 2 * JOB_BYTES_MAX
     return fits and table.has_room(row, record.size, level)

@@ -60,6 +60,10 @@ NOTE_MARKS = (ENDING_MARK, KEY_MARK, LASTING_MARK)
 # From level 15 on: a step with an undo has completed after a random value, without reading its key.
 KEYLESS_MARK = 8
 UNDOABLE_MARK = 9  # From level 15 on: a call with an undo has completed.
+# From level 15 on: an undo has completed. Its step followed a random value, but had no undo then,
+# and so could not get KEYLESS_MARK.
+KEYLESS_UNDO_MARK = 10
+UNDO_MARKS = (UNDO_MARK, KEYLESS_UNDO_MARK)
 EVENTS_MAX = 20  # event names per wait
 LARGE_VALUE_BYTES = 256  # From this length on, a node keeps the value of a record on disk.
 ROW_BYTES = 200  # overhead of a record or wait, in addition to its texts
@@ -306,7 +310,7 @@ class Function(Struct, array_like=True, gc=False):
             return True
         if any(each.kind == JOB_UNSUCCESSFUL for each in self.records):
             return True
-        return sum(each.is_result for each in self.records) > marks.count(UNDO_MARK)
+        return sum(each.is_result for each in self.records) > sum(map(marks.count, UNDO_MARKS))
 
     def wait(self, number: int) -> Wait | None:
         return next((wait for wait in self.waits if wait.number == number), None)

@@ -19,11 +19,12 @@ from cluster.machine.durable.step_journal import (
     JOB_UNSUCCESSFUL,
     KEY_MARK,
     KEYLESS_MARK,
+    KEYLESS_UNDO_MARK,
     LARGE_VALUE_BYTES,
     LASTING_MARK,
     RANDOM_MARK,
     TRIED,
-    UNDO_MARK,
+    UNDO_MARKS,
     Begin,
     Function,
     Record,
@@ -98,7 +99,7 @@ def mark_undone(state: State, job_id: int, names: Container[bytes]) -> None:
 
 
 def is_undo(record: Record) -> bool:
-    return record.kind in (COMPLETED, FAILED, TRIED) and record.event_number == UNDO_MARK
+    return record.kind in (COMPLETED, FAILED, TRIED) and record.event_number in UNDO_MARKS
 
 
 def has_unfinished_undo(row: Function) -> bool:
@@ -249,6 +250,8 @@ def spent_random_values(row: Function, keep_count: int | None = None) -> list[in
     for number, record in enumerate(row.records):
         if record.kind == COMPLETED and record.event_number == KEYLESS_MARK:
             last_keyless_step = number
+        elif record.kind == COMPLETED and record.event_number == KEYLESS_UNDO_MARK:
+            last_undone = number
         elif is_completed_undo(record):
             last_undone = max(last_undone, last_keyless_step)
         elif is_undone(record):

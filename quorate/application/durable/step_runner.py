@@ -104,6 +104,8 @@ class StepRunner:
                     move = DurableRequest("completed", key, Raw(text), began, tries.seconds)
                     if options.is_undo:  # Only the HTTP route tells an undo from other steps.
                         move = replace(move, is_shown=True)
+                        if key in function.undos.keyless:
+                            move = replace(move, known=KEYLESS_RESULT)
                     elif options.is_random:
                         move = replace(move, known=RANDOM_RESULT)
                     elif step.has_undo and self.random_values > self._marked_values:

@@ -22,6 +22,7 @@ from ..attempts.exception_reports import (
 )
 from . import saved_errors
 from . import step_names as names
+from .step_journal import undo_key
 from .step_keys import note_use
 from .step_result_encoding import decode_step_result
 from .step_retries import UNDO_RETRIES, Options
@@ -48,6 +49,7 @@ class Undos:
         self._handler: tuple[BaseException | None, int] = None, 0  # With its `raised_after`.
         self._after_failures: list[tuple[OpenCall, int]] = []  # With the last result before each.
         self.failed_jobs: list[bytes] = []  # These calls stay saved work after a retry by hand.
+        self.keyless: set[bytes] = set()  # These undos complete with `KEYLESS_RESULT`.
         self.is_running = False
 
     async def declare(self, step: OpenCall, options: Options, decode: Decoder) -> None:
@@ -58,6 +60,9 @@ class Undos:
         journal.find_renamed(step.key)
         if (record := journal.saved.get(step.key)) and record.status == "completed":
             self.note_result(step.key, record.number, bytes(record.result))
+            is_added = journal.with_undo.isdisjoint((step.key, names.read(record.name)))
+            if is_added and self._function.steps.random_values:
+                self.keyless.add(undo_key(step.key))
         elif record is not None and record.status == "retrying" and step.key in journal.begun:
             # It may have had its effect, and only a result is undone.
             step.is_shielded = step.is_shielded or not journal.decisions.get(step.key)

@@ -209,3 +209,62 @@ async def test_the_clone_of_a_cancelled_job_repeats_its_undone_call(shop: Shop) 
     await shop.jobs.clone(job.id, from_step="ship")
     await asyncio.sleep(2)
     assert shop.done == ["charge", "ship", "refund", "charge", "ship"]
+
+
+async def test_an_undo_that_was_added_later_spends_a_random_key(shop: Shop) -> None:
+    await shop.begin(with_random_key(shop, has_undo=False), payload="bad")
+    await shop.deploy(with_random_key(shop, has_undo=True))
+    await shop.retry(failed_steps="repeat")
+    assert "refund" in shop.done
+    with pytest.raises(Conflict, match="--from key"):
+        await shop.retry(payload="home", failed_steps="repeat")
+    await shop.retry(payload="home", from_step="key")
+    assert (await shop.job.status(), len({*shop.keys["charge"]})) == ("completed", 2)
+
+
+async def test_a_continued_task_has_the_options_of_its_new_call(shop: Shop) -> None:
+    async def order(address: str, ctx: Context) -> None:
+        task = load.with_options(
+            delay=5,
+            total_timeout=20,
+            metadata={"address": address},
+            on_failure=complain.job(address),
+        )
+        await ctx.call("load", task, address)
+
+    app = shop.app(order)
+
+    @app.task(max_retries=0)
+    async def load(address: str, ctx: Context) -> None:
+        shop.done.append(ctx.last_checkpoint)
+        ctx.checkpoint(address)
+        await asyncio.sleep(100)
+
+    @app.task()
+    async def complain(address: str, job: EndedJob) -> None:
+        shop.done.append(address)
+
+    await shop.site.start(app, release="1")
+    shop.job = await app.submit("order", "work")
+    await asyncio.sleep(30)
+    await shop.retry(payload="home", failed_steps="repeat")
+    assert shop.done == [None, "work"]
+    await asyncio.sleep(30)
+    assert shop.done == [None, "work", None, "home"]
+    (job,) = (await shop.jobs.list(name="load")).items
+    assert job.metadata == {"address": "home"}
+
+
+async def test_a_continued_task_waits_for_its_new_dependency(shop: Shop) -> None:
+    dependencies: list[str] = []
+
+    async def order(address: str, ctx: Context) -> None:
+        await ctx.call("ship", "child", address, depends_on=dependencies)
+
+    app = await start(shop, order, check)
+    shop.job = await app.submit("order", "bad")
+    await asyncio.sleep(2)
+    dependencies.append((await app.submit("child", "work", delay=10)).id)
+    await shop.retry(payload="home")
+    assert await shop.job.status() != "completed"
+    await shop.job.result(timeout=20)

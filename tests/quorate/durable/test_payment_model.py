@@ -56,8 +56,8 @@ from tests.quorate.observed_nodes import ObservedCluster, simulation
 # They have a replay with a merged payload, a lost undo, a renamed exception, and a patched charge.
 # The last four have charges that a kill cuts short, and calls that are retried by hand.
 # In 1263, a worker is killed at the start of a last attempt.
-# 8 and 10 refund by hand, 50 has a random key, and 68 calls a task.
-TELLING_SEEDS = [0, 5, 8, 10, 25, 36, 50, 68, 1263, 2033, 2069, 2077, 2381]
+# 8 and 10 refund by hand, 50 and 83 have random keys, and 68 calls a task.
+TELLING_SEEDS = [0, 5, 8, 10, 25, 36, 50, 68, 83, 1263, 2033, 2069, 2077, 2381]
 SEEDS = dict.fromkeys([*TELLING_SEEDS, *range(3_000)])
 
 

@@ -137,14 +137,18 @@ def _has_unknown_dependency(state: State, group: LinkedGroup) -> bool:
     )
 
 
+def attach_callbacks(state: State, group: LinkedGroup, ids: range) -> None:
+    if group.on_success or group.on_failure:
+        on_success = callback_with_contracts(state, group.on_success)
+        on_failure = callback_with_contracts(state, group.on_failure)
+        state.tables.callbacks.put(Callbacks(ids[0], len(ids), len(ids), on_success, on_failure))
+
+
 def _link(state: State, group: LinkedGroup, ids: range, effects: Effects) -> None:
     first, count = ids[0], len(ids)
     if isinstance(group, DatedGroup) and group.logical is not None:
         attach_logical_time(state, ids, group.logical)
-    if group.on_success or group.on_failure:
-        on_success = callback_with_contracts(state, group.on_success)
-        on_failure = callback_with_contracts(state, group.on_failure)
-        state.tables.callbacks.put(Callbacks(first, count, count, on_success, on_failure))
+    attach_callbacks(state, group, ids)
     for job_id in ids if group.locks else ():
         state.tables.lock_queues.add(job_id, group.locks)
     if not (group.depends_on or group.locks):
