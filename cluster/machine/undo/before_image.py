@@ -230,9 +230,18 @@ def _add_links(state: State, letters: Sequence[DeadJob], image: BeforeImage) -> 
         ended_calls = (
             {i: called for i, called in caller.calls.items() if called.outcome} if caller else {}
         )
-        if ended_calls:
+        if ended_calls or _awaits_finishing_call(state, job_id):
             image.callers.append(Caller(job_id, ended_calls))
     image.waits, image.callbacks = [*waits.values()], [*callbacks.values()]
+
+
+def _awaits_finishing_call(state: State, job_id: int) -> bool:
+    """Return whether cancelling this function leaves a call that finishes and is then undone."""
+    caller = state.tables.callers.find(job_id)
+    if caller is None or job_id not in state.tables.jobs:
+        return False
+    children = (state.tables.jobs.get(i) for i, each in caller.calls.items() if each.must_finish)
+    return any(child is not None and child.attempt for child in children)
 
 
 def _failed_calls(state: State, job_id: int) -> list[Caller]:

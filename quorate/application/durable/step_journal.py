@@ -108,6 +108,7 @@ class StepJournal(Struct, eq=False, dict=True):
     refused: set[bytes] = set()  # See `REFUSED`.
     abandoned: dict[bytes, SavedInterruption] = {}  # The first decision for each wait.
     later_names: dict[bytes, bytes] = {}  # See `RENAMED`.
+    _renames: list[tuple[bytes, bytes]] = []  # Those that a later rename of the name has replaced.
     times_undone: dict[bytes, int] = {}  # By the key of the undo.
     key_uses: dict[bytes, SavedInterruption] = {}  # The latest of each step; see `KEY_USED`.
     key_names: dict[bytes, bytes] = {}  # The names in the keys of the steps that have begun.
@@ -256,9 +257,9 @@ class StepJournal(Struct, eq=False, dict=True):
                 self.saved[key] = StepView(
                     start.of, "step", "retrying", start.number, start.after, NO_TRIES
                 )
-        for old_key, new_key in self.later_names.items():
-            if old_key in self.saved and new_key in self.saved:
-                earlier = min(old_key, new_key, key=lambda key: self.saved[key].number)
+        for key in [key for key, each in self.saved.items() if each.status == "retrying"]:
+            keys = [each for each in self._recorded_names(key) if each in self.saved]
+            for earlier in sorted(keys, key=lambda key: self.saved[key].number)[:-1]:
                 if self.saved[earlier].status == "retrying":
                     del self.saved[earlier]
 
@@ -393,7 +394,10 @@ class StepJournal(Struct, eq=False, dict=True):
         elif decision.kind == ABANDONED:
             self.note_abandoned(decision)
         elif decision.kind == RENAMED:
-            self.later_names[names.read(decision.source)] = names.read(decision.of)
+            old_key = names.read(decision.source)
+            if old_key in self.later_names:
+                self._renames.append((old_key, self.later_names[old_key]))
+            self.later_names[old_key] = names.read(decision.of)
         elif decision.kind == SKIPPED:
             self.skipped.update(map(names.read, decision.source))
             self.skipped.difference_update(map(names.read, decision.resumed))
@@ -505,15 +509,18 @@ class StepJournal(Struct, eq=False, dict=True):
     def find_renamed(self, key: bytes) -> None:
         """Makes the records that the call has saved under other names available under this one,
         as after a rollback, or after the release that had declared the rename."""
-        for other in () if key in self._renamed else self._recorded_names(key)[1:]:
-            if other not in self._renamed:
-                self._move(other, key)
+        if key in self._renamed or not self.later_names:
+            return
+        for name in key, *self.earlier_names(key):
+            for other in self._recorded_names(name):
+                if other != key and other not in self._renamed:
+                    self._move(other, key)
 
     def _recorded_names(self, key: bytes) -> list[bytes]:
         """Returns this name, and all others that RENAMED decisions give for the same call."""
         found = [key]
         for name in found:
-            pairs = (pair for pair in self.later_names.items() if name in pair)
+            pairs = (pair for pair in (*self._renames, *self.later_names.items()) if name in pair)
             found += [each for pair in pairs for each in pair if each not in found]
         return found
 

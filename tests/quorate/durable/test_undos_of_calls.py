@@ -126,6 +126,18 @@ async def test_a_retried_caller_continues_a_call_without_a_receipt(shop: Shop) -
     assert shop.done == []
 
 
+async def test_a_caller_is_not_restored_once_its_call_is_to_be_undone(shop: Shop) -> None:
+    charges = await place_order(shop, finish_calls=True)
+    await asyncio.sleep(CHARGING_S)
+    client = shop.site.client
+    body = {"ids": [shop.job.id], "clean_up": False}
+    answer = await client.transport.json("POST", "/v1/jobs/cancel", body)
+    await asyncio.sleep(1)
+    assert (await client.undo.run(answer["undo"])).undone == 0
+    await asyncio.sleep(10)
+    assert shop.done == [*charges] != []
+
+
 def test_a_workflow_step_refuses_the_option() -> None:
     @Scheduler().workflow("order").task()
     async def pay() -> None: ...
