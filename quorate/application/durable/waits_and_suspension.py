@@ -229,7 +229,8 @@ class OpenWaits:
         function, code = self._function, "news"
         with function.sequencer.holding():
             try:
-                has_rest = function.expected.entries or function.journal.unchecked
+                is_repaired = function.journal.unchecked or function.journal.last_skip
+                has_rest = function.expected.entries or is_repaired
                 if has_rest and not await function.end_replay():
                     return
                 function.send_deferred_closes()
