@@ -94,6 +94,8 @@ class Services:
     quota_reservations: QuotaReservations = field(default_factory=QuotaReservations)
     # The latest refusal by each tenant and name of a quota.
     quota_refusals: dict[tuple[str, str], QuotaRefusal] = field(default_factory=dict)
+    # The latest refusal by each queue's limit of pending jobs, oldest first.
+    queue_refusals: dict[str, QuotaRefusal] = field(default_factory=dict)
     worker_losses: WorkerLosses = field(default_factory=WorkerLosses)
     # Held during a full scan of the state.
     full_scan_lock: asyncio.Lock = field(default_factory=asyncio.Lock)

@@ -201,6 +201,7 @@ class Endpoint:
     cancels_on_disconnect: bool = False  # Cancel it when the client disconnects. Reads always are.
     is_frequent: bool = False  # frequently used, so it is matched before similar paths
     reads_history: bool = False  # reads the history, and reports if that is incomplete
+    reads_leader_memory: bool = False  # so the leader also answers linearizable reads
     # transfers leadership, so followers keep waiting for the old leader
     transfers_leadership: bool = False
     # Whether the request would do harm if it ran twice, so that its Idempotency-Key must prevent

@@ -57,6 +57,7 @@ class WorkerDeparture(NamedTuple):
     is_lost: bool
     id: int
     silent_ms: int  # see `RemoveWorker`
+    is_expected: bool  # see `RemoveWorker`
 
 
 class StartedAttempts(RunList[Job]):

@@ -140,6 +140,15 @@ class Controls(KeyedTable[tuple[str, str], Control]):
         is_stopped = self.is_globally_paused((queue, name))
         return is_stopped or queue in self.paused_queues, self.is_task_paused((queue, name))
 
+    def pauses_holding(self, lane: tuple[str, str]) -> list[Control]:
+        """Return every pause that holds the lane's jobs."""
+        rows = [self.find("queue", lane[0]), self.find("task", lane[1])]
+        if self.is_globally_paused(lane):
+            rows.append(self.find("queue", ALL_QUEUES))
+        if self.knows_tenants:
+            rows.append(self.find("task", tenant_task_name(lane)))
+        return [row for row in rows if row.paused_ms]
+
     def check(self) -> None:
         for kind, paused in (("queue", self.paused_queues), ("task", self.paused_tasks)):
             rows = [row for row in self._rows.values() if row.kind == kind]

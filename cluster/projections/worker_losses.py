@@ -14,6 +14,7 @@ from cluster.machine.applications.tables import application_of
 from cluster.machine.effects import Effects, WorkerDeparture
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
+from cluster.machine.workers.attempt_cost import has_preemptible_label
 from cluster.machine.workers.remembered_pools import POOL_LABEL
 from cluster.machine.workers.table import WorkerRow
 from quorate.wire.applications import VERSION_LABEL
@@ -144,9 +145,9 @@ class WorkerLosses:
         pool = Pool.of(worker.spec)
         history = self._history(pool)
         history.newcomers.pop(worker.id, None)
-        if worker.silent_ms:
+        if worker.silent_ms and not has_preemptible_label(worker.spec.labels):
             history.add_silent(worker.spec, state.now_ms - worker.silent_ms)
-        if worker.is_lost:
+        if worker.is_lost and not worker.is_expected:
             history.add_crash(state, worker)
         if not (history.newcomers or history.has_losses):
             del self.pools[pool]

@@ -10,9 +10,10 @@ import io
 import os
 import sys
 from argparse import Namespace
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from enum import Enum, auto
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from .options import UsageError, client_from, use_cell, with_client
@@ -179,12 +180,14 @@ def _has_key() -> bool:
     return bool(os.environ.get("QUORATE_KEY") or os.environ.get("QUORATE_KEY_FILE"))
 
 
-def covered_cells(args: Namespace) -> Sequence[str]:
-    """Returns all cells, or nothing if there is only one, or `--cell` or the key chooses one."""
+def covered_cells(args: Namespace, *, may_be_stale: bool = False) -> Sequence[str]:
+    """Returns all cells, or nothing if there is only one, or `--cell` or the key chooses one.
+    With `may_be_stale`, a node without a leader can name the cells."""
     if (cell := use_cell(args)) == "all":
         with in_cell(""):
-            return with_client(args, _all_names)
-    names = with_client(args, _look_up).names if _has_key() and not cell else ()
+            return with_client(args, partial(_all_names, may_be_stale=may_be_stale))
+    look_up = partial(_look_up, may_be_stale=may_be_stale)
+    names = with_client(args, look_up).names if _has_key() and not cell else ()
     return names if len(names) > 1 else ()
 
 
@@ -205,7 +208,7 @@ def _is_narrowed(args: Namespace) -> bool:
     return bool(values.get("ids") or values.get("id") or (queue and "*" not in queue))
 
 
-async def _look_up(client: Client) -> _Cells:
+async def _look_up(client: Client, *, may_be_stale: bool = False) -> _Cells:
     """Finds the cells. There are none for a tenant's key, or for a key that ends with `@cell`."""
     from ..errors import AccessDenied
     from ..wire.cluster import OWN_CELL_HEADER
@@ -213,13 +216,31 @@ async def _look_up(client: Client) -> _Cells:
 
     if client.transport.credentials.cell:
         return _Cells()
-    client.transport.consistency = None
-    headers = (await client.transport.request("GET", "/v1/access")).headers
+    headers = await _access_headers(client, may_be_stale=may_be_stale)
     names = headers.get(ALL_CELLS_HEADER, "").split(",")
     if OWN_CELL_HEADER in headers and ALL_CELLS_HEADER not in headers:  # An earlier release.
         with suppress(AccessDenied):
             names = await _all_names(client)
     return _Cells(headers.get(OWN_CELL_HEADER, ""), [*filter(None, names)])
+
+
+async def _access_headers(client: Client, *, may_be_stale: bool) -> Mapping[str, str]:
+    """Reads `/v1/access`, whose headers name the cells. The leader's answer is preferred, unless
+    the user has asked for stale reads."""
+    import asyncio
+
+    from ..errors import Unavailable, ValidationError
+
+    wants_stale = client.transport.consistency == "stale"
+    client.transport.consistency = None
+    read = partial(client.transport.request, "GET", "/v1/access")
+    if may_be_stale and not wants_stale:
+        with suppress(Unavailable, TimeoutError):
+            return (await asyncio.wait_for(read(), LOOKUP_SECONDS)).headers
+    if may_be_stale or wants_stale:
+        with suppress(ValidationError):  # Earlier releases refuse the parameter.
+            return (await read(params={"consistency": "stale"})).headers
+    return (await read()).headers
 
 
 def _name_omitted_cells(args: Namespace, scope: Scope) -> None:
@@ -258,9 +279,11 @@ def _run_with_all(command: Run, args: Namespace, scope: Scope) -> int:
     return _run_at_once(names, args) if scope is Scope.ALL else _run_in(names, command, args)
 
 
-async def _all_names(client: Client) -> list[str]:
+async def _all_names(client: Client, *, may_be_stale: bool = False) -> list[str]:
     if cell := client.transport.credentials.cell:
         raise UsageError(f"--cell all needs an API key without `@{cell}` at its end.")
+    if may_be_stale:
+        client.transport.consistency = "stale"
     return [cell.name for cell in await client.cells.list()]
 
 

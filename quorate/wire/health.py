@@ -11,6 +11,7 @@ class HealthAnswer(Answer, omit_defaults=True):
     status: str
     checks: dict[str, bool] | None = None
     warnings: list[str] | None = None
+    warning_ids: list[str] | None = None  # one for each warning, whatever the figures in its text
 
 
 class DebugFile(Answer):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import shlex
 from typing import Any
 
 import pytest
@@ -9,9 +11,11 @@ from api_fakes import Api
 from tenants_rig import Tenants
 
 from cluster.actors.applications.stranded_work import JOBS_PER_STEP, stranded_jobs
+from cluster.actors.workers.session import Session
 from cluster.api.problems import survey
 from cluster.machine.commands import RegisterWorker, RemoveWorker
 from cluster.machine.shared_value_types import WorkerSpec
+from quorate.cli import main
 
 PATH = "/v1/problems"
 
@@ -128,6 +132,16 @@ async def test_the_leader_lists_the_warnings_of_followers(pair: tuple[Api, Api])
     follower.node.vitals.loop.busy.share = 0.99
     (found,) = (await leader.get(PATH))["items"]
     assert found["text"].startswith("node b: the event loop is saturated")
+    follower.node.vitals.loop.busy.share = 0.97
+    (later,) = (await leader.get(f"{PATH}?consistency=linearizable"))["items"]
+    assert "97%" in later["text"]
+    assert later["id"] == found["id"]
+
+
+async def test_the_leader_answers_a_linearizable_read(pair: tuple[Api, Api]) -> None:
+    leader, follower = pair
+    assert (await follower.get(f"{PATH}?consistency=linearizable"))["items"] == []
+    assert leader.node.log.read_indexes == 1
 
 
 async def test_a_key_sees_the_problems_of_its_tenant_and_queues(api: Api, tenants: Tenants) -> None:
@@ -201,3 +215,85 @@ async def test_pages_share_a_costly_survey(api: Api, monkeypatch: pytest.MonkeyP
     wait(api, 15)
     await api.get(PATH)
     assert len(surveys) == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("flags", ["", "--consistency stale", "--cell all --consistency leader"])
+async def test_the_command_needs_no_leader_with_a_key(
+    api: Api,
+    tenants: Tenants,
+    flags: str,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    monkeypatch.setenv("QUORATE_KEY", tenants.keys["cluster"]["Authorization"].split()[1])
+    monkeypatch.setenv("QUORATE_CELL", "")
+    monkeypatch.setattr("cluster.api.http.forwarding.LEADER_WAIT_SECONDS", 0)
+    api.node.follow(None)
+    argv = ["problems", "--nodes", api.url, "--json", "--retry-seconds", "0.1", *flags.split()]
+    assert await asyncio.to_thread(main, argv) == 0
+    assert "no_leader" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("is_spot", [False, True])
+async def test_an_awaited_worker_is_frozen_unless_it_is_preemptible(
+    api: Api, is_spot: bool
+) -> None:
+    worker_id = await start(api, "one", labels={"preemptible": "true"} if is_spot else {})
+    session = Session(worker_id, None, api.node.services.clock.monotonic_ms(), 60_000)
+    session.is_awaited = True
+    api.node.registry.add(session)
+    assert await kinds(api) == ([] if is_spot else ["worker_frozen"])
+
+
+PAUSES = [
+    ("cluster", "queues/*"),
+    ("cluster", "tasks/t"),
+    ("red", "queues/mail"),
+    ("red", "tasks/t"),
+]
+
+
+@pytest.mark.parametrize("reader", ["cluster", "red"])
+@pytest.mark.parametrize("pauses", [*([each] for each in PAUSES), PAUSES])
+async def test_the_fix_lifts_the_pauses_that_hold_a_job(
+    api: Api, tenants: Tenants, reader: str, pauses: list[tuple[str, str]]
+) -> None:
+    await start(api, "one", "red.mail")
+    for who, path in pauses:
+        assert (await tenants(who, "POST", f"/v1/{path}/pause", {})).status == 200
+    await tenants("red", "POST", "/v1/jobs", {"name": "t", "queue": "mail"})
+    (fix,) = [
+        each["fix"]
+        for each in (await tenants.get(reader, PATH))["items"]
+        if each["kind"].endswith("_paused")
+    ]
+    assert fix.count("resume") == len(pauses)
+    own, _, of_admin = fix.partition("cluster's admin")
+    for who, text in ((reader, own), ("cluster", of_admin)):
+        for command in text.split("`")[1::2]:
+            _, resource, verb, name = shlex.split(command)
+            assert (await tenants(who, "POST", f"/v1/{resource}/{name}/{verb}", {})).status == 200
+    assert await kinds(api, **tenants.keys["red"]) == []
+
+
+@pytest.mark.parametrize("ending", ["raised", "quiet"])
+async def test_an_empty_queue_that_refuses_a_batch_is_listed(api: Api, ending: str) -> None:
+    await api("PATCH", "/v1/queues/mail", {"jobs_max": 3})
+    assert (await api("POST", "/v1/jobs/batch", [{"name": "t", "queue": "mail"}] * 5)).status == 429
+    (found,) = (await api.get(PATH))["items"]
+    assert found["text"] == "queue mail has a limit of 3 pending jobs, and refuses a batch of 5"
+    if ending == "raised":
+        await api("PATCH", "/v1/queues/mail", {"jobs_max": 5})
+    else:
+        wait(api, 60)
+    assert await kinds(api) == []
+
+
+async def test_a_quota_that_refuses_a_deploy_is_listed(api: Api, tenants: Tenants) -> None:
+    await tenants("cluster", "PUT", "/v1/tenants/red", {"schedules": 1})
+    schedules = {name: {"name": "t", "every_seconds": 999} for name in "ab"}
+    manifest = {"release": "1", "queues": ["default"], "tasks": {"t": {}}, "schedules": schedules}
+    answer = await tenants("red", "POST", "/v1/apps/shop/versions", {"manifest": manifest})
+    assert answer.code == "quota_exceeded", answer
+    assert await kinds(api, **tenants.keys["red"]) == ["quota_exceeded"]

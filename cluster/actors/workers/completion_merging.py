@@ -86,6 +86,7 @@ class CompletionBatcher:
         self.waiting_bytes = 0
         # By worker id, the failed attempts since its last success.
         self.failures: dict[int, int] = {}
+        self.unproven: set[int] = set()  # the workers without a success since they connected
         self.tallies: dict[int, AttemptTally] = {}  # by the id of a named application's worker
         self.on_queued: Callable[[CompletionReport], None] | None = None  # See `WorkerResources`.
         # Returns commands to append after these completions, in the same log entry.
@@ -116,6 +117,7 @@ class CompletionBatcher:
         merged.add(report)
         if self.on_queued is not None:
             self.on_queued(report)
+        self.unproven.discard(report.worker_id)
         if report.worker_id in self.tallies:
             self.tallies[report.worker_id].completed += len(report.job_ids)
 

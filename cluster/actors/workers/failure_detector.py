@@ -34,6 +34,7 @@ log = logging.getLogger("quorate.detector")
 
 CHECK_S = 0.25
 STALL_MS = 1_000  # If a round is later than this, the leader stalled, and workers are not blamed.
+TAKEOVER_MS = 1_000  # A new leader may register workers for this long before its duties run.
 STALLS_REMEMBERED = 100
 LOSSES_PER_BATCH = 200  # Lost workers per batch of proposals.
 OVERDUE_MAX = 500  # Overdue attempts per batch of proposals.
@@ -70,6 +71,7 @@ class FailureDetector(Actor):
         self._ttl_ms = ttl_ms
         self._return_ms = return_ms
         self._round_ms = 0
+        self._started_ms = 0
         self._liveness_timers = LivenessTimers(0)
         # The attempts to fail, each with the worker that must be notified afterwards.
         self._overdue: dict[tuple[int, int], int] = {}
@@ -81,7 +83,8 @@ class FailureDetector(Actor):
         registry.on_liveness_deadline(self._schedule_check)
 
     async def on_start(self) -> None:
-        self._round_ms = self._clock.monotonic_ms()
+        self._started_ms = self._clock.monotonic_ms()
+        self._round_ms = self._started_ms
         self._liveness_timers = LivenessTimers(self._round_ms)
         self._overdue.clear()
         self._deferred.clear()
@@ -91,10 +94,10 @@ class FailureDetector(Actor):
             session.check_slot = None
             self._schedule_check(session)
         self._round()
-        await self._adopt_workers()
+        await self._adopt_workers(are_inherited=True)
         await self._find_overdue()
 
-    async def _adopt_workers(self) -> None:
+    async def _adopt_workers(self, *, are_inherited: bool = False) -> None:
         """Give each registered worker without a session one TTL to connect. These are the previous
         leader's workers, and workers that disconnected while their registration was being
         committed."""
@@ -104,8 +107,9 @@ class FailureDetector(Actor):
         slicer = TimeSlicer(self._clock)
         for worker_id in list(workers):
             if worker_id in workers and worker_id not in self._registry.sessions:
-                now_ms = self._clock.monotonic_ms()
-                self._registry.add(Session(worker_id, None, now_ms, self._ttl_ms))
+                session = Session(worker_id, None, self._clock.monotonic_ms(), self._ttl_ms)
+                session.is_inherited = are_inherited
+                self._registry.add(session)
             await slicer.step()
 
     async def _find_overdue(self) -> None:
@@ -250,16 +254,20 @@ class FailureDetector(Actor):
                 ids, attempts = [job.job_id for job in unsent], [job.attempt for job in unsent]
                 session.sink.jobs = []
                 losses.append(self._registry.release(session.worker_id, ids, attempts))
-            silent_ms = now_ms - session.seen_ms if self._went_silent(session) else 0
+            silent_ms = self._silent_ms(session, now_ms)
             losses.append(self._registry.remove_lost(session.worker_id, reason, silent_ms))
         await self._all_committed(losses)
 
-    def _went_silent(self, session: Session) -> bool:
-        """Return whether a lost worker stopped responding while its connection was open."""
+    def _silent_ms(self, session: Session, now_ms: int) -> int:
+        """Return how long a lost worker has been silent, or 0 if it has exited or disconnected."""
         if session.has_exited:
-            return False
+            return 0
+        if session.is_inherited:
+            # Only the previous leader knew its last heartbeat, which was up to one TTL old.
+            return now_ms - self._started_ms + TAKEOVER_MS + self._ttl_ms
         silent_before_closing_ms = session.disconnected_at_ms - session.seen_ms
-        return session.sink is not None or silent_before_closing_ms >= self._ttl_ms
+        went_silent = session.sink is not None or silent_before_closing_ms >= self._ttl_ms
+        return now_ms - session.seen_ms if went_silent else 0
 
     def _why_lost(self, session: Session, now_ms: int) -> str:
         """Return why this worker counts as lost, or an empty string if it does not."""

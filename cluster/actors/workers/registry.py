@@ -57,6 +57,7 @@ from cluster.machine.jobs.ending.reclaimed_attempts import reclaimable_job
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job
+from cluster.machine.workers.attempt_cost import has_preemptible_label
 from cluster.machine.workers.capability_labels import EXPLANATIONS, UNDECLARED
 from cluster.machine.workers.table import ReclaimAttempts
 from cluster.projections.lazy_prometheus_client import gauge
@@ -272,7 +273,9 @@ class WorkerRegistry:
         memory."""
         held, session = self.held_attempts(worker_id), self.sessions.get(worker_id)
         seen_ms = self.last_seen_ms(worker_id) or self._now_ms()
-        loss = Loss(worker_id, reason, held, self._live.log_texts(held), seen_ms, silent_ms)
+        log_texts = self._live.log_texts(held)
+        is_expected = session is not None and self._is_loss_expected(session, is_idle=not held)
+        loss = Loss(worker_id, reason, held, log_texts, seen_ms, silent_ms, is_expected)
         if session is not None and not session.is_awaited:
             if self.outages.record_loss(session, self.sessions.values(), len(held)):
                 loss = loss._replace(seen_ms=0)
@@ -282,6 +285,15 @@ class WorkerRegistry:
                 return
         commands = self._failure_policy.loss_commands(loss)
         await asyncio.gather(*map(self._proposer.propose, commands))
+
+    def _is_loss_expected(self, session: Session, *, is_idle: bool) -> bool:
+        """See `RemoveWorker`. A watchdog that reports an exit shows that the machine still runs."""
+        worker_id = session.worker_id
+        row = self._raft.state.tables.workers.get(worker_id)
+        if row is not None and has_preemptible_label(row.spec.labels) and not session.has_exited:
+            return True
+        has_succeeded = worker_id not in self.completions.unproven
+        return is_idle and has_succeeded and not self.completions.failures.get(worker_id)
 
     async def _await_return(self, session: Session, commands: Sequence[Command]) -> None:
         """Keep a lost worker registered, because its removal would fail jobs that may well be
@@ -421,6 +433,7 @@ class WorkerRegistry:
         if old is not None:
             self.capacity.dismiss(old)
         self.sessions[session.worker_id] = session
+        self.completions.unproven.add(session.worker_id)
         self._schedule_liveness_check(session)
 
     def connect(self, session: Session, sink: WorkerSink) -> None:
@@ -433,6 +446,7 @@ class WorkerRegistry:
                 self.deployments.note_registered(session.version)
                 self.completions.tallies.setdefault(session.worker_id, AttemptTally())
         session.sink, session.is_awaited = sink, False
+        session.is_inherited = False
         session.connected_ms = self._clock.monotonic_ms()
         self.returning.note_connected(session.worker_id)
         self.update_eligibility(session)
@@ -641,6 +655,7 @@ class WorkerRegistry:
             return
         sessions, self.sessions = self.sessions, {}
         self.completions.failures.clear()
+        self.completions.unproven.clear()
         self.capacity.clear()
         self._to_redirect += [s.sink for s in sessions.values() if s.sink is not None]
         if self._raft.leader_http is not None:
@@ -678,6 +693,7 @@ class WorkerRegistry:
             self.returning.forget(worker_id)
             removed = self.sessions.pop(worker_id, None)
             self.completions.failures.pop(worker_id, None)
+            self.completions.unproven.discard(worker_id)
             if removed is not None:
                 self.capacity.dismiss(removed)
             if removed is not None and removed.sink is not None:

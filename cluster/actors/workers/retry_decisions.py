@@ -56,6 +56,7 @@ class Loss(NamedTuple):
     log_texts: Mapping[int, str]  # their live logs
     seen_ms: int  # when it was last seen, or 0 if it was lost together with other workers
     silent_ms: int = 0  # see `RemoveWorker`
+    is_expected: bool = False  # see `RemoveWorker`
 
     def is_shared(self, jobs: Sequence[Job]) -> bool:
         """Return whether the loss may have another cause than any single one of these jobs."""
@@ -118,8 +119,9 @@ class FailurePolicy:
         jobs = self._raft.state.tables.jobs.rows_of(sorted(loss.held))
         failures = self._lost_attempts(loss, jobs)
         is_shared = loss.is_shared(jobs) and self._raft.feature_level >= LEVEL_7
-        silent_ms = loss.silent_ms if self._raft.feature_level >= LEVEL_15 else 0
-        removal = RemoveWorker(loss.worker_id, True, loss.reason, is_shared, silent_ms)
+        removal = RemoveWorker(loss.worker_id, True, loss.reason, is_shared)
+        if self._raft.feature_level >= LEVEL_15:
+            removal = replace(removal, silent_ms=loss.silent_ms, is_expected=loss.is_expected)
         return [FailJobs(loss.worker_id, failures), removal] if failures else [removal]
 
     def partial_loss(self, loss: Loss) -> list[Command] | None:

@@ -34,6 +34,7 @@ class Session:
         "has_exited",
         "is_awaited",
         "is_indirect",
+        "is_inherited",
         "is_last",
         "is_reserved",
         "key_id",
@@ -62,6 +63,7 @@ class Session:
         self.is_awaited = False  # It is lost, but has time to return to its last attempts.
         self.has_exited = False  # The watchdog has seen the worker's process end.
         self.is_indirect = False  # Its connection passes through a proxy or another node.
+        self.is_inherited = False  # It is from the previous leader, and has not reached this one.
         self.is_last = False  # Gets jobs only when other workers are full. See `Deprioritiser`.
         self.is_reserved = False  # Reserved for a single job. See `Quarantine`.
         self.has_culprit = False  # The watchdog has identified the job that blocks this worker.

@@ -18,7 +18,7 @@ from cluster.api.access.principals import (
 )
 from cluster.api.access.role_permissions import ADMIN, ADMIN_TENANT, OPEN, SEES_PAYLOADS
 from cluster.api.access.tenant_name_prefixes import reject_reserved_tenant
-from cluster.api.endpoint_framework import ApiRequest, Empty, Query, Routes
+from cluster.api.endpoint_framework import ApiRequest, Empty, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError, problem_from_rejection, require_level
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.job_options import to_ms
@@ -107,7 +107,7 @@ def require_access_control(services: Services) -> None:
     "Show whether access control is on, and describe the caller's key",
     need=OPEN._replace(identifies_caller=True),
 )
-async def get_access(call: ApiRequest[None, Query]) -> AccessView:
+async def get_access(call: ApiRequest[None, ReadQuery]) -> AccessView:
     services = call.services
     state = access_state(call.request, services)
     activation, row = views.access_activation(state), views.keys(state).find(PRINCIPAL.get().id)

@@ -98,6 +98,7 @@ def require_schedule_quota(services: Services, count: int) -> None:
     tenant = PRINCIPAL.get().tenant
     maximum = views.tenant(services.raft.state, tenant).schedules_max if tenant else 0
     if count and maximum and (used := count_schedules(services, tenant)) + count > maximum:
+        _note_refusal(services, tenant, "schedules", maximum, count)
         raise _quota_error("schedules", maximum, f"the tenant has {used}, and needs {count} more")
 
 

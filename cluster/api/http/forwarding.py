@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from functools import partial
 
 import aiohttp
 from aiohttp import ClientHandlerType, ClientRequest, ClientResponse, WSMsgType, web
@@ -143,6 +144,9 @@ class ForwardingMiddleware:
         if not isinstance(endpoint_handler, EndpointHandler) or endpoint_handler.endpoint.local:
             return await handler(request)
         level = endpoint_handler.endpoint.consistency_of(request)
+        if level == "linearizable" and endpoint_handler.endpoint.reads_leader_memory:
+            handler = partial(self._read_locally, handler=handler, level=level)
+            level = None  # It goes to the leader, like a write.
         if level is not None and level != "leader":
             return await self._read_locally(request, handler, level)
         if self._services.raft.is_leader:

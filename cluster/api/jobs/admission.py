@@ -11,7 +11,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from cluster.actors.errors import NoRoom
-from cluster.actors.proposals.quota_reservations import QuotaDemand
+from cluster.actors.proposals.quota_reservations import QuotaDemand, QuotaRefusal
 from cluster.actors.services_for_api import Services
 from cluster.actors.storage.room_gate import IS_FROM_JOB, NEW_JOBS
 from cluster.api.access.principals import PRINCIPAL
@@ -28,6 +28,7 @@ from cluster.machine.workflows.commands import StepPlan
 from cluster.settings import Settings
 from quorate.wire.load_shedding import STAGE_MAX
 
+QUEUE_REFUSALS_MAX = 10_000
 Work = TypeVar("Work", bound=JobGroup | StepPlan)
 
 QUEUE_JOBS_MAX = Settings().queue_jobs_max  # the default value of the setting
@@ -137,7 +138,7 @@ def _remaining_capacity(services: Services, queue: str, count: int) -> int:
         maximum = control.jobs_max
     pending = views.pending_in_queue(state, queue)
     if pending + count > maximum:
-        raise _queue_full_error(queue, pending, count, maximum)
+        raise _refuse_as_full(services, queue, pending, count, maximum)
     return maximum - pending
 
 
@@ -165,10 +166,20 @@ def capacity_error(
     pending = views.pending_in_queue(state, queue)
     if services.room.is_short and (problem := _room_error(services, queue, count, is_awaited)):
         return problem
-    return None if pending + count <= maximum else _queue_full_error(queue, pending, count, maximum)
+    if pending + count <= maximum:
+        return None
+    return _refuse_as_full(services, queue, pending, count, maximum)
 
 
-def _queue_full_error(queue: str, pending: int, count: int, maximum: int) -> ProblemError:
+def _refuse_as_full(
+    services: Services, queue: str, pending: int, count: int, maximum: int
+) -> ProblemError:
+    """Records the refusal for the list of problems, and returns its error."""
+    refusals = services.queue_refusals
+    refusals.pop(queue, None)
+    refusals[queue] = QuotaRefusal(maximum, count, services.clock.monotonic_ms())
+    if len(refusals) > QUEUE_REFUSALS_MAX:
+        del refusals[next(iter(refusals))]
     return ProblemError(
         "queue_full",
         f"queue {queue!r} has {pending} pending jobs; with {count} more it would exceed its "

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from cluster.actors.maintenance.missing_leader_logging import describe_connected_voters
 from cluster.actors.services_for_api import Services
 from cluster.api.access.no_auth_warning import access_warnings
@@ -43,27 +45,38 @@ def _store_warnings(services: Services) -> list[str]:
 
 def node_warnings(services: Services) -> list[str]:
     """Returns this node's warnings for operators, one sentence each."""
-    return [
-        *founding_warnings(services.raft.consensus),
-        *access_warnings(services),
-        *secret_warnings(services),
-        *_certificate_warnings(services),
-        *services.clocks.divergence_check.warnings(),
-        *services.clocks.warnings(),
-        *services.upgrades.warnings(),
-        *services.vitals.warnings(services.storage.memory_holders()),
-        *services.storage.warnings(),
-        *services.vitals.loop.busy.warnings(),
-        *services.proposer.overload.warnings(),
-        *services.step_capacity.warnings(),
-        *services.fetcher.warnings(),
-        *services.history.warnings(),
-        *_channel_warnings(services),
-        *_store_warnings(services),
-        *(services.cells.warnings() if services.cells is not None else ()),
-        *(services.region_watch.warnings() if services.region_watch is not None else ()),
-        *(services.backup_scheduler.warnings() if services.backup_scheduler is not None else ()),
-    ]
+    return [*warnings_by_id(services).values()]
+
+
+def warnings_by_id(services: Services) -> dict[str, str]:
+    """A warning's id is its source and its position there, so it outlasts the text's figures."""
+    backups = services.backup_scheduler
+    by_source: dict[str, Sequence[str]] = {
+        "founding": founding_warnings(services.raft.consensus),
+        "access": access_warnings(services),
+        "secrets": secret_warnings(services),
+        "certificates": _certificate_warnings(services),
+        "divergence": services.clocks.divergence_check.warnings(),
+        "clocks": services.clocks.warnings(),
+        "upgrades": services.upgrades.warnings(),
+        "resources": services.vitals.warnings(services.storage.memory_holders()),
+        "storage": services.storage.warnings(),
+        "event_loop": services.vitals.loop.busy.warnings(),
+        "overload": services.proposer.overload.warnings(),
+        "steps": services.step_capacity.warnings(),
+        "history_gaps": services.fetcher.warnings(),
+        "history": services.history.warnings(),
+        "channels": _channel_warnings(services),
+        "stores": _store_warnings(services),
+        "cells": services.cells.warnings() if services.cells is not None else (),
+        "regions": services.region_watch.warnings() if services.region_watch is not None else (),
+        "backups": backups.warnings() if backups is not None else (),
+    }
+    return {
+        f"{source}.{position}": text
+        for source, texts in by_source.items()
+        for position, text in enumerate(texts)
+    }
 
 
 def _certificate_warnings(services: Services) -> list[str]:
@@ -98,11 +111,10 @@ async def readyz(call: ApiRequest[None, ReadyQuery]) -> HealthAnswer:
         return HealthAnswer("ok", warnings=public_warnings or None)
     checks = {name: not reason for name, reason in readiness_checks(call.services).items()}
     # Warnings name other nodes, addresses and folders.
-    return HealthAnswer(
-        "ok",
-        checks,
-        public_warnings if PRINCIPAL.get() == UNAUTHENTICATED else node_warnings(call.services),
-    )
+    if PRINCIPAL.get() == UNAUTHENTICATED:
+        return HealthAnswer("ok", checks, public_warnings)
+    warnings = warnings_by_id(call.services)
+    return HealthAnswer("ok", checks, [*warnings.values()], [*warnings] or None)
 
 
 # -- readiness -------------------------------------------------------------------------------------

@@ -38,6 +38,7 @@ class Finding:
     since_ms: int = 0
     queues: Collection[str] = ()
     owner: str | None = None
+    fix: Callable[[], str] | None = None  # instead of the kind's fix
 
     @cached_property
     def id(self) -> str:
@@ -66,7 +67,7 @@ class Finding:
             severity=kind.severity,
             subject=facts["subject"],
             text=kind.text.format_map(facts),
-            fix=kind.fix.format_map(arguments),
+            fix=self.fix() if self.fix else kind.fix.format_map(arguments),
             link=f"#{kind.screen}?{urlencode(_texts(self.link))}".removesuffix("?"),
             since=time_field(self.since_ms),
         )

@@ -19,8 +19,8 @@ ANSWER_S = 3.0
 
 async def follower_warnings(
     services: Services, session: aiohttp.ClientSession
-) -> dict[str, list[str]]:
-    """Returns the warnings by node. A follower that is not ready or refuses the call has none."""
+) -> dict[str, dict[str, str]]:
+    """Returns the warnings by node and id. A follower that is not ready, or refuses, has none."""
     raft = services.raft
     if not raft.is_leader:
         return {}
@@ -31,15 +31,19 @@ async def follower_warnings(
     return {peer.id: warnings for peer, warnings in zip(peers, answers, strict=True)}
 
 
-async def _ask(session: aiohttp.ClientSession, url: str, headers: dict[str, str]) -> list[str]:
+async def _ask(session: aiohttp.ClientSession, url: str, headers: dict[str, str]) -> dict[str, str]:
     try:
         async with (
             asyncio.timeout(ANSWER_S),
             session.get(f"{url}/readyz?verbose", headers=headers, allow_redirects=False) as answer,
         ):
             answer.raise_for_status()
-            return decoders.decode(await answer.read(), type=HealthAnswer).warnings or []
+            health = decoders.decode(await answer.read(), type=HealthAnswer)
     except TimeoutError:
-        return [f"its API at {url} has not answered the leader within {ANSWER_S:.0f} seconds"]
+        text = f"its API at {url} has not answered the leader within {ANSWER_S:.0f} seconds"
+        return {"api": text}
     except (aiohttp.ClientError, OSError, msgspec.MsgspecError):
-        return []
+        return {}
+    texts = health.warnings or []
+    ids = health.warning_ids or texts  # Earlier releases send no ids.
+    return dict(zip(ids, texts, strict=False))

@@ -15,7 +15,7 @@ class Kind(NamedTuple):
     need: RequiredPermission
     screen: str
     text: str
-    fix: str
+    fix: str = ""  # empty if each finding has its own
 
 
 # fmt: off
@@ -50,7 +50,8 @@ KINDS = {
     "worker_frozen": Kind(
         "critical", READ_QUEUE, "cluster",
         "worker {subject}{others} of {queues} stopped responding",
-        "The process is frozen, or its machine is unreachable. Restart or replace the worker.",
+        "The process is frozen, or its machine is unreachable. Restart or replace the worker. "
+        "Start workers that may vanish without notice with `--preemptible`.",
     ),
     "worker_blocked": Kind(
         "critical", READ_QUEUE, "cluster",
@@ -77,9 +78,9 @@ KINDS = {
     ),
     "queue_full": Kind(
         "critical", READ_QUEUE, "queues",
-        "queue {subject} is at its limit of {jobs}, and refuses new ones",
-        "Add workers, or raise the limit with `quorate queues limit {subject} N`, up to the node "
-        "setting `queue_jobs_max`.",
+        "queue {subject} has a limit of {jobs}, and refuses {refused}",
+        "Add workers, submit fewer jobs at once, or raise the limit with "
+        "`quorate queues limit {subject} N`, up to the node setting `queue_jobs_max`.",
     ),
     "no_worker": Kind(
         "critical", READ_QUEUE, "jobs",
@@ -132,12 +133,10 @@ KINDS = {
     "queue_paused": Kind(
         "warning", READ_QUEUE, "jobs",
         "{jobs} of {subject} in {queue}: the queue is paused",
-        "Run `quorate queues resume {queue}`.",
     ),
     "task_paused": Kind(
         "warning", READ_QUEUE, "jobs",
         "{jobs} of {subject} in {queue}: the task is paused",
-        "Run `quorate tasks resume {subject}`.",
     ),
     "queue_delayed": Kind(
         "warning", READ_QUEUE, "jobs",

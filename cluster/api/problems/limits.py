@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from functools import partial
 
+from cluster.actors.proposals.quota_reservations import QuotaRefusal
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import prefix_for_tenant
 from cluster.api.access.quota_enforcement import count_schedules, submissions_max
@@ -19,7 +20,7 @@ REFUSAL_SHOWN_MS = 60_000  # the period of the quotas per minute
 def refusing_limits(services: Services) -> Findings:
     state = services.raft.state
     pending = Counter[str]()  # by tenant
-    for queue in [row.name for row in state.tables.queues.values()]:
+    for queue in {row.name for row in state.tables.queues.values()}.union(services.queue_refusals):
         jobs = views.pending_in_queue(state, queue)
         pending[prefix_owner(queue)] += jobs
         yield _full_queue(services, queue, jobs)
@@ -40,10 +41,20 @@ def _full_queue(services: Services, queue: str, jobs: int) -> Finding | None:
     control = services.raft.state.tables.controls.queues.get(queue)
     if control is not None and control.jobs_max:
         maximum = min(maximum, control.jobs_max)
-    if jobs < maximum:
+    refusal = services.queue_refusals.get(queue)
+    if jobs >= maximum:
+        refused = "new ones"
+    elif refusal and _is_recent(services, refusal) and jobs + refusal.wanted > maximum:
+        refused = f"a batch of {refusal.wanted:,}"
+    else:
+        services.queue_refusals.pop(queue, None)
         return None
-    facts = {"jobs": counted(maximum, "pending job")}
+    facts = {"jobs": counted(maximum, "pending job"), "refused": refused}
     return Finding("queue_full", (queue,), stored(queue), facts, queues=(queue,))
+
+
+def _is_recent(services: Services, refusal: QuotaRefusal) -> bool:
+    return services.clock.monotonic_ms() - refusal.at_ms < REFUSAL_SHOWN_MS
 
 
 def _recently_refusing(services: Services, pending: Counter[str]) -> dict[tuple[str, str], int]:
@@ -57,7 +68,7 @@ def _recently_refusing(services: Services, pending: Counter[str]) -> dict[tuple[
             "submissions_per_minute": (submissions_max(row), refusal.maximum),
             "bytes_per_minute": (row.bytes_max, refusal.maximum),
         }[quota]
-        is_recent = services.clock.monotonic_ms() - refusal.at_ms < REFUSAL_SHOWN_MS
+        is_recent = _is_recent(services, refusal)
         if is_recent and maximum == refusal.maximum and used + refusal.wanted > maximum:
             found[tenant, quota] = maximum
         else:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from cluster.actors.services_for_api import Services
-from cluster.api.nodes.health import node_warnings
+from cluster.api.nodes.health import warnings_by_id
 from cluster.api.problems.finding import Finding, Findings
 from cluster.consensus.public_types import PeerStatus
 
@@ -32,15 +32,16 @@ def node_problems(services: Services) -> Findings:
         yield Finding("disk_full", (raft.node_id,), raft.node_id)
 
 
-def all_warnings(services: Services, of_followers: Mapping[str, list[str]]) -> Findings:
+def all_warnings(services: Services, of_followers: Mapping[str, dict[str, str]]) -> Findings:
     """A warning that several nodes have is listed once."""
     node_id = services.raft.node_id
     busy = services.vitals.loop.busy
-    warnings = set(node_warnings(services))
+    own = warnings_by_id(services)
     if services.raft.is_leader and busy.is_saturated():
-        warnings.difference_update(busy.warnings())
+        own = {key: text for key, text in own.items() if text not in busy.warnings()}
         yield Finding("leader_saturated", (), node_id, {"share": f"{busy.share:.0%}"})
-    nodes = {text: node for node, texts in of_followers.items() for text in texts}
-    nodes.update(dict.fromkeys(warnings, node_id))
-    for text, node in nodes.items():
-        yield Finding("node_warning", (text,), node, {"detail": text})
+    by_text = {}
+    for node, warnings in {**of_followers, node_id: own}.items():
+        for key, text in warnings.items():
+            by_text[text] = Finding("node_warning", (key, node), node, {"detail": text})
+    yield from by_text.values()

@@ -19,7 +19,13 @@ from quorate.wire.problems import ProblemView
 routes = Routes("cluster")
 
 
-@routes.add("GET", "/v1/problems", "List what needs attention, with the fixes", need=READ_QUEUE)
+@routes.add(
+    "GET",
+    "/v1/problems",
+    "List what needs attention, with the fixes",
+    need=READ_QUEUE,
+    reads_leader_memory=True,
+)
 async def list_problems(call: ApiRequest[None, NamesQuery]) -> Page[ProblemView]:
     """The most urgent problems come first. An API key sees the problems of its tenant and queues.
     On a large or busy cluster, the list may be 15 seconds old. Only the leader knows every problem,

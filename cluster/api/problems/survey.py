@@ -62,7 +62,7 @@ class Survey:
             await asyncio.wait([self._task])
 
 
-async def _find_all(services: Services, warnings: dict[str, list[str]]) -> list[Finding]:
+async def _find_all(services: Services, warnings: dict[str, dict[str, str]]) -> list[Finding]:
     held = await find_held_jobs(services)
     due_ms = await asyncio.to_thread(services.ready.oldest())
     sources = chain(

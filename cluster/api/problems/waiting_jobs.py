@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from functools import partial
 
 from cluster.actors.alerts.watched_values import QUEUE as NOTIFICATIONS
 from cluster.actors.applications.stranded_work import Lane, Stranded, stranded_jobs
 from cluster.actors.services_for_api import Services
 from cluster.api.applications.keeper import ALERT_AFTER_MS
 from cluster.api.problems.finding import Finding, Findings, counted, pending_jobs, stored
+from cluster.api.problems.pauses import resume_text
 from cluster.machine.workers.remembered_pools import is_or_was_served
 from quorate.wire.bulk_operations import HeldJobs
 
@@ -68,10 +70,15 @@ class WaitingJobs:
             is_listed = (queue, task) in self._listed
             if reason == "no_worker" and (is_listed or self._expects_worker(queue, task)):
                 continue
+            fix = None
+            if reason != "no_worker":
+                if not (pauses := self._state.tables.controls.pauses_holding((queue, task))):
+                    continue  # It was resumed during the survey.
+                fix = partial(resume_text, pauses)
             self._listed.add((queue, task))
             facts = {"jobs": counted(jobs, "job"), "queue": stored(queue)}
             link = pending_jobs(queue, task)
-            yield Finding(reason, (queue, task), task, facts, link, queues=(queue,))
+            yield Finding(reason, (queue, task), task, facts, link, queues=(queue,), fix=fix)
 
     def _expects_worker(self, queue: str, task: str) -> bool:
         if queue == NOTIFICATIONS:

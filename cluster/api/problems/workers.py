@@ -10,6 +10,7 @@ from typing import NamedTuple
 from cluster.actors.services_for_api import Services
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.problems.finding import Finding, Findings, counted
+from cluster.machine.workers.attempt_cost import has_preemptible_label
 from cluster.projections.worker_losses import Pool
 
 QUEUES_SHOWN = 3
@@ -29,7 +30,10 @@ def worker_problems(services: Services) -> Findings:
     blocked_min_s = services.settings.worker_ttl_seconds
     sessions = registry.sessions.values()
     for session in [s for s in sessions if s.is_awaited or s.blocked_seconds >= blocked_min_s]:
-        if (row := services.raft.state.tables.workers.get(session.worker_id)) is not None:
+        row = services.raft.state.tables.workers.get(session.worker_id)
+        if row is not None and (
+            session.blocked_seconds or not has_preemptible_label(row.spec.labels)
+        ):
             kind = "worker_blocked" if session.blocked_seconds else "worker_frozen"
             seen_ms = registry.last_seen_ms(row.id) or now_ms
             since_ms = seen_ms - round(session.blocked_seconds * 1000)

@@ -73,14 +73,16 @@ class WorkerPrice(NamedTuple):
         return min(micros * PER_MICRO * duration_ms // (HOUR_MS * self.slots), PAID_MAX)
 
 
+def has_preemptible_label(labels: Mapping[str, str]) -> bool:
+    return labels.get(PREEMPTIBLE_LABEL) == "true"
+
+
 def price_of(labels: Mapping[str, str], slots: int) -> WorkerPrice | None:
     """Return a worker's price from its labels, or None if it has none."""
     price = labels.get(PRICE_LABEL)
     if price is None or not slots:
         return None
-    return _rate(
-        price, labels.get(REGULAR_PRICE, ""), labels.get(PREEMPTIBLE_LABEL) == "true", slots
-    )
+    return _rate(price, labels.get(REGULAR_PRICE, ""), has_preemptible_label(labels), slots)
 
 
 @lru_cache(maxsize=1_000)

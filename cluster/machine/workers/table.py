@@ -74,7 +74,8 @@ class RemoveWorker(Struct, array_like=True, frozen=True, gc=False, tag=17):
     jobs or was lost together with other workers.
 
     If the worker stopped responding without exiting or closing its connection, `silent_ms` is the
-    time since its last message.
+    time since its last message. `is_expected` says that the loss is no sign of a crash: the worker
+    vanished with its preemptible machine, or was idle after a successful job.
     """
 
     worker_id: int
@@ -82,6 +83,7 @@ class RemoveWorker(Struct, array_like=True, frozen=True, gc=False, tag=17):
     reason: str = ""
     is_shared: bool = False
     silent_ms: Ms = 0
+    is_expected: bool = False
 
 
 class UpdateWorker(Struct, array_like=True, frozen=True, gc=False, tag=18):
@@ -407,7 +409,7 @@ RESOURCE_TYPE = ResourceType(
         LEVEL_7: ("RemoveWorker.is_shared",),
         LEVEL_10: (PastPools,),
         LEVEL_14: (ReclaimAttempts,),
-        LEVEL_15: ("RemoveWorker.silent_ms",),
+        LEVEL_15: ("RemoveWorker.silent_ms", "RemoveWorker.is_expected"),
     },
     counts_as="workers",
     tables=(Workers, PastPools),

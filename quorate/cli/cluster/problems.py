@@ -24,7 +24,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Runs `quorate problems` in every cell."""
-    return run_in_cells(covered_cells(args), _run_in_cell, args)
+    return run_in_cells(covered_cells(args, may_be_stale=True), _run_in_cell, args)
 
 
 def _run_in_cell(args: argparse.Namespace) -> int:

@@ -44,20 +44,22 @@ async def test_every_read_honours_its_level(pair, rows):
     leader, follower = pair
     for row in rows:
         path = row.path.replace("{job_id}", "1").replace("{schedule_id}", "s").replace("{", "")
-        await _honours_its_level(leader, follower, row.method, path.replace("}", ""))
+        await _honours_its_level(leader, follower, row, path.replace("}", ""))
         leader.node.log.read_indexes = follower.node.log.read_indexes = 0
 
 
-async def _honours_its_level(leader, follower, method, path):
+async def _honours_its_level(leader, follower, row, path):
+    method = row.method
     body = {"ids": ["1"]} if method == "POST" else None
     for level, index in (("stale", "1"), ("leader", "1000")):
         answer = await follower(method, f"{path}?consistency={level}", body)
         assert answer.headers["X-Quorate-Index"] == index, (path, level)
         assert follower.node.log.read_indexes == 0, (path, level)
     answer = await follower(method, f"{path}?consistency=linearizable", body)
-    # The follower answers by itself, after confirming the read index.
-    assert answer.headers["X-Quorate-Index"] == "1", path
-    assert (follower.node.log.read_indexes, leader.node.log.read_indexes) == (1, 0), path
+    # The node that answers first confirms the read index.
+    assert answer.headers["X-Quorate-Index"] == ("1000" if row.reads_leader_memory else "1"), path
+    confirmed = (0, 1) if row.reads_leader_memory else (1, 0)
+    assert (follower.node.log.read_indexes, leader.node.log.read_indexes) == confirmed, path
     answer = await follower(method, f"{path}?consistency=perhaps", body)
     assert (answer.status, answer.code) == (422, "validation"), path
     assert [error["pointer"] for error in answer.json["errors"]] == ["/consistency"], path

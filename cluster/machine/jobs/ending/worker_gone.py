@@ -51,7 +51,12 @@ def remove_worker(state: State, command: RemoveWorker, effects: Effects) -> Yiel
     departed = effects.workers_departed = effects.workers_departed or []
     departed.append(
         WorkerDeparture(
-            worker.spec, worker.registered_ms, command.lost, worker.id, command.silent_ms
+            worker.spec,
+            worker.registered_ms,
+            command.lost,
+            worker.id,
+            command.silent_ms,
+            command.is_expected,
         )
     )
     slotless_ms = estimate_slotless_ms(state, worker)
