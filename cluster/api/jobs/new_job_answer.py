@@ -78,7 +78,7 @@ class NewJobAnswers:
         entry = tables.jobs.find(job_id)
         if entry is None or entry.state not in (READY, RUNNING) or not state.public_id_secret:
             return None
-        job = entry if type(entry) is Job else entry.peek(job_id)
+        job = entry.peek(job_id)
         spec = job.spec_row.spec
         unique_key = keys = description = metadata = _NULL
         if (extra := job.extra) is not None:

@@ -8,7 +8,6 @@ apart.
 
 from __future__ import annotations
 
-import sys
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -26,6 +25,7 @@ from cluster.machine.state import State
 T = TypeVar("T")
 HeadKey = tuple[float, int, int]  # The sort key of a ready job: priority, due time, id.
 BULK_ASSIGN_MIN = SLICE_JOBS_MIN  # Fewer jobs for one worker are handled one by one.
+NO_LAST_ID = 1 << 63
 ROWS_AHEAD_MAX = 32  # The work is wasted for the rows after one that must wait for its key.
 LARGE_BATCH_MIN = (
     EDGES_FACTOR * SLICE_JOBS_MIN
@@ -179,7 +179,7 @@ def front_ids(
     if isinstance(first := entries[0], BlockSpan):
         return first.next_ids(head, bound, count)
     due_ms = first.run_at_ms
-    last_id = bound[2] if bound is not None and bound[:2] == head[:2] else sys.maxsize
+    last_id = bound[2] if bound is not None and bound[:2] == head[:2] else NO_LAST_ID
     ids: list[int] = []
     for row in islice(entries, min(count, ROWS_AHEAD_MAX)):
         if (
