@@ -22,7 +22,12 @@ def causes_to_record(reading: MetricReading, known: Sequence[Cause] | None) -> t
     """Return the causes as an incident records them: sorted, and with adjacent ranges joined.
     Beyond `CAUSES_MAX`, the earliest ranges are joined too."""
     repairs = (each for each in reading.repairs if known is None or _is_covered(each, known))
-    ordered = sorted((*reading.causes, *repairs), key=_order)
+    reported_origins = {
+        origin
+        for cause, origin in reading.origins.items()
+        if known is None or _is_covered(origin, known) or not _is_covered(cause, known)
+    }
+    ordered = sorted((*reading.causes, *repairs, *reported_origins), key=_order)
     joined = _joined(ordered, 0)
     return tuple(_joined(joined, len(joined) - CAUSES_MAX)[:CAUSES_MAX])
 
@@ -41,7 +46,8 @@ def _joined(ordered: Sequence[Cause], gaps_to_close: int) -> list[Cause]:
 
 def new_causes(reading: MetricReading, known: Sequence[Cause]) -> list[Cause]:
     """Return the causes that `known`, a result of `causes_to_record`, does not cover."""
-    return [each for each in reading.causes if not _is_covered(each, known)]
+    unknown = (each for each in reading.causes if not _is_covered(each, known))
+    return [each for each in unknown if not _is_covered(reading.origins.get(each, each), known)]
 
 
 def _is_covered(cause: Cause, known: Sequence[Cause]) -> bool:

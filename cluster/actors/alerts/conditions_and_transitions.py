@@ -76,7 +76,8 @@ class MetricReading(NamedTuple):
 
     `causes` has what makes up the value, each with the words or the date that name it. A new cause
     ends an acknowledgement. With `announces_causes`, it also notifies without one. `repairs` has
-    the causes that somebody is repairing: they stay known, but are never new.
+    the causes that somebody is repairing: they stay known, but are never new. `origins` has the
+    backfill or rerun behind a cause. Once an origin is reported, its further causes are not new.
     """
 
     value: float
@@ -84,6 +85,7 @@ class MetricReading(NamedTuple):
     causes: Mapping[Cause, str | Interval] = {}
     announces_causes: bool = False
     repairs: tuple[Cause, ...] = ()
+    origins: Mapping[Cause, Cause] = {}
 
 
 def covers_subject(alert: Alert, subject: str) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 from cluster.actors.alerts.conditions_and_transitions import MetricReading
+from cluster.actors.alerts.repetitions import Repetitions
 from cluster.actors.payloads.encryption_envelopes import MARK
 from cluster.actors.schedules.interval_planning import IntervalPlanner, day_of
 from cluster.actors.schedules.lateness import Lateness
@@ -48,7 +49,7 @@ def failed_intervals(state: State, row: ScheduleRow, now_ms: int) -> MetricReadi
         return MetricReading(0, "no run is late") if row.recent or lateness.ledger.keep else None
     others = f"{count} runs are late; " if count > 1 else ""
     text = others + _describe(state, row, late[-1])
-    return _reading(count, text, lateness.ledger, late, now_ms)
+    return _reading(state, count, text, lateness.ledger, late, now_ms)
 
 
 def missed_deadline(state: State, row: ScheduleRow, seconds: float, now_ms: int) -> MetricReading:
@@ -82,29 +83,41 @@ def missed_deadline(state: State, row: ScheduleRow, seconds: float, now_ms: int)
             missed.append(each)
     if missed:
         text = f"not done by {clock}, because {_describe(state, row, missed[0])}"
-        return _reading(seconds, text, ledger, missed, from_ms)
+        return _reading(state, seconds, text, ledger, missed, from_ms)
     return MetricReading(0, f"the runs that were due by {clock} have succeeded")
 
 
 def _reading(
-    value: float, text: str, ledger: Ledger, late: list[Interval], due_ms: int
+    state: State, value: float, text: str, ledger: Ledger, late: list[Interval], due_ms: int
 ) -> MetricReading:
-    """Each late interval of a pipeline is a cause. A pause, and the failures of any other schedule,
-    are one cause for each calendar day. Intervals from `due_ms` on have just become due, so they
+    """Each calendar day with late intervals is a cause. Of a pause, and of a schedule that is no
+    pipeline, only the newest day counts. Intervals from `due_ms` on have just become due, so they
     are new even under repair."""
     if not ledger.keep:
         return MetricReading(value, text, _newest_day("failures", late), announces_causes=True)
     paused = [each for each in late if each.state == MISSING and each.reason == PAUSED]
     causes = _newest_day("pause", paused)
     repairs = []
+    origins = {}
+    repetitions = Repetitions(state)
     for each in late:
-        cause = Cause("dates", each.begin_ms, each.nominal_ms)
+        cause = _days_of(each)
         if each.state == lifecycle.RUNNING and each.facts.is_repair and each.nominal_ms < due_ms:
             repairs.append(cause)
         # A forgotten range has merged dates that were known, and the time between them.
         elif each.state != MISSING or each.reason not in (PAUSED, FORGOTTEN):
             causes[cause] = each
-    return MetricReading(value, text, causes, announces_causes=True, repairs=tuple(repairs))
+            if each.nominal_ms < due_ms and (origin := repetitions.behind((ledger, each))):
+                origins[cause] = origin
+    return MetricReading(
+        value, text, causes, announces_causes=True, repairs=tuple(repairs), origins=origins
+    )
+
+
+def _days_of(interval: Interval) -> Cause:
+    """Return the days after the interval's start up to its date, and at least that date."""
+    last = day_of(interval.nominal_ms, interval.timezone)
+    return Cause("days", min(day_of(interval.begin_ms, interval.start_zone), last - 1), last)
 
 
 def _newest_day(name: str, late: list[Interval]) -> dict[Cause, Interval]:

@@ -58,7 +58,7 @@ class Alert(Struct, array_like=True, frozen=True, gc=False):
 
 class Cause(Struct, array_like=True, frozen=True, gc=False):
     """One reason why an alert's condition holds: a named thing, such as a check-in, or a range of
-    numbers, such as the time of late dates."""
+    numbers, such as the days of late dates."""
 
     name: str
     start: int = 0

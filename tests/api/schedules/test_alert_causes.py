@@ -124,9 +124,29 @@ async def test_a_date_under_repair_still_misses_its_deadline(api, worker, ops):
     assert await ops.events() == ["firing"]
 
 
-@pytest.mark.parametrize("is_paused", [False, True], ids=["jobs", "paused pipeline"])
-async def test_a_frequent_schedule_notifies_once_for_each_day(api, worker, ops, is_paused):
-    await store(api, ONE_STEP if is_paused else JOB, schedule="0 1,2,3 * * *")
+@pytest.mark.parametrize("verb", ["backfill", "rerun"])
+async def test_a_failing_repetition_is_one_cause(api, worker, ops, verb):
+    await store(api, ONE_STEP)
+    own(api)
+    await ops.watch("failures", schedule="x")
+    jobs = [await night(api, worker) for _ in range(5)]
+    await backfill(api, worker, dates_of(jobs[0]), failing=[0])
+    assert await ops.events() == ["firing"]
+    await ops.acknowledge()
+    await api("POST", f"{X}/{verb}", {**dates_of(jobs[0], jobs[3]), "max_parallel": 1})
+    for events in ([], ["firing"], [], []):  # The first date is known.
+        await fail(api, worker, *await take(worker))
+        assert await ops.events() == events
+        if events:
+            await ops.acknowledge()
+    await night(api, worker, fail)
+    assert await ops.events() == ["firing"]
+
+
+@pytest.mark.parametrize("kind", ["jobs", "pipeline", "paused pipeline"])
+async def test_a_frequent_schedule_notifies_once_for_each_day(api, worker, ops, kind):
+    is_paused = kind == "paused pipeline"
+    await store(api, JOB if kind == "jobs" else ONE_STEP, schedule="0 1,2,3 * * *")
     own(api)
     await ops.watch("failures", schedule="x")
     while (await night(api, worker)).logical.nominal_at.hour != 3:
