@@ -12,6 +12,7 @@ from cluster.machine.alerts.table import Alert, Cause, Incident
 from cluster.machine.applications.standing import current_versions
 from cluster.machine.applications.tables import Version
 from cluster.machine.checkins import checkins
+from cluster.machine.schedules.sent_events import is_stopped
 from cluster.machine.state import State
 from cluster.projections.outcome_counts_for_alerts import TENANT_TASK
 
@@ -40,9 +41,7 @@ def _fate(state: State, alert: Alert) -> str:
         return f"the {describe_scope(alert.scope)} has left the code" if has_left else ""
     if (row := state.tables.schedules.get(alert.subject)) is None:
         return "the schedule no longer exists"
-    owner = state.tables.applications.owners.get(("schedule", row.id))
-    is_stopped = owner is not None and owner[1].stopped_ms and row.paused
-    return "the schedule has left the code and is stopped" if is_stopped else ""
+    return "the schedule has left the code and is stopped" if is_stopped(state, row.id) else ""
 
 
 def has_subject(version: Version, alert: Alert) -> bool:

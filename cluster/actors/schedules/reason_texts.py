@@ -77,6 +77,8 @@ def stale_text(schedule_id: str, interval: Interval) -> str:
         return "a triggered run with a partial interval has overwritten it"
     if (cause := interval.facts.stale_by) is None:
         return ""
+    if (cause.schedule_id, cause.nominal_ms) == (schedule_id, interval.nominal_ms):
+        return "an event that it waited for has since been sent or replaced"
     name = name_of(Interval(cause.nominal_ms, cause.start_ms, cause.timezone))
     if cause.schedule_id != schedule_id:
         name += f" of {cause.schedule_id.removeprefix(f'{prefix_owner(schedule_id)}.')}"

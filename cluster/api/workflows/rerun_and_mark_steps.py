@@ -44,7 +44,7 @@ from cluster.api.workflows.workflow_routes import (
 from cluster.history import HistoryError
 from cluster.machine.applications.resource_type import ChooseGraphs
 from cluster.machine.applications.tables import ChosenGraphs
-from cluster.machine.base.feature_levels import LEVEL_13
+from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_15
 from cluster.machine.command_results import Rejected
 from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.jobs import lifecycle
@@ -162,9 +162,24 @@ async def mark_step(call: ApiRequest[wire.MarkRequest, Query]) -> web.Response:
             _require_outputs(workflow, graph, marked, has_output=bool(output))
             if not request.allow_partial:
                 warning = _require_all_items(workflow, marked, strict=is_strict(call))
+        if services.raft.feature_level >= LEVEL_15:
+            command = replace(command, events=_bypassed_events(workflow, marked))
         await _propose(services, command)
     answer = await render_workflow(services, find_workflow(services, str(workflow.id)))
     return respond(answer, 200, warning_headers(warning))
+
+
+def _bypassed_events(workflow: Workflow, marked: set[int]) -> tuple[tuple[str, str], ...]:
+    """Returns the value of `MarkStep.events`."""
+    events = []
+    for index in sorted(marked):
+        plan = workflow.plans[index]
+        if workflow.logical is None or plan.wait is None:
+            continue
+        name = workflow.logical.filled(plan.wait.event.encode()).decode()
+        if name != plan.wait.event or not workflow.steps[index].started_ms:
+            events.append((plan.id, name))
+    return tuple(events)
 
 
 def _find(services: Services, text: str) -> Workflow:

@@ -35,7 +35,7 @@ from cluster.machine.schedules.ledger import Interval, IntervalFacts, Ledger
 from cluster.machine.shared_value_types import JobChanges, JobSpec, RetrySpec
 from cluster.machine.workers.job_requirements import Wants
 from cluster.machine.workers.table import RemoveWorker
-from cluster.machine.workflows.commands import Edge, StepPlan, Wait
+from cluster.machine.workflows.commands import Edge, MarkStep, StepPlan, Wait
 from quorate.wire.schedule_logical_time import LogicalTime
 
 # The fields that the checksums in released logs cover. Never extend an entry: a field that was
@@ -51,6 +51,7 @@ ALWAYS_ENCODED: dict[type[Struct], str] = {
     Callback: "spec opening queue_timeout_ms total_timeout_ms on_success on_failure needs",
     Edge: "step on at_least when",
     Wait: "event limit_ms until_ms takes",
+    MarkStep: "workflow_id step skips output by",
     Called: "wait is_own undo outcome has_failed",
     step_journal.Wait: "number name due_ms events began opened_ms awaited_job question weight",
     step_journal.Begin: "job_id attempt number records",

@@ -94,6 +94,12 @@ class UnmetWait(Struct, array_like=True, frozen=True, gc=False):
     job_id: int = 0
     event: str = ""
     is_dated: bool = False  # The name of the event had a placeholder.
+    was_sent: bool = False  # The event has since come from outside the pipelines.
+
+    @property
+    def is_assumed(self) -> bool:
+        """Whether it stands for a sensor in a step that was marked before its start."""
+        return not (self.event or self.job_id)
 
     def is_same_as(self, other: UnmetWait) -> bool:
         return self.event == other.event if self.event else self.source == other.source
@@ -143,7 +149,7 @@ class IntervalFacts(Struct, array_like=True, frozen=True, gc=False):
     is_repair: bool = False  # It needed a repair when its run began or was reopened.
     is_skipped: bool = False  # An operator has accepted it as it is.
     inputs: tuple[Input, ...] = ()
-    stale_by: LogicalTime | None = None  # an input that has changed since
+    stale_by: LogicalTime | None = None  # an input that has changed; the date itself for an event
     triggered_ms: int = 0  # when a run with the same date was last triggered
     is_partial: bool = False  # A triggered run may have overwritten its data.
     merged: int = 0  # how many late intervals a FORGOTTEN range stands for

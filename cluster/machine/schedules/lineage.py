@@ -27,6 +27,7 @@ from cluster.machine.schedules.ledger import (
     Input,
     Interval,
     Ledger,
+    UnmetWait,
 )
 from quorate.wire.compatibility import PARTIAL_EVENTS, WITHDRAWN_EVENTS
 from quorate.wire.schedule_logical_time import LogicalTime
@@ -86,13 +87,18 @@ def record_input(state: State, date: Date, new: Input) -> bool:
 def record_sensed_input(state: State, date: Date, new: Input) -> bool:
     """Like `record_input`, for a sensor. A repetition may have begun since the sensor's check."""
     if unmet := date[1].facts.unmet:
-        left = (e for e in unmet if e.event or e.source is None or not new.covers(e.source))
-        date[1].note(unmet=tuple(left))
+        date[1].note(unmet=tuple(each for each in unmet if not _meets(new, each)))
     if (upstream := state.tables.ledgers.by_id.get(new.schedule_id)) is not None:
         for each in upstream.overlapping(new.from_ms, new.until_ms):
             if each.state == RUNNING and not has_passed(state, each, new.step):
                 mark_stale(state, [date], time_of(upstream, each))
     return record_input(state, date, new)
+
+
+def _meets(sensed: Input, wait: UnmetWait) -> bool:
+    if wait.event or wait.source is None:
+        return False
+    return sensed.key == wait.source.key if wait.is_assumed else sensed.covers(wait.source)
 
 
 def has_passed(state: State, interval: Interval, step_id: str) -> bool:
@@ -101,6 +107,11 @@ def has_passed(state: State, interval: Interval, step_id: str) -> bool:
         plan.id == step_id and step.state in (COMPLETED, SKIPPED)
         for plan, step in zip(flow.plans, flow.steps, strict=True)
     )
+
+
+def event_input(sender: Date, name: str) -> Input:
+    ledger, interval = sender
+    return Input(ledger.schedule_id, interval.begin_ms, interval.nominal_ms, event=name)
 
 
 def record_received_event(state: State, flow: Workflow, event: Event) -> None:
@@ -117,8 +128,7 @@ def record_received_event(state: State, flow: Workflow, event: Event) -> None:
         sender = Interval(origin.nominal_ms, 0, date[1].timezone)
     if sender is None or sender is date[1]:
         return
-    used = Input(upstream.schedule_id, sender.begin_ms, sender.nominal_ms, event=event.name)
-    record_input(state, date, used)
+    record_input(state, date, event_input((upstream, sender), event.name))
     began_ms = max(sender.started_ms, sender.facts.reopened_ms)
     if origin.is_partial or (sender.state == RUNNING and began_ms > event.sent_ms):
         mark_stale(state, [date], time_of(upstream, sender))

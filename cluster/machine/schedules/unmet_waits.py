@@ -17,6 +17,7 @@ from cluster.machine.schedules.ledger import INPUTS_MAX, Input, Interval, UnmetW
 from cluster.machine.schedules.lineage import (
     Date,
     abandoned_inputs,
+    event_input,
     has_passed,
     mark_stale,
     record_input,
@@ -37,17 +38,44 @@ def record_wait(state: State, date: Date, new: UnmetWait) -> None:
         state.tables.ledgers.awaiting.add(ledger.schedule_id, new.event, ledger.awaited_events())
 
 
-def on_event_sent(state: State, sender: Date, name: str) -> None:
-    """Tell the dates that still lack an event who has sent it. Call this after its delivery."""
-    upstream, sent_by = sender
-    source = Input(upstream.schedule_id, sent_by.begin_ms, sent_by.nominal_ms, event=name)
+def assume_sensors(state: State, date: Date) -> None:
+    """Account for a task that is marked before its start. Only a task's code knows its sensors, so
+    the date takes over those of the nearest completed date, unless it has run them itself."""
+    ledger, interval = date
+    others = (e for e in ledger.intervals if e.state == COMPLETED and e is not interval)
+    nearest = min(others, key=lambda each: abs(each.nominal_ms - interval.nominal_ms), default=None)
+    if nearest is None:
+        return
+    known = {each.key for each in interval.facts.dependencies}
+    for used in nearest.facts.dependencies:
+        until_ms = used.until_ms + interval.nominal_ms - nearest.nominal_ms
+        from_ms = min(used.from_ms + interval.begin_ms - nearest.begin_ms, until_ms - 1)
+        source = Input(used.schedule_id, from_ms, until_ms, used.step)
+        if used.event or used.key in known or source.includes(ledger.schedule_id, interval):
+            continue
+        if _is_available(state, source):
+            record_input(state, date, source)
+        else:
+            record_wait(state, date, UnmetWait(source))
+
+
+def on_event_sent(state: State, sender: Date | None, name: str) -> None:
+    """Tell the dates that still lack an event who has sent it. Call this after its delivery. If no
+    date has sent the event, only its name can say which date it is for."""
     for schedule_id in state.tables.ledgers.awaiting.schedules(name):
         ledger = state.tables.ledgers.by_id[schedule_id]
         for interval in (*ledger.unsettled, *ledger.intervals):
             for wait in interval.facts.unmet:
-                if wait.event == name and _is_meant(wait, interval, sent_by):
-                    record_wait(state, (ledger, interval), replace(wait, source=source))
-                    _outdate_if_delivered(state, (ledger, interval))
+                if wait.event != name:
+                    continue
+                if sender is None and wait.is_dated:
+                    answered = replace(wait, was_sent=True)
+                elif sender is not None and _is_meant(wait, interval, sender[1]):
+                    answered = replace(wait, source=event_input(sender, name))
+                else:
+                    continue
+                record_wait(state, (ledger, interval), answered)
+                _outdate_if_delivered(state, (ledger, interval))
 
 
 def _is_meant(wait: UnmetWait, waiting: Interval, sender: Interval) -> bool:
@@ -82,12 +110,21 @@ def _outdate_if_delivered(state: State, date: Date) -> None:
         found = upstream.overlapping(source.from_ms, source.until_ms) if upstream else []
         if upstream is None or not found or any(each is date[1] for each in found):
             continue
-        is_covered = found[0].begin_ms <= source.from_ms and source.until_ms <= found[-1].nominal_ms
         if source.event:
             date[1].end_event_wait(source.event)
             record_input(state, date, source)
-        if source.event or (is_covered and all(_has_delivered(state, e, source) for e in found)):
+        if source.event or _is_available(state, source):
             mark_stale(state, [date], time_of(upstream, found[-1]))
+    if date[1].state == COMPLETED and any(each.was_sent for each in date[1].facts.unmet):
+        mark_stale(state, [date], time_of(*date))
+
+
+def _is_available(state: State, source: Input) -> bool:
+    upstream = state.tables.ledgers.by_id.get(source.schedule_id)
+    found = upstream.overlapping(source.from_ms, source.until_ms) if upstream else []
+    if not found or source.from_ms < found[0].begin_ms or found[-1].nominal_ms < source.until_ms:
+        return False
+    return all(_has_delivered(state, each, source) for each in found)
 
 
 def _has_delivered(state: State, interval: Interval, source: Input) -> bool:

@@ -279,10 +279,12 @@ class NameAwaitedEvent(Struct, array_like=True, frozen=True, gc=False, tag=274):
 
 class MarkStep(Struct, array_like=True, frozen=True, gc=False, tag=271):
     """End a step as succeeded or skipped without running it. `output` is JSON, or empty if none was
-    given. `by` names the caller in the step's reason."""
+    given. `by` names the caller in the step's reason. `events` has the id and the event name, with
+    its date filled in, of each marked step that has not begun to wait."""
 
     workflow_id: int
     step: str
     skips: bool = False
     output: bytes = b""
     by: str = ""
+    events: tuple[tuple[str, str], ...] = ()

@@ -145,10 +145,10 @@ def _deliver(state: State, command: SendEvent, effects: Effects) -> Yielding[Res
         if (old := events.by_name.get(name)) is not None:
             state.timers.forget_key(EVENT + name, old.expires_ms)
         events.put(row)
-        record_sent_event(state, row)
         if mark is not None:
             events.handled.put(mark)
         state.timers.expire_key(EVENT + name, row.expires_ms)
+    record_sent_event(state, row, is_kept=command.ttl_ms > 0 and not is_consumed)
     for count, (workflow_id, step_index) in enumerate(waiting, 1):
         if count % DELIVERIES_PER_YIELD == 0:
             yield
@@ -158,7 +158,7 @@ def _deliver(state: State, command: SendEvent, effects: Effects) -> Yielding[Res
         record_received_event(state, flow, row)
         complete_step(state, flow, step_index, command.payload)
         yield from advance(state, flow, effects, step_index)
-    if (sender := sender_of(state, row)) is not None:
+    if (sender := sender_of(state, row)) is not None or origin is None:
         on_event_sent(state, sender, name)
     retained_event = row
     if is_consumed and state.level >= LEVEL_12 and not retention.is_topic_awaited(state, name):

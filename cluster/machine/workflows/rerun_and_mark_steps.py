@@ -59,6 +59,7 @@ from cluster.machine.workflows.step_readiness import map_step_output
 from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS_MAX, Step, Workflow
 from cluster.machine.workflows.teardowns import note_owed_teardowns, scopes_to_repeat
 from cluster.machine.workflows.unique_keys import holder
+from cluster.machine.workflows.wait_steps import record_bypassed_wait
 from cluster.machine.workflows.which_failures_are_handled import FAILED_STATES, NOT_NEEDED
 
 CANCELS_PER_YIELD = 500
@@ -273,7 +274,9 @@ def mark_step(state: State, command: MarkStep, effects: Effects) -> Yielding[Res
     dependents = sorted(steps_after_mark(flow, graph, marked))
     _reopen(state, flow, 0)
     yield from _clear(state, flow, dependents, effects)
+    events = dict(command.events)
     for step_index in sorted(marked):
+        record_bypassed_wait(state, flow, step_index, events.get(flow.plans[step_index].id, ""))
         yield from _stop_step(state, flow, step_index, "its step was marked", effects)
         _mark(state, flow, step_index, command)
     _note_old_inputs(state, flow, {*marked, *dependents})

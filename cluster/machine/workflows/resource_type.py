@@ -92,7 +92,7 @@ RESOURCE_TYPE = ResourceType(
             *("Workflow.continued_step", "Step.done_pages"),
             *("Step.completed_undos", "Step.purged_undos"),
         ),
-        LEVEL_15: (TakeCurrentGraph, "Step.writers"),
+        LEVEL_15: (TakeCurrentGraph, "Step.writers", "MarkStep.events"),
     },
     counts_as="workflows",
     tables=(WorkflowTable, ItemResults),

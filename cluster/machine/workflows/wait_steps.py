@@ -9,7 +9,7 @@ from cluster.machine.published_event_table import Event
 from cluster.machine.schedules.ledger import UnmetWait
 from cluster.machine.schedules.lineage import date_of_workflow, may_release, record_received_event
 from cluster.machine.schedules.sent_events import dated_waits, recorded_event
-from cluster.machine.schedules.unmet_waits import record_wait
+from cluster.machine.schedules.unmet_waits import assume_sensors, record_wait
 from cluster.machine.state import State
 from cluster.machine.workflows.step_ending import NULL, TIMEOUT_REASON, complete_step, end_step
 from cluster.machine.workflows.table import PAUSE_INDEX, WAIT_TIMER_PREFIX, Workflow, wait_timer_key
@@ -20,17 +20,15 @@ def begin_waiting(state: State, flow: Workflow, step_index: int) -> None:
     passed."""
     wait, step = flow.plans[step_index].wait, flow.steps[step_index]
     assert wait is not None
-    event = _earlier_event(state, flow, step_index) if wait.event else None
+    event = _earlier_event(state, flow, step_index, wait.event) if wait.event else None
     if event is not None and may_release(state, flow, event.origin):
         if wait.takes:
             state.tables.events.drop(event.name)
         record_received_event(state, flow, event)
         complete_step(state, flow, step_index, bytes(event.payload))
         return
-    has_name = wait.event and "{{" not in wait.event  # The leader fills in the date first.
-    if has_name and state.level >= LEVEL_15 and (date := date_of_workflow(state, flow)):
-        is_dated = flow.plans[step_index].id in dated_waits(state, flow.schedule_id)
-        record_wait(state, date, UnmetWait(event=wait.event, is_dated=is_dated))
+    if wait.event and "{{" not in wait.event:  # The leader fills in the date first.
+        _record_unmet(state, flow, step_index, wait.event)
     due_ms = wait.until_ms or (state.now_ms + wait.limit_ms if wait.limit_ms else 0)
     step.due_ms = min(due_ms or flow.deadline_ms, flow.deadline_ms or due_ms)
     if step.due_ms and step.due_ms <= state.now_ms:
@@ -43,18 +41,40 @@ def begin_waiting(state: State, flow: Workflow, step_index: int) -> None:
         )
 
 
-def _earlier_event(state: State, flow: Workflow, step_index: int) -> Event | None:
+def record_bypassed_wait(state: State, flow: Workflow, step_index: int, name: str) -> None:
+    """Record what a step would have waited for. Call this before the step is marked. `name` is the
+    step's event if the step has not begun to wait for it."""
+    if state.level < LEVEL_15 or (date := date_of_workflow(state, flow)) is None:
+        return
+    if flow.plans[step_index].wait is None:
+        if not flow.steps[step_index].started_ms:
+            assume_sensors(state, date)
+    elif name:
+        event = _earlier_event(state, flow, step_index, name)
+        if event is not None and may_release(state, flow, event.origin):
+            record_received_event(state, flow, event)
+        else:
+            _record_unmet(state, flow, step_index, name)
+
+
+def _record_unmet(state: State, flow: Workflow, step_index: int, name: str) -> None:
+    if state.level >= LEVEL_15 and (date := date_of_workflow(state, flow)):
+        is_dated = flow.plans[step_index].id in dated_waits(state, flow.schedule_id)
+        record_wait(state, date, UnmetWait(event=name, is_dated=is_dated))
+
+
+def _earlier_event(state: State, flow: Workflow, step_index: int, name: str) -> Event | None:
     """Return the kept event that a step waits for, or else the record in its producer's ledger."""
     plan = flow.plans[step_index]
     assert plan.wait is not None
-    event = state.tables.events.by_name.get(plan.wait.event)
+    event = state.tables.events.by_name.get(name)
     if event is not None and event.expires_ms > state.now_ms:
         return event
     date = date_of_workflow(state, flow)
     if date is None or plan.wait.takes or plan.id not in dated_waits(state, flow.schedule_id):
         return None
     is_repeat = date[1].backfill_id > 0 or date[1].was_reopened
-    return recorded_event(state, plan.wait.event, date[1], is_repeat=is_repeat)
+    return recorded_event(state, name, date[1], is_repeat=is_repeat)
 
 
 def end_timed_out_wait(state: State, flow: Workflow, step_index: int) -> None:

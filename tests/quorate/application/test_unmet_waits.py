@@ -8,7 +8,10 @@ from random import Random
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
+from cluster.actors.alerts.causes import causes_to_record, new_causes
+from cluster.actors.alerts.schedule_health import failed_intervals
 from cluster.machine import snapshot
 from cluster.machine.invariants import check_invariants
 from quorate import Context, Scheduler, sensors
@@ -35,11 +38,12 @@ class Shop:
         self.seconds = {"load": 1, "write": 1}
         self.payload: Any = {"rows": 7}
         self.received: list[Any] = []
-        self._add_orders(way, hour)
+        self.is_unprepared = False
+        self.add_orders(way, hour)
         self._add_report(way, catches)
 
-    def _add_orders(self, way: str, hour: int) -> None:
-        flow = self.app.workflow("orders")
+    def add_orders(self, way: str, hour: int, workflow: str = "orders") -> None:
+        flow = self.app.workflow(workflow)
 
         @flow.task(max_retries=0, timeout="9h")
         async def load(ctx: Context) -> None:
@@ -55,8 +59,10 @@ class Shop:
     def _add_report(self, way: str, catches: bool) -> None:
         flow = self.app.workflow("report")
 
-        @flow.task()
-        async def prepare() -> None: ...
+        @flow.task(max_retries=0)
+        async def prepare() -> None:
+            if self.is_unprepared:
+                raise OSError("broken")
 
         async def ready(ctx: Context) -> None:
             when = {"date": ctx.run_date, "occurrence": ctx.nominal_at}.get(way)
@@ -90,9 +96,9 @@ class Shop:
     async def run_id(self, name: str, day: date) -> Any:
         return (await self.schedules.dates(name, day, day)).items[0].workflow_id
 
-    async def mark(self, day: date) -> None:
+    async def mark(self, day: date, step: str = "ready") -> None:
         run_id = await self.run_id("report", day)
-        await self.app.client.workflows.mark(run_id, "ready", "completed", output=None)
+        await self.app.client.workflows.mark(run_id, step, "completed", output=None)
 
     @property
     def outdated(self) -> list[date]:
@@ -222,6 +228,121 @@ async def test_a_stale_date_has_not_succeeded(current_timing: bool | None) -> No
         await world.run("5m")
         assert started.dates == [str(DAY_1)]
         assert await shop.dates("late") == shop.outdated == []
+
+
+async def test_the_dates_that_one_backfill_makes_stale_are_one_cause() -> None:
+    shop = Shop("interval")
+    shop.seconds["load"] = 600
+    async with shop.running() as world:
+        await world.run("2d9h")
+        await shop.schedules.backfill("orders", DAY_1, DAY_3, max_parallel=1)
+        state = world.cluster.members[0].raft.state
+        known: Any = ()
+        for late in (1, 2, 3):
+            await world.run("9m")
+            reading = failed_intervals(state, state.tables.schedules["report"], state.now_ms)
+            assert reading is not None
+            assert reading.value == late
+            assert bool(new_causes(reading, known)) == (late == 1)
+            known = causes_to_record(reading, known)
+
+
+@pytest.mark.parametrize("is_stopped", [False, True])
+async def test_a_new_producer_takes_over_an_event(is_stopped: bool) -> None:
+    shop = Shop("event")
+    shop.add_orders("event", 0, "sales")
+    async with shop.running() as world:
+        await world.run("5m")
+        await shop.schedules.pause("sales")
+        await world.run("33h")
+        shop.payload = "new"
+        if is_stopped:
+            await shop.schedules.pause("orders")
+            applications = world.cluster.members[0].raft.state.tables.applications
+            row = applications.by_name["shop"]
+            owned = (replace(each, stopped_ms=int(each.name == "orders")) for each in row.owned)
+            applications.put(replace(row, owned=tuple(owned)))
+            await shop.schedules.backfill("report", DAY_2, DAY_2)
+            await world.run("5m")
+            assert await shop.dates("running") == [DAY_2]
+        await shop.schedules.backfill("sales", DAY_1, DAY_2)
+        await world.run("4h")
+        assert await shop.dates("stale") == shop.outdated
+        await shop.schedules.rerun_stale("sales")
+        await world.run("5m")
+        assert await shop.dates("late") == shop.outdated == []
+        assert shop.received[2:] == ["new", "new"]
+
+
+async def test_two_producers_may_send_the_same_event_every_night() -> None:
+    shop = Shop("event")
+    shop.add_orders("event", 2, "sales")
+    async with shop.running() as world:
+        await world.run("9h")
+        assert await shop.dates("late") == []
+
+
+@pytest.mark.parametrize("seconds", [1, 3_600], ids=["completed", "running"])
+async def test_an_event_from_outside_makes_a_marked_date_stale(seconds: int) -> None:
+    shop = Shop("event")
+    shop.broken = {DAY_1}
+    shop.seconds["write"] = seconds
+    async with shop.running() as world:
+        await world.run("3h")
+        await shop.mark(DAY_1)
+        await world.run("5m")
+        await shop.app.client.events.send(f"orders:{DAY_1}", "by hand")
+        await world.run("2h")
+        (stale,) = (await shop.schedules.dates("report", status="stale")).items
+        assert "an event" in stale.text
+        await shop.schedules.rerun_stale("report")
+        await world.run("2h")
+        assert await shop.dates("late") == []
+        assert shop.received == [None, "by hand"]
+
+
+async def test_an_undated_event_from_outside_changes_no_date() -> None:
+    shop = Shop("undated event")
+    shop.broken = {DAY_2}
+    async with shop.running() as world:
+        await world.run("28h")
+        await shop.mark(DAY_2)
+        await shop.app.client.events.send("orders", "for tomorrow")
+        await world.run("5m")
+        assert await shop.dates("late") == []
+
+
+@pytest.mark.parametrize("change", ["none", "small", "too large"])
+async def test_the_ledger_never_answers_with_a_replaced_payload(change: str) -> None:
+    shop = Shop("event")
+    payload = {"none": shop.payload, "small": "corrected", "too large": "x" * 5_000}[change]
+    async with shop.running() as world:
+        await world.run("2h")
+        await shop.app.client.events.send(f"orders:{DAY_1}", payload, ttl="1m")
+        await world.run("5m")
+        assert await shop.dates("stale") == ([] if change == "none" else [DAY_1])
+        await shop.schedules.backfill("report", DAY_1, DAY_1)
+        await world.run("5m")
+        assert shop.received[1:] == ([] if change == "too large" else [payload])
+
+
+@pytest.mark.parametrize("way", ["interval", *EVENTS])
+@pytest.mark.parametrize("has_data", [False, True])
+async def test_a_wait_counts_if_it_is_marked_before_its_start(way: str, has_data: bool) -> None:
+    shop = Shop(way)
+    shop.broken = set() if has_data else {DAY_2}
+    async with shop.running() as world:
+        await world.run("3h")
+        shop.is_unprepared = True
+        await world.run("1d")
+        await shop.mark(DAY_2)
+        await shop.mark(DAY_2, "prepare")
+        await world.run("5m")
+        assert await shop.dates("late") == []
+        shop.broken = set()
+        await shop.schedules.backfill("orders", DAY_2, DAY_2)
+        await world.run("5m")
+        assert await shop.dates("stale") == shop.outdated == [DAY_2]
 
 
 @pytest.mark.extended
