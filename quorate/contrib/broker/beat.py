@@ -4,24 +4,25 @@ All processes are active. When an entry is due in one of them, that process take
 reads when the entry was last sent, and sends it only if it is still due by that time. So no process
 needs a current schedule file, and nothing has to fail over.
 
-Sites that share a project send an entry to different queues, so each destination has a record.
-The entry also has a common record with its latest run, which is all that release 0.4 reads and
-writes. A run from that release names no destination, and counts for all of them.
+Sites that share a project name themselves with `quorate_beat_site`, and each gets its own record.
+Every run is also written to the entry's common record, which is all that unnamed processes and
+release 0.4 use. Their runs count for every site, so a site can adopt a name without a duplicate.
 
 The job's unique key is derived from the previous run. It stops a duplicate if a process is killed
 before it has recorded its run, or is paused until its lock has expired.
 
 An API key for single queues cannot store the last run. The unique key is then derived from the
-clock, and is all that stops a duplicate.
+clock, and is all that stops a duplicate. The job's metadata says who has sent it.
 """
 
 from __future__ import annotations
 
+import hashlib
 import heapq
 import logging
 import time
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from functools import partial
@@ -29,18 +30,20 @@ from typing import Any
 from urllib.parse import quote
 
 from celery import schedules, signals
-from celery.beat import PersistentScheduler
 from kombu.exceptions import OperationalError
 
 from quorate.wire.broker import NewRecord
 
-from .beat_entries import destination_of, digest_of_arguments
+from .beat_entries import destination_of, digest_of_arguments, noting_destination
 from .cluster import Cluster, as_json, label
 from .messages import sent_once
 from .worker_hooks import DRIVER
 
 logger = logging.getLogger("quorate.broker")
 
+SITE_SETTING = "quorate_beat_site"
+ADVICE = f"If separate sites must each send it, give each site its own {SITE_SETTING}."
+NO_SITE = "none"
 LOCK_SECONDS = 10
 UNIQUE_SECONDS = 600
 RECORD_SECONDS_MAX = 400 * 86_400
@@ -56,52 +59,56 @@ class SharedSchedule:
         self._scheduler, self._cluster, self._owner = scheduler, cluster, uuid.uuid4().hex
         self._is_due, scheduler.is_due = scheduler.is_due, self.is_due
         self._apply_async, scheduler.apply_async = scheduler.apply_async, self.apply_async
-        self._unrecorded: dict[str, dict[str, str]] = {}  # runs that an outage kept from the record
+        self._unrecorded: dict[str, dict[str, Any]] = {}  # runs that an outage kept from the record
+        self._compared: dict[str, str] = {}  # by entry, the time of the last run that was left out
+        self._site = scheduler.app.conf.get(SITE_SETTING) or ""
+        if not isinstance(self._site, str):  # Celery would ignore an ordinary exception.
+            raise SystemExit(f'{SITE_SETTING} must be a string like "north", not {self._site!r}')
 
     def _name(self, entry: Any) -> str:
         app = self._scheduler.app.main or ""
         return label(f"{self._cluster.prefix}celery-beat:{app}:{entry.name}:{entry.task}")
 
-    def _name_with_destination(self, entry: Any) -> str:
-        return label(f"{self._name(entry)} to {destination_of(self._scheduler.app, entry)}")
+    def _with_site(self, name: str) -> str:
+        return label(f"{name} at {self._site}")
 
-    def _last_run(self, entry: Any) -> Any:
-        """Returns the last run that was sent to the entry's destination, or None."""
-        if not self._cluster.covers_namespace:
-            return None
-        name = self._name_with_destination(entry)
-        runs = [self._cluster.read_json(name), self._unrecorded.get(name)]
-        common = self._cluster.read_json(self._name(entry))
-        if common is not None and common.get("record", name) == name:
-            runs.append(common)
+    def _is_of_other_site(self, run: Any) -> bool:
+        return bool(self._site and run and run.get("site") and run["site"] != self._site)
+
+    def _common_run(self, name: str) -> Any:
+        return self._cluster.read_json(name) if self._cluster.covers_namespace else None
+
+    def _last_run(self, name: str, common: Any) -> Any:
+        """Returns the last run that counts for this site, or None."""
+        runs = [self._unrecorded.get(name)]
+        runs.append(_unnamed_run(common) if self._is_of_other_site(common) else common)
+        if self._site and self._cluster.covers_namespace:
+            runs.append(self._cluster.read_json(self._with_site(name)))
         return max(filter(None, runs), key=lambda run: run["at"], default=None)
 
-    def _unique_key(self, entry: Any, last: Any) -> str:
-        name = self._name(entry)
-        if last is None and self._cluster.read_json(name) is not None:
-            name = self._name_with_destination(entry)  # Another site has used the first key.
+    def _unique_key(self, name: str, last: Any, common: Any) -> str:
+        if self._is_of_other_site(common) and not (last and last.get("site")):
+            name = self._with_site(name)  # The other site has followed the same run.
         return f"{name} after {last and last['at']}"
 
-    def _note_run_of_other(self, entry: Any, last: Any) -> None:
-        arguments = digest_of_arguments(entry)
-        if last.get("arguments", arguments) != arguments:
-            logger.warning(
-                "%s is not sent, because another beat process has sent it with other arguments. "
-                "If both must run, give the entries different names or queues.",
-                entry.name,
-            )
-        scheduler = self._scheduler
-        if isinstance(scheduler, PersistentScheduler) and entry.name in scheduler.schedule:
-            # After a change of the destination, only the schedule file knows of this run.
-            scheduler.schedule[entry.name].last_run_at = _sent_at(entry, last)
-            if scheduler.should_sync():
-                scheduler._do_sync()
+    def _warn_if_different(self, entry: Any, last: Any) -> None:
+        """Compares a run that is left out with the run that another process has sent."""
+        if self._compared.get(entry.name) == last["at"]:
+            return
+        self._compared[entry.name] = last["at"]
+        if "arguments" not in last:
+            _warn(entry, "with an earlier release, which records neither queue nor arguments")
+        elif last["arguments"] != digest_of_arguments(entry):
+            _warn(entry, "with other arguments")
+        elif last.get("destination") != destination_of(self._scheduler.app, entry):
+            _warn(entry, "to another queue")
 
     def _seconds_until_due(self, entry: Any, last: Any) -> float | None:
         """Returns None unless another process has already sent the run that is due here."""
         if last is None or last["owner"] == self._owner:
             return None
-        is_due, seconds = entry.schedule.is_due(_sent_at(entry, last))
+        sent_at = datetime.fromisoformat(last["at"]).astimezone(entry.schedule.now().tzinfo)
+        is_due, seconds = entry.schedule.is_due(sent_at)
         return None if is_due else float(seconds or self._scheduler.max_interval)
 
     def is_due(self, entry: Any) -> Any:
@@ -109,10 +116,11 @@ class SharedSchedule:
         if not state[0]:
             return state
         try:
-            last = self._last_run(entry)
+            name = self._name(entry)
+            last = self._last_run(name, self._common_run(name))
             seconds = self._seconds_until_due(entry, last)
             if seconds is not None:
-                self._note_run_of_other(entry, last)
+                self._warn_if_different(entry, last)
         except OperationalError as error:
             logger.warning("%s is due, and waits for the cluster: %s", entry.name, error)
             seconds = RETRY_SECONDS
@@ -130,19 +138,18 @@ class SharedSchedule:
         name, schedule = self._name(entry), entry.schedule
         send = partial(self._apply_async, entry, producer=producer, advance=advance, **options)
         if not self._cluster.covers_namespace:
-            period, seconds = _current_period(entry)
-            with sent_once(f"{name} in {period}", seconds + UNIQUE_SECONDS):
-                return send()
+            return self._send_without_records(entry, send)
         with self._locked(name):
-            last = self._last_run(entry)
-            record = self._name_with_destination(entry)
+            common = self._common_run(name)
+            last = self._last_run(name, common)
             run = {
                 "owner": self._owner,
                 "at": _now(),
                 "schedule": repr(schedule),
-                "record": record,
                 "arguments": digest_of_arguments(entry),
             }
+            if self._site:
+                run |= {"site": self._site, "unnamed": _unnamed_run(common)}
             is_repeated_one_off = (
                 last is not None
                 and last["owner"] != self._owner
@@ -151,17 +158,51 @@ class SharedSchedule:
             )
             if is_repeated_one_off or self._seconds_until_due(entry, last) is not None:
                 logger.info("%s was already sent by another beat process", entry.name)
-                self._note_run_of_other(entry, last)
+                self._warn_if_different(entry, last)
                 if advance:
                     self._scheduler.reserve(entry)
                 return None
-            with sent_once(self._unique_key(entry, last), UNIQUE_SECONDS):
+            key = self._unique_key(name, last, common)
+            with sent_once(key, UNIQUE_SECONDS), noting_destination(self._scheduler.app, run):
                 result = send()
-            self._unrecorded[record] = run
+            self._unrecorded[name] = run
             self._cluster.write(_record_of(name, entry, run))
-            self._cluster.write(_record_of(record, entry, run))
-            del self._unrecorded[record]
+            if self._site:
+                self._cluster.write(_record_of(self._with_site(name), entry, run))
+            del self._unrecorded[name]
             return result
+
+    def _send_without_records(self, entry: Any, send: Callable[..., Any]) -> Any:
+        """The first site uses the unique key of unnamed processes, and later sites use their own.
+        With an API key for single queues, each queue has its own unique keys."""
+        period, seconds = _current_period(entry)
+        common_key = f"{self._name(entry)} in {period}"
+        arguments = digest_of_arguments(entry)
+        site = _digest(self._site) if self._site else NO_SITE
+        for key in (common_key, self._with_site(common_key)):
+            metadata = {"beat_run": _digest(key), "beat_site": site, "beat_arguments": arguments}
+            with sent_once(key, seconds + UNIQUE_SECONDS, **metadata):
+                result = send() if key == common_key else send(advance=False)
+            sent = self._metadata_of_jobs(key)
+            own = [each for each in sent if each.get("beat_site") in (site, NO_SITE)]
+            if own or not sent or not self._site:
+                break
+        if not sent:
+            logger.warning(
+                "%s may have been left out for the run of another beat process, because its job "
+                "was not found. %s",
+                entry.name,
+                ADVICE,
+            )
+        elif all(each.get("beat_arguments") != arguments for each in sent):
+            _warn(entry, "with other arguments")
+        return result
+
+    def _metadata_of_jobs(self, key: str) -> list[dict[str, str]]:
+        with suppress(OperationalError):
+            jobs = self._cluster.items("/v1/jobs", metadata=f"beat_run:{_digest(key)}")
+            return [job.get("metadata") or {} for job in jobs]
+        return []
 
     @contextmanager
     def _locked(self, name: str) -> Iterator[None]:
@@ -175,8 +216,19 @@ class SharedSchedule:
                 self._cluster.request("DELETE", path, params={"owner": self._owner})
 
 
-def _sent_at(entry: Any, run: Any) -> datetime:
-    return datetime.fromisoformat(run["at"]).astimezone(entry.schedule.now().tzinfo)
+def _unnamed_run(common: Any) -> Any:
+    """Returns the last run of an unnamed process. Named sites keep it in the common record."""
+    return common and common.get("unnamed", common)
+
+
+def _digest(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:32]
+
+
+def _warn(entry: Any, how: str) -> None:
+    logger.warning(
+        "%s is not sent, because another beat process has sent it %s. %s", entry.name, how, ADVICE
+    )
 
 
 def _stays_due(schedule: Any) -> bool:
@@ -197,7 +249,7 @@ def _seconds_to_next_run(entry: Any) -> float | None:
     return None if remaining is None else max(float(remaining.total_seconds()), 0)
 
 
-def _record_of(name: str, entry: Any, run: dict[str, str]) -> NewRecord:
+def _record_of(name: str, entry: Any, run: dict[str, Any]) -> NewRecord:
     """Returns the record of a run. It is pinned only until the entry is due again, so entries that
     have finished or were deleted take no room."""
     if (seconds := _seconds_to_next_run(entry)) is None:

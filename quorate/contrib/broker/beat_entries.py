@@ -1,27 +1,47 @@
-"""Describes a beat entry in terms on which all processes with the same configuration agree."""
+"""Describes where a beat entry goes and what it sends, so that processes can compare their runs."""
 
 from __future__ import annotations
 
 import hashlib
 import json
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
-from celery.app.routes import MapRoute
 
-
-def destination_of(app: Any, entry: Any) -> str:
-    """Returns the queue, exchange and routing key that the configuration gives an entry. Router
-    functions are not called, because they may choose another queue for each message."""
-    tables = (each for each in app.amqp.routes if isinstance(each, MapRoute))
-    route: dict[str, Any] = next(filter(None, (table(entry.task) for table in tables)), {})
+def destination_of(app: Any, entry: Any) -> str | None:
+    """Routes a run that is not sent. Returns None if that fails."""
     task = app.tasks.get(entry.task)
+    options = {**(task._get_exec_options() if task else {}), **entry.options}
+    try:
+        route = app.amqp.router.route(options, entry.task, entry.args, entry.kwargs, task)
+    except Exception:  # A router function may raise anything.
+        return None
+    return _describe(route)
 
-    def option(name: str) -> str:
-        value = entry.options.get(name) or getattr(task, name, None) or route.get(name) or ""
-        return str(getattr(value, "name", value))
 
-    queue = option("queue") or app.conf.task_default_queue
-    return f"{queue}|{option('exchange')}|{option('routing_key')}"
+@contextmanager
+def noting_destination(app: Any, run: dict[str, Any]) -> Iterator[None]:
+    """Notes in `run` where the block sends its task. Routing the task a second time would disturb
+    a router function that lets queues take turns."""
+    router = app.amqp.router
+    original = router.route
+
+    def route(*args: Any, **kwargs: Any) -> Any:
+        options = original(*args, **kwargs)
+        run.setdefault("destination", _describe(options))
+        return options
+
+    router.route = route
+    try:
+        yield
+    finally:
+        router.route = original
+
+
+def _describe(route: dict[str, Any]) -> str:
+    parts = (route.get(name) or "" for name in ("queue", "exchange", "routing_key"))
+    return "|".join(str(getattr(part, "name", part)) for part in parts)
 
 
 def digest_of_arguments(entry: Any) -> str:

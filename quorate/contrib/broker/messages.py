@@ -126,13 +126,12 @@ def task_fields(message: Message) -> Mapping[str, Any] | None:
 
 
 @contextmanager
-def sent_once(key: str, seconds: float) -> Iterator[None]:
+def sent_once(key: str, seconds: float, **metadata: str) -> Iterator[None]:
     """Deduplicates the tasks that the block sends. If any process repeats the block with the same
     key, no second job is created until `seconds` after the first one has ended."""
     digest = hashlib.sha256(key.encode()).hexdigest()[:32]
-    token = _unique_keys.set(
-        {"unique_key": f"celery:{digest}:{n}", "unique_ttl_seconds": seconds} for n in count()
-    )
+    options = {"unique_ttl_seconds": seconds, "metadata": metadata}
+    token = _unique_keys.set({"unique_key": f"celery:{digest}:{n}", **options} for n in count())
     try:
         yield
     finally:
@@ -156,7 +155,7 @@ def submit(
     cluster: Cluster, queue: str, message: Message, task: Mapping[str, Any] | None, priority: int
 ) -> None:
     tag, payload = message["properties"]["delivery_tag"], to_payload(message)
-    job = {
+    job: dict[str, Any] = {
         "name": PLAIN_MESSAGE,
         "queue": cluster.queue_name(queue),
         "payload": payload,
@@ -164,8 +163,6 @@ def submit(
         "max_retries": LOST_WORKERS_MAX,
         "timeout_seconds": NO_TIMEOUT_SECONDS,
     }
-    if task is not None:
-        job |= {"name": label(task["task"]), "metadata": {TASK_ID: label(str(task["id"]))}}
     if queue not in tag.options:
         keys = _unique_keys.get()
         tag.options[queue] = {} if keys is None else next(keys)
@@ -174,6 +171,9 @@ def submit(
     key = f"{tag}-{[*tag.options].index(queue)}"
     headers = {"Idempotency-Key": key, "X-Quorate-Key-TTL": KEY_TTL_SECONDS}
     job |= tag.options[queue]
+    if task is not None:
+        job["name"] = label(task["task"])
+        job["metadata"] = {**job.get("metadata", {}), TASK_ID: label(str(task["id"]))}
     # The broker's own route takes large messages, and cancels a countdown whose task is revoked.
     is_ordinary = len(payload) <= SMALL_BYTES and "delay_seconds" not in job
     with (lock := threading.Lock()):
