@@ -33,3 +33,16 @@ async def test_a_search_shows_how_far_it_got(monkeypatch: pytest.MonkeyPatch) ->
         await at.page.locator("tbody .status.cancelled").first.wait_for()
         cancelled = await client.jobs.list(status="cancelled")
         assert [job.payload for job in cancelled.items] == [{"order": 42}] * 2
+
+
+async def test_a_value_may_be_quoted() -> None:
+    async with local_node() as url, Client([url]) as client, browsing(url) as at:
+        await client.submit("bill", {"order": 42, "city": "New York"})
+        await at.open("#jobs")
+        box = at.page.locator("[data-filter]")
+        await box.fill('args:order="42" args:city="New York"')
+        await box.press("Enter")
+        await at.sees("Found 1 in")
+        await box.fill('args:city="New York')
+        await box.press("Enter")
+        await at.sees('a closing " is missing')

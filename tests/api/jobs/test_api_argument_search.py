@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import json
+from datetime import date
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
+from uuid import UUID
 
 import pytest
 from api_fakes import Api, serving
 
 from cluster.api.jobs.many import argument_search
-from quorate import Client, QuorateError, Scheduler
+from quorate import Client, QuorateError, Scheduler, Worker
 from quorate.testing import local_node
 
 CELERY = {"envelope": {"headers": {"retries": 3}}, "body": [[7], {"order": 42}, {"chord": None}]}
@@ -46,6 +50,24 @@ async def test_what_an_argument_matches(api: Api) -> None:
     for arguments, positions in expected.items():
         items = (await search(api, *arguments))["items"]
         assert [ids.index(job["id"]) for job in items] == positions, arguments
+
+
+async def test_values_that_kombu_has_wrapped_are_found(api: Api) -> None:
+    dumps = pytest.importorskip("kombu.utils.json").dumps
+    order = UUID(int=78)
+    arguments = {"order": order, "total": Decimal("6.20"), "day": date(2026, 2, 3), "raw": b"x"}
+    await api.submit(payload={**CELERY, "body": json.loads(dumps([[], arguments, {}]))})
+    for term in (f"order={order}", str(order), order.hex, "total=6.20", "day=2026-02-03", "raw=x"):
+        assert (await search(api, term))["items"], term
+    assert not (await search(api, "decimal"))["items"]
+
+
+async def test_numbers_are_compared_by_value_and_strings_by_text(api: Api) -> None:
+    await api.submit(payload={"a": 55.0, "b": 7, "id": 2**63 - 1, "version": "1.10", "on": True})
+    for term in ("a=55", "a=55.00", "b=7.0", f"id={2**63 - 1}", "version=1.10"):
+        assert (await search(api, term))["items"], term
+    for term in (f"id={2**63 - 2}", "version=1.1", "on=1", "b=007", "sNaN", "1e" + "9" * 30):
+        assert not (await search(api, term))["items"], term
 
 
 @pytest.mark.parametrize("limit", [1, 50])
@@ -103,6 +125,25 @@ async def test_positional_arguments_are_found_by_their_names() -> None:
         wanted = [await ship.submit(42), await bill.submit(42, 1)]
         await bill.submit(1, 42)
         assert await found_by(app.client, "order=42") == [job.id for job in reversed(wanted)]
+        await app.close()
+
+
+@pytest.mark.slow
+async def test_positional_payloads_from_http_are_found_by_their_names() -> None:
+    async with local_node() as url:
+        app = Scheduler(url, name="shop")
+
+        @app.task()
+        def bill(order: Any, note: Any = None) -> Any:
+            return order
+
+        async with Worker(app):
+            await (await bill.submit(0)).result(30)
+            for order, payload in ((71, [71, "x"]), (72, {"order": 72, "note": 9}), (73, 73)):
+                job = await app.client.submit("bill", payload)
+                assert str(order) in str(await app.handle(job.id).result(30))
+                assert await found_by(app.client, f"order={order}") == [job.id]
+            assert await found_by(app.client, "order=9") == []
         await app.close()
 
 

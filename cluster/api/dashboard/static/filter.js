@@ -1,7 +1,7 @@
 // Parses and writes the text of the filter box, such as `queue:mail error:"no card" name:charge`.
 
 export const FIELDS = ["queue", "name", "tag", "error", "metadata", "description", "args", "group"];
-const TOKEN = /(?:([a-z_]+):)?(?:"((?:[^"\\]|\\.)*)"|(\S+))/gi;
+const TOKEN = /(?:([a-z_]+):)?(?:([^\s"=]*=)?"((?:[^"\\]|\\.)*)"|(\S+))/gi;
 
 export class FilterError extends Error {}
 
@@ -10,13 +10,13 @@ export function parse(text) {
   const found = {};
   if (/^\s*#?\d+\s*$/.test(text)) return { id: text.replace(/\D/g, "") };
   if (/^\s*[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}\s*$/.test(text)) return { id: text.trim() };
-  for (const [, field = "name", quoted, word] of text.matchAll(TOKEN)) {
+  for (const [, field = "name", prefix = "", quoted, word] of text.matchAll(TOKEN)) {
     if (word?.endsWith(":")) throw new FilterError(`“${word}” needs a value, like queue:mail`);
     const key = field.toLowerCase();
-    const value = quoted?.replace(/\\(.)/g, "$1") ?? word;
+    const value = word ?? prefix + quoted.replace(/\\(.)/g, "$1");
     if (!FIELDS.includes(key))
       throw new FilterError(`there is no field “${field}”: use ${FIELDS.slice(0, -1).join(", ")}`);
-    if (word?.startsWith('"')) throw new FilterError('a closing " is missing');
+    if (/^([^"=]*=)?"/.test(word ?? "")) throw new FilterError('a closing " is missing');
     if (!value) throw new FilterError(`“${key}:” needs a value, like queue:mail`);
     if (key === "metadata") {
       if (!/^[^:=]+[:=]/.test(value)) throw new FilterError("“metadata:” needs a name and a value, like metadata:order=42");

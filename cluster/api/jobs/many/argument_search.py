@@ -3,6 +3,7 @@ bounded part of the list of jobs, and says how far it got."""
 
 from __future__ import annotations
 
+from functools import cache, partial
 from typing import Annotated, Literal
 
 from msgspec import Meta
@@ -22,7 +23,7 @@ from cluster.api.jobs.lookup_and_listing import (
     list_jobs_page,
     view_bytes,
 )
-from cluster.api.jobs.many.argument_matching import Term, has_arguments
+from cluster.api.jobs.many.argument_matching import Term, has_arguments, parameters_of
 from cluster.api.shared_query_types import MetadataTexts, PageQuery, PreviewBytes, SearchWords
 from cluster.machine import views
 from quorate.wire import jobs as wire
@@ -72,6 +73,8 @@ async def search_jobs(call: ApiRequest[None, SearchQuery]) -> wire.FoundJobs:
         query.status, with_tenant(query.queue), query.name, query.tag, notes=notes
     )
     terms = [*map(Term.parse, query.argument)]
+    versions = services.raft.state.tables.versions.by_name.values()
+    find_parameters = cache(partial(parameters_of, versions))
     page = PageBuilder(services, query.limit, query.preview)
     slicer = TimeSlicer(services.clock)
     before_id = decode_cursor(query.cursor)
@@ -89,7 +92,9 @@ async def search_jobs(call: ApiRequest[None, SearchQuery]) -> wire.FoundJobs:
             scanned_bytes += view_bytes(job)
             oldest_ms = job.created_ms
             payload = decrypt_payload(services, job.payload)
-            is_match = await slicer.run(has_arguments(payload, job.spec.contract, terms))
+            contract = job.spec.contract
+            parameters = find_parameters(job.spec.name, contract)
+            is_match = await slicer.run(has_arguments(payload, contract, parameters, terms))
             if is_match:
                 page.add(job)
             unreadable += is_match is None
