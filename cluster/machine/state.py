@@ -239,6 +239,7 @@ class State:
             if tables.functions.by_job:
                 self.end_functions([job], effects)
         elif tables.functions.by_job:
+            tables.functions.note_cancelled_waits(job.id, self)
             tables.functions.close_all(job.id)
         tables.jobs.remove(job.id)
         tables.release_spec(job.spec_row)
@@ -248,6 +249,8 @@ class State:
         """Remove the step journals of these finished jobs and report them as effects."""
         functions = self.tables.functions
         for job in jobs:
+            if job.id in functions.by_job and functions.by_job[job.id].waits:
+                functions.note_cancelled_waits(job.id, self)
             if job.id in functions.by_job and (ended := functions.drop(job.id)) is not None:
                 if self.level >= LEVEL_15 and (undos := self.tables.callers.unused_undos(job.id)):
                     ended = replace(ended, unused_undos=undos)

@@ -334,3 +334,7 @@ class StepsAnswer(Answer):
     payload_release: str | None = None
     checked_after: int | None = None
     answer_schemas: dict[str, JsonValue] = {}
+    cancelled_waits: Annotated[
+        list[StepView],
+        Meta(description="The waits that were open when the job was cancelled or ended."),
+    ] = []

@@ -325,6 +325,8 @@ def _operation_of(
             if expired_wait is not None and expired_wait.question
             else records.WAIT_TIMED_OUT
         )
+        if expired_wait is not None:
+            took_ms = max(now_ms - expired_wait.opened_ms, 0)
         record = Record(name, kind, b"", move.began, now_ms, took_ms)
         return Save(*move_identity, record, move.wait), 0
     pause_ms = 0
@@ -473,6 +475,10 @@ def _steps_answer(
         has_new_payload=repair.keeps_steps is not None,
         payload_release=repair.payload_release,
         checked_after=records_before_second_step(row) if repair.may_have_compensated else None,
+        cancelled_waits=[
+            replace(each, status="cancelled", ended_at=each.due_at, due_at=None, due_seconds=None)
+            for each in _wait_views(row.cancelled_waits if is_last else (), now_ms)
+        ],
         answer_schemas={
             str(wait.number): Raw(question.schema)
             for wait in (row.waits if is_last and not query.news else ())

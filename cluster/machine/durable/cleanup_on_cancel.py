@@ -77,6 +77,7 @@ def begin_clean_up(state: State, job: Job, reason: str, effects: Effects) -> boo
     row = table.by_job[job.id]
     if row.cancellation() is not None:
         return True
+    table.note_cancelled_waits(job.id, state)
     table.add(row, row.new_cancellation(reason, state.now_ms, job.attempt))
     if job.state == lifecycle.RUNNING:
         effects.functions_woken.append((job.worker_id, job.id, job.attempt))

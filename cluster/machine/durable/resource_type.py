@@ -57,6 +57,7 @@ RESOURCE_TYPE = ResourceType(
             "Call.must_finish",
             "Called.must_finish",
             "Function.unused_undos",
+            "Function.cancelled_waits",
             "Repair.accepted_release",
             "Function.call_seeds",
             "Repair.earlier_rounds",

@@ -260,6 +260,8 @@ class Function(Struct, array_like=True, gc=False):
     * `call_seeds`: from level 15 on, by `Wait.stable_name`, the name and the key seed of each
       function that it has called, and that has ended.
     * `unused_undos`: set only in the history, from level 15 on. Until then, `Callers` has them.
+    * `cancelled_waits`: from level 15 on, the waits that were open when the job was cancelled or
+      ended, with that time as `due_ms`. They are only shown, and no replay reads them.
     """
 
     job_id: int
@@ -279,6 +281,7 @@ class Function(Struct, array_like=True, gc=False):
     awaited: dict[int, tuple[str, ...]] | None = None
     call_seeds: dict[bytes, CallSeed] | None = None
     unused_undos: tuple[UnusedUndo, ...] = ()
+    cancelled_waits: tuple[Wait, ...] = ()
 
     def note_repair(self, **changes: Any) -> None:
         self.repair = replace(self.repair or Repair(), **changes)

@@ -157,6 +157,7 @@ def trim_for_retry(
     if row is None:
         return False
     table.close_all(job_id)
+    row.cancelled_waits = ()
     drop_all = has_new_payload and not keeps_steps
     is_plain = keep_count is None and not drop_all
     has_lasting_keys = state.level >= LEVEL_15

@@ -15,7 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.machine.base.cold_values import ColdBytes, WarmRows
-from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14, LEVEL_15
 from cluster.machine.base.snapshot_record_splitting import (
     RECORD_BYTES_TARGET,
     DictRecords,
@@ -236,6 +236,15 @@ class Functions:
                 del jobs[row.job_id]
             if not isinstance(jobs, dict) or not jobs:
                 del self._waiting[event]
+
+    def note_cancelled_waits(self, job_id: int, state: State) -> None:
+        """Remember the open waits of a job that is being cancelled or is ending."""
+        row = self.by_job.get(job_id)
+        if row is None or not row.waits or state.level < LEVEL_15:
+            return
+        waits = {each.name: each for each in row.cancelled_waits}
+        waits |= {each.name: replace(each, due_ms=state.now_ms) for each in row.waits}
+        row.cancelled_waits = tuple(waits.values())
 
     def close_all(self, job_id: int) -> None:
         """Close all waits of a job. Its next attempt opens them again."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from typing import Any
 
 import pytest
 from browser import IN_SHARED_BROWSER, browsing, expect
@@ -109,4 +110,37 @@ async def test_steps_and_waits_form_a_waterfall() -> None:
             assert 0 == lefts[0] < lefts[1] < lefts[2]
             await bars.first.click()
             await expect(at.page.locator(".steps tr.chosen")).to_contain_text("reserve")
+        await app.close()
+
+
+async def test_the_waterfall_omits_the_jobs_delay_and_keeps_a_cancelled_wait() -> None:
+    errors = [OSError("the bank is closed")]
+
+    def charge() -> None:
+        if errors:
+            raise errors.pop()
+
+    async with local_node() as url, browsing(url) as at:
+        app = Scheduler(url, name="shop")
+
+        @app.task(max_retries=1)
+        async def order(ctx: Context) -> None:
+            await ctx.run("charge", charge)
+            await ctx.event("paid", timeout="1h")
+
+        async def backdate(route: Any) -> None:
+            job = await (await route.fetch()).json()
+            await route.fulfill(json={**job, "created_at": "2020-01-01T00:00:00Z"})
+
+        async with Worker(app):
+            job = await order.submit()
+            await at.page.route(re.compile(rf"/v1/jobs/{job.id}(\?|$)"), backdate)
+            await at.open(f"#jobs?job={job.id}")
+            await at.sees("waits for")
+            bars = at.page.locator(".steps .gantt button")
+            await expect(bars.first).to_have_accessible_name(re.compile(r"queued [\d.]+ m?s,"))
+            await at.page.unroute_all(behavior="wait")
+            await job.cancel()
+            wait = bars.filter(has_text="paid")
+            await expect(wait).to_have_accessible_name(re.compile("cancelled, started .* waited"))
         await app.close()

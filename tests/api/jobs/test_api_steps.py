@@ -176,3 +176,29 @@ async def test_a_name_that_cannot_be_read_is_refused(api: Api) -> None:
     wait = Await(int(steps.job_id), 1, 1, Wait(1, b"1e999", 0, ()))
     await api.node.proposer.propose(AdvanceFunctions(0, [wait]))
     assert "waits for 1e999" in str(await api.get(f"/v1/jobs/{steps.job_id}/why"))
+
+
+async def test_a_wait_that_timed_out_has_its_duration(api: Api) -> None:
+    steps = await started(api)
+    await steps.say(steps.move("wait", name="paid", events=["paid"], wait=1, seconds=3))
+    api.node.wall.advance(3_000)
+    await steps.say(steps.move("missed", name="paid", wait=1))
+    (missed,) = await steps.shown()
+    assert missed["seconds"] >= 3
+
+
+@pytest.mark.parametrize("cleans_up", [False, True])
+async def test_a_cancelled_function_shows_what_it_waited_for(api: Api, cleans_up: bool) -> None:
+    await api("PUT", "/v1/tenants/red/encryption", {})
+    steps = await started(api, queue="red.mail")
+    path = f"/v1/jobs/{steps.job_id}"
+    await steps.say(
+        steps.move("begin", value={"clean_up": cleans_up, "release": "1"}),
+        steps.move("wait", name=SECRET, events=["paid"], wait=1),
+    )
+    api.node.wall.advance(3_000)
+    await api("POST", "/v1/jobs/cancel", {"ids": [steps.job_id]})
+    await steps.say(steps.move("close", wait=1))
+    (wait,) = (await api.get(f"{path}/steps"))["cancelled_waits"]
+    assert (wait["name"], wait["event"], wait["status"]) == (SECRET, "paid", "cancelled")
+    assert wait["seconds"] >= 3

@@ -34,7 +34,7 @@ function useSteps(id, isOver) {
       return more.length ? { ended: [...old.ended, ...more], restarts: data.restarts } : old;
     });
   }, [data]);
-  return [found.ended, data?.items.filter(isOpen) || []];
+  return [found.ended, data?.items.filter(isOpen) || [], data?.cancelled_waits || []];
 }
 
 /** Merges the records of each step name into one line with the number of tries. */
@@ -54,7 +54,7 @@ function byName(steps) {
 }
 
 /** Returns the bars of the waterfall, in the order of their starts. */
-function barsOf(job, records, lines, open) {
+function barsOf(job, records, lines, waits) {
   const latest = job.finished_at ? Date.parse(job.finished_at) : now();
   const bar = (step, fields) => ({ id: keyOf(step), name: nameOf(step), isWait: WAITS.includes(step.kind), ...fields });
   const ended = lines.map((line) => {
@@ -63,15 +63,18 @@ function barsOf(job, records, lines, open) {
     const runsFrom = line.status === "retrying" ? until : endOf(timed) - timed.seconds * 1000;
     let from = runsFrom;
     if (line.first.status === "retrying") {
-      // A failed try records only when the next one is due, so the bar begins where the step before it ended.
-      const before = records.slice(0, line.first.began).map(endOf).findLast((ms) => ms < runsFrom);
-      from = Math.min(before ?? Date.parse(job.created_at), runsFrom);
+      // A failed try records only when the next one is due, so the bar begins with the end of the step before it, or with its attempt.
+      const atLatest = Math.min(endOf(line.first) - line.first.seconds * 1000, runsFrom);
+      const starts = records.slice(0, line.first.began).map(endOf);
+      if (line.first.attempt === job.attempt) starts.push(Date.parse(job.started_at));
+      const earlier = starts.filter((ms) => ms <= atLatest);
+      from = earlier.length ? Math.max(...earlier) : atLatest;
     }
     return bar(line, { status: statusOf(line), from, runsFrom, until });
   });
-  const waiting = open.map((step) => {
+  const waiting = waits.map((step) => {
     const from = Date.parse(step.opened_at);
-    return bar(step, { status: "waiting", from, runsFrom: from, until: latest });
+    return bar(step, { status: step.status, from, runsFrom: from, until: step.ended_at ? endOf(step) : latest });
   });
   return [...ended, ...waiting].toSorted((a, b) => a.from - b.from);
 }
@@ -120,7 +123,7 @@ const Waiting = ({ step, isChosen }) => html`<tr class=${isChosen ? "chosen" : "
   <td class="wide" /><td colspan="2">${step.due_at && html`due <${Time} at=${step.due_at} />`}</td></tr>`;
 
 export function Steps({ job }) {
-  const [ended, open] = useSteps(job.id, Boolean(job.finished_at));
+  const [ended, open, cancelled] = useSteps(job.id, Boolean(job.finished_at));
   const [isWhole, showAll] = useState(false);
   const [from, repeat] = useState(null);
   const [chosen, choose] = useState("");
@@ -129,11 +132,13 @@ export function Steps({ job }) {
     table.current?.querySelector(".chosen")?.scrollIntoView({ block: "nearest" });
   }, [chosen]);
   const lines = byName(ended);
-  if (!lines.length && !open.length) return null;
+  const shown = new Set([...lines, ...open].map(keyOf)); // A shielded wait outlasts a cancellation.
+  const waits = [...open, ...cancelled.filter((step) => !shown.has(keyOf(step)))];
+  if (!lines.length && !waits.length) return null;
   const hidden = isWhole ? 0 : Math.max(lines.length - SHOWN, 0);
   return html`<section class="block steps"><header><h3>Steps</h3><span class="soft">${count(lines.length)}</span>
       ${hidden > 0 && html`<button class="quiet" onClick=${() => showAll(true)}>Show all</button>`}</header>
-    <${Gantt} bars=${barsOf(job, ended, lines.slice(hidden), open)} chosen=${chosen} choose=${choose} />
+    <${Gantt} bars=${barsOf(job, ended, lines.slice(hidden), waits)} chosen=${chosen} choose=${choose} />
     <table class="plain" ref=${table}><tbody>
       ${lines.slice(hidden).map((step) => html`<${Line} key=${`${step.number}`} id=${job.id} step=${step} isChosen=${keyOf(step) === chosen}
         canRepeat=${Boolean(job.finished_at)} repeat=${() => repeat(step)} />`)}

@@ -186,6 +186,7 @@ def clean_up_before(state: State, job: Job, error_type: str, message: str) -> bo
     row = table.find(job.id) if state.level >= LEVEL_14 else None
     if row is None or not row.records or row.cancellation() or not table.cleans_up(job, state):
         return False
+    table.note_cancelled_waits(job.id, state)
     record = row.new_cancellation(message, state.now_ms, job.attempt)
     table.add(row, msgspec.structs.replace(record, event=error_type))
     return True
@@ -207,6 +208,7 @@ def clean_up_after_deadline(state: State, job: Job) -> bool:
     if row is None or extra is None or not extra.deadline_ms or not table.cleans_up(job, state):
         return False
     if row.cancellation() is None:
+        table.note_cancelled_waits(job.id, state)
         record = row.new_cancellation(DEADLINE_TEXT, state.now_ms, job.attempt)
         timeout_ms = max(extra.deadline_ms - job.created_ms, 1)
         table.add(row, msgspec.structs.replace(record, event_number=timeout_ms))
