@@ -181,6 +181,12 @@ def _result_of(future: concurrent.futures.Future[T]) -> T:
 def _start_loop(ended: concurrent.futures.Future[None]) -> asyncio.AbstractEventLoop:
     """Starts a loop in a thread of the operating system, even under gevent. In a greenlet, the loop
     would count as running in all other greenlets, and Django would refuse their queries."""
+    patcher = sys.modules.get("eventlet.patcher")
+    if patcher is not None and patcher.is_monkey_patched("thread"):
+        # Waiting for a green thread would let another one start a second loop meanwhile.
+        green_loop = asyncio.new_event_loop()
+        sys.modules["eventlet"].spawn_n(_run_loop, green_loop, ended)
+        return green_loop
     monkey = gevent_monkey()
     started = monkey.get_original("_thread", "allocate_lock")() if monkey else threading.Lock()
     loop_or_error: list[asyncio.AbstractEventLoop | Exception] = []
@@ -193,14 +199,7 @@ def _start_loop(ended: concurrent.futures.Future[None]) -> asyncio.AbstractEvent
             return
         finally:
             started.release()
-        try:
-            loop.set_default_executor(LoopExecutor())
-            loop.run_forever()
-            loop.close()
-            if monkey:
-                gevent_threads.close_hub()
-        finally:
-            ended.set_result(None)
+        _run_loop(loop, ended, has_hub=bool(monkey))
 
     started.acquire()
     if monkey:
@@ -211,6 +210,22 @@ def _start_loop(ended: concurrent.futures.Future[None]) -> asyncio.AbstractEvent
     if isinstance(loop_or_error[0], Exception):
         raise loop_or_error[0]
     return loop_or_error[0]
+
+
+def _run_loop(
+    loop: asyncio.AbstractEventLoop,
+    ended: concurrent.futures.Future[None],
+    *,
+    has_hub: bool = False,
+) -> None:
+    try:
+        loop.set_default_executor(LoopExecutor())
+        loop.run_forever()
+        loop.close()
+        if has_hub:
+            gevent_threads.close_hub()
+    finally:
+        ended.set_result(None)
 
 
 class BlockingRunner(LoopThread):

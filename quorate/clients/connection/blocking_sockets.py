@@ -17,6 +17,7 @@ from collections import deque
 from collections.abc import Mapping
 from contextlib import suppress
 from time import monotonic
+from typing import Any
 
 from yarl import URL
 
@@ -294,8 +295,15 @@ class SocketPool:
         _close_idle(self._idle)
         for connection in list(self.busy):
             with suppress(OSError):
-                # `SSLSocket.shutdown` would let a concurrent send go out unencrypted.
-                socket.socket.shutdown(connection.socket, socket.SHUT_RDWR)
+                _shut_down(connection.socket)
+
+
+def _shut_down(sock: Any) -> None:
+    if isinstance(sock, socket.SocketType):
+        # `SSLSocket.shutdown` would let a concurrent send go out unencrypted.
+        socket.SocketType.shutdown(sock, socket.SHUT_RDWR)
+    else:  # eventlet's wrapper of a socket without TLS
+        sock.shutdown(socket.SHUT_RDWR)
 
 
 def _close_idle(pools: dict[str, deque[Connection]], used_before: float = float("inf")) -> None:
