@@ -63,8 +63,8 @@ HISTORY_TEXT = (
     "still fetching them from other nodes, or no node has them."
 )
 SERVICES = web.AppKey("services", Services)
-# The cluster's secret during a request, with which `job_id_of` reads public ids.
-PUBLIC_ID_SECRET = ContextVar("public_id_secret", default="")
+# The node's services during a request, with which `job_id_of` reads public ids.
+CURRENT_SERVICES = ContextVar[Services | None]("current_services", default=None)
 # The jobs of the Celery tasks that a request names, by task id.
 TASK_JOBS = ContextVar[Mapping[str, int] | None]("task_jobs", default=None)
 # The size limit of a body, not counting its payload, except on `large` routes. A body of this size
@@ -404,7 +404,7 @@ class EndpointHandler:
 
     async def serve(self, request: web.Request) -> web.StreamResponse:
         endpoint = self.endpoint
-        PUBLIC_ID_SECRET.set(self._services.raft.state.public_id_secret)
+        CURRENT_SERVICES.set(self._services)
         TASK_JOBS.set(None)
         if endpoint.path_parameters:
             check_path_parameters(request.match_info, endpoint.path_parameters)

@@ -13,6 +13,7 @@ from typing import Annotated
 from msgspec import UNSET, DecodeError, Meta, Raw, json
 from msgspec.structs import replace
 
+from cluster.actors.payloads import encryption_envelopes
 from cluster.actors.proposals.quota_reservations import QuotaDemand
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
@@ -512,7 +513,24 @@ def holds_lock_or_limit(services: Services, view: JobView) -> bool:
     return not has_no_locks_or_keys or wait_reasons.has_concurrency_limit(state, view)
 
 
+def _as_key_use(call: Record) -> Record:
+    """Shows a call that a retry repeats as the decision that a failed call leaves. An encrypted
+    name cannot be a part of another name."""
+    decision = {
+        "kind": KEY_USED,
+        "of": Raw(call.name),
+        "restarts": -1,
+        "key": (0, 0),
+        "is_call": True,
+    }
+    name = b'"..."' if encryption_envelopes.MARK in call.name else call.name
+    name = wire.decision_name(name, KEY_USED)
+    return replace(call, name=name, kind=records.COMPLETED, value=json.encode(decision))
+
+
 def _record_view(record: Record, number: int, now_ms: int, *, is_over: bool) -> wire.StepView:
+    if is_key_use(record) and bytes(record.value) == records.CALL_TO_REPEAT:
+        record = _as_key_use(record)
     kind, status = KIND_AND_STATUS[record.kind]
     is_in_future = record.kind in (records.SLEPT, records.TRIED) and record.at_ms > now_ms
     if is_in_future and kind == "sleep":

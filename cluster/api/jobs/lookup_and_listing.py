@@ -25,7 +25,7 @@ from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import restrict_to_visible
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.tenant_name_prefixes import with_tenant
-from cluster.api.endpoint_framework import HISTORY_HEADER, PUBLIC_ID_SECRET, TASK_JOBS
+from cluster.api.endpoint_framework import CURRENT_SERVICES, HISTORY_HEADER, TASK_JOBS
 from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.job_rendering import render_job
@@ -125,8 +125,12 @@ def job_id_of(text: str | int) -> int | None:
         return task_jobs[text]
     if len(text) != UUID_CHARACTERS:
         return None
-    secret = PUBLIC_ID_SECRET.get()
-    return cipher_of(secret).number_of(text) if secret else None
+    services = CURRENT_SERVICES.get()
+    if services is None or not (secret := services.raft.state.public_id_secret):
+        return None
+    if (job_id := cipher_of(secret).number_of(text)) is None:
+        return None
+    return max(services.raft.state.tables.callers.repeating_jobs.get(job_id, ()), default=job_id)
 
 
 def parse_job_id(text: str | int) -> int:
@@ -213,7 +217,8 @@ def job_response(services: Services, view: JobView) -> wire.JobView:
 def public_id_of(services: Services, job_id: int) -> str | None:
     """Returns a job's public id, or None below feature level 14."""
     secret = services.raft.state.public_id_secret
-    return cipher_of(secret).get(job_id) if secret else None
+    public_job = services.raft.state.tables.callers.public_jobs.get(job_id, job_id)
+    return cipher_of(secret).get(public_job) if secret else None
 
 
 def cut_to_preview(services: Services, found: Sequence[JobView], bytes_max: int) -> None:

@@ -77,7 +77,7 @@ MESSAGES: dict[Cause, str] = {
     ),
     "completed_call": (
         "The call {name!r} of job {job} has completed. With another payload it would run as a new "
-        "job, with another public_id and other random values, and could repeat its effects. To "
+        "job, which could repeat its effects with other keys, or skip compensated work. To "
         "keep its result, add `--keep-steps` (`keep_steps` in the API). If the completed calls are "
         "safe to repeat and nothing was compensated, add `--failed-steps force` instead."
     ),

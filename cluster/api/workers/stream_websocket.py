@@ -152,6 +152,7 @@ class WorkerConnection:
         self._accepts_nulls = False  # The worker distinguishes a null payload from none.
         self._accepts_woken = False  # The worker accepts `woken` frames for durable functions.
         self._accepts_trace_context = False  # The worker accepts trace context in payloads.
+        self._accepts_public_ids = False
         self._needs_public_ids = False  # The worker accepts them, and does not have their secret.
         self._runs_celery = False  # The worker has the capability `broker`.
         self._is_limited = bool(PRINCIPAL.get().queues)
@@ -174,7 +175,7 @@ class WorkerConnection:
             return
         groups, rows = jobs.columns() if self._accepts_columns else ([], jobs.rows())
         groups, rows = self._adapt_to_worker(groups, rows)
-        if self._needs_public_ids:
+        if self._needs_public_ids or self.services.raft.state.tables.callers.public_jobs:
             self._send_public_ids(groups, rows)
         for group in groups:
             self._send_queue.put(frame_codec.encode_trimmed(group))
@@ -183,7 +184,7 @@ class WorkerConnection:
 
     def _send_in_parts(self, jobs: list[UnreadAssignment]) -> None:
         """Queues jobs whose payloads are read only when the socket has room for them."""
-        if self._needs_public_ids:
+        if self._needs_public_ids or self.services.raft.state.tables.callers.public_jobs:
             self._send_public_ids([], [job.row for job in jobs])
         self._send_queue.put_later(self._job_frames(jobs))
 
@@ -197,19 +198,24 @@ class WorkerConnection:
         self, groups: list[from_node.HomogeneousJobs], rows: list[from_node.Assignment]
     ) -> None:
         """Sends the secret once, so that further jobs cost nothing. A worker that is limited to
-        some queues gets only the public ids of these jobs, because the secret reveals all ids."""
-        if not (secret := self.services.raft.state.public_id_secret):
+        some queues gets only the public ids of these jobs, because the secret reveals all ids.
+        So does any worker if a job repeats a call, and has the public id of an earlier job."""
+        state = self.services.raft.state
+        if not (self._accepts_public_ids and (secret := state.public_id_secret)):
             return
-        if not self._is_limited:
-            self._needs_public_ids = False
-            self._send_queue.put(encode(from_node.PublicIds({}, secret)))
-            return
-        from quorate.wire.public_ids import cipher_of
-
         job_ids = [row.job_id for row in rows]
         for group in groups:
             job_ids += group.job_ids
-        public_ids = map(cipher_of(secret).get, job_ids)
+        public_jobs = [state.tables.callers.public_jobs.get(each, each) for each in job_ids]
+        if not self._is_limited and public_jobs == job_ids:
+            if self._needs_public_ids:
+                self._send_queue.put(encode(from_node.PublicIds({}, secret)))
+            self._needs_public_ids = False
+            return
+        from quorate.wire.public_ids import cipher_of
+
+        self._needs_public_ids = True  # This frame replaces the secret.
+        public_ids = map(cipher_of(secret).get, public_jobs)
         by_job = dict(zip(job_ids, public_ids, strict=True))
         self._send_queue.put(encode(from_node.PublicIds(by_job)))
 
@@ -417,7 +423,8 @@ class WorkerConnection:
         self._accepts_trace_context = wire.ORIGINS in speaks
         self._runs_celery = self._send_queue.beats_always = wire.BROKER in speaks
         self._accepts_woken = wire.WAKING in speaks
-        self._needs_public_ids = wire.PUBLIC_IDS in speaks
+        self._accepts_public_ids = wire.PUBLIC_IDS in speaks
+        self._needs_public_ids = self._accepts_public_ids
 
     def _send_members(self) -> None:
         """Sends the members' addresses, so that the worker can fail over."""

@@ -48,7 +48,8 @@ class Called(Struct, array_like=True, frozen=True, gc=False):
 
     From feature level 14 on, `is_named` says that the caller belongs to a named application, and
     `has_new_inputs` that a retry of the caller repeats work from before the call.
-    `must_finish` is as in `Call`.
+    `must_finish` is as in `Call`. From level 15 on, a job that repeats a call has the public id of
+    the first job of that call, which is `public_job`.
     """
 
     wait: Wait
@@ -59,6 +60,7 @@ class Called(Struct, array_like=True, frozen=True, gc=False):
     is_named: bool = False
     has_new_inputs: bool = False
     must_finish: bool = False
+    public_job: int = 0
 
     def mark_of_result(self, level: int) -> int:
         return UNDOABLE_MARK if self.undo is not None and level >= LEVEL_15 else 0
@@ -114,6 +116,8 @@ class Callers(KeyedTable[int, Caller]):
         self._watched = watched
         self.warm = WarmRows()  # shared with `Tables`
         self.splits_rows = False  # True from level 14 on; see `_snapshot_rows`
+        self.public_jobs: dict[int, int] = {}  # `Called.public_job`, by the id of the called job
+        self.repeating_jobs: dict[int, set[int]] = {}  # the reverse
 
     def records_in_parts(self) -> RecordsInParts:
         if self.splits_rows:
@@ -189,8 +193,9 @@ class Callers(KeyedTable[int, Caller]):
         self._rows[row.job_id] = row
         for kind in (CALLERS, UNDOS):
             self._watched.add(row.job_id, JobWatcher(kind, row.job_id))
-        for job_id in row.calls:
+        for job_id, called in row.calls.items():
             self._watched.add(job_id, JobWatcher(CALLS, row.job_id))
+            self._index(job_id, called)
         if row.calls:
             self.warm.callers.add(row.job_id)
 
@@ -200,8 +205,20 @@ class Callers(KeyedTable[int, Caller]):
         calls = self._rows[caller].calls
         existing = calls.setdefault(job_id, called)  # A unique key may name a known job.
         if existing.is_abandoned:
-            calls[job_id] = replace(called, is_own=existing.is_own)
+            calls[job_id] = replace(called, is_own=existing.is_own, public_job=existing.public_job)
         self._watched.add(job_id, JobWatcher(CALLS, caller))
+        self._index(job_id, calls[job_id])
+
+    def _index(self, job_id: int, called: Called) -> None:
+        if called.public_job and not called.outcome:
+            self.public_jobs[job_id] = called.public_job
+            self.repeating_jobs.setdefault(called.public_job, set()).add(job_id)
+
+    def _unindex(self, job_id: int, called: Called) -> None:
+        if called.public_job and self.public_jobs.pop(job_id, 0):
+            self.repeating_jobs[called.public_job].remove(job_id)
+            if not self.repeating_jobs[called.public_job]:
+                del self.repeating_jobs[called.public_job]
 
     def complete(self, row: Caller, job_id: int, outcome: bytes) -> None:
         """Record that a call has completed. The call is kept only if it has an undo."""
@@ -222,7 +239,7 @@ class Callers(KeyedTable[int, Caller]):
                 self.remove(self._rows[caller], job_id)
 
     def remove(self, row: Caller, job_id: int) -> None:
-        del row.calls[job_id]
+        self._unindex(job_id, row.calls.pop(job_id))
         self._watched.drop(job_id, JobWatcher(CALLS, row.job_id))
 
     def drop(self, job_id: int) -> None:
@@ -231,7 +248,8 @@ class Callers(KeyedTable[int, Caller]):
             return
         for kind in (CALLERS, UNDOS):
             self._watched.drop(job_id, JobWatcher(kind, job_id))
-        for each in row.calls:
+        for each, called in row.calls.items():
+            self._unindex(each, called)
             self._watched.drop(each, JobWatcher(CALLS, job_id))
 
     def check(self) -> None:

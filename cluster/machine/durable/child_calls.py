@@ -31,7 +31,7 @@ from cluster.machine.durable.child_call_table import (
     with_payload_digest,
 )
 from cluster.machine.durable.cleanup_on_cancel import ask_to_stop, begin_clean_up, must_finish
-from cluster.machine.durable.key_seeds import remember_call
+from cluster.machine.durable.key_seeds import inherit_public_id, remember_call
 from cluster.machine.durable.resumed_calls import follow_rename, outcome_of, resume_call
 from cluster.machine.durable.step_journal import (
     ENDED,
@@ -45,6 +45,7 @@ from cluster.machine.durable.step_journal import (
 )
 from cluster.machine.durable.steps_kept_on_retry import (
     REPAIRED_MARK,
+    is_key_use,
     mark_undone,
     records_before_last_step,
     trim_for_retry,
@@ -120,7 +121,7 @@ def call_child(
     )
     is_named = state.level >= LEVEL_14 and tables[WorkerVersions].find(job.worker_id) is not None
     called = Called(wait, is_own, undo, is_named=is_named, must_finish=move.must_finish)
-    tables.callers.add(job.id, child_id, called)
+    tables.callers.add(job.id, child_id, inherit_public_id(row, called))
     if not is_own:
         _adopt(state, job.id, child_id, effects)
         raise_priority(state, [child_id], job.spec_row.spec.priority, effects)
@@ -196,18 +197,20 @@ def _save_outcome(state: State, row: Caller, job: Job, outcome: bytes, effects: 
     if function is None:
         return
     waits = [wait for wait in function.waits if wait.awaited_job == job.id]
-    is_needed = called.is_named and (waits or called.has_failed)
+    is_needed = (called.is_named or called.public_job) and (waits or called.has_failed)
     if state.level >= LEVEL_15 and (kind == ENDED or is_needed):
         ended = (each for child, each in reversed(effects.functions_ended) if child.id == job.id)
         child_function = durable_functions(state).find(job.id) or next(ended, None)
-        if child_function is not None and called.is_own:
-            remember_call(function, called.wait, job, child_function)
+        if called.is_own:
+            remember_call(function, called, job, child_function)
     mark = called.mark_of_result(state.level) if kind == ENDED else 0
     for wait in waits:
         end_wait(state, function, wait, kind, outcome, effects, event_number=mark)
     if waits or kind != ENDED or not called.has_failed:
         return
-    has_record = any(each.name == called.wait.name for each in function.records)
+    has_record = any(
+        each.name == called.wait.name and not is_key_use(each) for each in function.records
+    )
     if state.level >= LEVEL_14 and (called.has_new_inputs or not has_record):
         # The caller was retried, and has yet to make the call again.
         row.calls[job.id] = replace(called, outcome=outcome)
@@ -333,7 +336,8 @@ def _cancel(state: State, row: Caller, job_id: int, caller_outcome: str, effects
     reason = f"job {row.job_id}, which called it, {caller_outcome}"
     if job is not None and function is not None and state.level >= LEVEL_14:
         _note_half_done(state, function, called)
-        if function.call_seeds:  # An earlier failure has left it, but the job may now compensate.
+        may_compensate = may_need_undo or job_id in state.tables.functions.by_job
+        if function.call_seeds and may_compensate:
             function.call_seeds.pop(called.wait.stable_name, None)
     if job is not None and not begin_clean_up(state, job, reason, effects):
         if may_need_undo and job.state == lifecycle.RUNNING:

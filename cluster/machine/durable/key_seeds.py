@@ -1,8 +1,9 @@
 """Derives the idempotency keys of a function's steps from the origin of its job.
 
 A failover between regions may lose a job. Its caller, workflow or schedule then creates it again
-with another id, so the keys must not depend on that id. A call also keeps its seed when its
-caller repeats it, unless the call was undone or compensated for, or a user has asked for new keys.
+with another id, so the keys must not depend on that id. A call also keeps its seed and its
+public id when its caller repeats it, unless the call was undone or compensated for, or a user has
+asked for new keys.
 
 Workers of earlier releases ignore the seed. So only the jobs of a named application get one, and
 only if no earlier release can have begun their first step.
@@ -13,22 +14,26 @@ from __future__ import annotations
 from hashlib import blake2b
 
 from msgspec import msgpack
+from msgspec.structs import replace
 
 from cluster.machine.applications.tables import WorkerVersions, application_of
-from cluster.machine.durable.child_call_table import CALLS
+from cluster.machine.durable.child_call_table import CALLS, Called
 from cluster.machine.durable.step_journal import (
     CANCELLED,
     ENDED,
     ENDING_MARK,
     FAILED,
+    JOB_UNSUCCESSFUL,
     CallSeed,
     Function,
     Repair,
-    Wait,
 )
 from cluster.machine.durable.steps_kept_on_retry import (
     is_failure,
+    is_lasting,
+    is_random,
     is_undo,
+    records_before_last_step,
 )
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.notify_dependents_of_job_end import JobWatcher
@@ -55,18 +60,42 @@ def call_origin(caller: Job, row: Function, name: bytes, restarts: int) -> Origi
 
 def set_key_seeds(state: State, job: Job, row: Function, watchers: list[JobWatcher]) -> None:
     """Give a running job that has no journal yet its seed, unless its id has to do."""
-    if known := _take_repeated_call(state, job, watchers):
+    if (known := _take_repeated_call(state, job, watchers)) and known.seed:
         row.key_seed = known.seed
         row.call_seeds = NESTED_SEEDS.decode(known.nested) if known.nested else None
     elif _is_of_named_application(state, job) and (origin := _origin_of(state, job, watchers)):
         row.key_seed = seed_of(origin)
 
 
-def remember_call(caller: Function, wait: Wait, job: Job, function: Function) -> None:
-    """Keep the seed of an ended call for a job that repeats it, unless the function may have
-    compensated for its work."""
+def inherit_public_id(caller: Function, called: Called) -> Called:
+    """Return a new call with the public id of the call that it repeats, if there is one."""
+    seeds = caller.call_seeds or {}
+    known = seeds.get(called.wait.stable_name)
+    if known is None or not called.is_own:
+        return called
+    next_job = known.public_job if called.undo is None else 0  # An undo would spend the id.
+    seeds[called.wait.stable_name] = CallSeed(called.wait.name, known.seed, known.nested, next_job)
+    return replace(called, public_job=known.public_job)
+
+
+def remember_call(caller: Function, called: Called, job: Job, function: Function | None) -> None:
+    """Keep the keys of an ended call for a job that repeats it, unless the function may have
+    compensated for its work. A call whose undo is still to come does not share its public id."""
+    wait = called.wait
+    has_completed = job.state == lifecycle.COMPLETED
+    if function is None and not has_completed:
+        return
+    public_job = called.public_job
+    if has_completed:
+        public_job = (public_job or job.id) if called.undo is None else 0
+    is_repeatable = has_completed and called.undo is None
     caller.call_seeds = caller.call_seeds or {}
-    if job.state != lifecycle.COMPLETED and _may_have_compensated(function):
+    if function is None:
+        known = caller.call_seeds.get(wait.stable_name) or CallSeed(wait.name, "")
+        known = replace(known, public_job=public_job, is_repeatable=is_repeatable)
+        caller.call_seeds[wait.stable_name] = known
+        return
+    if not has_completed and _may_have_compensated(function):
         caller.call_seeds.pop(wait.stable_name, None)
         return
     seed = function.key_seed or default_key_seed(job.id, job.created_ms)
@@ -75,7 +104,22 @@ def remember_call(caller: Function, wait: Wait, job: Job, function: Function) ->
         used_bytes = sum([len(each.nested) for each in caller.call_seeds.values() if each.nested])
         if used_bytes + len(nested) > NESTED_BYTES_MAX:
             nested = None
-    caller.call_seeds[wait.stable_name] = CallSeed(wait.name, seed, nested)
+    is_repeatable = is_repeatable and nested is not None and _is_repeatable(function)
+    known = CallSeed(wait.name, seed, nested, public_job, is_repeatable)
+    caller.call_seeds[wait.stable_name] = known
+
+
+def _is_repeatable(function: Function) -> bool:
+    """Another job would draw other random values, also for the defaults of its arguments."""
+    if function.repair is not None and (function.repair.key_round or function.repair.call_undos):
+        return False
+    calls = function.repeatable_calls()
+    for record in function.records:
+        if is_random(record) or is_lasting(record) or is_undo(record):
+            return False
+        if record.kind == JOB_UNSUCCESSFUL or (record.kind == ENDED and record.name not in calls):
+            return False
+    return not any(map(is_failure, function.records[: records_before_last_step(function)]))
 
 
 def _nested_seeds(job: Job, function: Function, seed: str) -> bytes | None:
@@ -89,7 +133,8 @@ def _nested_seeds(job: Job, function: Function, seed: str) -> bytes | None:
     for name, known in (function.call_seeds or {}).items():
         if known.nested is None:
             return None
-        if known.nested or known.seed != seed_of(call_origin(job, successor, name, renewals)):
+        is_recorded = known.nested or known.public_job
+        if is_recorded or known.seed != seed_of(call_origin(job, successor, name, renewals)):
             needed[name] = known
     if not needed:
         return b""

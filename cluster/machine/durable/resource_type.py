@@ -56,6 +56,7 @@ RESOURCE_TYPE = ResourceType(
             "Call.other_names",
             "Call.must_finish",
             "Called.must_finish",
+            "Called.public_job",
             "Function.unused_undos",
             "Function.cancelled_waits",
             "Repair.accepted_release",

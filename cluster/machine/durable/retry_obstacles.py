@@ -157,13 +157,15 @@ def obstacle_of_keys(
 
 def _doubtful_key(row: Function, keep_count: int | None, reruns: bool) -> RetryObstacle | None:
     """Undone work needs a new key, but a random value stays. Work that stands needs its old key,
-    but the new job of a call has another public id and other random values."""
+    but the new job of a call gets only the keys in its `CallSeed`."""
     if keep_count is None and (has_unfinished_undo(row) or (is_cancelled(row) and not reruns)):
         return None  # Only the clean-up may run.
     if values := spent_random_values(row, keep_count):
         return RetryObstacle("random_keys", row.job_id, row.records[values[0]].name)
+    repeatable = row.repeatable_calls()
     for record in row.records if reruns else ():
-        if record.kind == ENDED and record.attempt and not is_undone(record):
+        is_standing_call = record.kind == ENDED and record.attempt and not is_undone(record)
+        if is_standing_call and record.name not in repeatable:
             return RetryObstacle("completed_call", row.job_id, record.name)
     return None
 

@@ -64,6 +64,7 @@ UNDOABLE_MARK = 9  # From level 15 on: a call with an undo has completed.
 # and so could not get KEYLESS_MARK.
 KEYLESS_UNDO_MARK = 10
 UNDO_MARKS = (UNDO_MARK, KEYLESS_UNDO_MARK)
+CALL_TO_REPEAT = b'{"tries":0,"is_call":true}'  # The value of the TRIED record of a call.
 EVENTS_MAX = 20  # event names per wait
 LARGE_VALUE_BYTES = 256  # From this length on, a node keeps the value of a record on disk.
 ROW_BYTES = 200  # overhead of a record or wait, in addition to its texts
@@ -177,15 +178,19 @@ class UnusedUndo(Struct, array_like=True, frozen=True, gc=False):
 
 
 class CallSeed(Struct, array_like=True, frozen=True, gc=False):
-    """The key seed of the job of the call `name`.
+    """The key seed of the job of the call `name`. It is empty for a job without steps.
 
     `nested` has the job's own `call_seeds`, encoded so that snapshots have a limited depth. It is
-    None if another job could not get the same keys.
+    None if another job could not get the same keys. `public_job` is as in `Called`, for the job
+    that repeats the call. `is_repeatable` says that the call has completed, has compensated for no
+    failure, and has no keys that such a job would lack.
     """
 
     name: bytes
     seed: str
     nested: bytes | None = b""
+    public_job: int = 0
+    is_repeatable: bool = False
 
 
 class Repair(Struct, array_like=True, frozen=True, gc=False):
@@ -258,7 +263,7 @@ class Function(Struct, array_like=True, gc=False):
     * `awaited`: by the number of each event that has arrived since the function was last suspended,
       the events that its wait was open for.
     * `call_seeds`: from level 15 on, by `Wait.stable_name`, the name and the key seed of each
-      function that it has called, and that has ended.
+      job that it has called, and that has ended.
     * `unused_undos`: set only in the history, from level 15 on. Until then, `Callers` has them.
     * `cancelled_waits`: from level 15 on, the waits that were open when the job was cancelled or
       ended, with that time as `due_ms`. They are only shown, and no replay reads them.
@@ -285,6 +290,9 @@ class Function(Struct, array_like=True, gc=False):
 
     def note_repair(self, **changes: Any) -> None:
         self.repair = replace(self.repair or Repair(), **changes)
+
+    def repeatable_calls(self) -> set[bytes]:
+        return {each.name for each in (self.call_seeds or {}).values() if each.is_repeatable}
 
     def note_cancelled_call(self, name: bytes) -> None:
         repair = self.repair or Repair()

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14, LEVEL_15
 from cluster.machine.durable.step_journal import (
+    CALL_TO_REPEAT,
     CANCELLED,
     COMPLETED,
     ENDED,
@@ -305,13 +306,17 @@ def _to_repeat(row: Function, record: Record, key_round: int, result: bytes = b"
 
 
 def _without_results(row: Function) -> Iterator[Record]:
-    """Yield the records, but make the completed steps run again with the keys that they had.
+    """Yield the records, but make completed steps and calls run again with the keys that they had.
 
     Earlier releases did not mark random values, so only the worker recognises them. It gets every
     small result that no undone call may have used."""
     repair = row.repair or Repair()
     last_undone = max((n for n, each in enumerate(row.records) if is_undone(each)), default=-1)
+    calls = row.repeatable_calls()
     for number, record in enumerate(row.records):
+        if record.kind == ENDED and record.name in calls:
+            yield replace(_to_repeat(row, record, 0), value=CALL_TO_REPEAT)
+            continue
         if not (record.kind == COMPLETED and record.is_result and record.attempt):
             yield record
             continue

@@ -18,7 +18,9 @@ from msgspec import Struct
 from cluster.machine.base.feature_levels import LEVEL_11, LEVEL_15
 from cluster.machine.durable.child_call_table import CALLS, Caller
 from cluster.machine.durable.declarations import Declaration
-from cluster.machine.durable.step_journal import Function
+from cluster.machine.durable.step_journal import CallSeed, Function
+from cluster.machine.durable.steps_kept_on_retry import has_begun
+from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.checkpoints import Checkpoint
 from cluster.machine.jobs.dead_letters import (
     DeadColumns,
@@ -187,7 +189,8 @@ def before_image_of(
         if job_id in tables.checkpoints.states:
             image.checkpoints.append(tables.checkpoints.row_of(job_id))
         if (function := tables.functions.find(job_id)) is not None:
-            image.functions.append(msgspec.structs.replace(function))
+            seeds = _seeds_after_restore(state, function) if state.level >= LEVEL_15 else None
+            image.functions.append(msgspec.structs.replace(function, call_seeds=seeds))
         declaration = tables.functions.declarations.by_job.get(job_id)
         if declaration is not None and state.level >= LEVEL_15:
             image.declarations.append(msgspec.structs.replace(declaration, has_diverged=False))
@@ -195,6 +198,24 @@ def before_image_of(
     if tables.watched or tables.dependents:
         _add_links(state, letters, image)
     return image
+
+
+def _seeds_after_restore(state: State, row: Function) -> dict[bytes, CallSeed] | None:
+    """Return the `call_seeds` for a function that is cancelled now and restored later. Its
+    interrupted tasks keep their public ids, unless they may still complete and be undone."""
+    seeds = dict(row.call_seeds or {})
+    callers = state.tables.callers
+    for job_id in callers.open_calls(row.job_id):
+        called = callers.get(row.job_id).calls[job_id]
+        job = state.tables.jobs.get(job_id)
+        if job is None or not (job.attempt and called.is_own) or has_begun(state, job_id):
+            continue
+        if called.undo is None or job.state != lifecycle.RUNNING:
+            known = seeds.get(called.wait.stable_name) or CallSeed(called.wait.name, "")
+            seeds[called.wait.stable_name] = msgspec.structs.replace(
+                known, public_job=called.public_job or job_id
+            )
+    return seeds or None
 
 
 def _add_needs(state: State, letters: Sequence[DeadJob], image: BeforeImage) -> None:

@@ -202,7 +202,8 @@ class StepJournal(Struct, eq=False, dict=True):
         if self.begun or self.later_names:
             self._add_begun_steps()
         if answer.checked_after is not None:
-            begun = filter(None, map(self.saved.get, self.begun))
+            unanswered = (key for key, start in self.begun.items() if start.restarts >= 0)
+            begun = filter(None, map(self.saved.get, unanswered))
             numbers = (each.number for each in begun if each.status == "retrying")
             self.may_be_compensating = max(numbers, default=0) > answer.checked_after
         self.holds = answer.holds
@@ -415,8 +416,7 @@ class StepJournal(Struct, eq=False, dict=True):
         elif decision.kind == NO_PARAMETER:
             self.has_no_parameter = True
         elif decision.kind == KEY_USED:
-            self.key_uses[self.key_of(decision.of)] = decision
-            self.taken_patches.update(map(names.read, decision.source or ()))
+            self._note_key_use(decision, item.attempt)
         elif decision.kind == REFUSED:
             self.refused.add(self.key_of(decision.of))
         elif decision.kind != TOOK_OVER:
@@ -426,6 +426,13 @@ class StepJournal(Struct, eq=False, dict=True):
             taken_over = replace(event, number=item.number, began=item.began)
             self.saved[self.key_of(decision.of)] = taken_over
             self.origins[item.number] = self.origins.get(event.number, event.number)
+
+    def _note_key_use(self, decision: SavedInterruption, attempt: int) -> None:
+        key = self.key_of(decision.of)
+        self.key_uses[key] = decision
+        self.taken_patches.update(map(names.read, decision.source or ()))
+        if decision.restarts < 0:  # A retry has dropped the result of this call.
+            self._repeated_after[key] = attempt
 
     def _note_start(self, decision: SavedInterruption, *, is_own: bool) -> None:
         """Earlier releases saved no `key_name`, and used the previous name of a renamed step."""

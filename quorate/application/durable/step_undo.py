@@ -141,6 +141,9 @@ class Undos:
             await self._record_failed_handler()
             for name in self.failed_jobs:
                 if use := note_use(function.journal, name, function.known, is_call=True):
+                    function.record_rename(name)  # Another release may have made the call.
+                    if function.decisions.are_unsaved:
+                        await function.decisions.save()
                     await function.send_move(use)
         key = self._clean_up_step(error)
         if key is None or function.has_raised(error) or isinstance(error, BeginAgain):

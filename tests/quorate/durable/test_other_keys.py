@@ -29,20 +29,20 @@ async def calling(address: str, ctx: Context) -> None:
     await ctx.run("ship", check, address)
 
 
-@pytest.mark.parametrize("form", ["task", "step", "uuid"])
+@pytest.mark.parametrize("form", ["uuid", "nested"])
 @pytest.mark.parametrize(
     ("choice", "count"), [({"keep_steps": True}, 1), ({"failed_steps": "force"}, 2)]
 )
-async def test_a_completed_call_is_repeated_only_on_request(
+async def test_a_call_with_a_random_key_is_repeated_only_on_request(
     shop: Shop, form: str, choice: dict[str, Any], count: int
 ) -> None:
     keys: set[object] = set()
 
     async def charge(address: str, ctx: Context) -> None:
-        if form == "task":
-            keys.add(ctx.public_id)
+        if form == "nested" and address != "inner":
+            await ctx.call("inner", "child", "inner")
         else:
-            await ctx.run("charge", keys.add, await ctx.uuid() if form == "uuid" else ctx.public_id)
+            await ctx.run("charge", keys.add, await ctx.uuid())
 
     shop.job = await (await start(shop, calling, charge)).submit("order", "bad")
     await asyncio.sleep(2)

@@ -57,11 +57,10 @@ from tests.quorate.observed_nodes import ObservedCluster, simulation
 # The last four have charges that a kill cuts short, and calls that are retried by hand.
 # In 1263, a worker is killed at the start of a last attempt.
 # 8 and 10 refund by hand, 50 and 83 have random keys, and 68 calls a task.
-# In 378, three releases give one call three different names.
-TELLING_SEEDS = [0, 5, 8, 10, 25, 36, 50, 68, 83, 378, 1263, 2033, 2069, 2077, 2381]
+# In 378, three releases give one call three different names. 411 restores a cancelled caller.
+TELLING_SEEDS = [0, 5, 8, 10, 25, 36, 50, 68, 83, 378, 411, 1263, 2033, 2069, 2077, 2381]
 SEEDS = dict.fromkeys([*TELLING_SEEDS, *range(3_000)])
-# `quorate undo` restores a cancelled caller, whose interrupted call then gets another public id.
-KNOWN_FAULTS = {411: "order 4 was charged again without a request"}
+KNOWN_FAULTS: dict[int, str] = {}
 
 
 class Audit:

@@ -1,0 +1,196 @@
+"""A call that a repair makes again keeps its idempotency keys, unless the call was undone."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from shop_releases import Shop, check, open_shop, start
+
+from quorate import Context, EndedJob, current
+from quorate.testing import free_port
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(params=["shop", pytest.param(None, marks=pytest.mark.extended)])
+async def shop(request: pytest.FixtureRequest) -> AsyncIterator[Shop]:
+    async with open_shop(request.param) as found:
+        found.options = {"max_retries": 0}
+        yield found
+
+
+async def calling(address: str, ctx: Context) -> None:
+    await ctx.call("charge", "child", address)
+    await ctx.run("ship", check, address)
+
+
+@pytest.mark.parametrize("form", ["task", "step", "nested"])
+async def test_a_new_payload_repeats_a_call_with_its_keys(shop: Shop, form: str) -> None:
+    keys = []
+
+    async def charge(address: str, ctx: Context) -> None:
+        if form == "nested" and address != "inner":
+            await ctx.call("inner", "child", "inner")
+        elif form == "step":
+            await ctx.run("charge", lambda: keys.append(ctx.public_id + current().step_key))
+        else:
+            keys.append(ctx.public_id)
+
+    app = await start(shop, calling, charge)
+    shop.job = await app.submit("order", "bad")
+    await asyncio.sleep(2)
+    await shop.retry(payload="bad")
+    await shop.retry(payload="bad")
+    assert keys == keys[:1] * 3
+    await shop.retry(from_step="charge")
+    await shop.retry(payload="home")
+    assert await shop.job.status() == "completed"
+    await (await app.submit("child", "work")).result(timeout=10)
+    assert [*map(keys.index, keys)] == [0, 0, 0, 3, 3, 5]
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True])
+async def test_several_calls_keep_their_keys_through_restarts(
+    tmp_path: Path, is_encrypted: bool
+) -> None:
+    keys = []
+
+    async def order(address: str, ctx: Context) -> None:
+        for number in range(2):
+            await ctx.sleep(("pause", number), 0.3)
+            await ctx.call(("charge", number), "child")
+        await asyncio.gather(ctx.call("tax", "child"), ctx.call("fee", "child"))
+        await ctx.run("ship", check, address)
+
+    async def charge() -> None:
+        keys.append(current().public_id)
+
+    node: dict[str, Any] = {"data": tmp_path / "node", "listen": f"127.0.0.1:{free_port()}"}
+    key_file = tmp_path / "keys"
+    key_file.write_text(f"default={'ab' * 32}\n")
+    key_file.chmod(0o600)
+    node["encryption_key_file"] = key_file
+    async with open_shop("shop", **node) as shop:
+        if is_encrypted:
+            await shop.site.client.access.encrypt("default")
+        job = await (await start(shop, order, charge)).submit("order", "bad")
+        await asyncio.sleep(5)
+    async with open_shop("shop", **node) as shop:
+        shop.job = (await start(shop, order, charge)).handle(job.id)
+        await shop.retry(payload="home")
+        await shop.job.result(timeout=20)
+        assert await shop.jobs.steps(job.id)
+    assert [*map(keys.count, keys)] == [2] * 8
+
+
+async def test_the_public_id_leads_to_the_repeated_call(shop: Shop) -> None:
+    public_ids = {}
+
+    async def charge(address: str, ctx: Context) -> None:
+        public_ids[ctx.job_id] = ctx.public_id
+        await shop.wait()
+
+    app = await start(shop, calling, charge)
+    shop.job = await app.submit("order", "bad")
+    await asyncio.sleep(2)
+    (public_id,) = public_ids.values()
+    await app.handle(public_id=public_id).send()
+    await asyncio.sleep(2)
+    await shop.retry(payload="home")
+    assert await shop.jobs.public_id([*public_ids][1]) == public_id
+    await app.handle(public_id=public_id).send()
+    await shop.job.result(timeout=10)
+
+
+@pytest.mark.parametrize("change", ["patch", "rename", "payload"])
+async def test_a_call_to_repeat_counts_as_saved_work(change: str) -> None:
+    keys = []
+
+    async def pay() -> None:
+        keys.append(current().public_id)
+
+    async def order(name: str, ctx: Context) -> None:
+        await shop.step("quote")
+        if keys and (change == "rename" or (change == "patch" and await ctx.patched("provider"))):
+            name = "pay"
+        await ctx.call(name, "child")
+        await ctx.run("ship", check, "bad")
+
+    async with open_shop("shop") as shop:
+        shop.job = await (await start(shop, order, pay)).submit("order", "charge")
+        await asyncio.sleep(2)
+        await shop.retry(payload="pay" if change == "payload" else "charge")
+        assert keys == keys[:1] * (2 if change == "patch" else 1)
+        assert ("has stopped" in await shop.why()) is (change != "patch")
+
+
+async def test_the_interrupted_call_of_a_restored_caller_keeps_its_public_id(shop: Shop) -> None:
+    keys = []
+
+    async def charge(address: str) -> None:
+        keys.append(current().public_id)
+        await asyncio.sleep(5)
+
+    shop.job = await (await start(shop, calling, charge)).submit("order", "home")
+    client = shop.site.client
+    for _ in range(2):
+        await asyncio.sleep(2)
+        body = {"ids": [shop.job.id], "clean_up": False}
+        answer = await client.transport.json("POST", "/v1/jobs/cancel", body)
+        await asyncio.sleep(1)
+        assert (await client.undo.run(answer["undo"])).undone == 1
+    await shop.job.result(timeout=20)
+    assert keys == keys[:1] * 3
+
+
+def release_of_shop(shop: Shop, release: str) -> Any:
+    async def order(ctx: Context) -> None:
+        await shop.step("quote")
+        name = "other" if release == "2" else "charge"
+        if release in "34":
+            ctx.renamed("charge", "charge v3")
+            name = "payment" if await ctx.patched("payment") or release == "4" else "charge v3"
+        await ctx.call(name, pay)
+        await ctx.run("ship", check, "bad")
+
+    app = shop.app(order)
+
+    @app.task(name="pay", queue="pay", max_retries=0)
+    async def pay() -> None:
+        shop.done.append(current().public_id)
+        await asyncio.sleep(3)
+        if len(shop.done) == 2:
+            raise TimeoutError
+
+    @pay.undo
+    async def refund(job: EndedJob) -> None:
+        shop.done.append("refund")
+
+    return app
+
+
+@pytest.mark.parametrize("history", ["13 41 213", "13 13 13"])
+async def test_a_call_that_fails_after_its_rename_stays_one_call(history: str) -> None:
+    """Each digit is a release that takes over the caller, and each space is a retry."""
+    async with open_shop("shop") as shop:
+        await shop.site.start(release_of_shop(shop, "1"), release="1", queues=["pay"])
+        for number, releases in enumerate(history.split()):
+            if number:
+                await shop.retry(failed_steps="keep" if number == 1 else "refuse")
+            worker = None
+            for release in releases:
+                if worker is not None:
+                    await shop.site.stop(worker)
+                app = release_of_shop(shop, release)
+                worker = await shop.site.start(app, release=release, queues=["default"])
+                if not shop.done:
+                    shop.job = await app.submit("order")
+                await asyncio.sleep(0.5)
+            await asyncio.sleep(30)
+            await shop.site.stop(worker)
+            assert len({*shop.done} - {"quote", "refund"}) == max(number, 1)
+            assert shop.done.count("refund") == number
