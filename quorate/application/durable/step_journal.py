@@ -302,7 +302,12 @@ class StepJournal(Struct, eq=False, dict=True):
             self.unchecked.append(followers)
 
     def is_unchecked(self, record: StepView) -> bool:
-        """Returns whether a repair allows the replay to go on without this work."""
+        """Returns whether a repair allows the replay to go on without this work. A call that a
+        retry has made again is newer than that retry, although no record lies between them."""
+        is_ended_call = record.kind == "job" and record.status != "waiting"
+        if self.unchecked and is_ended_call and self.key_of(record.name) in self.repeated:
+            is_older = any(after < record.number <= until for after, until in self.unchecked)
+            return is_older or self.is_accepted(record)
         return any(_is_between(record, *numbers) for numbers in self.unchecked)
 
     def is_accepted(self, record: StepView) -> bool:
