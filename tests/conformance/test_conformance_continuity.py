@@ -149,6 +149,7 @@ async def a_job_with_a_checkpoint(caller: Caller) -> AsyncIterator[None]:
     job = await taken_by_hand(caller, "resume", "byhand")
     path, attempt = f"/v1/jobs/{job['job_id']}", {"attempt": job["attempt"]}
     await caller.must("PUT", f"{path}/checkpoint", attempt | {"checkpoint": "half"})
+    await caller.must("PUT", f"{path}/pieces", attempt | {"pieces": ["one"]})
     await caller.must("PUT", f"{path}/fail", attempt | {"error": "e", "retryable": False})
     await caller.must("DELETE", job["worker"])
     yield
