@@ -311,7 +311,8 @@ class AlertEvaluator(Actor):
         if reading is None:
             return []  # The value is unknown, so the incident keeps its state.
         reached = lost is not None or is_threshold_reached(alert, reading)
-        now_ms, clear_for_ms = self._now_ms(), 0
+        now_ms = self._now_ms()
+        clear_for_ms = 0
         if incident is not None:
             if reached:
                 self._clear_since_ms.pop(incident.id, None)

@@ -107,7 +107,8 @@ class ValidatedOptionsCache:
         if given_payload is UNSET or request.command is not None:
             payload = definition_payload(request, self._services.settings)
         else:
-            payload, request.payload = bytes(given_payload), UNSET
+            payload = bytes(given_payload)
+            request.payload = UNSET
             if payload == NO_PAYLOAD:
                 payload = EXPLICIT_NULL
         if request.traceparent is not None:

@@ -67,7 +67,8 @@ class SearchQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
     reads_history=True,
 )
 async def search_jobs(call: ApiRequest[None, SearchQuery]) -> wire.FoundJobs:
-    query, services = call.query, call.services
+    query = call.query
+    services = call.services
     notes = build_notes_search(query.metadata, query.description)
     job_filter = views.JobFilter(
         query.status, with_tenant(query.queue), query.name, query.tag, notes=notes

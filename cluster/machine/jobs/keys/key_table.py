@@ -161,7 +161,9 @@ class KeyTable(Generic[R]):
         """Return whether one of the keys is stored. Pages are skipped if none has such a form."""
         if not (self.plain.keys().isdisjoint(keys) and self._buffer.keys().isdisjoint(keys)):
             return True
-        for has_scope, has_task in self._paged_forms if self.pages else ():
+        if not self.pages:
+            return False
+        for has_scope, has_task in self._paged_forms:
             for key in keys:
                 if (SCOPE_SEPARATOR in key) is has_scope and ("\n" in key) is has_task:
                     return any(map(self._find, keys))

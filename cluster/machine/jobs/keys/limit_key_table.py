@@ -413,7 +413,8 @@ class JobKeys:
     def complete(self, jobs: Iterable[Job]) -> None:
         """Lower the running counts of completed jobs and remove their keys. This does what `end`
         and `drop` do, inlined for speed."""
-        take, freed = self.jobs.pop, self.freed
+        take = self.jobs.pop
+        freed = self.freed
         for job in jobs:
             row = take(job.id, None)
             if row is None:

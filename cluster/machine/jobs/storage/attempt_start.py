@@ -244,7 +244,8 @@ def _start_run(
     of: Sequence[int] = (),
 ) -> None:
     """Start the first attempt of consecutive jobs of a block. `of` is all jobs of the command."""
-    count, workers = len(ids), state.tables.workers
+    count = len(ids)
+    workers = state.tables.workers
     attempt = state.first_attempt(ids[0])
     job_slice = None
     if (
