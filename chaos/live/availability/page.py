@@ -10,7 +10,7 @@ from chaos.live.availability.figures import QUANTILES, Measured, quantile
 
 BEGIN, END = "<!-- availability: begin -->", "<!-- availability: end -->"
 PICTURE = "![The longest silences after each fault](../img/availability.svg)"
-HEAD = "| fault | none accepted, s: p50 | p99 | none started, s: p50 | p99 |"
+HEAD = "| fault | none accepted, s: median | longest | none started, s: median | longest |"
 # The dimensions of the plot, in pixels.
 WIDTH, LEFT, RIGHT, TOP, ROW, BAR = 900, 330, 30, 60, 46, 14
 COLOURS = {"submissions": "#2f6f9f", "starts": "#c4773b"}
@@ -56,13 +56,13 @@ def fill(text: str, told: Sequence[Measured]) -> str:
 
 
 def plot(told: Sequence[Measured]) -> str:
-    """Bars to p50, whiskers to p90 and p99, on a logarithmic axis."""
+    """Bars to p50, whiskers to p90 and the maximum, on a logarithmic axis."""
     height = TOP + ROW * len(told) + 20
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" '
         'font-family="sans-serif" font-size="13">',
         f'<rect width="{WIDTH}" height="{height}" fill="white"/>',
-        _words(LEFT, 18, "the longest silence after a fault: bar p50, mark p90, end p99"),
+        _words(LEFT, 18, "the longest silence after a fault: bar p50, mark p90, end max"),
     ]
     for n, (what, colour) in enumerate(COLOURS.items()):
         x = LEFT + 400 + n * 110
@@ -90,12 +90,12 @@ def _values(each: Measured) -> dict[str, list[float]]:
 
 
 def _bar(y: float, values: list[float], colour: str) -> list[str]:
-    p50, p90, p99 = (_place(quantile(values, share)) for share in QUANTILES)
+    p50, p90, longest = (_place(quantile(values, share)) for share in QUANTILES)
     middle = y + BAR / 2
     line = f'y1="{middle}" y2="{middle}" stroke="{colour}"'
     return [
         f'<rect x="{LEFT}" y="{y}" width="{round(p50 - LEFT, 1)}" height="{BAR}" fill="{colour}"/>',
-        f'<line x1="{p50}" x2="{p99}" {line} stroke-width="2"/>',
+        f'<line x1="{p50}" x2="{longest}" {line} stroke-width="2"/>',
         f'<line x1="{p90}" x2="{p90}" y1="{y + 2}" y2="{y + BAR - 2}" stroke="{colour}" '
         'stroke-width="3"/>',
     ]
