@@ -6,23 +6,19 @@ its pipes. It is no unfinished work. CPython's reference counts tell whether any
 
 from __future__ import annotations
 
-import gc
 import os
 import socket
 import stat
 import sys
 import threading
 import weakref
-from asyncio.subprocess import Process
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, suppress
 from io import BufferedReader, BufferedWriter
-from traceback import walk_tb
 from types import SimpleNamespace
 from typing import IO, Any
 
 STREAMS = ("stdin", "stdout", "stderr")
-DISCARDED_BYTES_MAX = 1024 * 1024  # of each output that nobody reads
 DISCARDED_BYTES_AT_ONCE = 64 * 1024
 
 
@@ -97,9 +93,8 @@ def _is_open(stream: Any) -> bool:
 
 def _close(stream: IO[Any], discards: bool) -> None:
     with suppress(OSError, ValueError), stream:
-        left = DISCARDED_BYTES_MAX if discards else 0
-        while left > 0 and (data := os.read(stream.fileno(), DISCARDED_BYTES_AT_ONCE)):
-            left -= len(data)
+        while discards and os.read(stream.fileno(), DISCARDED_BYTES_AT_ONCE):
+            pass
 
 
 # -- references ------------------------------------------------------------------------------------
@@ -112,27 +107,9 @@ def _reference_count(holder: object, name: str) -> int:
 _ONLY_THE_HOLDER = _reference_count(SimpleNamespace(value=object()), "value")
 
 
-def is_kept(holder: Any, failed_locals: Sequence[int]) -> bool:
-    """Returns whether anything refers to `holder.child` or to one of its pipes, apart from the
-    holder and from the variables in `failed_locals`."""
-
-    def has_others(owner: object, name: str) -> bool:
-        ignored = failed_locals.count(id(getattr(owner, name)))
-        return _reference_count(owner, name) - ignored > _ONLY_THE_HOLDER
-
-    if has_others(holder, "child"):
+def is_kept(holder: Any) -> bool:
+    """Returns whether anything but the holder refers to `holder.child` or to one of its pipes."""
+    if _reference_count(holder, "child") > _ONLY_THE_HOLDER:
         return True
-    if isinstance(holder.child, Process):  # The event loop refers to its streams.
-        return False
     names = [name for name in STREAMS if _is_open(getattr(holder.child, name))]
-    return any(has_others(holder.child, name) for name in names)
-
-
-def locals_of(error: BaseException | None) -> list[int]:
-    """Returns the `id` of each local variable that only the traceback of `error` keeps alive."""
-    errors = [] if error is None else [error]
-    for each in errors:
-        linked = (each.__cause__, each.__context__, *getattr(each, "exceptions", ()))
-        errors += [e for e in linked if isinstance(e, BaseException) and e not in errors]
-    frames = {frame for each in errors for frame, _ in walk_tb(each.__traceback__)}
-    return [*map(id, gc.get_referents(*frames))]
+    return any(_reference_count(holder.child, name) > _ONLY_THE_HOLDER for name in names)

@@ -2,9 +2,9 @@
 
 Functions share the worker's process group, so no signal reaches just the processes of one job.
 Instead, `process_hooks` records each process in the context of the job that starts it. A process
-with a session of its own is not the job's, as for a command. Nor is a helper that code keeps on a
-pipe (see `child_pipes`). Both end only if the job is stopped while it waits for them. Whatever
-becomes of its processes, a function that has returned in time has succeeded.
+with a session of its own is not the job's, as for a command. It ends only if the job is stopped
+while it waits for it. A function that has returned in time has succeeded, whatever becomes of its
+processes, and leaves its helpers to later jobs (see `child_pipes`). So does a suspended function.
 
 In an application without a name, a process may be a helper that later jobs use. So a stopped job
 ends only the processes that it is waiting for. In any application, the same goes for a daemon of
@@ -16,12 +16,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import os
 import signal
 import sys
 import threading
-import time
 from asyncio.subprocess import Process
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
@@ -36,7 +34,7 @@ from ..application.durable.interruptible_thread_call import ThreadCall
 from ..clients.strict_mode import warn_once
 from ..utils.new_session import status_fields
 from ..wire.compatibility import LEFT_PROCESSES
-from .child_pipes import ChildPipes, is_kept, locals_of
+from .child_pipes import ChildPipes, is_kept
 from .command import POLL_SECONDS, TERM_SECONDS, WAIT_POLL_SECONDS, live_processes
 
 if TYPE_CHECKING:
@@ -46,7 +44,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("quorate.worker")
 
-STUCK_SECONDS = 10.0  # A function that runs so long after its stop may be waiting for a helper.
 NOTICE_SECONDS = 1.0  # After so long, the job's log says why the job has not ended.
 OPT_OUT = "Start a process that should outlive its job with start_new_session=True"
 
@@ -106,7 +103,6 @@ class JobProcesses:
         self._owns_all = LEFT_PROCESSES.applies_to(context._mode)
         self._is_abandoned = False
         self._children: dict[int, Start] = {}  # by process id
-        self._stuck_at = math.inf
         self._pools: dict[int, UsedPool] = {}  # by the `id` of the pool
         self._has_woken_waiters = False
         # The next two have start times by process id. Once its parent has ended, a descendant
@@ -221,8 +217,8 @@ class JobProcesses:
             return False
         if isinstance(start.child, BareChild):
             return self._is_stopped() and not self._context.has_returned
-        if start.pipes is not None and start.pipes.takes_input(start.child):
-            return self._is_abandoned or time.monotonic() >= self._stuck_at
+        if start.pipes is not None and self._context.stop_reason == "waiting":
+            return self._is_abandoned or not start.pipes.takes_input(start.child)
         return True
 
     def _to_end(self) -> dict[int, Start]:
@@ -277,7 +273,6 @@ class JobProcesses:
 
     def stop(self) -> asyncio.Task[None]:
         """Starts to end the processes with SIGTERM, and with SIGKILL after TERM_SECONDS."""
-        self._stuck_at = min(self._stuck_at, time.monotonic() + STUCK_SECONDS)
         if self._ending is None or self._ending.done():
             self._ending = asyncio.get_running_loop().create_task(self._end())
         return self._ending
@@ -301,10 +296,10 @@ class JobProcesses:
         """Waits for the processes or ends them, after the function has returned or has raised
         `error`. Returns the attempt's error."""
         if self._owns_all:
-            self._release_helpers(error)
             # A function may have returned only because its program was ended.
             is_complete = error is None and not self._signalled
             if is_complete:
+                self._release_helpers()
                 self._context.has_returned |= not self._is_stopped()
                 await self._wait()
         else:
@@ -323,26 +318,15 @@ class JobProcesses:
             return asyncio.CancelledError("its processes were still running")
         return error
 
-    def _release_helpers(self, error: BaseException | None) -> None:
-        """Forgets the helpers, and treats the other children with pipes like any child.
-
-        After an error, a child that only writes is taken for the job's own program, and so is a
-        child that only the failed function's variables refer to."""
-        failed_locals = locals_of(error)
+    def _release_helpers(self) -> None:
+        """Forgets the helpers, and treats the other children with pipes like any child."""
         for pid, start in [*self._children.items()]:
             pipes, start.pipes = start.pipes, None
             if pipes is None or start.is_awaited or not pipes.is_open(start.child):
                 continue
             if not is_running(start.child):
                 continue
-            if error is not None:
-                was_reading = isinstance(start.child, Process) and (
-                    id(start.child.stdout) in failed_locals
-                )
-                may_serve = pipes.takes_input(start.child) and not was_reading
-                if may_serve and is_kept(start, failed_locals):
-                    self._children.pop(pid, None)
-            elif isinstance(start.child, Process) or is_kept(start, ()):
+            if isinstance(start.child, Process) or is_kept(start):
                 self._children.pop(pid, None)
             else:
                 pipes.abandon(start.child)

@@ -19,7 +19,7 @@ APP = """
 import asyncio, os, subprocess, threading, time
 from pathlib import Path
 from subprocess import PIPE, Popen
-from quorate import Scheduler
+from quorate import Scheduler, SyncContext
 from quorate.executors import job_processes
 from quorate.worker import runner
 
@@ -67,6 +67,7 @@ STARTS = {
     "write": lambda line: helper(line).stdin.write(bytes(10_000_000)),
     "popen": lambda line: os.popen(line).read(),
     "local": lambda line: Popen(line, shell=True, stdin=PIPE, stdout=PIPE),
+    "local list": lambda line: [Popen(line, shell=True, stdin=PIPE)],
     "fork": fork,
     "waitpid": lambda line: os.waitpid(fork(line), 0),
     "spawn": lambda line: os.waitpid(os.posix_spawn("/bin/sh", ["sh", "-c", line], os.environ), 0),
@@ -101,6 +102,11 @@ async def start_async(how: str, line: str, pid: str, then: str) -> str:
         raise KeyError(how)
     await asyncio.sleep(3600 if then == "idle" else 0)
     return "returned"
+
+@app.task()
+def durable(ctx: SyncContext, how: str, line: str, pid: str, then: str) -> None:
+    ctx.run("start", start, how, line, pid, then)
+    ctx.sleep("pause", 3600)
 
 @app.task(kind="process")
 def warm() -> None: ...
@@ -160,19 +166,31 @@ async def test_a_helper_on_a_pipe_is_neither_awaited_nor_killed(trial: Trial) ->
     assert await trial.run("async", "helper", "return") == ("returned", True)
 
 
-async def test_a_helper_outlives_a_job_that_fails_or_is_stopped(trial: Trial) -> None:
+async def test_a_job_that_fails_or_is_stopped_ends_its_programs_on_pipes(trial: Trial) -> None:
     tasks = ("thread", "process", "async")
-    for task in tasks:
-        assert await trial.run(task, "helper", "raise") == ("KeyError", True), task
-        assert await trial.run(task, "local", "raise") == ("KeyError", False), task
-    stopped = [trial.run(task, "helper", "idle", timeout_seconds=3) for task in tasks[::2]]
-    assert await asyncio.gather(*stopped) == [("timeout", True)] * 2
+    cases = [(task, how) for task in tasks for how in ("helper", "local")]
+    cases += [("thread", how) for how in ("local list", "own pipe", "kept input")]
+    for task, how in cases:
+        assert await trial.run(task, how, "raise") == ("KeyError", False), (task, how)
+    cases = [("thread", "helper"), ("thread", "local list"), ("async", "helper")]
+    stopped = [trial.run(task, how, "idle", timeout_seconds=3) for task, how in cases]
+    assert await asyncio.gather(*stopped) == [("timeout", False)] * 3
+
+
+async def test_a_helper_outlives_a_suspension(trial: Trial, observed: ObservedNode) -> None:
+    job_id, pid = await trial.add("durable", "helper", "return", FOREVER)
+    async with asyncio.timeout(60):
+        while observed.job(job_id)["status"] != "pending":  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+    assert await trial.run("thread", "plain", "raise", STUBBORN) == ("KeyError", False)
+    assert is_alive(pid)
+    os.kill(pid, signal.SIGKILL)
 
 
 async def test_a_program_whose_pipes_nobody_holds_is_awaited(trial: Trial, tmp_path: Path) -> None:
     for task in ("thread", "process"):
         done = tmp_path / f"{task}-done"
-        program = f"sleep 0.2; seq 30000 && touch {done}"
+        program = f"sleep 0.2; seq 400000 && touch {done}"
         assert await trial.run(task, "silenced", "return", program) == ("returned", False)
         assert done.exists()
         assert await trial.run(task, "first line", "return", "exec yes") == ("returned", False)
