@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import partial
+from types import GenericAlias
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -16,6 +18,7 @@ from ..errors import TaskDefinitionError
 from .computed_limit_keys import require_fixed
 from .option_validation import require_no_outbox
 from .tasks import Task
+from .typed_references import result_type, typed_reference
 
 if TYPE_CHECKING:
     from .app import Scheduler
@@ -115,12 +118,25 @@ class Chain:
             members = list(link.links) if isinstance(link, Group) else [link]
             ids = [f"{n}.{m}" if len(members) > 1 else str(n) for m in range(1, len(members) + 1)]
             for step_id, member in zip(ids, members, strict=True):
-                yield _workflow_step(self._app, member, step_id, dependencies, previous)
+                given = previous
+                if n > 1 and isinstance(member, Task) and (names := member.signature().names):
+                    sent = partial(_result_type, self._app, self.links[n - 2])
+                    given = typed_reference(member, names[0], previous, sent)
+                yield _workflow_step(self._app, member, step_id, dependencies, given)
             outputs = [{"$output": step_id} for step_id in ids]
             dependencies, previous = (
                 ids or dependencies,
                 outputs if isinstance(link, Group) else outputs[0],
             )
+
+
+def _result_type(app: Scheduler, link: Link) -> Any:
+    if isinstance(link, Group | Chain):
+        first, *others = [_result_type(app, each) for each in link.links] or [Any]
+        if any(each != first for each in others):
+            return list
+        return Any if first is Any else GenericAlias(list, (first,))
+    return result_type(link if isinstance(link, Task) else app.tasks.get(link.name))
 
 
 def _workflow_step(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from ..clients.strict_mode import warn_once
 from ..errors import TaskDefinitionError
 from ..utils.lazy_annotations import header_of
 from .argument_keys import Argument
@@ -43,11 +44,18 @@ def require_fixed(options: Values, task: str) -> Values:
 def compute_keys(options: Values, arguments: Values, task: str) -> dict[str, Any]:
     """Returns the options with each function replaced by its value. A key whose function returns
     None is left out."""
+    return compute_with_defaults(options, arguments, task, {})
+
+
+def compute_with_defaults(
+    options: Values, arguments: Values, task: str, defaults: Values
+) -> dict[str, Any]:
+    """Like `compute_keys`. `defaults` has the values of the parameters that `arguments` lacks."""
     resolved = dict(options)
     for name in COMPUTED:
         if name in options:
             values = {
-                key: _evaluate(value, arguments, f"task {task}, {name}[{key!r}]")
+                key: _evaluate(value, arguments, defaults, f"task {task}, {name}[{key!r}]")
                 for key, value in options[name].items()
             }
             resolved[name] = {
@@ -61,19 +69,26 @@ def compute_keys(options: Values, arguments: Values, task: str) -> dict[str, Any
     return resolved
 
 
-def _evaluate(value: Any, arguments: Values, where: str) -> Any:
+def _evaluate(value: Any, arguments: Values, defaults: Values, where: str) -> Any:
     if isinstance(value, Argument):
-        return value(arguments)
-    return value(**_select_arguments(value, arguments, where)) if callable(value) else value
+        complete = {**defaults, **arguments}
+        if (name := value._names[0]) not in (*complete, "job"):  # The cluster fills in `job`.
+            message = f"{where}: the job has no argument `{name}`, so {value!r} gives no value"
+            warn_once(f"{message}. Pass the argument, or correct the name", once_per=where)
+        return value(complete)
+    if callable(value):
+        return value(**_select_arguments(value, arguments, defaults, where))
+    return value
 
 
 def _select_arguments(
-    function: Callable[..., Any], arguments: Values, where: str
+    function: Callable[..., Any], arguments: Values, defaults: Values, where: str
 ) -> dict[str, Any]:
     """Selects the job's arguments that a key function takes, by name. A single parameter with
     another name receives the first argument."""
     parameters = header_of(function).parameters
     required_names = [name for name, each in parameters.items() if each.default is each.empty]
+    arguments = {**arguments, **{n: defaults[n] for n in required_names if n in defaults}}
     if all(name in arguments for name in required_names):
         return {name: arguments[name] for name in parameters if name in arguments}
     if len(required_names) == 1 and arguments:

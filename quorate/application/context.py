@@ -114,6 +114,7 @@ class Context(DurableMethods):
         "_cancelled",
         "_checkpoint_state",
         "_earlier_checkpoint",
+        "_feeds_job",
         "_function",
         "_log",
         "_logger",
@@ -171,6 +172,7 @@ class Context(DurableMethods):
         self.logical_time: LogicalTime | None = None  # set for the jobs of a scheduled run
         self.public_ids: PublicIds | None = None  # None outside a worker
         self._port: Port = port or _NoPort()
+        self._feeds_job = False  # Another job receives the result.
         self._cancelled = False
         # Why `cancelled` is true: "timeout", "cancelled", "shutdown" (the job is handed back),
         # "lost" (another worker has it by now) or "waiting" (it resumes when its wait is over).

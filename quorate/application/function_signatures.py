@@ -23,6 +23,7 @@ from ..clients import payloads
 from ..clients.job_request_builder import SubmitOptions
 from ..clients.values.codec import Codec, StrictOnly, warn_of_constraints
 from ..clients.values.markers import (
+    INPUT,
     has_pydantic_rules,
     is_input_rule,
     needs_markers,
@@ -80,6 +81,7 @@ class Signature(msgspec.Struct, frozen=True):
         read_one: See `PayloadBinding`.
         streams: For each `Results` parameter, the decoder of one result.
         extra: The `**` parameter, or "". It is not among `names`.
+        parameters: The declarations of `names`.
     """
 
     context: str | None
@@ -101,6 +103,7 @@ class Signature(msgspec.Struct, frozen=True):
     result: Codec = Codec(Any)
     streams: dict[str, payloads.Decoder] = {}
     extra: str = ""
+    parameters: tuple[Parameter, ...] = ()
 
     def marked(self, payload: bytes) -> bytes:
         """Marks the payload as one argument or as named arguments, for workers of other
@@ -200,6 +203,8 @@ class Signature(msgspec.Struct, frozen=True):
     def handed(self, value: Any) -> Any:
         """Returns the payload that passes `value`, perhaps a reference to a job's result, as the
         first argument. UNSET means that the value itself is the payload."""
+        if isinstance(value, dict) and INPUT in value:  # see typed_references.py
+            return {self.names[0]: value} if self.is_named else value
         is_needed = self.is_named and self.is_ambiguous_alone
         return self.given({self.names[0]: value}) if is_needed else UNSET
 
@@ -306,6 +311,7 @@ def read_signature(function: Callable[..., Any], name: str, mode: Mode) -> Signa
         early_binding.check,
         result.kind,
         names=tuple(p.name for p in payload_parameters),
+        parameters=tuple(payload_parameters),
         positional=positional,
         is_named=is_named,
         is_ambiguous_alone=len(required) < 2 and binding.takes_object and bool(caller_parameters),

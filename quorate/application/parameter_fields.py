@@ -72,6 +72,22 @@ def with_field_defaults(
     return bind_with_defaults
 
 
+def missing_defaults(
+    parameters: Iterable[Parameter], arguments: dict[str, Any], mode: Mode
+) -> dict[str, Any]:
+    """Returns the defaults of the parameters that have no argument. Only the worker calls a
+    `default_factory`."""
+    defaults = {}
+    for each in parameters:
+        if each.name in arguments or each.default is each.empty:
+            continue
+        if not is_pydantic_field(each.default):
+            defaults[each.name] = each.default
+        elif each.default.default_factory is None:
+            defaults[each.name] = default_value(each, arguments, mode)
+    return defaults
+
+
 def default_value(parameter: Parameter, arguments: dict[str, Any], mode: Mode) -> Any:
     field = parameter.default
     value = field.get_default(call_default_factory=True, validated_data=arguments)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import typing
 from collections import abc
 from dataclasses import is_dataclass
+from functools import partial
+from types import GenericAlias
 from typing import TYPE_CHECKING, Any
 
 from msgspec import UNSET, Struct
@@ -13,6 +15,7 @@ from ..errors import TaskDefinitionError
 from ..wire.compatibility import DEFAULTS_BESIDE_ITEM
 from .item_results import streamed_type
 from .payload_binding import is_ended_job, union_members
+from .typed_references import result_type, typed_reference
 from .workflow_validation import is_resolvable, report_problem, warn_once
 
 if TYPE_CHECKING:
@@ -101,12 +104,14 @@ def bound_payload(flow: Flow, step: TaskStep) -> Any:
         hints = {name: (*typing.get_args(hint), Any)[0] for name, hint in hints.items()}
     names, after = signature.names, step.fields["after"]
     references = {
-        name: _reference(flow, step, name, hints.get(name)) for name in named_inputs(flow, step)
+        name: _typed(flow, step, name, _reference(flow, step, name, hints.get(name)))
+        for name in named_inputs(flow, step)
     }
     if step.fields["each"] is not None:
-        if not references:
-            return signature.handed(ITEM)
-        return {next(name for name in names if name not in references): ITEM, **references}
+        name = next(name for name in names if name not in references)
+        sent = partial(_item_type, flow, step.fields["each"])
+        item = typed_reference(step.task, name, ITEM, sent)
+        return {name: item, **references} if references else signature.handed(item)
     has_one_result = len(after) == 1 and after[0].on == "success"
     # Without references, the default payload of such a step is an object, perhaps with `job`.
     if references or not (has_one_result or signature.is_ambiguous_alone):
@@ -122,8 +127,22 @@ def bound_payload(flow: Flow, step: TaskStep) -> Any:
     if not has_one_result:
         return {} if signature.asks_for_nothing else UNSET
     if "as" in (reference := _reference(flow, step, after[0].step, hints.get(names[0]))):
+        reference = _typed(flow, step, names[0], reference)
         return {names[0]: reference} if signature.is_named else reference
-    return signature.handed({"$output": after[0].step})
+    return signature.handed(_typed(flow, step, names[0], {"$output": after[0].step}))
+
+
+def _typed(flow: Flow, step: TaskStep, name: str, reference: dict[str, str]) -> Any:
+    def sent() -> Any:
+        if reference.get("$output") not in flow.steps or reference.get("as") == "stream":
+            return Any
+        sources = flow.steps[reference["$output"]]._result_steps()
+        returns = result_type(getattr(sources[0], "task", None)) if len(sources) == 1 else Any
+        if returns is Any or sources[0].fields["each"] is None:
+            return returns
+        return GenericAlias(list, (returns,)) if "as" in reference else Any
+
+    return typed_reference(step.task, name, reference, sent)
 
 
 def _reference(flow: Flow, step: TaskStep, source: str, hint: Any) -> dict[str, str]:

@@ -41,13 +41,14 @@ from ..wire.fork_safety import late_import
 from ..wire.parsing.encoded_attributes import NO_PAYLOAD, mark_explicit_null
 from ..wire.parsing.fast_byte_search import any_contains
 from .compensation import Undoable
-from .computed_limit_keys import COMPUTED, compute_keys, is_computed
+from .computed_limit_keys import COMPUTED, compute_with_defaults, is_computed
 from .contracts import FrameworkCall, TaskContract, contract_of
 from .durable.calls_from_sync_functions import called_directly
 from .durable.sync_context import SyncContext
 from .fixed_arguments import ArgumentFixer
 from .function_signatures import Signature, read_batch_signature, read_signature
 from .item_results import with_streams
+from .parameter_fields import missing_defaults
 from .payload_binding import ArgumentDecoder
 from .task_kind_validation import ENGINE_KINDS, Kind
 
@@ -326,8 +327,9 @@ class Task(Undoable, Generic[R]):
         if raw[:1] == b"{":
             request.payload = msgspec.Raw(signature.marked(raw))
         if has_computed:
-            computed_options = compute_keys(
-                {k: merged[k] for k in COMPUTED if k in merged}, arguments, self.name
+            defaults = missing_defaults(signature.parameters, arguments, self.app._mode)
+            computed_options = compute_with_defaults(
+                {k: merged[k] for k in COMPUTED if k in merged}, arguments, self.name, defaults
             )
             request.keys, request.costs = (
                 computed_options.get("keys") or None,
@@ -516,16 +518,18 @@ class Task(Undoable, Generic[R]):
             return payload
         return msgspec.json.decode(marked) if isinstance(payload, Mapping) else msgspec.Raw(marked)
 
-    def _checked_result(self, value: Any, text: bytes) -> bytes:
+    def _checked_result(self, value: Any, text: bytes, feeds_job: bool = False) -> bytes:
         """Returns a result's JSON, `text`, with the markers that it needs, and reports a loss."""
         codec = self.signature().result
         if codec.is_safe(value):
             return text
         what = f"the result of {self._title}"
+        if feeds_job:
+            return codec.checked(value, text, what, self.app._mode)
         return codec.checked_result(value, text, what, self.app._mode)
 
-    def _encode_result(self, value: Any) -> bytes:
-        return self._checked_result(value, payloads.encode_result(value))
+    def _encode_result(self, value: Any, feeds_job: bool = False) -> bytes:
+        return self._checked_result(value, payloads.encode_result(value), feeds_job)
 
     @cached_property
     def _result_difference(self) -> str:

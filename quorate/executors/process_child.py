@@ -54,7 +54,7 @@ from ..clients.payloads import encode_payload
 from ..clients.texts import escape_surrogates, make_stdout_lenient
 from ..clients.texts.dev_debugger import use_dev_terminal
 from ..clients.texts.log_masking import register_log_mask
-from ..clients.texts.logging_setup import configure_worker_logging
+from ..clients.texts.logging_setup import configure_worker_logging, enable_own_loggers
 from ..clients.texts.secret_masking import SecretMask
 from ..errors import BeginAgain, NonRetryable
 from ..utils import django_setup
@@ -278,6 +278,7 @@ class Process:
             origin=job.origin,
         )
         context.logical_time = job.logical_time
+        context._feeds_job = job.feeds_job
         context.public_ids = {job.job_number: job.public_id} if job.public_id else {}
         self._mask.add(job.secrets)
         meter = ProcessMeter() if self._measures else None
@@ -319,7 +320,7 @@ class Process:
             value = _call_and_finish(partial(self._function(task), **arguments), context)
             if context.is_cleaning_up:
                 return None
-            output = None if value is None else task._encode_result(value)
+            output = None if value is None else task._encode_result(value, context._feeds_job)
             if context.processes is not None and not context.cancelled:
                 self._port.send(wire.Returned(output))
             return output
@@ -395,10 +396,12 @@ def _import(begin: wire.Initialize) -> dict[str, Mapping[str, Any]]:
     configure_worker_logging(begin.log_level, is_json=begin.log_json)
     use_dev_terminal()
     django_setup.set_up_django()
-    return {
+    namespaces = {
         name: _run_main(begin.main_path) if name == "__main__" else vars(import_module(name))
         for name in begin.modules
     }
+    enable_own_loggers()
+    return namespaces
 
 
 def _run_main(path: str) -> Mapping[str, Any]:

@@ -152,6 +152,7 @@ class ProcessFunction(Executor):
                 context.origin,
                 context.logical_time,
                 context.find_public_id(),
+                context._feeds_job,
             )
         )
         stop_task = asyncio.create_task(self._forward_stop(process, context))

@@ -57,6 +57,7 @@ class Run(msgspec.Struct, array_like=True, tag="run"):
     origin: str = ""
     logical_time: LogicalTime | None = None
     public_id: str | None = None
+    feeds_job: bool = True  # An external engine is not told, and must assume so.
 
 
 class Stop(msgspec.Struct, array_like=True, tag="stop"):

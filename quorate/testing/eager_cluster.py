@@ -41,6 +41,7 @@ from ..clients.texts.secret_masking import SecretMask
 from ..clients.transport import error_from_response
 from ..errors import BatchRefused, NonRetryable, QuorateError, ReplayDiverged
 from ..wire.bulk_operations import TAKES_HEADER
+from ..wire.contracts import FitCheck
 from ..wire.locks import TTL_SECONDS_MAX
 from ..wire.parsing.encoded_attributes import split_traceparent
 from ..wire.parsing.stored_secret_references import EXPLICIT_SECRET, secret_names_in
@@ -204,6 +205,7 @@ class FakeCluster:
         self._runs: dict[int, Run] = {}  # By id, for started jobs that may run again.
         self._active: dict[Run, int] = {}  # attempts in progress, with the next id at their start
         self._taken: set[int] = set()  # jobs that a caller has taken and not yet reported
+        self._called_tasks: list[str] = []  # of the open calls, which the node does not know
         self._backlog: list[Assignment] = []  # assigned while an inner call looked for newer jobs
         self._events: dict[str, tuple[int, str, Any]] = {}  # by request: next id, name and payload
         self._fences: dict[bytes, int] = {}
@@ -743,6 +745,9 @@ class FakeCluster:
             secret = self._node.state.public_id_secret
             run = Run(task, job, events, self._run_child_call, mailbox, secret)
             self._runs[job.job_id] = run
+        with self._lock:
+            if job.name in self._called_tasks or self._node.feeds_job(job.job_id):
+                job = msgspec.structs.replace(job, fit=FitCheck(feeds_job=True))
         run.assignment, self._active[run] = job, self._next_id
         token = _ENCLOSING_RUNS.set((*_ENCLOSING_RUNS.get(), run))
         try:
@@ -773,6 +778,13 @@ class FakeCluster:
 
     async def _run_child_call(self, caller: Run, call: PreparedCall) -> Any:
         """Runs the job of a `ctx.call` to its end, inside a step of the caller."""
+        self._called_tasks.append(call.request.name)
+        try:
+            return await self._result_of_call(caller, call)
+        finally:
+            self._called_tasks.remove(call.request.name)
+
+    async def _result_of_call(self, caller: Run, call: PreparedCall) -> Any:
         request, submitted = (
             self._with_inherited_fields(caller, call.request),
             list["Handle[Any]"](),

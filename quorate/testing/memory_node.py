@@ -23,6 +23,7 @@ from multidict import CIMultiDict
 
 from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
 from cluster.actors.dispatch.dispatcher import Dispatcher
+from cluster.actors.dispatch.result_consumers import ResultConsumers
 from cluster.actors.schedules.replanner import Replanner
 from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.workers.connection_types import AttemptError
@@ -276,6 +277,10 @@ class MemoryNode(SingleNode):
                 if self.inbox.jobs:
                     break
         return self.inbox.jobs.pop(0) if self.inbox.jobs else None
+
+    def feeds_job(self, job_id: int) -> bool:
+        """Returns whether another job receives the result of this job."""
+        return bool(ResultConsumers().consumed(self.state, [job_id]))
 
     async def _offer_slot(self, worker_id: int) -> None:
         await self._fire_due_timers()

@@ -179,7 +179,7 @@ class AttemptTasks(JobPort):
                 text = payloads.encode_result(value)
                 executor = definition.executor
                 if type(value) not in executor._safe_result_types and executor.task is not None:
-                    text = executor.task._checked_result(value, text)
+                    text = executor.task._checked_result(value, text, definition.feeds_job)
                 output = text
                 if len(output) > SMALL_OUTPUT_BYTES:
                     output = await self._store_or_check_size(run.key, output)

@@ -49,6 +49,10 @@ class JobDefinition(msgspec.Struct):
     fit: FitCheck | None = None
     needs_preparation: bool = False  # There are references, factories or another contract.
 
+    @property
+    def feeds_job(self) -> bool:
+        return self.fit is not None and self.fit.feeds_job
+
 
 class RunningAttempt(msgspec.Struct, eq=False):
     """The runner's record of one attempt. It is a Struct for speed, as there is one per job."""
@@ -98,6 +102,7 @@ class RunningAttempt(msgspec.Struct, eq=False):
             origin=self.origin,
         )
         context.logical_time = definition.logical
+        context._feeds_job = definition.feeds_job
         context.public_ids = definition.public_ids
         if self.stop_reason is not None:
             context.mark_stopped(STOP_REASONS[self.stop_reason])

@@ -18,6 +18,7 @@ from cluster.actors.dispatch.assignment_wire_format import (
     in_parts,
 )
 from cluster.actors.dispatch.deployed_graphs import mismatched_jobs
+from cluster.actors.dispatch.result_consumers import ResultConsumers
 from cluster.actors.dispatch.unresolvable_payloads import (
     has_worker_for_secrets,
     labels_to_avoid,
@@ -78,6 +79,7 @@ class AssignmentSender:
         self._raft = raft
         self._proposer = proposer
         self._registry = registry
+        self._consumers = ResultConsumers()
         self._spawn = spawn
         self._wake_dispatcher = wake_dispatcher
         self.sent_total = 0  # jobs that were sent
@@ -146,7 +148,9 @@ class AssignmentSender:
     def _checks(self, session: Session) -> FitChecks | None:
         if not session.version:
             return None
-        return self._registry.code_fit.arguments.of(self._raft.state, session.version)
+        state = self._raft.state
+        arguments = self._registry.code_fit.arguments.of(state, session.version)
+        return FitChecks(arguments, partial(self._consumers.consumed, state))
 
     def _sendable_jobs(self, session: Session, jobs: Sequence[Job]) -> tuple[Sequence[Job], bool]:
         """Release the jobs that have changed, must stop or cannot be decrypted. Return the others,

@@ -9,8 +9,9 @@ in parts.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import compress
 from operator import attrgetter
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -34,7 +35,6 @@ PART_BYTES_MAX = 256 << 10  # The payloads that are read at a time for one worke
 LARGE_PAYLOAD_BYTES = 4_000
 
 # Returns how the worker checks a job's arguments. The job may be None for a first attempt.
-FitChecks = Callable[[JobSpec, "Job | None"], FitCheck | None]
 
 _payload_of = attrgetter("payload")
 
@@ -71,6 +71,42 @@ def in_parts(jobs: Iterable[UnreadAssignment], bytes_max: int) -> Iterator[list[
         size += job_bytes
     if part:
         yield part
+
+
+class FitChecks(NamedTuple):
+    """Tells a worker how to check the arguments and the results of its jobs."""
+
+    arguments: Callable[[JobSpec, Job | None], FitCheck | None]
+    consumed: Callable[[Sequence[int]], set[int]]  # selects the jobs whose results feed other jobs
+
+    def of_job(self, job: Job) -> FitCheck | None:
+        fit = self.arguments(job.spec_row.spec, job)
+        return replace(fit or FitCheck(), feeds_job=True) if self.consumed((job.id,)) else fit
+
+
+def _checked(
+    jobs: HomogeneousJobs, spec: JobSpec, checks: FitChecks | None
+) -> list[HomogeneousJobs]:
+    """Add the check to a group. Split the group if only some of its results feed other jobs."""
+    if checks is None:
+        return [jobs]
+    plain = replace(jobs, fit=checks.arguments(spec, None))
+    if not (consumed := checks.consumed(jobs.job_ids)):
+        return [plain]
+    feeding = replace(jobs, fit=replace(plain.fit or FitCheck(), feeds_job=True))
+    others = {*jobs.job_ids} - consumed
+    return [_only(plain, others), _only(feeding, consumed)] if others else [feeding]
+
+
+def _only(jobs: HomogeneousJobs, job_ids: set[int]) -> HomogeneousJobs:
+    kept = [job_id in job_ids for job_id in jobs.job_ids]
+    return replace(
+        jobs,
+        job_ids=[*compress(jobs.job_ids, kept)],
+        attempts=[*compress(jobs.attempts, kept)],
+        payloads=[*compress(jobs.payloads, kept)],
+        failures=jobs.failures and [*compress(jobs.failures, kept)],
+    )
 
 
 class AssignedJobs:
@@ -125,7 +161,11 @@ class AssignedJobs:
             jobs = [job for job in jobs if not self._needs_own_row(job)]
         homogeneous, ungrouped = _by_spec(jobs)
         rows = [_row(job, self._checks, bytes(job.payload)) for job in ungrouped]
-        columns = [_columns(spec_row, jobs, self._checks) for spec_row, jobs in homogeneous]
+        columns = [
+            part
+            for spec_row, jobs in homogeneous
+            for part in _checked(_columns(spec_row, jobs), spec_row.spec, self._checks)
+        ]
         if self._data_keys is not None:
             rows = [replace(row, payload=self._decrypt(row.payload, row.queue)) for row in rows]
             columns = [
@@ -206,8 +246,8 @@ class AssignedColumns(AssignedJobs):
         for spec_row, ids, attempts, payloads in groups:
             spec = spec_row.spec
             header = spec.name, spec.queue, spec.timeout_ms, spec.max_retries
-            fit = None if self._checks is None else self._checks(spec, None)
-            homogeneous.append(HomogeneousJobs(*header, ids, attempts, payloads, fit=fit))
+            jobs = HomogeneousJobs(*header, ids, attempts, payloads)
+            homogeneous += _checked(jobs, spec, self._checks)
         return homogeneous, self._as_rows(ungrouped).rows() if ungrouped else []
 
 
@@ -235,7 +275,7 @@ def _has_own_times(job: Job) -> bool:
     return extra is not None and (extra.deadline_ms != 0 or extra.logical is not None)
 
 
-def _columns(spec_row: SpecRow, jobs: Sequence[Job], checks: FitChecks | None) -> HomogeneousJobs:
+def _columns(spec_row: SpecRow, jobs: Sequence[Job]) -> HomogeneousJobs:
     spec, failures = spec_row.spec, [job.failures for job in jobs]
     return HomogeneousJobs(
         spec.name,
@@ -246,7 +286,6 @@ def _columns(spec_row: SpecRow, jobs: Sequence[Job], checks: FitChecks | None) -
         [job.attempt for job in jobs],
         read_all([job.payload for job in jobs]),
         failures if any(failures) else None,
-        None if checks is None else checks(spec, None),
     )
 
 
@@ -291,5 +330,5 @@ def _row(
         checkpoint,
         has_steps,
         logical,
-        None if checks is None else checks(spec, job),
+        None if checks is None else checks.of_job(job),
     )

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from ... import extension_registry
 from ...clients.texts.dev_debugger import use_dev_terminal
-from ...clients.texts.logging_setup import configure_worker_logging
+from ...clients.texts.logging_setup import configure_worker_logging, enable_own_loggers
 from ...wire.parsing.env_value_cleanup import strip_quotes
 from ..options import (
     UsageError,
@@ -320,6 +320,7 @@ def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
     )
     app = _application(args, nodes)
     forks = app is not None and _prepare(app, _flags(args, queues))
+    enable_own_loggers()
     settings = _settings(args, app)
     labels = parse_pairs(args.label, "--label", "zone=eu")
     resources = parse_resources(args.resource)

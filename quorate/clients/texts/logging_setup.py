@@ -89,6 +89,14 @@ def configure_worker_logging(level: int | str, *, is_json: bool) -> None:
     _hide_from_has_handlers(own, is_json=is_json)
 
 
+def enable_own_loggers() -> None:
+    """Call this after importing the application. By default, `dictConfig` and `fileConfig` disable
+    all existing loggers, and the worker's loggers exist before that import."""
+    for name, logger in [*logging.root.manager.loggerDict.items()]:
+        if name.partition(".")[0] == "quorate" and isinstance(logger, logging.Logger):
+            logger.disabled = False
+
+
 def _hide_from_has_handlers(own: logging.Handler, *, is_json: bool) -> None:
     """Lets `if not logger.hasHandlers(): logger.addHandler(...)` work as it does in a script. If
     that adds a console handler, the worker's handler does not print the same record again."""

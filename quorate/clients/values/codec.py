@@ -218,12 +218,13 @@ class Codec:
         return text
 
     def checked_result(self, value: Any, text: bytes, what: str, mode: Mode) -> bytes:
-        """Like `checked`, for the result of a task. Its work is done, so a part for which the
-        annotation names no type arrives as its JSON, with one warning."""
+        """Like `checked`, for a result that feeds no other job. Its work is done, so a part without
+        a type arrives as its JSON, with one warning. Only a named application learns of consumers.
+        """
         text, lost = self.preserve(value, text, mode)
         if lost is None:
             return text
-        if CHANGED_VALUES.applies_to(mode):
+        if CHANGED_VALUES.applies_to(mode) and UNLISTED_CONVERSIONS.applies_to(mode):
             is_untyped = self.kind is Any
             typed_loss = None if is_untyped else self.difference(value, text, _IGNORING_UNTYPED)
             if typed_loss is None:

@@ -123,8 +123,7 @@ class Comparison:
                 problem,
                 _OVERLAP_FIX
                 if is_named
-                else f"Name {name} in the type annotation (a lambda has none), or convert the "
-                "value before you send it",
+                else f"Name {name} in the type annotation, or convert the value before you send it",
             )
         if is_record(type(sent)):
             return self._of_records(sent, got, member)
@@ -210,8 +209,9 @@ class Comparison:
 
 _CHANGED = Difference(
     "arrives with another value",
-    "Validators and __post_init__ run again at the receiver, so make them idempotent. Excluded, "
-    "private and SecretStr fields are not sent, so pass them separately",
+    "Validators and __post_init__ run again at the receiver, on the JSON, so make them idempotent "
+    "for that form too. Excluded, private and SecretStr fields are not sent, so pass them "
+    "separately",
 )
 _ENUM_VALUE_FIX = (
     "With use_enum_values=True, pydantic converts only the values that it validates. Set "

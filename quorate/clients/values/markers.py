@@ -149,8 +149,12 @@ def needs_markers(kind: Any) -> bool:
 
 @cached
 def _may_have_markers(kind: Any) -> bool:
-    has_input_rules = any(map(is_input_rule, types.contents_of(kind)))
-    return types.has_record(kind) or _has_text_choice(kind) or has_input_rules
+    return types.has_record(kind) or _has_text_choice(kind) or contains_input_rule(kind)
+
+
+@cached
+def contains_input_rule(kind: Any) -> bool:
+    return any(map(is_input_rule, types.contents_of(kind)))
 
 
 def is_input_rule(metadata: Any) -> bool:
@@ -289,7 +293,7 @@ class _Reader(msgspec.Struct, frozen=True):
         raw, decode = bytes(text).lstrip(), self._decoder(kind)
         if decode is not None and not (PREFIX in raw and _may_have_markers(kind)):
             return decode(raw)
-        if raw[:1] == b"{" and has_input_rule(kind) and INPUT in (fields := split_object(raw)):
+        if raw[:1] == b"{" and contains_input_rule(kind) and INPUT in (fields := split_object(raw)):
             return self._read_input(kind, fields)
         if typing.get_origin(kind) is typing.Annotated:
             return self._read_annotated(kind, raw)
@@ -312,8 +316,12 @@ class _Reader(msgspec.Struct, frozen=True):
     def _read_input(self, kind: Any, fields: dict[str, Raw]) -> Any:
         name = msgspec.json.decode(fields[INPUT], type=str)
         sent_type = Any if name == _PLAIN_INPUT else INPUT_TYPES.get(name, kind)
-        value = _READER.read(sent_type, fields.get(VALUE, b"null"))
-        return pydantic_reader(kind, from_json=False)(value) if self.validates else value
+        raw = bytes(fields.get(VALUE, b"null"))
+        value = None if raw == b"null" else _READER.read(sent_type, raw)
+        try:
+            return pydantic_reader(kind, from_json=False)(value) if self.validates else value
+        except (TypeError, AttributeError):  # The validator takes only the JSON.
+            return self.read(kind, raw)
 
     def _read_annotated(self, kind: Any, raw: bytes) -> Any:
         inner, rules = self._split_rules(kind)

@@ -83,6 +83,7 @@ class InputMarker:
             items = enumerate(zip(value, markers.split_array(raw), strict=True))
             return Raw(json.encode([part(item, arrays[0], i, text) for i, (item, text) in items]))
         if isinstance(value, Mapping) and len(objects) == 1:
+            self._check_keys(value, types.key_type(objects[0]), raw, path)
             pairs = zip(value.values(), markers.split_object(raw).items(), strict=True)
             return Raw(
                 json.encode({k: part(item, objects[0], k, text) for item, (k, text) in pairs})
@@ -95,6 +96,13 @@ class InputMarker:
                     fields[key] = part(getattr(value, name, None), record, name, fields[key])
             return Raw(json.encode(fields))
         return raw
+
+    def _check_keys(self, value: Mapping[Any, Any], kind: Any, raw: Raw, path: str) -> None:
+        """A key is a string in JSON, so it has no room for a marker."""
+        for key, text in zip(value, markers.split_object(raw), strict=True):
+            quoted = Raw(json.encode(text))
+            if self._mark(key, kind, quoted, path) != quoted:
+                self.lost = self.lost or _MISREAD._replace(path=path, fix="Use str keys")
 
     def _fitting_json(self, value: Any, kind: Any, raw: Raw) -> Raw | None:
         """Returns the JSON that gives what the value itself gives, or None if there is none."""

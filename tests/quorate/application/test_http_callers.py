@@ -191,6 +191,27 @@ def test_a_wrong_path_is_refused(path: str) -> None:
         manifest_of(other, None)
 
 
+@pytest.mark.parametrize("key", [Argument("account"), lambda account: account])
+@pytest.mark.parametrize("default", ["main", Field(default="main")])
+def test_a_default_gives_the_key_in_python(key: Any, default: Any) -> None:
+    def among(number: int, account: str | None = default) -> None: ...
+    def alone(account: str = default) -> None: ...
+
+    declare = Scheduler(name="other").task(keys={"account": key})
+    task = declare(among)
+    assert task.job(1).keys == declare(alone).job().keys == {"account": "main"}
+    assert task.job(1, "side").keys == {"account": "side"}
+    assert task.job(1, None).keys is None
+
+
+def test_a_missing_extra_keyword_causes_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    @Scheduler(name="other").task(keys={"account": Argument("acount")})
+    def sync(**fields: str) -> None: ...
+
+    assert sync.job(account="main").keys is None
+    assert "no argument `acount`" in caplog.text
+
+
 async def test_an_older_cluster_gets_no_paths() -> None:
     async def send(request: VersionRequest) -> bytes:
         options = b"".join(task.options for task in request.manifest.tasks.values())

@@ -229,6 +229,68 @@ def test_a_model_whose_validator_would_misread_the_json_is_refused() -> None:
             run(pay, value)
 
 
+def test_a_key_that_a_validator_would_misread_is_refused() -> None:
+    def count(prices: dict[Price, int]) -> str:
+        return repr(prices)
+
+    assert run(count, {"12,50": 1}) == repr({PRICE: 1})
+    with pytest.raises(PayloadInvalid, match="would reach a validator"):
+        run(count, {PRICE: 1})
+
+
+@pytest.mark.parametrize(
+    ("returns", "value", "kind", "expected"),
+    [
+        (Decimal, PRICE, Price, PRICE),
+        (str, "12,50", Price, PRICE),
+        (Decimal | None, PRICE, Price | None, PRICE),
+        (Decimal | None, None, Price | None, None),
+        (list[Decimal], [PRICE], list[Price], [PRICE]),
+        (dict[Decimal, int], {PRICE: 1}, dict[Price, int], {PRICE: 1}),
+        (Decimal, PRICE, before(Decimal, lambda text: text.strip()), PRICE),
+    ],
+)
+def test_a_validator_sees_the_result_of_an_earlier_step(
+    returns: Any, value: Any, kind: Any, expected: Any
+) -> None:
+    app = Scheduler(NOWHERE, name="shop")
+    seen = []
+
+    def first() -> returns:
+        return value
+
+    def several() -> list[returns]:
+        return [value]
+
+    def alone(price: kind) -> None:
+        seen.append(price)
+
+    def named(first: kind, other: int = 0) -> None:
+        seen.append(first)
+
+    def item(price: kind) -> None:
+        seen.append(price)
+
+    def gathered(prices: list[kind]) -> None:
+        seen.extend(prices)
+
+    flow = app.workflow("flow")
+    step = flow.task()(first)
+    flow.task(after=step)(alone)
+    flow.task(after=step)(named)
+    flow.task(each=flow.task()(several))(item)
+    source = app.task()(first)
+    chains = [
+        app.chain(source, app.task()(alone)),
+        app.chain(source.job(), app.task()(named)),
+        app.chain(app.group(source, source), app.task()(gathered)),
+    ]
+    with eager(app):
+        for each in (*chains, flow):
+            each.submit_sync().result()
+    assert seen == [expected] * 7
+
+
 # -- results ---------------------------------------------------------------------------------------
 
 
@@ -254,6 +316,22 @@ def test_a_result_without_a_type_arrives_as_its_json(kind: Any, value: Any, expe
 
     assert run(lambda: value) == expected
     assert run(nested) == {"part": expected}
+
+
+@pytest.mark.parametrize("value", [{7: 20}, PRICE, b"a", (1, 2)])
+def test_eager_refuses_a_changed_result_that_feeds_another_job(value: Any) -> None:
+    first = task_of(lambda: value)
+    app = first.app
+
+    @app.task()
+    async def parent(ctx: Context) -> None:
+        await ctx.call("first", first)
+
+    with eager(app) as jobs:
+        app.chain(first, app.task("second")(lambda got: None)).submit_sync()
+        parent.submit_sync()
+        first.submit_sync()
+        assert [job.status for job in jobs if job.name == "task"] == ["failed"] * 2 + ["completed"]
 
 
 def test_a_result_fails_if_it_has_no_json_or_breaks_its_annotation() -> None:

@@ -185,9 +185,6 @@ def test_a_change_warns_once_and_is_refused_when_strict(
         send(route, kind, value, strict=False)
     assert caplog.text.count("makes this an error") == 1
     assert "hunter2" not in caplog.text
-    if route == "result" and kind in (Any, dict[str, Any]):  # The caller gets the JSON.
-        assert send(route, kind, value, strict=True) == send(route, kind, value, strict=False)
-        return
     with pytest.raises((NonRetryable, JobFailed), match=message.replace("$", r"\$")):
         send(route, kind, value, strict=True)
 

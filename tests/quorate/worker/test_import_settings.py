@@ -181,6 +181,20 @@ async def test_basic_config_leaves_a_json_log_intact(
     assert sum("paid" in json.loads(line)["message"] for line in lines) == 2
 
 
+@pytest.mark.real
+async def test_dict_config_leaves_the_loggers_of_the_worker_enabled(
+    observed: ObservedNode, start_process: StartProcess
+) -> None:
+    set_up = "import logging.config; logging.config.dictConfig({'version': 1})"
+    source = LOGGING_APP.replace("logging.basicConfig(OPTIONS)", set_up)
+    source = source.replace('"ignored"', '"%(message)s"').replace("audit", "quorate.worker")
+    worker = await start_process(source)
+    for task in ("thread", "process"):
+        await observed.finished(await observed.add(task, task))
+    worker.terminate()
+    assert (await ended(worker)).count("paid in a") == 2
+
+
 GUARDED_APP = """
 import logging
 from quorate import Scheduler

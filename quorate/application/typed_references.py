@@ -1,0 +1,49 @@
+"""Lets a parameter's validator see the result of an earlier step in its annotated type.
+
+The cluster replaces a reference with the result's JSON, so the marker goes around the reference.
+See also `clients/values/validator_inputs.py`.
+"""
+
+from __future__ import annotations
+
+import typing
+from typing import TYPE_CHECKING, Any
+
+from ..clients.strict_mode import warn_once
+from ..clients.values import markers
+from ..clients.values.codec import names_only_json
+from ..clients.values.type_structure import has_record, members_of
+from ..wire.compatibility import PARAMETER_CONSTRAINTS
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from .tasks import Task
+
+
+def typed_reference(task: Task[Any], name: str, reference: Any, sent: Callable[[], Any]) -> Any:
+    """Returns what the parameter `name` must get in place of `reference`. `sent` gives the type of
+    the result, and is called only if the parameter has such a validator."""
+    kind = next((each.annotation for each in task.signature().parameters if each.name == name), Any)
+    if not (PARAMETER_CONSTRAINTS.applies_to(task.app._mode) and markers.contains_input_rule(kind)):
+        return reference
+    returns = sent()
+    if returns is Any or names_only_json(returns):
+        return reference
+    members = [each for each in members_of(returns) if each is not type(None)]
+    for type_name, cls in markers.INPUT_TYPES.items():
+        if members == [cls]:
+            return {markers.INPUT: type_name, markers.VALUE: reference}
+    expected = members_of(typing.get_type_hints(task.function).get(name, Any))
+    if all(each in expected for each in members) and not has_record(kind):
+        return {markers.INPUT: "", markers.VALUE: reference}
+    warn_once(
+        f"a validator of the parameter {name} of task {task.name} sees the result of an earlier "
+        "step as JSON, such as a string for a Decimal. Make sure that it reads this JSON correctly",
+        once_per=(__name__, task.name, name),
+    )
+    return reference
+
+
+def result_type(task: Task[Any] | None) -> Any:
+    return Any if task is None else task.signature().returns

@@ -1,0 +1,55 @@
+"""A result that JSON changes fails its job only if another job would receive that result."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from quorate import Context, QuorateError, Scheduler, Worker
+from quorate.testing import local_node
+
+pytestmark = pytest.mark.real
+
+app = Scheduler(name="shop")
+
+
+@app.task()
+async def discounts(number=0):
+    return {7: 20}
+
+
+@app.task(kind="process")
+def discounts_in_process(number=0):
+    return {7: 20}
+
+
+@app.task()
+async def bill(found=None):
+    pass
+
+
+@app.task()
+async def parent(ctx: Context, name: str) -> None:
+    await ctx.call("discounts", app.tasks[name])
+
+
+@pytest.mark.parametrize(
+    ("task", "protocol"),
+    [(discounts, "stream"), (discounts, "poll"), (discounts_in_process, "stream")],
+)
+async def test_only_a_consumed_result_must_survive_json(task: Any, protocol: Any) -> None:
+    async with local_node() as url:
+        app.use_nodes([url])
+        plain = await task.submit_many(range(20))
+        followed = await task.submit_many(range(20), on_success=bill.job())
+        async with Worker(app, protocol=protocol, slots=64, processes=1), asyncio.timeout(90):
+            assert [await job.result() for job in plain] == [{"7": 20}] * 20
+            last = await app.chain(task.job(0), task.job(1)).submit()
+            assert await last.result() == {"7": 20}
+            chain = await app.chain(task, bill).submit()
+            for each in (*followed, chain, await parent.submit(task.name)):
+                with pytest.raises(QuorateError, match="has int keys"):
+                    await each.result()
+        await app.close()
