@@ -116,6 +116,7 @@ class Context(DurableMethods):
         "_earlier_checkpoint",
         "_feeds_job",
         "_function",
+        "_has_read_public_id",
         "_log",
         "_logger",
         "_port",
@@ -179,6 +180,7 @@ class Context(DurableMethods):
         self.stop_reason: StopReason | None = None
         # The job was cancelled, but its function keeps the attempt to run its clean-up steps.
         self.is_cleaning_up = False
+        self._has_read_public_id = False  # Later steps may use it as their idempotency key.
         self.has_saved_step = False  # Whether the attempt saved a step before it was stopped.
         self.has_returned = False  # The function has returned in time, and has left processes.
         self.has_sent = False  # Whether the attempt may have sent stream chunks.
@@ -219,6 +221,7 @@ class Context(DurableMethods):
                 "nodes, and run `quorate cluster upgrade`",
                 code="feature_level",
             )
+        self._has_read_public_id = True
         return public_id
 
     def find_public_id(self) -> str | None:

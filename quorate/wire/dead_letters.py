@@ -105,7 +105,8 @@ class DeadAnswer(Answer):
     """The result of a replay or purge of `count` jobs. If `more` is true, send the request again
     with `next_cursor`. `POST /v1/undo/{undo}` reverts the operation within an hour.
     `repeating` counts the durable functions whose completed steps run again, with their old
-    idempotency keys, because their payload has changed."""
+    idempotency keys, because their payload has changed. `unrecorded_keys` counts those that repeat
+    a call whose keys the cluster has not recorded, and so may repeat its effects."""
 
     count: int = 0
     more: bool = False
@@ -113,6 +114,7 @@ class DeadAnswer(Answer):
     undo: str | None = None
     next_cursor: str | None = None
     repeating: int = 0
+    unrecorded_keys: int = 0
 
 
 class FailureGroup(Answer):

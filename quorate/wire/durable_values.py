@@ -67,6 +67,8 @@ RANDOM_RESULT = 1  # It is a random value.
 # Its step has an undo, follows a random value, and has not read its step key. On the result of an
 # undo, it says that the step followed a random value, and ran before it had that undo.
 KEYLESS_RESULT = 2
+NO_KEY_READ = 3  # Its step has not read its step key, and the job has not read its public id.
+KEY_READ = 4
 
 
 class RetryState(msgspec.Struct):

@@ -35,7 +35,7 @@ EPOCH, MILLISECOND = datetime.fromtimestamp(0, UTC), timedelta(milliseconds=1)
 
 Opened = tuple[StepsAnswer | None, bool]
 Beginning = tuple[tuple[int, int] | tuple[int, int, str, bool], asyncio.Future[Opened]]
-Item = tuple[int, int, int, bytes, bytes, int, int]
+Item = tuple[int, int, int, bytes, bytes, int, int, int]
 
 
 class PendingMove(Struct):
@@ -113,7 +113,7 @@ class StepOutbox:
             job_id, attempt = store.key
             while store.waiting:
                 move = store.waiting[0][0]
-                is_plain = move.kind == "completed" and not (move.is_shown or move.known)
+                is_plain = move.kind == "completed" and not move.is_shown
                 if not (is_plain and isinstance(move.value, Raw)):
                     break  # This move goes by HTTP.
                 result = bytes(move.value)
@@ -121,9 +121,8 @@ class StepOutbox:
                     break
                 pending_moves.append(store.take())
                 took_ms = round(move.seconds * 1000)
-                items.append(
-                    (job_id, attempt, store.number, move.name, result, move.began, took_ms)
-                )
+                identity = job_id, attempt, store.number
+                items.append((*identity, move.name, result, move.began, took_ms, move.known))
                 size += len(move.name) + len(result)
                 if len(items) == STEPS_AT_ONCE or size > FRAME_BYTES_MAX:
                     yield self._frame(next_number(), pending_moves, items)

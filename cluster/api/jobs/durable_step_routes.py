@@ -64,7 +64,7 @@ from cluster.machine.durable.steps_kept_on_retry import (
     is_completed_undo,
     is_key_use,
     is_lasting,
-    records_before_second_step,
+    records_before_compensation,
 )
 from cluster.machine.feature_level_support import LEVEL_10
 from cluster.machine.jobs import lifecycle, wait_reasons
@@ -80,8 +80,11 @@ from quorate.wire.durable_values import (
     ADDED,
     ARGUMENTS,
     DECISIONS,
+    KEY_READ,
     KEY_USED,
     KEYLESS_RESULT,
+    NO_KEY_READ,
+    RANDOM_RESULT,
     RENAMED,
     SKIPPED,
 )
@@ -114,6 +117,12 @@ KIND_AND_STATUS = {
 }
 AFTER_LAST_RECORD = wire.RECORDS_MAX + 2  # higher than any record number
 # The marks of records, by the reserved last part of their names.
+MARKS_OF_RESULTS = {
+    RANDOM_RESULT: records.RANDOM_MARK,
+    KEYLESS_RESULT: records.KEYLESS_MARK,
+    NO_KEY_READ: records.NO_KEY_READ_MARK,
+    KEY_READ: records.KEY_READ_MARK,
+}
 MARKS = {
     wire.UNDO: records.UNDO_MARK,
     **dict.fromkeys((wire.UNDOING, wire.ERROR_OUTSIDE_STEPS, *DECISIONS), records.ENDING_MARK),
@@ -335,21 +344,23 @@ def _operation_of(
         pause_ms = _pause_ms(retry, move.known) if move.pause is None else to_ms(move.pause)
     record = Record(name, KINDS[move.kind], value, move.began, now_ms + pause_ms, took_ms)
     if services.raft.feature_level >= LEVEL_14:
-        record = replace(record, event_number=mark_of(name, services.raft.feature_level))
-    if move.kind == "completed" and move.known and services.raft.feature_level >= LEVEL_15:
-        record = replace(record, event_number=_mark_of_result(record, move.known))
+        known = move.known if move.kind == "completed" else 0
+        record = replace(record, event_number=mark_of(name, services.raft.feature_level, known))
     return Save(*move_identity, record), pause_ms
 
 
-def _mark_of_result(record: Record, known: int) -> int:
-    if known != KEYLESS_RESULT:
-        return records.RANDOM_MARK
-    return records.KEYLESS_UNDO_MARK if is_completed_undo(record) else records.KEYLESS_MARK
+def mark_of(name: bytes, level: int, known: int = 0) -> int:
+    """`known` is what the worker reports about a result, such as `RANDOM_RESULT`."""
+    is_reserved = b')"' in name  # Every reserved name is in parentheses.
+    mark = _mark_of_name(name, level) if is_reserved else 0
+    if level < LEVEL_15:
+        return mark
+    if mark == records.UNDO_MARK and known == KEYLESS_RESULT:
+        return records.KEYLESS_UNDO_MARK
+    return mark or MARKS_OF_RESULTS.get(known, 0)
 
 
-def mark_of(name: bytes, level: int) -> int:
-    if b')"' not in name:  # Every reserved name is in parentheses.
-        return 0
+def _mark_of_name(name: bytes, level: int) -> int:
     parts = decode_step_name(name)
     last = parts[-1] if isinstance(parts, list) and parts else parts
     if level >= LEVEL_15 and (last in (RENAMED, SKIPPED) or parts == [ARGUMENTS, ADDED]):
@@ -475,7 +486,11 @@ def _steps_answer(
         has_known_origin=has_known_origin(state, view.id) if state.has_strict_defaults else UNSET,
         has_new_payload=repair.keeps_steps is not None,
         payload_release=repair.payload_release,
-        checked_after=records_before_second_step(row) if repair.may_have_compensated else None,
+        checked_after=(
+            records_before_compensation(row, keeps_steps=bool(repair.keeps_steps))
+            if repair.may_have_compensated
+            else None
+        ),
         cancelled_waits=[
             replace(each, status="cancelled", ended_at=each.due_at, due_at=None, due_seconds=None)
             for each in _wait_views(row.cancelled_waits if is_last else (), now_ms)

@@ -76,8 +76,8 @@ MESSAGES: dict[Cause, str] = {
         "`quorate jobs clone {retried} --payload JSON`."
     ),
     "completed_call": (
-        "The call {name!r} of job {job} has completed. With another payload it would run as a new "
-        "job, which could repeat its effects with other keys, or skip compensated work. To "
+        "The call {name!r} of job {job} has used an idempotency key or has an undo. As a new "
+        "job, it could repeat its effects with other keys, or skip compensated work. To "
         "keep its result, add `--keep-steps` (`keep_steps` in the API). If the completed calls are "
         "safe to repeat and nothing was compensated, add `--failed-steps force` instead."
     ),

@@ -29,7 +29,7 @@ from cluster.api.undo.begin_undoable_operation import RIGHTS_BY_ACTION, is_visib
 from cluster.machine.command_results import Rejected
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage.bulk_request_costs import restore_cost
-from cluster.machine.undo.before_image import BeforeImage, ids_in
+from cluster.machine.undo.before_image import BeforeImage, ids_in, interrupted_calls
 from cluster.machine.undo.deleted_schedules import decode_schedule
 from cluster.machine.undo.job_restoration import is_dry_run_reliable, predict_unrestorable
 from cluster.machine.undo.log import Undo, UndoEntry, UndoLog, UndoPage
@@ -251,11 +251,15 @@ async def _undo_page(call: ApiRequest[TakeBackRequest, Query], page: UndoPage) -
 async def _completed_dependencies(
     call: ApiRequest[TakeBackRequest, Query], before_image: BeforeImage
 ) -> list[int]:
-    """Returns the dependencies of these jobs that have completed since. Only the history has them,
-    and a node that joined recently must ask its peers."""
+    """Returns the dependencies and interrupted calls of these jobs that have completed since. Only
+    the history has them, and a node that joined recently must ask its peers."""
     services = call.services
     live, completed, missing = services.raft.state.tables.jobs, list[int](), list[str]()
-    for job_id in sorted({i for row in before_image.waits for i in row.open if i not in live}):
+    dependencies = {i for row in before_image.waits for i in row.open}
+    calls = {i for row in before_image.functions for i in interrupted_calls(row).values()}
+    ended = [i for i in sorted(dependencies | calls) if i not in live]
+    completed += sorted(calls.difference(ended, dependencies))  # They may yet complete.
+    for job_id in ended:
         try:
             view = await find_job(services, job_id)
         except NotInLocalHistoryError:

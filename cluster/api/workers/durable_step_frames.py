@@ -98,7 +98,7 @@ def _save(
     moves = []
     for item in frame.items:
         name, result = output_as_json(item.name), output_as_json(item.result)
-        mark = mark_of(name, services.raft.feature_level) if has_marks else 0
+        mark = mark_of(name, services.raft.feature_level, item.known) if has_marks else 0
         record = Record(name, COMPLETED, result, item.began, now_ms, item.took_ms, 0, "", mark)
         moves.append(Save(item.job_id, item.attempt, item.number, record))
 

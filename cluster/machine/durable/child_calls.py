@@ -31,7 +31,7 @@ from cluster.machine.durable.child_call_table import (
     with_payload_digest,
 )
 from cluster.machine.durable.cleanup_on_cancel import ask_to_stop, begin_clean_up, must_finish
-from cluster.machine.durable.key_seeds import inherit_public_id, remember_call
+from cluster.machine.durable.key_seeds import inherit_keys, remember_call
 from cluster.machine.durable.resumed_calls import follow_rename, outcome_of, resume_call
 from cluster.machine.durable.step_journal import (
     ENDED,
@@ -121,7 +121,7 @@ def call_child(
     )
     is_named = state.level >= LEVEL_14 and tables[WorkerVersions].find(job.worker_id) is not None
     called = Called(wait, is_own, undo, is_named=is_named, must_finish=move.must_finish)
-    tables.callers.add(job.id, child_id, inherit_public_id(row, called))
+    tables.callers.add(job.id, child_id, inherit_keys(state, row, called))
     if not is_own:
         _adopt(state, job.id, child_id, effects)
         raise_priority(state, [child_id], job.spec_row.spec.priority, effects)
@@ -197,11 +197,13 @@ def _save_outcome(state: State, row: Caller, job: Job, outcome: bytes, effects: 
     if function is None:
         return
     waits = [wait for wait in function.waits if wait.awaited_job == job.id]
-    is_needed = (called.is_named or called.public_job) and (waits or called.has_failed)
+    is_needed = waits or called.has_failed
     if state.level >= LEVEL_15 and (kind == ENDED or is_needed):
         ended = (each for child, each in reversed(effects.functions_ended) if child.id == job.id)
         child_function = durable_functions(state).find(job.id) or next(ended, None)
-        if called.is_own:
+        is_unsettled = child_function is None or child_function.has_used_key()
+        keeps_keys = kind == ENDED or called.is_named or called.public_job or is_unsettled
+        if called.is_own and keeps_keys:
             remember_call(function, called, job, child_function)
     mark = called.mark_of_result(state.level) if kind == ENDED else 0
     for wait in waits:
@@ -336,7 +338,7 @@ def _cancel(state: State, row: Caller, job_id: int, caller_outcome: str, effects
     reason = f"job {row.job_id}, which called it, {caller_outcome}"
     if job is not None and function is not None and state.level >= LEVEL_14:
         _note_half_done(state, function, called)
-        may_compensate = may_need_undo or job_id in state.tables.functions.by_job
+        may_compensate = may_need_undo or (job.attempt and job_id in state.tables.functions.by_job)
         if function.call_seeds and may_compensate:
             function.call_seeds.pop(called.wait.stable_name, None)
     if job is not None and not begin_clean_up(state, job, reason, effects):

@@ -1,9 +1,9 @@
 """Derives the idempotency keys of a function's steps from the origin of its job.
 
 A failover between regions may lose a job. Its caller, workflow or schedule then creates it again
-with another id, so the keys must not depend on that id. A call also keeps its seed and its
-public id when its caller repeats it, unless the call was undone or compensated for, or a user has
-asked for new keys.
+with another id, so the keys must not depend on that id. A call also keeps its seed, its public
+id, its random values and its defaults when its caller repeats it, unless the call was undone or
+compensated for, or a user has asked for new keys.
 
 Workers of earlier releases ignore the seed. So only the jobs of a named application get one, and
 only if no earlier release can have begun their first step.
@@ -11,7 +11,9 @@ only if no earlier release can have begun their first step.
 
 from __future__ import annotations
 
+import re
 from hashlib import blake2b
+from itertools import dropwhile
 
 from msgspec import msgpack
 from msgspec.structs import replace
@@ -23,16 +25,21 @@ from cluster.machine.durable.step_journal import (
     ENDED,
     ENDING_MARK,
     FAILED,
-    JOB_UNSUCCESSFUL,
+    KEY_READ_MARK,
     CallSeed,
     Function,
+    Inheritance,
     Repair,
 )
 from cluster.machine.durable.steps_kept_on_retry import (
+    calls_without_seeds,
     is_failure,
+    is_keyless,
     is_lasting,
     is_random,
     is_undo,
+    is_work,
+    records_before_first_key,
     records_before_last_step,
 )
 from cluster.machine.jobs import lifecycle
@@ -46,7 +53,9 @@ from quorate.wire.durable import default_key_seed
 Origin = tuple[object, ...]
 
 NESTED_BYTES_MAX = 256 << 10  # for all calls of one function
-NESTED_SEEDS = msgpack.Decoder(dict[bytes, CallSeed])
+INHERITANCE = msgpack.Decoder(Inheritance)
+JOB_ID = re.compile(rb'\{"id":"(\d+)"')  # The beginning of an encoded `JobEnd`.
+JOB_ID_BYTES = 32
 
 
 def seed_of(origin: Origin) -> str:
@@ -62,83 +71,121 @@ def set_key_seeds(state: State, job: Job, row: Function, watchers: list[JobWatch
     """Give a running job that has no journal yet its seed, unless its id has to do."""
     if (known := _take_repeated_call(state, job, watchers)) and known.seed:
         row.key_seed = known.seed
-        row.call_seeds = NESTED_SEEDS.decode(known.nested) if known.nested else None
-    elif _is_of_named_application(state, job) and (origin := _origin_of(state, job, watchers)):
+        if known.earlier is not None and _was_named(state, job, known.earlier[0]):
+            row.key_seed = known.earlier[1]
+        if known.inheritance:
+            row.call_seeds = INHERITANCE.decode(known.inheritance).call_seeds or None
+    elif _was_named(state, job, job.created_ms) and (origin := _origin_of(state, job, watchers)):
         row.key_seed = seed_of(origin)
 
 
-def inherit_public_id(caller: Function, called: Called) -> Called:
-    """Return a new call with the public id of the call that it repeats, if there is one."""
+def inherit_keys(state: State, caller: Function, called: Called) -> Called:
+    """If a new call repeats another, give it that call's public id and lasting records."""
     seeds = caller.call_seeds or {}
     known = seeds.get(called.wait.stable_name)
     if known is None or not called.is_own:
         return called
-    next_job = known.public_job if called.undo is None else 0  # An undo would spend the id.
-    seeds[called.wait.stable_name] = CallSeed(called.wait.name, known.seed, known.nested, next_job)
-    return replace(called, public_job=known.public_job)
+    public_job = 0 if known.undoable_job else known.public_job
+    next_job = public_job if called.undo is None else 0  # An undo would spend the id.
+    seeds[called.wait.stable_name] = CallSeed(
+        called.wait.name, known.seed, known.inheritance, next_job, earlier=known.earlier
+    )
+    if known.inheritance:
+        job = state.tables.jobs[called.wait.awaited_job]
+        _start_journal(state, job, INHERITANCE.decode(known.inheritance))
+    return replace(called, public_job=public_job)
+
+
+def _start_journal(state: State, job: Job, inheritance: Inheritance) -> None:
+    """The job starts as if it had been retried with another payload."""
+    if not inheritance.records or inheritance.task != job.spec_row.spec.name:
+        return
+    table = state.tables.functions
+    row = table.by_job[job.id] = table.new(job)
+    table.put_records(row, inheritance.records)
+    row.repair = Repair(unchecked=(0, len(row.records)), payload_release="", keeps_steps=False)
 
 
 def remember_call(caller: Function, called: Called, job: Job, function: Function | None) -> None:
-    """Keep the keys of an ended call for a job that repeats it, unless the function may have
-    compensated for its work. A call whose undo is still to come does not share its public id."""
-    wait = called.wait
+    """Keep the keys of an ended call for a job that repeats it, unless the call has failed and may
+    have compensated for its work."""
+    name = called.wait.stable_name
     has_completed = job.state == lifecycle.COMPLETED
-    if function is None and not has_completed:
+    seeds = caller.call_seeds = caller.call_seeds or {}
+    if function is None or not job.attempt:
+        known = seeds.get(name) or CallSeed(called.wait.name)
+    elif has_completed or not _may_have_compensated(function):
+        seeds.pop(name, None)
+        known = _seed_of_function(caller, called.wait.name, job, function)
+    else:
+        seeds.pop(name, None)
         return
-    public_job = called.public_job
-    if has_completed:
-        public_job = (public_job or job.id) if called.undo is None else 0
-    is_repeatable = has_completed and called.undo is None
-    caller.call_seeds = caller.call_seeds or {}
-    if function is None:
-        known = caller.call_seeds.get(wait.stable_name) or CallSeed(wait.name, "")
-        known = replace(known, public_job=public_job, is_repeatable=is_repeatable)
-        caller.call_seeds[wait.stable_name] = known
-        return
-    if not has_completed and _may_have_compensated(function):
-        caller.call_seeds.pop(wait.stable_name, None)
-        return
-    seed = function.key_seed or default_key_seed(job.id, job.created_ms)
-    nested = _nested_seeds(job, function, seed)
-    if nested:
-        used_bytes = sum([len(each.nested) for each in caller.call_seeds.values() if each.nested])
-        if used_bytes + len(nested) > NESTED_BYTES_MAX:
-            nested = None
-    is_repeatable = is_repeatable and nested is not None and _is_repeatable(function)
-    known = CallSeed(wait.name, seed, nested, public_job, is_repeatable)
-    caller.call_seeds[wait.stable_name] = known
+    undoable_job = job.id if has_completed and called.undo is not None else 0
+    seeds[name] = replace(known, public_job=called.public_job or job.id, undoable_job=undoable_job)
 
 
-def _is_repeatable(function: Function) -> bool:
-    """Another job would draw other random values, also for the defaults of its arguments."""
-    if function.repair is not None and (function.repair.key_round or function.repair.call_undos):
-        return False
-    calls = function.repeatable_calls()
-    for record in function.records:
-        if is_random(record) or is_lasting(record) or is_undo(record):
-            return False
-        if record.kind == JOB_UNSUCCESSFUL or (record.kind == ENDED and record.name not in calls):
-            return False
-    return not any(map(is_failure, function.records[: records_before_last_step(function)]))
-
-
-def _nested_seeds(job: Job, function: Function, seed: str) -> bytes | None:
-    """Return `CallSeed.nested`. It leaves out the seeds that another job would derive again."""
+def _seed_of_function(caller: Function, name: bytes, job: Job, function: Function) -> CallSeed:
+    """A retry from a step, an undo and `BeginAgain` give a function keys that no other job gets."""
     repair = function.repair or Repair()
-    if repair.earlier_rounds:  # A retry from a step has renewed the keys.
-        return None
-    renewals = repair.key_round or 0
-    successor = Function(job.id, key_seed=seed)
-    needed = {}
-    for name, known in (function.call_seeds or {}).items():
-        if known.nested is None:
-            return None
-        is_recorded = known.nested or known.public_job
-        if is_recorded or known.seed != seed_of(call_origin(job, successor, name, renewals)):
-            needed[name] = known
-    if not needed:
+    has_lost_keys = bool(repair.key_round) or any(map(is_undo, function.records))
+    inheritance = b"" if repair.key_round else _inheritance(job, function)
+    if inheritance:
+        used_bytes = sum([len(each.inheritance) for each in (caller.call_seeds or {}).values()])
+        if used_bytes + len(inheritance) > NESTED_BYTES_MAX:
+            inheritance = b""
+            has_lost_keys = True
+    seed = function.key_seed or default_key_seed(job.id, job.created_ms)
+    if is_keyless(function):  # Only a step reports whether the job has read its public id.
+        has_steps = any(each.is_result for each in function.records)
+        return CallSeed(name, seed, inheritance, is_keyless=has_steps and not has_lost_keys)
+    return CallSeed(
+        name, seed, inheritance, needs_choice=has_lost_keys or _may_have_spent_key(function)
+    )
+
+
+def _inheritance(job: Job, function: Function) -> bytes:
+    records = tuple(
+        replace(each, value=bytes(each.value), began=0, attempt=0)
+        for each in function.records
+        if is_random(each) or is_lasting(each)
+    )
+    calls = (function.call_seeds or {}).items()
+    seeds = {name: replace(each, undoable_job=0) for name, each in calls}  # Its undos never run.
+    if not (records or seeds):
         return b""
-    return None if renewals else msgpack.encode(needed)  # `BeginAgain` drops all call seeds.
+    return msgpack.encode(Inheritance(job.spec_row.spec.name, records, seeds))
+
+
+def _may_have_spent_key(function: Function) -> bool:
+    """Return whether a step may have compensated for work with a key: it has followed a step that
+    read its key, or a failure after any possible key."""
+    if any(each.needs_choice for each in (function.call_seeds or {}).values()):
+        return True
+    followed = function.records[
+        records_before_first_key(function) : records_before_last_step(function)
+    ]
+    results = [each for each in function.records if each.is_result]
+    if any(each.event_number == KEY_READ_MARK for each in results[:-1]):
+        return True
+    return any(map(is_failure, dropwhile(lambda each: not is_work(each), followed)))
+
+
+def recover_call_seeds(caller: Job, row: Function) -> None:
+    """Derive the keys of `calls_without_seeds` from their records, which have the id of the job
+    and the time of its creation."""
+    repair = row.repair or Repair()
+    kept = {each.name for each in row.records[: repair.kept_count]}
+    for record in calls_without_seeds(row):
+        if found := JOB_ID.match(bytes(record.value[:JOB_ID_BYTES])):
+            job_id = int(found[1])
+            created_ms = record.at_ms - record.took_ms
+            restarts = (repair.key_round or 0) if record.name in kept else row.restarts
+            named_seed = seed_of(call_origin(caller, row, record.name, restarts))
+            seed = default_key_seed(job_id, created_ms)
+            row.call_seeds = row.call_seeds or {}
+            row.call_seeds[record.name] = CallSeed(
+                record.name, seed, public_job=job_id, earlier=(created_ms, named_seed)
+            )
 
 
 def _may_have_compensated(function: Function) -> bool:
@@ -189,8 +236,8 @@ def _origin_of_run(state: State, schedule_id: str, run_id: int, nominal_ms: int)
     return schedule_id, row.created_ms, nominal_ms, run.backfill_id, run.count
 
 
-def _is_of_named_application(state: State, job: Job) -> bool:
-    return any(at_ms <= job.created_ms for at_ms in _deploy_times(state, job))
+def _was_named(state: State, job: Job, when_ms: int) -> bool:
+    return any(at_ms <= when_ms for at_ms in _deploy_times(state, job))
 
 
 def _deploy_times(state: State, job: Job) -> list[int]:

@@ -65,6 +65,7 @@ RESOURCE_TYPE = ResourceType(
             "Repair.payload_release",
             "Repair.may_have_compensated",
             "Repair.keeps_steps",
+            "Repair.keyless_count",
             "Repeated.kept",
         ),
     },

@@ -27,6 +27,7 @@ from cluster.machine.durable.steps_kept_on_retry import (
     REFUSE,
     REPEAT,
     has_unfinished_undo,
+    is_keyless,
     is_lasting,
 )
 from cluster.machine.durable.wakeups import durable_functions, end_wait
@@ -113,7 +114,9 @@ def resume_call(state: State, row: Function, move: Call, spec: JobSpec, effects:
         _set_time_limits(state, job_id, move)
         return True
     if letter is not None and (
-        child is None or not (is_same or would_repeat_effects(state, child))
+        child is None
+        or not (is_same or would_repeat_effects(state, child))
+        or _starts_afresh(state, row, child)
     ):
         tables.callers.remove(caller, job_id)
         return False
@@ -149,6 +152,12 @@ def resume_call(state: State, row: Function, move: Call, spec: JobSpec, effects:
         if not called.needs_undo:
             tables.callers.remove(caller, job_id)
     return True
+
+
+def _starts_afresh(state: State, caller: Function, child: Function) -> bool:
+    """If the caller repeats all its work, a new job may replace a function that has used no key."""
+    reruns = caller.repair is not None and caller.repair.keeps_steps is False
+    return reruns and is_keyless(child) and obstacle_of_child(state, child) is not None
 
 
 def _set_side_data(state: State, job_id: int, move: Call) -> None:

@@ -30,10 +30,13 @@ from cluster.machine.durable.steps_kept_on_retry import (
     is_completed_undo,
     is_failure,
     is_key_use,
+    is_keyless,
     is_random,
     is_repaired,
+    is_standing_call,
     is_undo,
     is_undone,
+    records_before_compensation,
     records_before_last_step,
     spent_random_values,
 )
@@ -130,11 +133,13 @@ def obstacle_to_old_keys(state: State, job_id: int, failed_steps: int) -> RetryO
         return None
     if obstacle := _unfinished_undo(row):  # Only a retry from a step gives it up.
         return obstacle
-    may_be_compensated = failed_steps == REFUSE and _possible_effects(row) > 1
+    may_be_compensated = (
+        failed_steps == REFUSE and _possible_effects(row) > 1 and not is_keyless(row)
+    )
     if may_be_compensated and (obstacle := _possible_compensation(row)):
         return obstacle._replace(cause="old_keys")
     for call, child in _functions_to_continue(state, row, REPEAT):
-        if obstacle := obstacle_of_child(state, child):
+        if not is_keyless(child) and (obstacle := obstacle_of_child(state, child)):
             return obstacle._replace(call=call.name)
     return None
 
@@ -162,10 +167,10 @@ def _doubtful_key(row: Function, keep_count: int | None, reruns: bool) -> RetryO
         return None  # Only the clean-up may run.
     if values := spent_random_values(row, keep_count):
         return RetryObstacle("random_keys", row.job_id, row.records[values[0]].name)
-    repeatable = row.repeatable_calls()
+    seeds = (row.call_seeds or {}).values()
+    doubtful = {each.name for each in seeds if each.needs_choice or each.undoable_job}
     for record in row.records if reruns else ():
-        is_standing_call = record.kind == ENDED and record.attempt and not is_undone(record)
-        if is_standing_call and record.name not in repeatable:
+        if is_standing_call(record) and record.name in doubtful:
             return RetryObstacle("completed_call", row.job_id, record.name)
     return None
 
@@ -185,23 +190,27 @@ def _possible_effects(row: Function) -> int:
     )
 
 
-def obstacle_to_new_payload(state: State, job_id: int, failed_steps: int) -> RetryObstacle | None:
+def obstacle_to_new_payload(
+    state: State, job_id: int, failed_steps: int, reruns: bool
+) -> RetryObstacle | None:
     """Return a step that may have compensated earlier work before the function ended itself. With
     another payload, the function would go on as if that work still stood."""
     row = state.tables.functions.find(job_id)
     if row is None or state.level < LEVEL_15 or failed_steps != REFUSE:
         return None
-    if obstacle := _own_ending(row):
+    if obstacle := _own_ending(row, reruns):
         return obstacle
     for call, child in _functions_to_continue(state, row, REPEAT):
-        if obstacle := _own_ending(child):
+        if obstacle := _own_ending(child, reruns):
             return obstacle._replace(call=call.name)
     return None
 
 
-def _own_ending(row: Function) -> RetryObstacle | None:
+def _own_ending(row: Function, reruns: bool) -> RetryObstacle | None:
     """A function that ends with a failed step has not had the chance to compensate for it. Steps
     that were undone run again with new keys, and a single step has nothing to compensate."""
+    if reruns and records_before_compensation(row, keeps_steps=False) == len(row.records):
+        return None
     steps = [each for each in row.records if not (is_undo(each) or each.is_note)]
     tried = [each for each in steps if each.kind in FAILURE_KINDS and not each.event_number]
     results = [each for each in steps if each.is_result and not is_undone(each)]

@@ -49,7 +49,7 @@ from cluster.machine.durable.step_journal import (
     Save,
     Wait,
 )
-from cluster.machine.durable.steps_kept_on_retry import is_lasting, seed_journal
+from cluster.machine.durable.steps_kept_on_retry import is_lasting, is_random, seed_journal
 from cluster.machine.durable.table import Functions
 from cluster.machine.durable.wakeups import durable_functions, end_wait, next_event, take_event
 from cluster.machine.effects import Effects
@@ -303,10 +303,10 @@ def _declare(state: State, job: Job, row: Function, move: Declare) -> Rejected |
 
 def _inherit_key_seed(state: State, job: Job, row: Function) -> None:
     """Derive the keys of a new function from its caller, workflow or schedule, if it has one.
-    The function may have saved its arguments before its first declaration."""
+    The function may have saved its arguments or inherited records before its first declaration."""
     table = state.tables.functions
-    has_only_arguments = len(row.records) == 1 and is_lasting(row.records[0])
-    is_first = has_only_arguments and not row.restarts and job.id not in table.declarations.by_job
+    is_first = bool(row.records) and not row.restarts and job.id not in table.declarations.by_job
+    is_first = is_first and all(is_lasting(each) or is_random(each) for each in row.records)
     if state.level >= LEVEL_14 and (is_first or job.id not in table.by_job):
         set_key_seeds(state, job, row, state.tables.watched.of(job.id))
 

@@ -64,6 +64,11 @@ UNDOABLE_MARK = 9  # From level 15 on: a call with an undo has completed.
 # and so could not get KEYLESS_MARK.
 KEYLESS_UNDO_MARK = 10
 UNDO_MARKS = (UNDO_MARK, KEYLESS_UNDO_MARK)
+# From level 15 on: whether a completed step had read its key or the job's public id. The workers of
+# earlier releases report neither.
+NO_KEY_READ_MARK = 11
+KEY_READ_MARK = 12
+RESULT_MARKS = (0, KEYLESS_MARK, NO_KEY_READ_MARK, KEY_READ_MARK)
 CALL_TO_REPEAT = b'{"tries":0,"is_call":true}'  # The value of the TRIED record of a call.
 EVENTS_MAX = 20  # event names per wait
 LARGE_VALUE_BYTES = 256  # From this length on, a node keeps the value of a record on disk.
@@ -103,7 +108,7 @@ class Record(Struct, array_like=True, frozen=True, gc=False):
     def is_result(self) -> bool:
         """Whether a step or call has completed. Undos and decisions do not count."""
         if self.kind == COMPLETED:
-            return self.event_number in (0, KEYLESS_MARK)
+            return self.event_number in RESULT_MARKS
         return self.kind == ENDED
 
     @property
@@ -178,19 +183,33 @@ class UnusedUndo(Struct, array_like=True, frozen=True, gc=False):
 
 
 class CallSeed(Struct, array_like=True, frozen=True, gc=False):
-    """The key seed of the job of the call `name`. It is empty for a job without steps.
+    """The idempotency keys that a job gets if it repeats the call `name`.
 
-    `nested` has the job's own `call_seeds`, encoded so that snapshots have a limited depth. It is
-    None if another job could not get the same keys. `public_job` is as in `Called`, for the job
-    that repeats the call. `is_repeatable` says that the call has completed, has compensated for no
-    failure, and has no keys that such a job would lack.
+    * `seed`: the key seed, which is empty for a job without steps.
+    * `inheritance`: an encoded `Inheritance`, so that snapshots have a limited depth.
+    * `public_job`: as in `Called`.
+    * `needs_choice`: the call has used a key that is lost, or whose effect may be compensated.
+    * `is_keyless`: the steps of the call are known to have used no key.
+    * `undoable_job`: if this job completes, it is undone, which spends the public id.
+    * `earlier`: for a call from before level 15, its time and its seed in a named application.
     """
 
     name: bytes
-    seed: str
-    nested: bytes | None = b""
+    seed: str = ""
+    inheritance: bytes = b""
     public_job: int = 0
-    is_repeatable: bool = False
+    needs_choice: bool = False
+    is_keyless: bool = False
+    undoable_job: int = 0
+    earlier: tuple[int, str] | None = None
+
+
+class Inheritance(Struct, array_like=True, frozen=True, gc=False):
+    """The random values, saved defaults and renames of a job of `task`, and its `call_seeds`."""
+
+    task: str
+    records: tuple[Record, ...]
+    call_seeds: dict[bytes, CallSeed]
 
 
 class Repair(Struct, array_like=True, frozen=True, gc=False):
@@ -216,9 +235,10 @@ class Repair(Struct, array_like=True, frozen=True, gc=False):
     * `keeps_steps`: after a new payload, whether the completed steps were kept. A failed call that
       now has another payload is retried in the same way.
     * `may_have_compensated`: `unchecked` is due to a new payload, and no operator has ruled out
-      that steps have compensated for others. See `records_before_second_step`.
+      that steps have compensated for others. See `records_before_compensation`.
     * `accepted_release`: the release whose changes an operator has accepted. `unchecked` applies to
       no other release.
+    * `keyless_count`: so many of the kept records precede the first use of an idempotency key.
     """
 
     key_round: int | None = None
@@ -236,6 +256,7 @@ class Repair(Struct, array_like=True, frozen=True, gc=False):
     keeps_steps: bool | None = None
     may_have_compensated: bool = False
     accepted_release: str = ""
+    keyless_count: int = 0
 
     def for_release(self, release: str) -> Repair:
         """Return what applies to an attempt of this release. Workers that have no release cannot
@@ -290,9 +311,6 @@ class Function(Struct, array_like=True, gc=False):
 
     def note_repair(self, **changes: Any) -> None:
         self.repair = replace(self.repair or Repair(), **changes)
-
-    def repeatable_calls(self) -> set[bytes]:
-        return {each.name for each in (self.call_seeds or {}).values() if each.is_repeatable}
 
     def note_cancelled_call(self, name: bytes) -> None:
         repair = self.repair or Repair()

@@ -23,7 +23,9 @@ from cluster.machine.durable.step_journal import (
     KEYLESS_UNDO_MARK,
     LARGE_VALUE_BYTES,
     LASTING_MARK,
+    NO_KEY_READ_MARK,
     RANDOM_MARK,
+    RESULT_MARKS,
     TRIED,
     UNDO_MARKS,
     Begin,
@@ -70,11 +72,47 @@ def records_before_last_step(row: Function) -> int:
     return max((each.began for each in steps), default=0)
 
 
-def records_before_second_step(row: Function) -> int:
-    """Return how many records a replay with a new payload may safely leave out. Any step but the
-    first may have compensated for earlier work, which an old key would not repeat."""
-    steps = [n for n, each in enumerate(row.records) if each.is_result or is_key_use(each)]
-    return steps[1] if len(steps) > 1 else len(row.records)
+def records_before_first_key(row: Function) -> int:
+    """Return how many records precede the first work that may have used an idempotency key. Work
+    without a key has its effect again when it is repeated, so its compensation does no harm."""
+    keyless_calls = {each.name for each in (row.call_seeds or {}).values() if each.is_keyless}
+    for number in range((row.repair or Repair()).keyless_count, len(row.records)):
+        record = row.records[number]
+        has_no_key = record.event_number == NO_KEY_READ_MARK or record.name in keyless_calls
+        if has_no_key and record.attempt:  # A clone does not repeat what it has taken over.
+            continue
+        if is_work(record) or is_random(record) or record.kind == JOB_UNSUCCESSFUL:
+            return number
+    return len(row.records)
+
+
+def is_keyless(row: Function) -> bool:
+    return records_before_first_key(row) == len(row.records)
+
+
+def records_before_compensation(row: Function, *, keeps_steps: bool) -> int:
+    """Return how many records a replay with a new payload may safely leave out. A later step may
+    have compensated for work that is kept, or that an old key would not repeat."""
+    first = 0 if keeps_steps else records_before_first_key(row)
+    steps = [n for n in range(first, len(row.records)) if is_work(row.records[n])]
+    earlier = {each.name for each in row.records[: steps[0] + 1] if is_work(each)} if steps else ()
+    later = (n for n in steps if row.records[n].name not in earlier)
+    return next(later, len(row.records))
+
+
+def is_work(record: Record) -> bool:
+    return record.is_result or is_key_use(record)
+
+
+def is_standing_call(record: Record) -> bool:
+    """Return whether the job has made this call itself, and the call was not undone."""
+    return record.kind == ENDED and record.attempt > 0 and not is_undone(record)
+
+
+def calls_without_seeds(row: Function) -> list[Record]:
+    """Return the calls that completed before feature level 15, or whose job was another's."""
+    seeded = {each.name for each in (row.call_seeds or {}).values()}
+    return [each for each in row.records if is_standing_call(each) and each.name not in seeded]
 
 
 def is_key_use(record: Record) -> bool:
@@ -166,6 +204,7 @@ def trim_for_retry(
     if drop_all and not has_lasting_keys:
         state.tables.callers.forget_failed(job_id)
         new_keys = None
+    keyless_count = records_before_first_key(row)
     _forget_call_seeds(row, len(row.records) if keep_count is None else keep_count)
     finishes_undos = is_plain and (
         (failed_steps == REFUSE and has_unfinished_undo(row))
@@ -177,8 +216,9 @@ def trim_for_retry(
         keep_mask = _without_failures(row, failed_steps)
     else:
         keep_mask = _prepare_rerun(state, row) if reruns else _first_records(row, keep_count)
-    kept = compress(row.records, keep_mask)
-    only_cleans_up = finishes_undos or any(each.kind == CANCELLED for each in kept)
+    only_cleans_up = finishes_undos or any(
+        each.kind == CANCELLED for each in compress(row.records, keep_mask)
+    )
     if not only_cleans_up:
         keep_mask = [keep_mask[n] and not is_undone(each) for n, each in enumerate(row.records)]
     if state.level >= LEVEL_14:
@@ -204,7 +244,10 @@ def trim_for_retry(
         )
         if has_lasting_keys:
             _note_key_rounds(row, old)
-            row.note_repair(keeps_steps=not reruns if has_new_payload else old.keeps_steps)
+            row.note_repair(
+                keeps_steps=not reruns if has_new_payload else old.keeps_steps,
+                keyless_count=sum(keep_mask[:keyless_count]),
+            )
             drops_work = keep_count is not None and keep_count < len(row.records)
             if has_new_payload or (drops_work and _keeps_begun_step(row, keep_mask)):
                 is_chosen = keep_count is not None or failed_steps == REPEAT
@@ -312,9 +355,8 @@ def _without_results(row: Function) -> Iterator[Record]:
     small result that no undone call may have used."""
     repair = row.repair or Repair()
     last_undone = max((n for n, each in enumerate(row.records) if is_undone(each)), default=-1)
-    calls = row.repeatable_calls()
     for number, record in enumerate(row.records):
-        if record.kind == ENDED and record.name in calls:
+        if is_standing_call(record):
             yield replace(_to_repeat(row, record, 0), value=CALL_TO_REPEAT)
             continue
         if not (record.kind == COMPLETED and record.is_result and record.attempt):
@@ -329,7 +371,7 @@ def _without_results(row: Function) -> Iterator[Record]:
 def _with_new_keys(row: Function, keep_mask: Sequence[bool]) -> Iterator[Record]:
     """Yield the records, but make the steps whose outcome is dropped run again with new keys."""
     for record, is_kept in zip(row.records, keep_mask, strict=True):
-        is_step = record.kind in (COMPLETED, FAILED) and record.event_number in (0, KEYLESS_MARK)
+        is_step = record.kind in (COMPLETED, FAILED) and record.event_number in RESULT_MARKS
         yield _to_repeat(row, record, row.restarts + 1) if is_step and not is_kept else record
 
 

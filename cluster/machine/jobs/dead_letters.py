@@ -297,7 +297,7 @@ def obstacle_of(state: State, job_id: int, command: RetryJobs) -> RetryObstacle 
         keep_count = command.keeps if not has_new_payload or state.level >= LEVEL_15 else 0
         obstacle = find_obstacle(state, job_id, failed_steps, command.job_ids, keep_count)
     if obstacle is None and has_new_payload and command.keeps is None:
-        return obstacle_to_new_payload(state, job_id, failed_steps)
+        return obstacle_to_new_payload(state, job_id, failed_steps, reruns)
     return obstacle
 
 
@@ -351,6 +351,10 @@ def revive_dead_letter(
         change_keys(tables.job_keys, job.id, command.changes.keys)
     if job.id in tables.functions.by_job:
         options = command if isinstance(command, RetryFunctions) else RetryFunctions([])
+        if state.level >= LEVEL_15 and repeats_all_steps(command):
+            from cluster.machine.durable.key_seeds import recover_call_seeds
+
+            recover_call_seeds(job, tables.functions.by_job[job.id])
         trim_for_retry(
             state,
             job.id,

@@ -202,7 +202,7 @@ def before_image_of(
 
 def _seeds_after_restore(state: State, row: Function) -> dict[bytes, CallSeed] | None:
     """Return the `call_seeds` for a function that is cancelled now and restored later. Its
-    interrupted tasks keep their public ids, unless they may still complete and be undone."""
+    interrupted tasks keep their public ids, unless they still complete and are undone."""
     seeds = dict(row.call_seeds or {})
     callers = state.tables.callers
     for job_id in callers.open_calls(row.job_id):
@@ -210,12 +210,21 @@ def _seeds_after_restore(state: State, row: Function) -> dict[bytes, CallSeed] |
         job = state.tables.jobs.get(job_id)
         if job is None or not (job.attempt and called.is_own) or has_begun(state, job_id):
             continue
-        if called.undo is None or job.state != lifecycle.RUNNING:
-            known = seeds.get(called.wait.stable_name) or CallSeed(called.wait.name, "")
-            seeds[called.wait.stable_name] = msgspec.structs.replace(
-                known, public_job=called.public_job or job_id
-            )
+        known = seeds.get(called.wait.stable_name) or CallSeed(called.wait.name)
+        may_be_undone = called.undo is not None and job.state == lifecycle.RUNNING
+        seeds[called.wait.stable_name] = msgspec.structs.replace(
+            known,
+            public_job=called.public_job or job_id,
+            undoable_job=job_id if may_be_undone else 0,
+        )
     return seeds or None
+
+
+def interrupted_calls(row: Function) -> dict[bytes, int]:
+    """Return the running tasks with an undo that a function in a before-image was waiting for."""
+    awaited = {wait.awaited_job for wait in row.waits if wait.awaited_job}
+    seeds = (row.call_seeds or {}).items()
+    return {name: each.undoable_job for name, each in seeds if each.undoable_job in awaited}
 
 
 def _add_needs(state: State, letters: Sequence[DeadJob], image: BeforeImage) -> None:

@@ -37,7 +37,13 @@ from cluster.machine.mailboxes.table import WATCHER as MAILBOXES
 from cluster.machine.schedules.ledger_updates import job_refusal, record_reopening, workflow_refusal
 from cluster.machine.time.correct_one_timestamp import is_user_chosen, mark_as_computed
 from cluster.machine.time.replicated_timers import DEADLINE, EXPIRE
-from cluster.machine.undo.before_image import SKIPPED, BeforeImage, job_checksum, restored_due_ms
+from cluster.machine.undo.before_image import (
+    SKIPPED,
+    BeforeImage,
+    interrupted_calls,
+    job_checksum,
+    restored_due_ms,
+)
 from cluster.machine.undo.deleted_schedules import restore_schedule
 from cluster.machine.undo.log import PREFIX, RETENTION_MS, BeginUndo, Undo, UndoEntry, UndoLog
 from cluster.machine.workflows.compensation import add_outcomes
@@ -296,6 +302,16 @@ def _records_to_keep(function: Function, since_ms: int | None) -> int:
     return count
 
 
+def _settle_interrupted_calls(function: Function, side_data: UndoPageData) -> None:
+    """A call that has completed all the same was undone, and needs new keys."""
+    seeds = function.call_seeds or {}
+    for name, called_id in interrupted_calls(function).items():
+        if called_id in side_data.completed:
+            del seeds[name]
+        else:
+            seeds[name] = replace(seeds[name], undoable_job=0)
+
+
 def _restore_side_tables(state: State, job_id: int, side_data: UndoPageData) -> None:
     """Restore a job's side-table data, which left the state with the job."""
     tables, before_image = state.tables, side_data.before_image
@@ -312,6 +328,7 @@ def _restore_side_tables(state: State, job_id: int, side_data: UndoPageData) -> 
     function = side_data.functions.get(job_id)
     tables.mailboxes.reactivate(job_id, () if function is None else function.records)
     if function is not None:
+        _settle_interrupted_calls(function, side_data)
         function.waits = ()  # The next attempt reopens them.
         function.size = sum(record.size for record in function.records)
         tables.functions.load([function])
@@ -511,6 +528,9 @@ def why_not_restorable(state: State, letter: DeadJob, side_data: UndoPageData) -
         return Rejected.IN_USE
     if not _can_rejoin(state, job.id, side_data):
         return Rejected.UNDONE
+    function = side_data.functions.get(job.id)
+    if function is not None and any(i in tables.jobs for i in interrupted_calls(function).values()):
+        return Rejected.IN_USE  # Its end decides which keys the next call gets.
     if extra is not None:
         step = side_data.before_image.steps.get(job.id)
         flow = tables.workflows.by_id.get(step[0]) if step is not None else None

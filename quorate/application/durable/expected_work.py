@@ -90,7 +90,10 @@ class ExpectedWork:
 
     @property
     def has_calls_ahead(self) -> bool:
-        return any(each.timer is None and not each.is_reached for each in self.ahead())
+        calls = (each for each in self.ahead() if each.timer is None and not each.is_reached)
+        repeats_call = self._journal.had_new_payload and not self._journal.restarts
+        # The random values that such a job has inherited have no attempt.
+        return any(not repeats_call or each.record is None or each.record.attempt for each in calls)
 
     # -- timers ----------------------------------------------------------------------------------
 

@@ -82,6 +82,7 @@ ENDS = ("completed", "failed", "slept", "missed")  # moves that deliver a result
 # The delay before a call of a stopped function is refused, because the code may retry in a loop.
 REFUSED_SECONDS = 0.1
 VALUE = Options(kind="value")
+RANDOM_KINDS = ("uuid", "random")
 RANDOM_VALUE = Options(kind="value", is_random=True)
 
 
@@ -732,7 +733,7 @@ class Function:
         """Runs `make` as a step, so that a replay gets the same time, UUID or random number.
         Without a `name`, the step is named by `kind` and a counter."""
         full_name = self.numbered(kind) if name is None else name
-        options = RANDOM_VALUE if kind in ("uuid", "random") else VALUE
+        options = RANDOM_VALUE if kind in RANDOM_KINDS else VALUE
         self.steps.random_values += options.is_random
 
         async def call() -> Any:
@@ -802,20 +803,24 @@ class Function:
         counter = self._name_counters.setdefault(key, names.Counter())
         path, saved = scope.current.path if scope.current else 0, self.journal.numbers.get(key, {})
         parts = kind if isinstance(kind, tuple) else (kind,)
-        while self.journal.saved and self._is_passed((*parts, counter.lowest)):
+        while self.journal.saved and self._is_passed(
+            (*parts, counter.lowest), kind in RANDOM_KINDS
+        ):
             counter.skip()
         count, number = counter.next(path, saved, (branch.path for branch in scope.branches))
         if scope.has_concurrent_io and len(scope.branches) > 1 and (path, count) not in saved:
             self.decisions.add(NUMBERED, key).slot = [path, count, number]
         return *parts, number
 
-    def _is_passed(self, name: Name) -> bool:
+    def _is_passed(self, name: Name, is_random: bool) -> bool:
         """Whether this numbered record belongs to a call at an earlier point of the code."""
         if (record := self.journal.saved.get(names.key_of(name))) is None:
             return False
         last_result, last_wait = self.passed
         if self.rule.is_removed(record):
             return record.number <= last_result
+        if self.journal.had_new_payload and (is_random or record.status == "retrying"):
+            return False  # The record has outlasted the waits before it, which run again.
         return record.number <= last_wait and len(self.scope.branches) < 2
 
     def has_saved(self, name: Name) -> bool:

@@ -101,6 +101,7 @@ class StepJournal(Struct, eq=False, dict=True):
     unread: dict[str, str] = {}
     awaited: dict[str, list[str]] = {}
     has_new_payload: bool = False
+    had_new_payload: bool = False  # Also after the job has gone on with it.
     answer_schemas: dict[str, Any] = {}
     skipped: set[bytes] = set()  # See `SKIPPED`.
     added: set[bytes] = set()  # See `ADDED`.
@@ -211,6 +212,7 @@ class StepJournal(Struct, eq=False, dict=True):
 
     def _note_history(self, answer: StepsAnswer) -> None:
         self.has_new_payload = has_new_payload(answer, self.seen) and not self.opened
+        self.had_new_payload = answer.has_new_payload
         self.answer_schemas = answer.answer_schemas
         self.checked_after = answer.checked_after
         if answer.unchecked is not None and not self._is_checked_again(answer):

@@ -13,7 +13,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from ...wire.durable import STEPS_MAX, StepView
-from ...wire.durable_values import KEYLESS_RESULT, RANDOM_RESULT
+from ...wire.durable_values import KEY_READ, KEYLESS_RESULT, NO_KEY_READ, RANDOM_RESULT
 from . import saved_errors, step_keys, stream_chunks
 from . import step_names as names
 from .calls_from_sync_functions import STOP_SECONDS
@@ -45,7 +45,6 @@ class StepRunner:
         self._capacity_checked_at = -math.inf
         self.has_saved = False  # A step's result was sent to the store.
         self.random_values = 0  # Later steps may use them as idempotency keys.
-        self._marked_values = 0  # A KEYLESS_RESULT has followed so many. Each costs a request.
 
     async def run(  # noqa: PLR0912, PLR0915  (a helper would cost every step a call)
         self, step: OpenCall, call: Call, options: Options, record: StepView | None
@@ -101,15 +100,13 @@ class StepRunner:
                         await function.decisions.save()
                     if function.unacknowledged:
                         function.unacknowledged.discard(key)
-                    move = DurableRequest("completed", key, Raw(text), began, tries.seconds)
+                    move = self._completion(step, threads, text, began, tries.seconds)
                     if options.is_undo:  # Only the HTTP route tells an undo from other steps.
                         move = replace(move, is_shown=True)
                         if key in function.undos.keyless:
                             move = replace(move, known=KEYLESS_RESULT)
                     elif options.is_random:
                         move = replace(move, known=RANDOM_RESULT)
-                    elif step.has_undo and self.random_values > self._marked_values:
-                        move = self._marked_if_keyless(move, threads)
                     self.has_saved = True
                     await function.send_move(move, step)
                     if not self._context.has_saved_step:
@@ -130,11 +127,15 @@ class StepRunner:
             assert text is not None  # `_save_refusal` raises.
             return text
 
-    def _marked_if_keyless(self, move: DurableRequest, threads: StepThreads) -> DurableRequest:
-        if threads.has_read_key:
-            return move
-        self._marked_values = self.random_values
-        return replace(move, known=KEYLESS_RESULT)
+    def _completion(
+        self, step: OpenCall, threads: StepThreads, text: bytes, began: int, seconds: float
+    ) -> DurableRequest:
+        known = (
+            KEY_READ if threads.has_read_key or self._context._has_read_public_id else NO_KEY_READ
+        )
+        if step.has_undo and self.random_values and not threads.has_read_key:
+            known = KEYLESS_RESULT
+        return DurableRequest("completed", step.key, Raw(text), began, seconds, known=known)
 
     def _key_use(self, threads: StepThreads, began: int) -> DurableRequest | None:
         if not threads.has_read_key:
@@ -271,10 +272,7 @@ class StepRunner:
             text = encode_step_result(returned[0], step.key, step.codec)
         await stream_chunks.wait_for_acks(self._context)
         self._function.undos.note_result(key, self._function.known + 1, text)
-        move = DurableRequest("completed", key, Raw(text), began, tries.seconds)
-        if step.has_undo and self.random_values:
-            move = self._marked_if_keyless(move, threads)
-        await self._function.send_move(move)
+        await self._function.send_move(self._completion(step, threads, text, began, tries.seconds))
         self._journal.saved[key] = _completed_record(text, began)
 
     async def stop_threads(self) -> None:

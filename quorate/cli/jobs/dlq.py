@@ -144,6 +144,12 @@ def _post(
             "with their old idempotency keys. --keep-steps keeps the results instead.",
             file=sys.stderr,
         )
+    if unrecorded := response.get("unrecorded_keys"):
+        print(
+            f"Warning: the calls of {format_count(unrecorded, 'durable function')} have keys that "
+            "the cluster has not recorded, as before an upgrade. Check their effects.",
+            file=sys.stderr,
+        )
     if verb == "replay" and not args.ids:
         print_not_retried(response["items"])
     failed = [each for each in response["items"] if not each["ok"]] if args.ids else []

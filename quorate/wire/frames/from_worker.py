@@ -265,6 +265,7 @@ class StepItem(Struct, array_like=True, gc=False):
     result: bytes
     began: AttemptNumber = 0
     took_ms: JobNumber = 0
+    known: AttemptNumber = 0
 
 
 class Steps(Struct, array_like=True, tag="steps"):

@@ -98,7 +98,7 @@ async def test_a_call_from_before_level_15_is_charged_once(
     keys = []
 
     async def pay(ctx: Context) -> None:
-        await ctx.run("charge", lambda: keys.append(ctx.step_key))
+        await ctx.run("charge", lambda: keys.append(ctx.step_key + ctx.public_id))
 
     async def order(address: str, ctx: Context) -> None:
         await ctx.sleep("basket", 3)
@@ -113,11 +113,12 @@ async def test_a_call_from_before_level_15_is_charged_once(
     async with open_shop(name, **node) as shop:
         shop.job = (await start(shop, order, pay)).handle(job_id)
         await asyncio.sleep(5)
-        with pytest.raises(Conflict, match="--keep-steps"):
-            await shop.retry(payload="home")
-        await shop.retry(payload="home", keep_steps=True)
+        answer = await shop.site.client.transport.json(
+            "POST", "/v1/dlq/replay", {"ids": [job_id], "payload": "home"}
+        )
+        assert answer["unrecorded_keys"] == 1
         await shop.job.result(timeout=10)
-    assert len(keys) == 1
+    assert keys == keys[:1] * 2
 
 
 async def fail_after_nested_calls(shop: Shop, form: str) -> None:
@@ -147,7 +148,6 @@ async def test_the_nested_calls_of_a_completed_call_keep_their_keys(shop: Shop, 
         body = {
             "ids": [shop.job.id],
             "payload_merge": {"address": address},
-            "failed_steps": "force",
         }
         await shop.site.client.transport.json("POST", "/v1/dlq/replay", body)
         await asyncio.sleep(5)
@@ -304,3 +304,36 @@ async def test_a_function_with_nothing_to_compensate_needs_no_choice(shop: Shop,
     await shop.begin(order, payload="bad")
     await shop.retry(payload="home")
     assert await shop.job.status() == "completed"
+
+
+@pytest.mark.parametrize("place", ["function", "after a call", "failed call", "before a charge"])
+@pytest.mark.parametrize("ending", ["failed step", "handler", "raised"])
+async def test_steps_that_follow_no_key_may_change_with_the_payload(
+    shop: Shop, place: str, ending: str
+) -> None:
+    async def quote(ctx: Context) -> None:
+        await ctx.run("quote", int)
+
+    async def order(address: str, ctx: Context) -> None:
+        await (ctx.call("quote", "child") if place == "after a call" else quote(ctx))
+        await ctx.run(("route", address), int)
+        await ctx.sleep("settle", 1)
+        if place == "before a charge" and ending != "handler":
+            await shop.step("charge")
+        try:
+            await (check(address) if ending == "raised" else ctx.run("ship", check, address))
+        except NonRetryable:
+            if ending == "handler":
+                await ctx.run("alert", int)
+            raise
+
+    async def caller(address: str, ctx: Context) -> None:
+        await ctx.call("order", "child", address)
+
+    functions = (caller, order) if place == "failed call" else (order, quote)
+    shop.job = await (await start(shop, *functions)).submit("order", "bad")
+    for address in ("bad", "home"):
+        await asyncio.sleep(3)
+        await shop.retry(payload=address)
+    await shop.job.result(timeout=10)
+    assert len({*shop.keys.get("charge", ())}) <= 1

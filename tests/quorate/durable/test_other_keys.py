@@ -29,30 +29,6 @@ async def calling(address: str, ctx: Context) -> None:
     await ctx.run("ship", check, address)
 
 
-@pytest.mark.parametrize("form", ["uuid", "nested"])
-@pytest.mark.parametrize(
-    ("choice", "count"), [({"keep_steps": True}, 1), ({"failed_steps": "force"}, 2)]
-)
-async def test_a_call_with_a_random_key_is_repeated_only_on_request(
-    shop: Shop, form: str, choice: dict[str, Any], count: int
-) -> None:
-    keys: set[object] = set()
-
-    async def charge(address: str, ctx: Context) -> None:
-        if form == "nested" and address != "inner":
-            await ctx.call("inner", "child", "inner")
-        else:
-            await ctx.run("charge", keys.add, await ctx.uuid())
-
-    shop.job = await (await start(shop, calling, charge)).submit("order", "bad")
-    await asyncio.sleep(2)
-    for options in {}, {"failed_steps": "repeat"}:
-        with pytest.raises(Conflict, match=r"--keep-steps.*--failed-steps force"):
-            await shop.retry(payload="home", **options)
-    await shop.retry(payload="home", **choice)
-    assert (await shop.job.status(), len(keys)) == ("completed", count)
-
-
 @pytest.mark.parametrize(
     "options",
     [{}, {"payload": "work"}, {"payload": "work", "keep_steps": True}, {"from_step": "charge"}],
@@ -114,6 +90,19 @@ async def test_an_undone_step_does_not_reuse_a_random_key(
         await shop.jobs.clone(shop.job.id, from_step="charge")
     await shop.retry(payload="home", **choice)
     assert (await shop.job.status(), len({*shop.keys["charge"]})) == ("completed", count)
+
+
+async def test_a_new_payload_keeps_a_random_key_that_follows_a_wait(shop: Shop) -> None:
+    async def order(address: str, ctx: Context) -> None:
+        await ctx.sleep("basket", 1)
+        await ctx.run("charge", shop.done.append, await ctx.uuid())
+        await ctx.now()
+        await ctx.run("ship", check, address)
+
+    await shop.begin(order, payload="bad")
+    await shop.retry(payload="home")
+    await shop.job.result(timeout=10)
+    assert shop.done == shop.done[:1] * 2
 
 
 async def test_a_random_value_is_no_obstacle_to_a_step_with_its_own_key(shop: Shop) -> None:

@@ -59,7 +59,9 @@ from tests.quorate.observed_nodes import ObservedCluster, simulation
 # 8 and 10 refund by hand, 50 and 83 have random keys, and 68 calls a task.
 # In 378, three releases give one call three different names. 411 restores a cancelled caller.
 # In 1027, a release with an undeclared rename follows the retry of a call.
-TELLING_SEEDS = [0, 5, 8, 10, 25, 36, 50, 68, 83, 378, 411, 1027, 1263, 2033, 2069, 2077, 2381]
+# In 2184, a new job repeats a cancelled call whose charge has a random key.
+TELLING_SEEDS = [0, 5, 8, 10, 25, 36, 50, 68, 83, 378, 411, 1027, 1263]
+TELLING_SEEDS += [2033, 2069, 2077, 2184, 2381]
 SEEDS = dict.fromkeys([*TELLING_SEEDS, *range(3_000)])
 KNOWN_FAULTS: dict[int, str] = {}
 

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from uuid import UUID, uuid4
 
 import pytest
+from pydantic import Field
 from shop_releases import Shop, check, open_shop, start
 
-from quorate import Context, EndedJob, current
+from quorate import Context, EndedJob, NonRetryable, Retry, current
+from quorate.errors import Conflict, JobFailed
 from quorate.testing import free_port
 
 pytestmark = pytest.mark.slow
@@ -51,6 +55,153 @@ async def test_a_new_payload_repeats_a_call_with_its_keys(shop: Shop, form: str)
     assert await shop.job.status() == "completed"
     await (await app.submit("child", "work")).result(timeout=10)
     assert [*map(keys.index, keys)] == [0, 0, 0, 3, 3, 5]
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize("form", ["uuid", "factory", "renamed", "patched", "undo", "failure"])
+async def test_a_repeated_call_needs_no_option_and_charges_once(
+    shop: Shop, form: str, is_nested: bool
+) -> None:
+    charges = []
+
+    async def child(address: str, ctx: Context, cents: int = 900) -> None:
+        await ctx.call("pay", pay, address)
+
+    async def order(address: str, ctx: Context) -> None:
+        await ctx.call("pay", "child" if is_nested else pay, address)
+        await check(address)
+
+    app = shop.app(order)
+    app.task(name="child")(child)
+
+    @app.task()
+    async def pay(address: str, ctx: Context, token: UUID = Field(default_factory=uuid4)) -> None:  # noqa: B008
+        if form == "factory":
+            charges.append((address, token))
+            return
+        name = "pay" if form == "patched" and await ctx.patched("provider") else "charge"
+        await ctx.sleep("basket", 1)
+        with suppress(NonRetryable):
+            await ctx.run("coupon", check, "bad" if form == "failure" else "")
+        if form == "renamed" and not charges:
+            ctx.renamed("bill", "charge")
+        key = await ctx.uuid()
+        caller = ctx.with_options(undo=print) if form == "undo" else ctx
+        await caller.run(name, lambda: charges.append((address, f"{key} {ctx.step_key}")))
+
+    await shop.site.start(app, release="1")
+    shop.job = await app.submit("order", "bad")
+    for address in ("bad", "home"):
+        await asyncio.sleep(4)
+        await shop.retry(payload=address)
+    await shop.job.result(timeout=10)
+    assert charges == [(address, charges[0][1]) for address in ("bad", "bad", "home")]
+
+
+@pytest.mark.parametrize("form", ["unused undo", "handled failure"])
+async def test_the_tasks_of_a_repeated_call_keep_their_public_ids(shop: Shop, form: str) -> None:
+    async def child(address: str, ctx: Context) -> None:
+        with suppress(JobFailed):
+            await ctx.call("pay", pay)
+
+    app = shop.app(calling)
+    app.task(name="child")(child)
+
+    @app.task(max_retries=0)
+    async def pay() -> None:
+        shop.done.append(current().public_id)
+        if form == "handled failure":
+            raise TimeoutError
+
+    @pay.undo
+    async def refund(job: EndedJob) -> None:
+        shop.done.append("refund")
+
+    await shop.site.start(app, release="1")
+    shop.job = await app.submit("order", "bad")
+    await asyncio.sleep(2)
+    await shop.retry(payload="home")
+    assert shop.done == shop.done[:1] * 2
+
+
+@pytest.mark.parametrize("key", ["step_key", "public_id"])
+async def test_a_call_that_may_have_refunded_without_a_failure_needs_a_choice(
+    shop: Shop, key: str
+) -> None:
+    async def child(address: str, ctx: Context) -> None:
+        await ctx.run("charge", getattr, ctx, key)
+        if address == "bad":
+            await ctx.run("refund", int)
+
+    shop.job = await (await start(shop, calling, child)).submit("order", "bad")
+    await asyncio.sleep(2)
+    with pytest.raises(Conflict, match="compensated"):
+        await shop.retry(payload="home")
+
+
+@pytest.mark.parametrize("end", ["cancelled", "purged"])
+async def test_the_new_job_of_an_unanswered_call_keeps_its_random_key(shop: Shop, end: str) -> None:
+    async def charge(key: UUID) -> None:
+        shop.done.append(key)
+        if len(shop.done) <= 2:
+            raise TimeoutError
+
+    app = shop.app(calling)
+
+    @app.task(name="child", max_retries=1, retry=Retry(strategy="fixed", base_seconds=10))
+    async def child(address: str, ctx: Context) -> None:
+        await ctx.with_options(undo=print).run("charge", charge, await ctx.uuid())
+
+    await shop.site.start(app, release="1")
+    shop.job = await app.submit("order", "home")
+    await asyncio.sleep(1)
+    (job,) = (await shop.jobs.list(name="child")).items
+    if end == "cancelled":
+        await shop.jobs.cancel(job.id)
+    await asyncio.sleep(30)
+    if end == "purged":
+        await shop.site.client.dlq.purge([job.id])
+    await shop.retry(failed_steps="repeat")
+    await shop.job.result(timeout=10)
+    assert shop.done == shop.done[:1] * 3
+
+
+@pytest.mark.parametrize("completes", [False, True])
+async def test_a_restored_caller_leaves_one_charge_of_a_task_with_an_undo(
+    shop: Shop, completes: bool
+) -> None:
+    keys = set()
+
+    async def order(ctx: Context) -> None:
+        await ctx.call("charge", pay)
+
+    app = shop.app(order)
+
+    @app.task()
+    async def pay() -> None:
+        keys.add(current().public_id)
+        try:
+            await asyncio.sleep(5)
+        except asyncio.CancelledError:
+            await asyncio.sleep(2)
+            if not completes:
+                raise
+
+    @pay.undo
+    async def refund(job: EndedJob) -> None:
+        shop.done.append("refund")
+
+    await shop.site.start(app, release="1")
+    shop.job = await app.submit("order")
+    await asyncio.sleep(2)
+    client = shop.site.client
+    body = {"ids": [shop.job.id], "clean_up": False}
+    answer = await client.transport.json("POST", "/v1/jobs/cancel", body)
+    if not (await client.undo.run(answer["undo"])).undone:
+        await asyncio.sleep(5)
+        await client.undo.run(answer["undo"])
+    await shop.job.result(timeout=20)
+    assert (len(keys), shop.done) == ((2, ["refund"]) if completes else (1, []))
 
 
 @pytest.mark.parametrize("is_encrypted", [False, True])

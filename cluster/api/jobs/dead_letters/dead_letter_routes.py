@@ -37,6 +37,7 @@ from cluster.api.jobs.write_route_helpers import BULK_TIMEOUT_S, propose_in_part
 from cluster.api.undo.begin_undoable_operation import UndoHandle, open_undo
 from cluster.machine import views
 from cluster.machine.commands import PurgeDead, RetryJobs
+from cluster.machine.durable.steps_kept_on_retry import calls_without_seeds
 from cluster.machine.jobs import lifecycle
 from cluster.machine.views import JobFilter
 from quorate.wire import jobs as wire
@@ -168,6 +169,8 @@ async def replay(call: ApiRequest[ReplayRequest, Query]) -> DeadAnswer:
     repeating = (
         _with_results(services, job_ids) if has_new_payload and not request.keep_steps else set()
     )
+    functions = services.raft.state.tables.functions.by_job
+    unrecorded = {job_id for job_id in repeating if calls_without_seeds(functions[job_id])}
     async with reserve_job_quota(services, len(job_ids)):
         undo = await open_undo(services, "replay dead letters", len(job_ids), request.undo)
         command = replace(command, undo_id=undo.id)
@@ -181,7 +184,9 @@ async def replay(call: ApiRequest[ReplayRequest, Query]) -> DeadAnswer:
         command = replace(command, changes=replace(command.changes, payload=b"{}"))
     answer = await _bulk_answer(services, selection, codes, "pending", undo, command)
     replayed = {job_id for job_id, code in zip(job_ids, codes, strict=True) if not code}
-    return replace(answer, repeating=len(repeating & replayed))
+    return replace(
+        answer, repeating=len(repeating & replayed), unrecorded_keys=len(unrecorded & replayed)
+    )
 
 
 def _with_results(services: Services, job_ids: list[int]) -> set[int]:
