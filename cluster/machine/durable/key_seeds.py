@@ -11,14 +11,13 @@ only if no earlier release can have begun their first step.
 
 from __future__ import annotations
 
-import re
-from hashlib import blake2b
 from itertools import dropwhile
 
 from msgspec import msgpack
 from msgspec.structs import replace
 
 from cluster.machine.applications.tables import WorkerVersions, application_of
+from cluster.machine.durable.call_origins import Origin, call_origin, seed_of
 from cluster.machine.durable.child_call_table import CALLS, Called
 from cluster.machine.durable.step_journal import (
     CANCELLED,
@@ -32,7 +31,6 @@ from cluster.machine.durable.step_journal import (
     Repair,
 )
 from cluster.machine.durable.steps_kept_on_retry import (
-    calls_without_seeds,
     is_failure,
     is_keyless,
     is_lasting,
@@ -50,21 +48,8 @@ from cluster.machine.tables import Job
 from cluster.machine.workflows.table import WORKFLOWS
 from quorate.wire.durable import default_key_seed
 
-Origin = tuple[object, ...]
-
 NESTED_BYTES_MAX = 256 << 10  # for all calls of one function
 INHERITANCE = msgpack.Decoder(Inheritance)
-JOB_ID = re.compile(rb'\{"id":"(\d+)"')  # The beginning of an encoded `JobEnd`.
-JOB_ID_BYTES = 32
-
-
-def seed_of(origin: Origin) -> str:
-    return blake2b(msgpack.encode(origin), digest_size=16).hexdigest()
-
-
-def call_origin(caller: Job, row: Function, name: bytes, restarts: int) -> Origin:
-    cancelled = (row.repair or Repair()).times_cancelled(name)
-    return CALLS, row.key_seed or (caller.id, caller.created_ms), restarts, name, cancelled
 
 
 def set_key_seeds(state: State, job: Job, row: Function, watchers: list[JobWatcher]) -> None:
@@ -168,24 +153,6 @@ def _may_have_spent_key(function: Function) -> bool:
     if any(each.event_number == KEY_READ_MARK for each in results[:-1]):
         return True
     return any(map(is_failure, dropwhile(lambda each: not is_work(each), followed)))
-
-
-def recover_call_seeds(caller: Job, row: Function) -> None:
-    """Derive the keys of `calls_without_seeds` from their records, which have the id of the job
-    and the time of its creation."""
-    repair = row.repair or Repair()
-    kept = {each.name for each in row.records[: repair.kept_count]}
-    for record in calls_without_seeds(row):
-        if found := JOB_ID.match(bytes(record.value[:JOB_ID_BYTES])):
-            job_id = int(found[1])
-            created_ms = record.at_ms - record.took_ms
-            restarts = (repair.key_round or 0) if record.name in kept else row.restarts
-            named_seed = seed_of(call_origin(caller, row, record.name, restarts))
-            seed = default_key_seed(job_id, created_ms)
-            row.call_seeds = row.call_seeds or {}
-            row.call_seeds[record.name] = CallSeed(
-                record.name, seed, public_job=job_id, earlier=(created_ms, named_seed)
-            )
 
 
 def _may_have_compensated(function: Function) -> bool:

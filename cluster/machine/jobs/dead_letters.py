@@ -22,6 +22,7 @@ from cluster.machine.base.schedule_timing_types import Count, Id, Ms
 from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
 from cluster.machine.base.yielding_generators import as_yielding
 from cluster.machine.command_results import PerJobCodes, Rejected, Result
+from cluster.machine.durable.call_origins import recover_call_seeds
 from cluster.machine.durable.retry_obstacles import (
     RetryObstacle,
     find_obstacle,
@@ -352,8 +353,6 @@ def revive_dead_letter(
     if job.id in tables.functions.by_job:
         options = command if isinstance(command, RetryFunctions) else RetryFunctions([])
         if state.level >= LEVEL_15 and repeats_all_steps(command):
-            from cluster.machine.durable.key_seeds import recover_call_seeds
-
             recover_call_seeds(job, tables.functions.by_job[job.id])
         trim_for_retry(
             state,
