@@ -12,7 +12,7 @@ ROOM_TESTS = $(shell find tests -name 'test_*$(ROOM)*.py' -o -path '*/$(ROOM)/*'
 
 include tests/lanes/parts.mk
 
-.PHONY: up test check room demo docs test-all test-full test-real quick nightly sim chaos bench peers lab setup style dist lock api clean help
+.PHONY: up test check room demo docs test-all test-full test-real quick nightly release-check sim chaos bench peers lab setup style dist lock api clean help
 
 ##@ To begin
 
@@ -53,6 +53,10 @@ quick: style  ## ruff, and the hermetic tests of the state machine, actors, API 
 
 nightly: setup  ## longer searches, upgrades and the production rig, in parts: make nightly PARTS="quarters rig-1"
 	@$(BIN)/python -m tests.lanes.nightly_parts $(PARTS)
+
+release-check:  ## the nightly parts that a release must pass, in about an hour; installs what they need, and needs root
+	@.ci/install
+	@. .ci/environment && FAIL_ON_SKIP=1 $(BIN)/python -m tests.lanes.nightly_parts --release
 
 sim: setup  ## seeded simulations of whole clusters: SEEDS=1000 make sim
 	@$(BIN)/python -m chaos.sim --jobs 2 --seeds $(or $(SEEDS),100)

@@ -17,13 +17,15 @@ from tests.releases import install_wheel, lay_out_release, run
 
 pytestmark = [pytest.mark.nightly, pytest.mark.real, pytest.mark.timeout(1_800)]
 
-# The tests that apply to each release. None had the Flask example or public ids. The first had no
-# daily pipeline, and its page on table loads had only fragments, which the snippets' test covers.
+# The tests that apply to each release. The Flask example and public ids came with 0.4.0. The first
+# had no daily pipeline, and its page on table loads had only fragments, which the snippets' test
+# covers.
 RELEASED = "not test_flask and not public_ids"
 SELECTIONS = {
     "d1abf51f": f"{RELEASED} and not daily_pipeline and not example_of_the_manual",
     "cca27a22": RELEASED,
     "93097543a": RELEASED,
+    "e3faf8d12": "",
 }
 TESTS_OF_EXAMPLES = (
     "tests/quorate/application/test_examples.py",

@@ -4,6 +4,7 @@
     python -m tests.lanes.nightly_parts                 # all parts
     python -m tests.lanes.nightly_parts quarters rig-2  # these parts
     python -m tests.lanes.nightly_parts recovery        # recovery-1, recovery-2 and so on
+    python -m tests.lanes.nightly_parts --release       # the parts that a release must pass
 
 A part that takes longer than 30 minutes is stopped and fails. Give it more shards.
 """
@@ -30,6 +31,16 @@ from tests.lanes.results import Results, read_results
 ROOT = Path(__file__).parents[2]
 LIMIT_S = 30 * 60
 CLEAN_UP_S = 60
+# What `make release-check` runs: the promises to users of earlier releases, and the comparisons
+# with a ledger or a rival that fit into an hour beside them.
+RELEASE_PARTS = (
+    "released-tests",
+    "released-programs",
+    "upgrade",
+    "full-cluster",
+    "embedded",
+    "payments-1",
+)
 
 
 @dataclass(frozen=True)
@@ -112,7 +123,7 @@ def all_parts() -> list[Part]:
         *in_shards(3, Part("full-node", [full_node])),
         Part("bench", ["tests/bench", *_ignoring([full_node])]),
         *in_shards(2, Part("airflow", ["tests/docs/airflow_recipes"])),
-        *in_shards(3, Part("released-programs", ["tests/docs/test_released_programs.py"])),
+        *in_shards(4, Part("released-programs", ["tests/docs/test_released_programs.py"])),
         *in_shards(9, Part("released-tests", ["tests/releases/test_released_tests.py"])),
     ]
     named = {each for part in of_marked_tests for each in part.arguments if each[:6] == "tests/"}
@@ -218,8 +229,11 @@ def main() -> int:
     parser = argparse.ArgumentParser(description="Runs the parts of the nightly run.")
     parser.add_argument("names", nargs="*", help="the parts to run (default: all)")
     parser.add_argument("--list", action="store_true", help="only print the names of the parts")
+    parser.add_argument("--release", action="store_true", help="select the parts of a release")
     parser.add_argument("--jobs", type=int, default=2, help="how many parts run at a time")
     options = parser.parse_args()
+    if options.release:
+        options.names += RELEASE_PARTS
     try:
         parts = chosen(all_parts(), options.names)
     except ValueError as error:
