@@ -22,6 +22,7 @@ from ..errors import PayloadInvalid
 from ..utils.lazy_annotations import header_of
 from ..wire.contracts import CONTRACT_CHARACTERS_MAX, Contract, assigned_text
 from .extra_keywords import is_unpacked, mapping_type
+from .item_results import streamed_type
 from .json_schemas import schema_of
 from .parameter_fields import declared_parameters
 from .sender_shapes import shapes_text, types_in
@@ -54,7 +55,7 @@ class TaskContract:
         names = tuple(names)
         digest = short_digest(_encode((self.parameters, names)))
         self.annotations = {each.name: each.annotation for each in parameters}
-        defaults = _default_digests(self.annotations.values())
+        defaults = default_digests(self.annotations.values())
         # The manifest's form has no defaults, because they may differ between processes.
         self.declared = _within_limit(Contract(digest, names, (), shapes_text(self.annotations)))
         self.text = _within_limit(self.declared._replace(defaults=defaults)).text
@@ -89,6 +90,7 @@ def contract_of(task: Task[Any]) -> TaskContract:
     signature = task.signature()
     declared = declared_parameters(task.function, task.app._mode)
     parameters = [declared[name] for name in signature.names]
+    parameters = [_as_list(each) if each.name in signature.streams else each for each in parameters]
     if signature.extra:  # Callers do not see its name.
         extra = declared[signature.extra]
         kind = mapping_type(extra.annotation) if is_unpacked(extra.annotation) else extra.annotation
@@ -100,6 +102,12 @@ def contract_of(task: Task[Any]) -> TaskContract:
     return TaskContract(
         parameters, signature.returns, () if signature.is_named else signature.names
     )
+
+
+def _as_list(stream: Parameter) -> Parameter:
+    """`Results[T]` takes the same values as `list[T]`."""
+    item = next(filter(None, map(streamed_type, types.members_of(stream.annotation))), Any)
+    return stream.replace(annotation=list.__class_getitem__(item))
 
 
 class FrameworkCall:
@@ -196,7 +204,7 @@ def field_digest(key: str, value: Any) -> str:
     return short_digest(_encode((key, value)), 3)
 
 
-def _default_digests(kinds: Iterable[Any]) -> tuple[str, ...]:
+def default_digests(kinds: Iterable[Any]) -> tuple[str, ...]:
     by_key: dict[str, set[str]] = {}
     for record in filter(types.is_record, types_in(kinds)):
         defaults = dict(_defaults_of(types.origin_of(record)))

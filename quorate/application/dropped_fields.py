@@ -5,13 +5,26 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
+from msgspec import json
+
 from ..clients.custom_codecs import is_pydantic_model
+from ..clients.payloads import decoder_for
 from ..clients.response_types import EndedJob
 from ..clients.values import markers
 from ..clients.values import type_structure as types
 from ..wire.contracts import Contract
 from .contracts import field_digest
-from .sender_shapes import ANY_KEY, Shape, aliases_of, object_shapes, parameter_shapes, part_shapes
+from .item_results import Results
+from .sender_shapes import (
+    ANY_KEY,
+    Shape,
+    aliases_of,
+    has_lost_field,
+    object_shapes,
+    parameter_shapes,
+    part_shapes,
+    shapes_text,
+)
 
 
 def dropped_fields(
@@ -20,7 +33,11 @@ def dropped_fields(
     """Yields the paths of the fields that the caller has set in `sent`, which is the parsed JSON
     of the parameter `name`. A field that the caller's own version ignores does not count. Nor does
     a key that a validator removes from a plain dict. `kind` is the receiver's annotation."""
-    return _in_value(sent, received, kind, contract, parameter_shapes(contract.shapes, name), name)
+    shapes = parameter_shapes(contract.shapes, name)
+    if not isinstance(received, Results):
+        yield from _in_value(sent, received, kind, contract, shapes, name)
+    elif received and has_lost_field(shapes, parameter_shapes(shapes_text({name: kind}), name)):
+        yield f"{name}[].*"  # The payload has no items, so every field counts as set.
 
 
 def _in_value(
@@ -53,7 +70,9 @@ def _in_value(
             yield from _in_value(
                 value, kept[key], part, contract, part_shapes(shapes, key), f"{path}.{key}"
             )
-        elif not is_plain and _is_set(sent, key, contract):
+        elif (
+            not is_plain and _is_set(sent, key, contract) and not _is_migrated(sent, key, received)
+        ):
             yield f"{path}.{key}"
 
 
@@ -114,6 +133,24 @@ def _fields_by_key(sent: dict[str, Any], received: Any) -> Mapping[str, Any]:
     if is_pydantic_model(kind):
         kept |= dict.fromkeys(received.model_extra or ())
     return kept
+
+
+def _is_migrated(sent: dict[str, Any], key: str, received: Any) -> bool:
+    """Returns whether a model's validator reads the field: the model differs without it."""
+    model = type(received)
+    if not (is_pydantic_model(model) and model.__pydantic_decorators__.model_validators):
+        return False
+    decode = decoder_for(model, "the model")
+
+    def outcome(fields: dict[str, Any]) -> Any:
+        try:
+            return decode(json.encode(fields)).model_dump(exclude_unset=True, warnings=False)
+        except Exception:  # A user's validator may raise anything.
+            return None
+
+    whole = outcome(sent)
+    rest = outcome({name: value for name, value in sent.items() if name != key})
+    return bool(whole != rest and whole == outcome(sent))  # A validator may read the clock.
 
 
 def _is_set(sent: dict[str, Any], key: str, contract: Contract) -> bool:

@@ -191,6 +191,30 @@ def part_shapes(shapes: list[Shape], key: str | int) -> list[Shape]:
     return [] if [] in parts else [*dict.fromkeys(each for part in parts for each in part or ())]
 
 
+def has_lost_field(theirs: list[Shape], ours: list[Shape]) -> bool:
+    """Returns whether the receiver's shapes lack a field of the sender's, at any depth."""
+    pairs = _counterparts(theirs, ours)
+    for their, our in pairs:  # The list grows meanwhile.
+        for key, parts in their.parts.items():
+            if key.startswith((ALIAS, NUMBERED)):
+                continue
+            known = [each for each in (key, ALIAS + key, ANY_KEY) if each in our.parts]
+            if not known:
+                return True
+            found = _counterparts(parts, our.parts[known[0]])
+            pairs.extend(each for each in found if each not in pairs)
+    return False
+
+
+def _counterparts(theirs: list[Shape], ours: list[Shape]) -> list[tuple[Shape, Shape]]:
+    """Pairs each of the sender's shapes with its namesake, or else with all of the receiver's."""
+    return [
+        (their, our)
+        for their in theirs
+        for our in [each for each in ours if each.name == their.name] or ours
+    ]
+
+
 def closest_classes(records: list[Shape], keys: Collection[str]) -> set[str]:
     """Returns the records whose fields match the keys best. The sender leaves out the marker of a
     union's member only if this measure selects the member: see `markers.is_ambiguous`."""

@@ -210,7 +210,11 @@ class ScriptedFunction(Function):
         await super().sleep(name, duration)
 
     async def wait(
-        self, name: Name, wanted: DurableRequest, value: Callable[[], Awaitable[Raw]] | None = None
+        self,
+        name: Name,
+        wanted: DurableRequest,
+        value: Callable[[], Awaitable[Raw]] | None = None,
+        codec: Codec | None = None,
     ) -> StepView | None:
         key = names.key_of(name)
         self._script.note(key, wanted.events)
@@ -219,7 +223,7 @@ class ScriptedFunction(Function):
             answer = self._script.answer_to(key, wanted.question)
             if answer is not None:
                 self._memory.answers[key] = answer
-        return await super().wait(name, wanted, value)
+        return await super().wait(name, wanted, value, codec)
 
 
 def _mock_call(value: Any) -> Call:

@@ -31,6 +31,9 @@ NO_PARAMETER = "(no parameter)"  # Only helpers of the function get its context.
 KEY_USED = "(key used)"  # A try of the step has read its idempotency key, and got no result.
 # The name under which ADDED records the bound arguments, because older workers can read that.
 ARGUMENTS = "(arguments)"
+TYPES = "(types)"  # The same for the types with which the function reads its saved values.
+# The names of these two records. Every retry keeps them, and lists of steps leave them out.
+JOB_NOTES = ([ARGUMENTS, ADDED], [TYPES, ADDED])
 # Only earlier releases save these two, in place of TIMERS.
 TIMED_OUT = "(still waiting)"  # A timer expired, but the call went on.
 BEGAN_AFTER_TIMER = "(began after a timer)"  # An unknown timer or I/O has caused the call.

@@ -10,7 +10,7 @@ from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.tenant_name_prefixes import without_tenant
-from cluster.api.applications.manifest import stored_manifest
+from cluster.api.applications.stored_manifests import stored_manifest
 from cluster.machine.applications.tables import Version
 from quorate.wire import applications as wire
 from quorate.wire.contracts import Contract

@@ -8,7 +8,8 @@ from msgspec.structs import replace
 
 from cluster.actors.applications.graph_differences import step_code
 from cluster.actors.services_for_api import Services
-from cluster.api.applications.manifest import plans_of, stored_manifest
+from cluster.api.applications.manifest import plans_of
+from cluster.api.applications.stored_manifests import stored_manifest
 from cluster.api.errors import ProblemError
 from cluster.api.workflows.waits_in_tenants import with_waits_in_tenant
 from cluster.machine.shared_value_types import JobSpec

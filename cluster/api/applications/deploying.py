@@ -12,13 +12,9 @@ from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, TenantsMixe
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.tenant_name_prefixes import without_tenant
-from cluster.api.applications.manifest import (
-    outline_of,
-    read_declared,
-    stored_manifest,
-    version_without_outline,
-)
+from cluster.api.applications.manifest import outline_of, read_declared, version_without_outline
 from cluster.api.applications.other_pools import Pool, read_pools
+from cluster.api.applications.stored_manifests import stored_manifest
 from cluster.api.applications.switch import Switch, runs_in_this_cell
 from cluster.api.applications.task_defaults import queues_to_record
 from cluster.api.applications.worker_warnings import standing_warnings

@@ -18,6 +18,7 @@ from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL, prefix_for_tenant
 from cluster.api.access.queue_scope import served_queues
 from cluster.api.access.tenant_name_prefixes import with_tenant
+from cluster.api.applications.stored_manifests import stored_manifest
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.http.request_body_decoding import BodyDecoder, escape_pointer_segment
 from cluster.api.jobs.declared_task_defaults import DEFAULT_QUEUE, without_defaults
@@ -100,17 +101,6 @@ async def read_declared(services: Services, manifest: wire.ManifestRequest) -> D
         await _decoded(services, "rule", _RULE, manifest.rules),
         await _decoded(services, "template", _TEMPLATE, manifest.templates),
     )
-
-
-def stored_manifest(services: Services, version: Version) -> wire.ManifestRequest:
-    """Returns a version's manifest. Raises KeyMissing, or ProblemError if its key was deleted."""
-    keys, text = services.data_keys, version.manifest
-    if keys.is_on:
-        text = keys.decrypt(text, keys.owner_of(version.name))
-    if not text.startswith(b"{"):
-        detail = f"version {version.id} was encrypted with a key that has been deleted"
-        raise ProblemError("conflict", detail)
-    return decoders.decode(text, type=wire.ManifestRequest)
 
 
 def version_without_outline(application: str, request: wire.VersionRequest) -> Version:

@@ -8,7 +8,8 @@ from typing import NamedTuple, TypeVar
 from msgspec import UNSET
 
 from cluster.actors.services_for_api import Services
-from cluster.api.applications.manifest import Declared, read_declared, stored_manifest
+from cluster.api.applications.manifest import Declared, read_declared
+from cluster.api.applications.stored_manifests import stored_manifest
 from cluster.machine.applications.tables import Outline, Version
 from quorate.wire.schedules import ScheduleRequest
 

@@ -27,18 +27,14 @@ from cluster.api.applications.future_calls import (
     callback_calls,
     step_call,
 )
-from cluster.api.applications.manifest import (
-    outline_of,
-    read_declared,
-    stored_manifest,
-    version_without_outline,
-)
+from cluster.api.applications.manifest import outline_of, read_declared, version_without_outline
 from cluster.api.applications.plan_warnings import (
     alert_warnings,
     caller_warnings,
     schedule_warnings,
     workflow_warnings,
 )
+from cluster.api.applications.stored_manifests import stored_manifest
 from cluster.api.applications.switch import Switch
 from cluster.api.applications.unstarted_runs import Graphs
 from cluster.api.errors import ProblemError

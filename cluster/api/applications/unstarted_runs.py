@@ -20,7 +20,8 @@ from cluster.actors.payloads.tenant_key_cache import DataKeyMissing
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.applications.current_graph import takes_input, with_input
-from cluster.api.applications.manifest import acting_for, plans_of, stored_manifest
+from cluster.api.applications.manifest import acting_for, plans_of
+from cluster.api.applications.stored_manifests import stored_manifest
 from cluster.api.errors import ProblemError
 from cluster.machine.applications.standing import is_deployed
 from cluster.machine.applications.tables import Version

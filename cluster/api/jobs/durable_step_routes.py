@@ -77,9 +77,8 @@ from cluster.policy.retry_backoff import retry_delay_ms
 from quorate.wire import decoders
 from quorate.wire import durable as wire
 from quorate.wire.durable_values import (
-    ADDED,
-    ARGUMENTS,
     DECISIONS,
+    JOB_NOTES,
     KEY_READ,
     KEY_USED,
     KEYLESS_RESULT,
@@ -363,7 +362,7 @@ def mark_of(name: bytes, level: int, known: int = 0) -> int:
 def _mark_of_name(name: bytes, level: int) -> int:
     parts = decode_step_name(name)
     last = parts[-1] if isinstance(parts, list) and parts else parts
-    if level >= LEVEL_15 and (last in (RENAMED, SKIPPED) or parts == [ARGUMENTS, ADDED]):
+    if level >= LEVEL_15 and (last in (RENAMED, SKIPPED) or parts in JOB_NOTES):
         return records.LASTING_MARK
     return MARKS.get(last, 0) if isinstance(last, str) else 0
 

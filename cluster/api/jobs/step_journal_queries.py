@@ -61,7 +61,14 @@ from cluster.machine.views import JobView
 from cluster.state_memory.spilling import load_spilled
 from quorate.wire import decoders
 from quorate.wire.durable import STEP_BYTES_MAX, name_text
-from quorate.wire.durable_values import ADDED, ARGUMENTS, HAS_UNDO, RENAMED, FunctionDecision
+from quorate.wire.durable_values import (
+    ADDED,
+    ARGUMENTS,
+    HAS_UNDO,
+    JOB_NOTES,
+    RENAMED,
+    FunctionDecision,
+)
 from quorate.wire.jobs import TimelineEvent
 
 NAMES_REPORTED_MAX = 20
@@ -140,7 +147,7 @@ def records_before_step(services: Services, row: Function | None, wanted: Any) -
         return min(len(records), *(records[n].began for n in matches))
     detail = "the job has saved no steps"
     if texts and PRINCIPAL.get().sees_payloads:
-        distinct_names = [*dict.fromkeys(t for t in texts if t != name_text([ARGUMENTS, ADDED]))]
+        distinct_names = [*dict.fromkeys(t for t in texts if t not in map(name_text, JOB_NOTES))]
         more = ", ..." if len(distinct_names) > NAMES_REPORTED_MAX else ""
         detail = f"its steps are: {', '.join(distinct_names[:NAMES_REPORTED_MAX])}{more}"
     elif texts:

@@ -25,6 +25,7 @@ from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.sending_job import MEANINGS, SENDING_JOB, SendingJob
 from cluster.api.errors import require_level
+from cluster.api.jobs.cached_result_fit import is_result_outdated
 from cluster.machine import views
 from cluster.machine.access import views as access_views
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_10, LEVEL_12, LEVEL_13
@@ -192,7 +193,7 @@ async def _rejecting_hidden(services: Services, group: JobGroup, keys: list[str]
 
 
 async def _use_cache(services: Services, group: JobGroup, keys: list[str]) -> None:
-    """Turns a group's keys into cache keys. If the history has lost a cached result, the group
+    """Turns a group's keys into cache keys. If a cached result is lost or outdated, the group
     replaces finished jobs instead of returning them."""
     queue, state, mode = group.spec.queue, services.raft.state, ON_CONFLICT_RETURN
     envelopes, slicer = services.data_keys.cipher_for_sealing(queue), TimeSlicer(services.clock)
@@ -214,7 +215,9 @@ async def _use_cache(services: Services, group: JobGroup, keys: list[str]) -> No
                 mode = ON_CONFLICT_REPLACE
             elif not key.startswith(scope) and owner_of(row.queue) != owner_of(queue):
                 keys[position] = scope + key
-            elif not PRINCIPAL.get().sees(row.queue):
+            elif not PRINCIPAL.get().sees(row.queue) or is_result_outdated(
+                services, group.spec, row.worker_id
+            ):
                 mode = ON_CONFLICT_REPLACE
     force_setattr(group, "on_conflict", mode)
 

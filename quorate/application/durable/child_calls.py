@@ -23,7 +23,7 @@ from . import step_names as names
 from .calls_from_sync_functions import in_thread
 from .function_attempt import Function
 from .step_names import Name
-from .step_result_encoding import current_task
+from .step_result_encoding import current_task, result_decoder
 from .step_retries import Options
 from .step_store_interface import DurableRequest
 
@@ -91,7 +91,8 @@ async def call(function: Function, name: Name, asked: PreparedCall) -> Any:
     annotation = None if asked.task is None else asked.task.signature().result.annotation
     if type(annotation) is StrictOnly:
         await function.meaning.require_known_result(key, annotation)
-    record = await function.wait(name, DurableRequest("call"), partial(_encode_call, asked))
+    codec = result_decoder(asked.returns)
+    record = await function.wait(name, DurableRequest("call"), partial(_encode_call, asked), codec)
     assert record is not None, "a call has no timeout"
     outcome = decoders.decode(record.result, type=CallOutcome)
     if outcome.status == "failed" and function.rule.covers_all_releases:
@@ -103,8 +104,7 @@ async def call(function: Function, name: Name, asked: PreparedCall) -> Any:
         value = msgspec.json.decode(output)
         value = await asked.outputs.load(value, is_needed=asked.returns is not Any)
         output = msgspec.json.encode(value)
-    decode = payloads.decoder_for(asked.returns, f"what job {outcome.id} returned")
-    return await function.decode(decode, output, key, record)
+    return await function.decode(codec, output, key, record)
 
 
 async def _encode_call(prepared: PreparedCall) -> Raw:

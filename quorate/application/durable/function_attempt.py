@@ -19,7 +19,7 @@ from ...clients import payloads, secret_reference
 from ...clients.durations import Duration
 from ...clients.job_request_builder import JobRequest
 from ...clients.strict_mode import warn_once, warn_or_raise
-from ...clients.values.codec import StrictOnly
+from ...clients.values.codec import Codec, StrictOnly
 from ...errors import BeginAgain, NonRetryable, QuorateError, ReplayDiverged
 from ...wire.compatibility import UNDECLARED_CHANGES, UNUSABLE_RESULT_TYPES
 from ...wire.durable import MoveAnswer, StepView
@@ -48,6 +48,7 @@ from .open_call import WAITS, OpenCall
 from .recorded_cancels_and_timeouts import Decisions, is_decision
 from .replay_order import Sequencer
 from .replay_rule import ReplayRule
+from .saved_value_types import SavedValueTypes, contract_of_type
 from .sleeps_and_waits import Event as Event  # noqa: PLC0414
 from .sleeps_and_waits import SleepsAndWaits
 from .sleeps_and_waits import wait_timeout_seconds as wait_timeout_seconds  # noqa: PLC0414
@@ -65,7 +66,6 @@ from .unknown_meaning import Meaning
 from .waits_and_suspension import OpenWaits
 
 if TYPE_CHECKING:
-    from ...clients.payloads import Decoder
     from ..context import Context
 
 # Error codes which mean that the cluster has no capacity for the step or call right now.
@@ -129,6 +129,7 @@ class Function:
         "unacknowledged",
         "undos",
         "used",
+        "value_types",
         "waits",
     )
 
@@ -162,6 +163,7 @@ class Function:
         self.expected = ExpectedWork(self.journal)
         self.rule = ReplayRule(self)
         self.meaning = Meaning(self)
+        self.value_types: SavedValueTypes | None = None
         self.decisions = Decisions(self)
         self.sequencer = Sequencer(self)
         self.cancellation = JobCancellation(self)
@@ -431,10 +433,18 @@ class Function:
         if self.journal.cancellation or self.expected.entries or self.journal.later_names:
             self.journal.find_renamed(call.key)
             self.sequencer.wake()
+        codec = call.codec
+        if codec is not None and contract_of_type(codec) and self._records_types:
+            self.value_types = self.value_types or SavedValueTypes(self)
+            self.value_types.declare(call.key, codec)
         while self.journal.decisions.get(call.key):
             await self.decisions.replay(call)
         if call.key in self.background:  # A step never runs concurrently with itself.
             await asyncio.wait((self.background[call.key],))
+
+    @property
+    def _records_types(self) -> bool:
+        return UNDECLARED_CHANGES.applies_to(self.context._mode) and not self.store.is_alone
 
     def _warn_of_unclosed_generator(self, key: bytes) -> None:
         if not self.is_interrupted and self.halted is None:
@@ -459,13 +469,16 @@ class Function:
         call.result = record
         return record
 
-    async def decode(self, decode: Decoder, text: bytes, key: bytes, record: StepView) -> Any:
+    async def decode(self, codec: Codec, text: bytes, key: bytes, record: StepView) -> Any:
         """Decodes the result that `record` has saved for a wait."""
         try:
-            return decode_step_result(decode, text, key)
+            value = decode_step_result(codec, text, key)
         except StepRefused as error:
             is_new = record.kind == "job" and record.number > self.journal.last_began
             await self._refuse_result(key, error, None if is_new else record)
+        if self.value_types is not None:
+            await self.value_types.require_fields(record, codec, text, value)
+        return value
 
     async def _refuse_result(
         self, key: bytes, error: StepRefused, saved: StepView | None
@@ -723,9 +736,12 @@ class Function:
         if self.rule.added and text != b"null" and step.kind == "step":
             self.rule.has_new_outcome |= self.rule.is_added(step)
         try:
-            return decode_step_result(decode, text, step.key)
+            value = decode_step_result(decode, text, step.key)
         except StepRefused as error:
             await self._refuse_result(step.key, error, record)
+        if record is not None and self.value_types is not None:
+            await self.value_types.require_fields(record, decode, text, value)
+        return value
 
     async def value(
         self, kind: str, name: Name | None, make: Callable[[], Any], returns: Any
@@ -757,14 +773,18 @@ class Function:
         return Event(record.event or "", msgspec.json.decode(record.result))
 
     async def wait(
-        self, name: Name, wanted: DurableRequest, value: Callable[[], Awaitable[Raw]] | None = None
+        self,
+        name: Name,
+        wanted: DurableRequest,
+        value: Callable[[], Awaitable[Raw]] | None = None,
+        codec: Codec | None = None,
     ) -> StepView | None:
         """Opens or replays a wait, and returns the record that ends it, or None after its timeout.
 
         `wanted` describes the wait, and `seconds=0` in it means no timeout. `value` computes an
-        expensive `wanted.value`, and is not called in a replay.
+        expensive `wanted.value`, and is not called in a replay. `codec` will decode the result.
         """
-        return await self.sleeps.wait(name, wanted, value)
+        return await self.sleeps.wait(name, wanted, value, codec)
 
     async def patched(self, name: Name) -> bool:
         """Returns whether the job takes the new code path; see `Context.patched`."""

@@ -70,7 +70,7 @@ async def receive(
     parts, key = name if isinstance(name, tuple) else (name,), names.key_of(name)
     wait_name = function.cancelled_waits.next_receives.get(key, name)
     while record := await function.wait(
-        wait_name, DurableRequest("receive", seconds=seconds, events=topics)
+        wait_name, DurableRequest("receive", seconds=seconds, events=topics), codec=codec
     ):
         message_id, text = record.message_id or "0", bytes(record.result)
         try:
@@ -78,6 +78,8 @@ async def receive(
             strict = CHANGED_VALUES.applies_to(mode)
             what = f"a message for ctx.receive({name!r}) of task {task}"
             check_received(codec, payload, text, what, strict=strict, place=task)
+            if function.value_types is not None:
+                await function.value_types.require_fields(record, codec, text, payload)
             return Message(message_id, record.event or "", payload)
         except PayloadInvalid as error:
             reason = str(error)[:REASON_CHARACTERS_MAX]
@@ -85,7 +87,7 @@ async def receive(
         is_answered = function.has_saved(("reply", message_id))
         if is_answered or function.has_continued_without(rejection, wait_name, record):
             # An earlier release accepted the message, so skipping it would change the replay.
-            payload = await function.decode(decode, text, names.key_of(wait_name), record)
+            payload = await function.decode(codec, text, names.key_of(wait_name), record)
             return Message(message_id, record.event or "", payload)
         wait_name = function.cancelled_waits.next_receives[key] = (*parts, "after", message_id)
         try:

@@ -24,7 +24,7 @@ from ..context import CURRENT
 from . import step_names as names
 from .function_attempt import wait_timeout_seconds
 from .step_names import Name
-from .step_result_encoding import StepRefused, current_task
+from .step_result_encoding import StepRefused, current_task, result_decoder
 from .step_store_interface import DurableRequest
 
 if TYPE_CHECKING:
@@ -69,7 +69,8 @@ async def ask(
     task, mode = current_task()
     returns = constrained(returns, mode, f"the type of an answer for task {task}")
     try:
-        schema, decode = _schema_of(returns), payloads.decoder_for(returns, "the answer")
+        schema = _schema_of(returns)
+        payloads.decoder_for(returns, "the answer")  # Raises if the type cannot be decoded.
         remind_seconds = 0.0 if remind is None else to_seconds(remind)
         asked = Asked(question, schema, to, text, remind_seconds)
         # Decoding validates the limits.
@@ -83,10 +84,11 @@ async def ask(
         reason = str(error).replace("`$.text`", "the question").replace("`$.note`", "`text`")
         raise StepRefused(f"the question {question!r:.100} cannot be asked: {reason}") from error
     move = DurableRequest("wait", seconds=wait_timeout_seconds(timeout), question=asked)
-    record = await function.wait(wait_name, move)
+    codec = result_decoder(returns)
+    record = await function.wait(wait_name, move, codec=codec)
     if record is None:
         return None
-    value = await function.decode(decode, bytes(record.result), names.key_of(wait_name), record)
+    value = await function.decode(codec, bytes(record.result), names.key_of(wait_name), record)
     assert record.ended_at is not None
     return Answer(value, record.by or "", record.ended_at)
 

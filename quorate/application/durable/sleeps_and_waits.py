@@ -12,6 +12,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from ...clients.durations import Duration, signed_seconds, to_seconds
+from ...clients.values.codec import Codec
 from . import step_names as names
 from .step_journal import SLEEP_RESULT
 from .step_names import Name, StepNameError
@@ -123,11 +124,16 @@ class SleepsAndWaits:
         return record.number, self._journal.due_of(record)
 
     async def wait(
-        self, name: Name, wanted: DurableRequest, value: Callable[[], Awaitable[Raw]] | None
+        self,
+        name: Name,
+        wanted: DurableRequest,
+        value: Callable[[], Awaitable[Raw]] | None,
+        codec: Codec | None,
     ) -> StepView | None:
         function, cancelled = self._function, self._function.cancelled_waits
         with self._call(name, "wait") as call:
             call.is_brief = wanted.kind == "call"
+            call.codec = codec
             if call.handled is not None and call.is_brief and function.undos.may_compensate(call):
                 function.undos.note_handler_call(call.handled, call)
             cancelled.note_begun(call, wanted)

@@ -42,6 +42,7 @@ from ...wire.durable_values import (
     SKIPPED,
     TIMERS,
     TOOK_OVER,
+    TYPES,
     RepeatState,
 )
 from . import step_names as names
@@ -80,8 +81,9 @@ class StepJournal(Struct, eq=False, dict=True):
     undoing: StepView | None = None  # See `UNDOING`.
     has_outside_error: bool = False  # See `ERROR_OUTSIDE_STEPS`.
     unclaimed: list[bytes] = []  # See `OLDER_MESSAGE` and `UNCLAIMED_EVENT`.
-    inherited: int = 0  # So many records are arguments, or events from before `BeginAgain`.
+    inherited: int = 0  # So many records are `JOB_NOTES`, or events from before `BeginAgain`.
     arguments: SavedInterruption | None = None  # See `ARGUMENTS`.
+    types: list[SavedInterruption] = []  # See `TYPES`.
     origins: dict[int, int] = {}  # For an event that was taken over: its first number.
     last_began: int = 0  # How many records existed when an earlier attempt last began a call.
     release_since: int | None = None  # See `StepsAnswer`, also for the next field.
@@ -383,7 +385,7 @@ class StepJournal(Struct, eq=False, dict=True):
             handler = (key for key, each in self.saved.items() if each.number >= first.number)
             self.skipped.update(key for key in handler if key not in self.with_undo)
 
-    def _add_decision(self, decision: SavedInterruption, item: StepView) -> None:  # noqa: PLR0912
+    def _add_decision(self, decision: SavedInterruption, item: StepView) -> None:  # noqa: PLR0912, PLR0915
         if decision.kind in (HAS_UNDO, KEY_USED, RENAMED):
             self._note_start(decision, is_own=bool(item.attempt))
         if decision.kind == IN_HANDLER:
@@ -412,6 +414,9 @@ class StepJournal(Struct, eq=False, dict=True):
             self.last_skip = item.number
         elif decision.kind == ADDED and decision.of == ARGUMENTS:
             self.arguments = decision
+            self.inherited += 1
+        elif decision.kind == ADDED and decision.of == TYPES:
+            self.types.append(decision)
             self.inherited += 1
         elif decision.kind == ADDED:
             self.added.add(names.read(decision.of))

@@ -14,7 +14,7 @@ from msgspec import UNSET, Raw, Struct, UnsetType, json, structs
 
 from ...clients.payloads import encode_result
 from ...wire.durable import Kind, MoveAnswer, StepsAnswer, StepView
-from ...wire.durable_values import ADDED, ARGUMENTS, NO_PARAMETER
+from ...wire.durable_values import JOB_NOTES, NO_PARAMETER
 from ...wire.questions import Asked
 
 if TYPE_CHECKING:
@@ -174,7 +174,7 @@ class StepRecords:
         steps = [each for each in saved.values() if not is_decision(each, NO_PARAMETER)]
         if len(steps) < len(saved):
             self._function.journal.has_no_parameter = True
-        steps = [each for each in steps if each.name != [ARGUMENTS, ADDED]]
+        steps = [each for each in steps if each.name not in JOB_NOTES]
         return structs.replace(answer, items=steps)
 
     async def save(self, name: str | list[str | int], value: Any, *, mask: bool = False) -> None:

@@ -13,7 +13,7 @@ from ...wire.base import Page
 from ...wire.bulk_operations import BulkAnswer, BulkRequest, ItemResult, JobFilterRequest
 from ...wire.dead_letters import DeadAnswer, PurgeRequest
 from ...wire.durable import Name, SavedStep, name_text
-from ...wire.durable_values import ADDED, ARGUMENTS
+from ...wire.durable_values import JOB_NOTES
 from ...wire.jobs import (
     FailedSteps,
     JobView,
@@ -264,7 +264,7 @@ class Jobs(Resource[JobView]):
                 Page[SavedStep], "GET", path, params={**params, "after": cursor}
             )
 
-        steps = [each async for each in paginate(page_at) if each.name != [ARGUMENTS, ADDED]]
+        steps = [each async for each in paginate(page_at) if each.name not in JOB_NOTES]
         return _merge_sleep_records(steps)
 
     async def logs(

@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import pytest
 from pydantic import AfterValidator
 
-from quorate import JobFailed, Task, Worker
+from quorate import JobFailed, Results, Task, Worker
 from quorate.clients.job_request_builder import job_request
 from quorate.testing import local_node
 from quorate.testing.deploy_plan import plan_deploy
@@ -212,7 +212,10 @@ async def test_an_object_is_not_read_as_other_parameters_until_it_is_changed(sit
     assert await job.result(10) == {"filters": {"limit": 500}, "limit": 3}
 
 
-async def test_a_step_needs_every_release_that_has_written_its_input(site: Site) -> None:
+@pytest.mark.parametrize("container", [list, Results])
+async def test_a_step_needs_every_release_that_has_written_its_input(
+    site: Site, container: Any
+) -> None:
     seen = []
 
     async def release(name: str, field: str) -> tuple[Any, Any]:
@@ -224,10 +227,10 @@ async def test_a_step_needs_every_release_that_has_written_its_input(site: Site)
             return kind(item)
 
         async def total(rows: Any) -> None:
-            seen.append(rows)
+            seen.append(rows if container is list else [row async for row in rows])
 
         make.__annotations__["return"] = kind
-        total.__annotations__["rows"] = list[kind]
+        total.__annotations__["rows"] = container[kind]
         make_task = app.task("make", queue="items")(make)
         made = flow.add(make_task, "make", each=[1, 2], max_parallel=1)
         flow.add(app.task("total")(total), "total", after=made)
@@ -449,3 +452,51 @@ async def test_an_earlier_release_runs_the_steps_that_it_safely_can(
     await release("v2", with_option if change == "optional" else wider)
     await site.start(app, release="v1")
     assert await (await flow.submit()).result(10) == 5
+
+
+@pytest.mark.parametrize("loses_field", [False, True])
+async def test_a_cached_result_that_does_not_fit_is_a_miss(site: Site, loses_field: bool) -> None:
+    ids = []
+    kinds = (PartialRefund, Refund) if loses_field else (Refund, PartialRefund)
+    for release, kind in zip(("v1", "v2"), kinds, strict=True):
+        function = taking(Any)
+        function.__annotations__["return"] = kind
+        task = declare(site.app(), function, cache="1h")
+        await deploy(task, release)
+        worker = await site.start(task.app, release=release)
+        job = await task.submit(BODY)
+        await job.result(10)
+        await asyncio.sleep(2)
+        assert (await site.client.submit("work", BODY, cache="1h")).id == job.id
+        ids.append(job.id)
+        await site.stop(worker)
+    assert (ids[0] != ids[1]) == loses_field
+
+
+@pytest.mark.parametrize("loses_field", [False, True])
+async def test_the_plan_compares_the_items_of_results(site: Site, loses_field: bool) -> None:
+    def release(kind: Any) -> tuple[Any, Any]:
+        app = site.app()
+        flow = app.workflow("rows")
+
+        async def total(made: Any) -> int:
+            return len(made)
+
+        total.__annotations__["made"] = Results[dict[str, kind]] | None
+        made = flow.add(declare(app, taking(Any)), "made", each=[{"first": BODY}])
+        flow.task(after=flow.wait("pause", event="go", timeout="1h", after=made))(total)
+        return app, flow
+
+    old, flow = release(PartialRefund if loses_field else Refund)
+    await deploy(old.tasks["work"], "v1")
+    worker = await site.start(old, release="v1")
+    run = await flow.submit()
+    await asyncio.sleep(2)
+    await site.stop(worker)
+    new, _ = release(Refund if loses_field else PartialRefund)
+    assert bool((await plan_deploy(new, site.client, release="v2")).affected) == loses_field
+    if not loses_field:
+        await deploy(new.tasks["work"], "v2")
+        await site.start(new, release="v2")
+        await site.client.events.send("go", 1)
+        assert await run.result(10)

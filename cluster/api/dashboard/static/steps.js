@@ -10,6 +10,7 @@ import { Dialog, Time, go, link } from "./parts.js";
 const SHOWN = 50;
 const WAITS = ["sleep", "event", "job", "question", "message"];
 const ARGUMENTS = '["(arguments)","(added)"]'; // The record of the default arguments, which is no step.
+const TYPES = '["(types)","(added)"]'; // The same for the types of saved values.
 const NONE = { ended: [], restarts: -1 };
 
 const nameOf = ({ name }) => (Array.isArray(name) ? name.join(" / ") : String(name));
@@ -50,6 +51,7 @@ function byName(steps) {
     lines.set(key, { ...step, tries, seconds, first: before?.first || step });
   }
   lines.delete(ARGUMENTS);
+  lines.delete(TYPES);
   return [...lines.values()];
 }
 

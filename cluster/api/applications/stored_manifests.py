@@ -1,0 +1,20 @@
+"""Reads the manifest that a version has stored."""
+
+from __future__ import annotations
+
+from cluster.actors.services_for_api import Services
+from cluster.api.errors import ProblemError
+from cluster.machine.applications.tables import Version
+from quorate.wire import applications as wire
+from quorate.wire import decoders
+
+
+def stored_manifest(services: Services, version: Version) -> wire.ManifestRequest:
+    """Returns a version's manifest. Raises KeyMissing, or ProblemError if its key was deleted."""
+    keys, text = services.data_keys, version.manifest
+    if keys.is_on:
+        text = keys.decrypt(text, keys.owner_of(version.name))
+    if not text.startswith(b"{"):
+        detail = f"version {version.id} was encrypted with a key that has been deleted"
+        raise ProblemError("conflict", detail)
+    return decoders.decode(text, type=wire.ManifestRequest)

@@ -1,0 +1,125 @@
+"""Notices when a replay would drop a field of a saved value that earlier code has read.
+
+A value may have fields that its type has always ignored, so the value alone does not show a loss.
+A job of a named application therefore records the contract of each type with fields, before the
+first call that uses the type. If that call has another type in a replay, the recorded type is a
+*predecessor* of the new type. The values from its time are then checked like a job's arguments.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any
+
+from msgspec import Struct, convert, json
+
+from ...clients.values import type_structure as types
+from ...clients.values.codec import Codec
+from ...wire.contracts import Contract
+from ...wire.durable import StepView
+from ...wire.durable_values import ADDED, TYPES
+from ..contracts import default_digests
+from ..dropped_fields import dropped_fields
+from ..sender_shapes import shapes_text, types_in
+from . import step_names as names
+
+if TYPE_CHECKING:
+    from .function_attempt import Function
+
+VALUE = "value"  # the only parameter of these contracts
+
+
+class TypeRecord(Struct, omit_defaults=True):
+    """Says that a call reads its value with this contract. With `is_given_up`, an operator has
+    accepted that earlier values lose fields of the contract."""
+
+    call: Any
+    contract: str
+    is_given_up: bool = False
+
+
+@lru_cache(maxsize=1_000)
+def contract_of_type(codec: Codec) -> Contract | None:
+    """Returns None for a type without fields."""
+    with suppress(NameError):  # A class has annotations that cannot be resolved.
+        shapes = shapes_text({VALUE: codec.kind})
+        parts = types_in([codec.kind]) if shapes else []
+        if any(types.is_record(each) or types.is_typed_dict(each) for each in parts):
+            return Contract(VALUE, defaults=default_digests([codec.kind]), shapes=shapes)
+    return None
+
+
+class SavedValueTypes:
+    """The types of one attempt. Shapes identify a type, because defaults may vary by process."""
+
+    def __init__(self, function: Function) -> None:
+        self._function = function
+        self._journal = function.journal
+        self._saved: list[tuple[int, Any, Contract]] = []  # record number, call and contract
+        self._given_up: dict[Contract, int] = {}  # for the calls that began before this number
+        for decision in self._journal.types:
+            record = convert(decision.source, TypeRecord)
+            contract = Contract.parse(record.contract)
+            if record.is_given_up:
+                self._given_up[contract] = decision.number
+            else:
+                self._saved.append((decision.number, record.call, contract))
+        self._first_own_number = self._journal.seen + 1
+        self._recorded = {contract.shapes for _, _, contract in self._saved}
+        self._declared_calls: set[bytes] = set()
+        # By shapes: each predecessor, and the number of the record that has replaced it.
+        self._predecessors: dict[str, dict[Contract, int]] = {}
+
+    def declare(self, key: bytes, codec: Codec) -> None:
+        """Notes the type of a call that begins or is replayed."""
+        contract = contract_of_type(codec)
+        if contract is None or key in self._declared_calls:  # A cancelled call frees its name.
+            return
+        self._declared_calls.add(key)
+        predecessors = self._predecessors.setdefault(contract.shapes, {})
+        history = [each for each in self._saved if self._journal.key_of(each[1]) == key]
+        replaced_at = self._first_own_number
+        for number, _, earlier in reversed(history):
+            if earlier.shapes != contract.shapes:
+                predecessors[earlier] = max(replaced_at, predecessors.get(earlier, 0))
+            replaced_at = number
+        if history:
+            is_new = history[-1][2].shapes != contract.shapes
+        elif is_new := contract.shapes not in self._recorded:
+            predecessors |= dict.fromkeys(self._possible_types(key), self._first_own_number)
+        if is_new:
+            self._recorded.add(contract.shapes)
+            self._save(TypeRecord(json.decode(key), contract.text))
+
+    def _possible_types(self, key: bytes) -> list[Contract]:
+        """If another release has made this call, it may have used any type of an earlier call."""
+        record = self._journal.saved.get(key) or self._journal.opened.get(key)
+        since = self._journal.release_since
+        if record is None or (since is not None and record.began > since):
+            return []
+        return [contract for number, _, contract in self._saved if number <= record.began]
+
+    async def require_fields(self, record: StepView, codec: Codec, text: bytes, value: Any) -> None:
+        """Stops the job if `value`, which was decoded from `text`, has lost a field."""
+        if (contract := contract_of_type(codec)) is None:
+            return
+        for earlier, replaced_at in self._predecessors.get(contract.shapes, {}).items():
+            if not self._given_up.get(earlier, 0) <= record.began < replaced_at:
+                continue
+            path = next(dropped_fields(json.decode(text), value, earlier, VALUE, codec.kind), "")
+            if path and self._journal.is_accepted(record):
+                self._given_up[earlier] = self._first_own_number
+                self._save(TypeRecord(record.name, earlier.text, is_given_up=True))
+            elif path:
+                name = names.format_key(names.read(record.name))
+                field = path.removeprefix(VALUE).removeprefix(".")
+                await self._function.stop(
+                    f"The saved result of {name!r} does not fit its current type: the code would "
+                    f"drop the field `{field}`. Keep the field until such jobs have ended."
+                )
+
+    def _save(self, record: TypeRecord) -> None:
+        decision = self._function.decisions.add(ADDED, names.read(TYPES))
+        decision.source = record
+        decision.after = 0  # It is no work that could have followed a failure.
