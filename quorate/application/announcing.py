@@ -13,6 +13,7 @@ from ..wire.applications import Announced, AnnounceRequest
 
 if TYPE_CHECKING:
     from ..clients.client import Client
+    from .app import Scheduler
 
 logger = logging.getLogger("quorate")
 
@@ -21,12 +22,16 @@ NOT_UPGRADED = frozenset({"feature_level", "method_not_allowed"})
 WITH_CONTRACTS: set[str] = set()  # The applications whose cluster has accepted their contracts.
 
 
-async def announce(client: Client, name: str, request: AnnounceRequest) -> Announced | None:
+async def announce(client: Client, app: Scheduler, request: AnnounceRequest) -> Announced | None:
     """Sends a version, and logs the cluster's warnings about it. Returns None if the cluster is too
     old for named applications. Raises QuorateError."""
+    from .manifest import older_parameters
+
+    name = app.name
+    send = partial(client.apps._announce, name)
     WITH_CONTRACTS.discard(name)
     try:
-        answer = await send_version(partial(client.apps._announce, name), request)
+        answer = await send_version(send, request, partial(older_parameters, app))
     except QuorateError as error:
         if error.code not in NOT_UPGRADED and error.status != 404:
             raise

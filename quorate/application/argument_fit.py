@@ -49,6 +49,8 @@ def argument_problem(task: Task[Any], payload: bytes, contract: str, current: st
     fit = fit_of(task, payload, contract)
     if fit.problem or contract or not current:
         return fit.problem
+    if not Contract.parse(current).digest:  # The worker will get the same implied contract.
+        return fit_of(task, payload, current).problem
     problem = _rebinding_problem(task, payload, Contract.parse(current))
     return problem or fit_of(task, payload, assigned_text([current])).problem
 
@@ -176,6 +178,8 @@ def _bind_call(call: FrameworkCall, payload: bytes, contract: Contract) -> tuple
     fields = {} if payload[:1] != b"{" else split_object(payload)
     if call._is_decorated and (contract.is_assigned or not contract.digest):
         return payload, []
+    if not contract.digest:  # A version without contracts has declared the wrapper's parameters.
+        contract = Contract()
     args = split_array(fields.get("args", b"[]"))
     kwargs = split_object(fields.get("kwargs", b"{}"))
     positional, by_name = call._rebound(contract, args)
@@ -227,6 +231,9 @@ def _binds_object_alike(task: Task[Any], payload: bytes, current: Contract) -> b
         is_dict = any(each.name == MAPPING and ANY_KEY in each.parts for each in shapes)
         if not is_dict and split_object(payload).keys() <= {current.names[0], "job"}:
             readings.append(marked)
+            takes_objects = any(each.is_record or each.name == MAPPING for each in shapes)
+            if current.digest and not takes_objects and current.names[0] in split_object(payload):
+                readings.reverse()
     for reading in readings:
         try:
             expected = signature.bind(reading)

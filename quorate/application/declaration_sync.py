@@ -76,7 +76,7 @@ async def sync(app: Scheduler, client: Client) -> list[ScheduleView]:
         from .manifest import manifest_of
 
         request = AnnounceRequest(manifest_of(app, own_release()))
-        if (answer := await announce(client, app.name, request)) is not None:
+        if (answer := await announce(client, app, request)) is not None:
             return [await client.schedules.get(each) for each in answer.schedules]
     return await sync_one_by_one(app, client)
 

@@ -17,7 +17,9 @@ from ..clients.failure_rule import with_rule
 from ..clients.manifests_for_older_nodes import without_schemas
 from ..wire import applications as wire
 from .contracts import short_digest
+from .parameter_fields import declared_parameters
 from .task_defaults import manifest_options
+from .type_digests import describe_type
 from .workflow_functions import ANY_INPUT, BuiltInStep, Flow, SubWorkflowStep, TaskStep
 
 if TYPE_CHECKING:
@@ -89,6 +91,18 @@ def _task(task: Task[Any]) -> wire.DeclaredTaskRequest:
         contract.declared.text,
         has_framework_payload=task.framework_call is not None,
     )
+
+
+def older_parameters(app: Scheduler, name: str) -> list[wire.ParameterRequest]:
+    """Returns a task's parameters as release 0.4.0 declares them."""
+    task = app.tasks[name]
+    return [
+        wire.ParameterRequest(
+            each.name, describe_type(each.annotation), each.default is not each.empty
+        )
+        for each in declared_parameters(task.function, app._mode).values()
+        if each.name in task.signature().names
+    ]
 
 
 # -- workflows -------------------------------------------------------------------------------------

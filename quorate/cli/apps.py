@@ -69,9 +69,10 @@ def _add_retire(verbs: Subparsers) -> None:
 
 
 async def _retire(client: Client, args: Namespace) -> Printer:
-    app = await client.apps.retire(args.name, args.retired)
-    if args.wait is not None:
-        app = await client.apps.wait_drained(args.name, args.retired, timeout=args.wait)
+    if args.wait is None:
+        app = await client.apps.retire(args.name, args.retired)
+    else:
+        app = await client.apps._retire_and_wait(args.name, args.retired, args.wait)
     return text_printer("\n".join(_release_lines(app)), app)
 
 

@@ -9,7 +9,7 @@ from msgspec import UNSET, Raw, json
 from msgspec.structs import replace
 
 from ..errors import QuorateError
-from ..wire.applications import DeclaredTaskRequest, VersionRequest
+from ..wire.applications import DeclaredTaskRequest, ParameterRequest, VersionRequest
 from .strict_mode import warn_once
 
 T = TypeVar("T")
@@ -38,7 +38,11 @@ def has_contracts(request: VersionRequest) -> bool:
     return any(task.contract for task in request.manifest.tasks.values())
 
 
-async def send_version(send: Callable[[V], Awaitable[T]], request: V) -> T:
+async def send_version(
+    send: Callable[[V], Awaitable[T]],
+    request: V,
+    older_parameters: Callable[[str], list[ParameterRequest]],
+) -> T:
     """Sends a version. If the cluster takes it only without contracts, they are removed from
     `request`, so that a repetition names the same version."""
     try:
@@ -50,12 +54,7 @@ async def send_version(send: Callable[[V], Awaitable[T]], request: V) -> T:
         if not (is_unknown or error.code == "feature_level") or not has_contracts(request):
             raise
     tasks = {
-        name: replace(
-            without_schemas(task),
-            contract="",
-            has_framework_payload=False,
-            options=_without_key_paths(name, task.options),
-        )
+        name: DeclaredTaskRequest(older_parameters(name), _without_key_paths(name, task.options))
         for name, task in request.manifest.tasks.items()
     }
     request.manifest = replace(request.manifest, tasks=tasks)

@@ -7,14 +7,16 @@ whether the arguments of a job fit, and whether a durable function resumes, so t
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Raw, Struct
 from msgspec.structs import replace
 
 from ..application.argument_fit import argument_problem
-from ..application.manifest import manifest_of
+from ..application.manifest import manifest_of, older_parameters
 from ..clients.durations import Duration
+from ..clients.manifests_for_older_nodes import send_version
 from ..clients.response_types import read
 from ..wire.applications import (
     AffectedWorkView,
@@ -85,7 +87,9 @@ async def plan_deploy(
     """Returns the plan, whose `affected` lists all stored work that would suffer, and `unchecked`
     the functions whose outcome is unknown. `on_progress` gets the number of jobs that have been
     checked. Raises QuorateError if the cluster would refuse the version."""
-    plan = await client.apps._plan(app.name, VersionRequest(manifest_of(app, release), [*queues]))
+    request = VersionRequest(manifest_of(app, release), [*queues])
+    send = partial(client.apps._plan, app.name)
+    plan = await send_version(send, request, partial(older_parameters, app))
     lanes = {(each.queue, each.task): each for each in plan.lanes}
     sees_payloads = await _sees_payloads(client)
     found: Found = {}

@@ -49,6 +49,7 @@ class VersionAnnouncer:
                 f"application {app.name} cannot be declared: {error}"
             ) from None
         self._name, self._connect = app.name, connect
+        self._app = app
         self._mode = app._mode
         self._worker_id: str | None = None
         self._reregistered = asyncio.Event()
@@ -93,7 +94,7 @@ class VersionAnnouncer:
         while True:
             try:
                 async with self._connect() as client:
-                    return await announce(client, self._name, self._request)
+                    return await announce(client, self._app, self._request)
             except QuorateError as error:
                 if (
                     not isinstance(error, Unavailable | OutcomeUnknown)

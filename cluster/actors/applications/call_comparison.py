@@ -26,8 +26,11 @@ def call_problem(
         return ""
     before, after = ({each.name: each for each in task.parameters} for task in (old, new))
     comparer = SchemaComparer()
+    # If a parameter was renamed, `**kwargs` would take the value that is meant for the new name.
+    has_new_name = any(not name.startswith("*") for name in after.keys() - before.keys())
+    takes_removed = ANY_KEYWORD in after and not has_new_name
     for name in before:
-        if name not in after and (name.startswith("*") or ANY_KEYWORD not in after):
+        if name not in after and (name.startswith("*") or not takes_removed):
             return f"the parameter {name} is gone"
     for name, parameter in after.items():
         earlier = before.get(name)

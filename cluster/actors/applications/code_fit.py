@@ -64,7 +64,7 @@ class CodeFit:
         self._state, self._data_keys = state, data_keys
         self._comparisons: dict[tuple[int, str], tuple[tuple[StepPlan, ...], Differences]] = {}
         self._cached_index = _Index(None, {}, False, {})
-        self.arguments = ArgumentChecks(state, data_keys)
+        self.arguments = ArgumentChecks(state)
         self.kept_graphs: dict[int, str] = {}  # by run, the version whose graph it cannot take
 
     def _index(self) -> _Index:

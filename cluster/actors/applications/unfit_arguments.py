@@ -14,9 +14,8 @@ from functools import partial
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster.actors.applications.before_contracts import implied_contract, last_without_contract
 from cluster.actors.applications.live_versions import active_workers
-from cluster.actors.applications.task_differences import TaskDifferences
-from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, DataKeys
 from cluster.machine.applications.standing import (
     Standing,
     current_versions,
@@ -60,9 +59,8 @@ class _TaskFacts(Struct, frozen=True):
 class ArgumentChecks:
     """Tells the workers of a version how to check the arguments of their jobs."""
 
-    def __init__(self, state: Callable[[], State], data_keys: DataKeys) -> None:
+    def __init__(self, state: Callable[[], State]) -> None:
         self._state = state
-        self._differences = TaskDifferences(data_keys)
         self._basis: object = None
         self._by_version: dict[str, Callable[[JobSpec, Job | None], FitCheck | None]] = {}
 
@@ -83,18 +81,15 @@ class ArgumentChecks:
     def _check(
         self,
         version_name: str,
-        known: dict[tuple[str, str], _TaskFacts],
+        known: dict[tuple[str, str, str], _TaskFacts],
         spec: JobSpec,
         job: Job | None,
     ) -> FitCheck | None:
-        key = spec.name, spec.contract
+        key = spec.queue, spec.name, spec.contract
         if key not in known:
             if len(known) >= CHECKS_CACHED:
                 known.clear()
-            try:
-                known[key] = _derive_facts(self._state(), self._differences, version_name, spec)
-            except DataKeyMissing:  # The job cannot be sent either.
-                return FitCheck(may_refuse=True, is_changed=True, contract=spec.contract)
+            known[key] = _derive_facts(self._state(), version_name, spec)
         facts, state = known[key], self._state()
         if facts.must_wait or facts.refusing is None:
             return facts.refusing
@@ -126,9 +121,7 @@ class ArgumentChecks:
         }
 
 
-def _derive_facts(
-    state: State, differences: TaskDifferences, version_name: str, spec: JobSpec
-) -> _TaskFacts:
+def _derive_facts(state: State, version_name: str, spec: JobSpec) -> _TaskFacts:
     version = state.tables.versions.find(version_name)
     code = None if version is None else version.outline.tasks.get(spec.name)
     if version is None or code is None or not code.contract:
@@ -148,21 +141,25 @@ def _derive_facts(
     is_accepted = is_current and has_accepted(state, application, f"arguments:{spec.name}")
     may_wait = is_deployed(state, application) and not is_accepted
     names = frozenset(each.name for each in others)
-    refusing = FitCheck(may_refuse=True, is_changed=True, contract=spec.contract)
+    lane = spec.queue, spec.name
+    contract = spec.contract or implied_contract(state, version, lane)
+    refusing = FitCheck(may_refuse=True, is_changed=True, contract=contract)
     last_resort = replace(refusing, may_refuse=False, is_accepted=is_accepted)
     if is_for_other_code:
         return _TaskFacts(refusing, last_resort, may_wait, names)
     rivals = [each for each in others if each.release_name != version.release_name]
-    leading = [each for each in rivals if _is_current_or_newer(state, each)]
     if not may_wait:
         awaited = []
     elif is_validated:
         # The payload is invalid, unless newer code with the same schemas has validated it.
+        leading = [each for each in rivals if _is_current_or_newer(state, each)]
         awaited = [each for each in leading if _digest(each, spec) == digest]
-    else:  # The caller may have written the payload for another release.
-        earlier = [each for each in rivals if _standing(state, each) is Standing.EARLIER]
-        takes_other_calls = partial(differences.takes_other_calls, version, task=spec.name)
-        awaited = [*filter(takes_other_calls, leading + earlier)]
+    else:  # The payload may be invalid, so other releases get it only while they have workers.
+        current = [each for each in rivals if _standing(state, each) is Standing.CURRENT]
+        awaited = [each for each in current if _digest(each, spec) != digest]
+        writer = None if contracts else last_without_contract(state, application, lane)
+        if writer is not None and _standing(state, writer) is Standing.EARLIER:
+            awaited.append(writer)
     if not is_validated and any(_digest(each, spec) != digest for each in others):
         return _TaskFacts(refusing, last_resort, others=names, awaited=_releases(awaited))
     return _TaskFacts(FitCheck(may_refuse=True), others=names, awaited=_releases(awaited))

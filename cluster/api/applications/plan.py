@@ -9,6 +9,7 @@ from functools import partial
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from cluster.actors.applications.before_contracts import implied_contract
 from cluster.actors.applications.call_comparison import are_comparable
 from cluster.actors.applications.code_fit import CodeFit
 from cluster.actors.applications.graph_differences import describe_change
@@ -23,7 +24,6 @@ from cluster.api.applications.deploying import shared_task_warnings
 from cluster.api.applications.future_calls import (
     FutureCall,
     FutureCalls,
-    Tasks,
     callback_calls,
     step_call,
 )
@@ -31,6 +31,7 @@ from cluster.api.applications.manifest import outline_of, read_declared, version
 from cluster.api.applications.plan_warnings import (
     alert_warnings,
     caller_warnings,
+    event_warnings,
     schedule_warnings,
     workflow_warnings,
 )
@@ -89,9 +90,12 @@ async def plan_deploy(
     changes += [await _with_next_runs(services, switch, each) for each in switch.described]
     slicer, tasks = TimeSlicer(services.clock), request.manifest.tasks
     live = [each for each in state.tables.versions.of(row.name) if any(active_workers(state, each))]
-    current_tasks = _tasks_of(services, current)
+    current_manifest = _manifest_of(services, current)
+    current_tasks = current_manifest.tasks
     calls = FutureCalls(services, tasks, current_tasks)
-    await slicer.run(calls.compare_with(_tasks_of(services, each) for each in (current, *live)))
+    await slicer.run(
+        calls.compare_with(_manifest_of(services, each).tasks for each in (current, *live))
+    )
     graphs = Graphs(services, {version.name: request.manifest})
     survey = _Survey(services, row, version, declared.schedules, calls)
     await survey.find_moving_runs(graphs)
@@ -100,6 +104,8 @@ async def plan_deploy(
     if current is not None:
         warnings += await slicer.run(caller_warnings(state, current, current_tasks, version, tasks))
         warnings += await workflow_warnings(graphs, current, version)
+        before = await read_declared(services, wire.ManifestRequest(rules=current_manifest.rules))
+        warnings += await slicer.run(event_warnings(before.rules, declared.rules))
         warnings += alert_warnings(state, current, version)
     if not all(are_comparable(task, current_tasks.get(key, task)) for key, task in tasks.items()):
         notes.append(OTHER_SDK)
@@ -122,11 +128,11 @@ async def plan_deploy(
     )
 
 
-def _tasks_of(services: Services, version: Version | None) -> Tasks:
+def _manifest_of(services: Services, version: Version | None) -> wire.ManifestRequest:
     if version is not None:
         with suppress(ProblemError):  # Its key was deleted, together with all payloads.
-            return stored_manifest(services, version).tasks
-    return {}
+            return stored_manifest(services, version)
+    return wire.ManifestRequest()
 
 
 def _when_it_takes_effect(
@@ -188,7 +194,10 @@ def _task_changes(old: Outline, new: Outline, name: str) -> Iterator[str]:
     before, after = old.tasks[name], new.tasks[name]
     if before.parameters != after.parameters:
         names = [", ".join(each.name for each in task.parameters) for task in (before, after)]
-        yield "parameter types" if names[0] == names[1] else f"({names[0]}) -> ({names[1]})"
+        if names[0] != names[1]:
+            yield f"({names[0]}) -> ({names[1]})"
+        elif bool(before.contract) == bool(after.contract):  # Otherwise the plan notes OTHER_SDK.
+            yield "parameter types"
     if before.queue != after.queue:
         yield f"queue: {without_tenant(before.queue)} -> {without_tenant(after.queue)}"
     elif before.options != after.options:
@@ -298,6 +307,8 @@ class _Survey:
             if jobs and (problem or is_checked):
                 may_not_fit = task in self._calls.narrowed
                 contract = self._calls.current_contract(task)
+                if not contract and self._state.level >= LEVEL_15:
+                    contract = implied_contract(self._state, self._version, (queue, task))
                 lane = wire.PlannedLaneView(
                     without_tenant(queue), task, problem or None, may_not_fit, contract
                 )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from cluster.actors.alerts.conditions_and_transitions import describe_scope
 from cluster.actors.alerts.lost_subjects import has_subject
@@ -16,6 +16,7 @@ from cluster.machine.applications.tables import Application, Version
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.state import State
 from quorate.wire.applications import FindingView, PlannedChangeView
+from quorate.wire.event_rules import RuleRequest
 
 RECENT_INTERVALS = 10  # in which the inputs of a schedule are looked for
 
@@ -53,6 +54,26 @@ async def workflow_warnings(graphs: Graphs, old: Version, new: Version) -> list[
 def _caller_warning(name: str, problem: str) -> FindingView:
     text = f"calls of {name} from the current code may not fit: {problem}"
     return _warning(f"callers:{name}", text)
+
+
+def event_warnings(
+    old: Mapping[str, RuleRequest], new: Mapping[str, RuleRequest]
+) -> Yielding[list[FindingView]]:
+    """Finds the rules whose events would start no job. If a task has no rule any more, the rule of
+    any other task may replace it."""
+    found = []
+    for name, rule in old.items():
+        same_task = [each for each in new.values() if each.job.name == rule.job.name]
+        if not any(_covers(each.event, rule.event) for each in same_task or new.values()):
+            text = f"events that match {rule.event} may no longer start the job of rule {name}"
+            advice = "Keep a rule for these events until nothing sends them"
+            found.append(_warning(f"events:{name}", f"{text}. {advice}"))
+        yield
+    return found
+
+
+def _covers(pattern: str, other: str) -> bool:
+    return other.startswith(pattern[:-1]) if pattern.endswith("*") else other == pattern
 
 
 def schedule_warnings(

@@ -125,11 +125,7 @@ class _Survey:
                 able, jobs, f"of {lane[1]}, whose task or queue the current release lacks", lane
             )
         elif not self._current_serves(lane):
-            serving = [
-                each
-                for each in able
-                if self._state_of(each) != "retired" and self._is_serving(each, lane)
-            ]
+            serving = [each for each in able if self._is_serving(each, lane)]
             self._add(
                 serving, jobs, f"of {lane[1]}, for which the current release has no worker", lane
             )
@@ -173,18 +169,24 @@ class _Survey:
 
     def _written_for(self, call: Call) -> list[Version]:
         """Returns the versions with a job's contract, if the current release has changed it."""
-        if not call.contract:
-            return []
         lane = call.lane
-        digests = {each.digest for each in Contract.parse_all(call.contract)}
         current = [each.outline.tasks[lane[1]] for each in self._current if each.has_lane(*lane)]
+        if not current:
+            return []
+        digests = {each.digest for each in Contract.parse_all(call.contract)}
+        digests.discard(Contract.parse(current[0].contract).digest)
         return [
             each
             for each in self._others
-            if current and each.has_lane(*lane)
-            if Contract.parse((task := each.outline.tasks[lane[1]]).contract).digest in digests
-            if not _only_adds_optional_parameters(task, current[0])
+            if each.has_lane(*lane) and self._may_have_written(each, lane[1], digests)
+            if not _only_adds_optional_parameters(each.outline.tasks[lane[1]], current[0])
         ]
+
+    def _may_have_written(self, version: Version, task: str, digests: set[str]) -> bool:
+        """A version without contracts cannot be compared, so it counts while it has workers."""
+        if contract := version.outline.tasks[task].contract:
+            return Contract.parse(contract).digest in digests
+        return bool(digests) and bool(workers_of(self._state, version.name))
 
     def _count_sleeping_functions(self) -> Yielding[None]:
         """Only a replay on the current release shows that it can resume a function."""

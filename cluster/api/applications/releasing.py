@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from itertools import product
+from typing import NamedTuple
+
 from msgspec.structs import replace
 
 from cluster.actors.applications.live_versions import active_workers
+from cluster.actors.applications.stranded_work import ANY_QUEUE, Lane
 from cluster.actors.services_for_api import Services
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.applications import deploying
@@ -76,7 +80,54 @@ async def retire(services: Services, row: Application, wanted: str | None) -> No
     else:
         names = [_release_to_retire(services.raft.state, row, wanted)]
     if changing := tuple(name for name in names if row.state_of(name) != "retired"):
+        _require_other_workers(services.raft.state, row, changing)
         await propose(services, RetireReleases(row.name, changing))
+
+
+def _require_other_workers(state: State, row: Application, retiring: tuple[str, ...]) -> None:
+    """A retired release leaves jobs to the current release, even if that has no worker for them."""
+    versions = state.tables.versions.of(row.name)
+    current = [each for each in versions if row.state_of(each.release_name) == "current"]
+    leaving: set[_Offer] = set()
+    staying: set[_Offer] = set()
+    for version in versions:
+        if row.state_of(version.release_name) not in (None, "retired"):
+            offers = leaving if version.release_name in retiring else staying
+            offers.update(_offers(state, version))
+    lanes = {lane for offer in leaving for lane in _lanes_handed_over(offer, current)}
+    for queue, task in sorted(lanes):
+        if not any(each.serves(queue, task) for each in staying):
+            raise ProblemError(
+                "in_use",
+                f"This would retire the last workers for task {task} in queue "
+                f"{without_tenant(queue)}. Nothing was changed. Start a worker of the current "
+                "release first. If the task needs no worker, stop the old workers first.",
+            )
+
+
+class _Offer(NamedTuple):
+    """The queues and tasks of a worker."""
+
+    queues: frozenset[str]
+    tasks: frozenset[str]
+
+    def serves(self, queue: str, task: str) -> bool:
+        return task in self.tasks and (queue in self.queues or ANY_QUEUE in self.queues)
+
+
+def _offers(state: State, version: Version) -> set[_Offer]:
+    specs = (state.tables.workers[each].spec for each in active_workers(state, version))
+    return {_Offer(frozenset(spec.queues), frozenset(spec.tasks)) for spec in specs}
+
+
+def _lanes_handed_over(offer: _Offer, current: list[Version]) -> list[Lane]:
+    """Returns the worker's tasks in their declared queues. Its other queues count only if it has no
+    such task, because the queue of a single machine never gets a worker of the next release."""
+    declared = [(code.queue, task) for each in current for task, code in each.outline.tasks.items()]
+    if lanes := [lane for lane in declared if offer.serves(*lane)]:
+        return lanes
+    offered = product(offer.queues, offer.tasks)
+    return [lane for lane in offered if any(each.has_lane(*lane) for each in current)]
 
 
 def _release_to_retire(state: State, row: Application, wanted: str) -> str:

@@ -115,7 +115,7 @@ async def deploy_release(call: ApiRequest[wire.DeployRequest, Query]) -> wire.Ap
 
 @routes.add(
     "POST", f"{APP_PATH}/retire", "Limit a release to the work that the current one cannot run",
-    need=OPERATE_TENANT, problems=("conflict",),
+    need=OPERATE_TENANT, problems=("conflict", "in_use"),
 )  # fmt: skip
 async def retire_release(call: ApiRequest[wire.RetireRequest, Query]) -> wire.AppView:
     """`releases` in the response says when the release's workers can stop. Repeating the request

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from functools import partial
 
-from ...errors import NotFound, ResultTimeout
+from ...errors import Conflict, NotFound, ResultTimeout
 from ...wire.applications import (
     Announced,
     AnnounceRequest,
@@ -19,7 +18,6 @@ from ...wire.applications import (
 )
 from ..connection.sync_async_bridge import switch_to_loop
 from ..durations import Duration, to_seconds
-from ..manifests_for_older_nodes import send_version
 from .base import MANY_SECONDS, Deletable, Listable, Readable
 
 DRAIN_POLL_SECONDS = 2.0
@@ -71,6 +69,20 @@ class Apps(Listable[AppView], Readable[AppView], Deletable[AppView]):
         path = self._item_path(name, "pin")
         return await self._request(AppView, "DELETE", path, answer_seconds=MANY_SECONDS)
 
+    async def _retire_and_wait(self, name: str, release: str | None, seconds: float) -> AppView:
+        """Also waits for the current release's workers, which may still be starting."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + seconds
+        while True:
+            try:
+                await self.retire(name, release)
+                break
+            except Conflict as error:
+                if error.code != "in_use" or loop.time() >= deadline:
+                    raise
+            await asyncio.sleep(min(DRAIN_POLL_SECONDS, deadline - loop.time()))
+        return await self.wait_drained(name, release, timeout=max(0, deadline - loop.time()))
+
     async def _announce(self, name: str, request: AnnounceRequest) -> Announced:
         path = self._item_path(name, "versions")
         return await self._request(Announced, "POST", path, request, answer_seconds=MANY_SECONDS)
@@ -81,8 +93,9 @@ class Apps(Listable[AppView], Readable[AppView], Deletable[AppView]):
 
     async def _plan(self, name: str, request: VersionRequest) -> DeployPlanView:
         path = self._item_path(name, "plan")
-        send = partial(self._request, DeployPlanView, "POST", path, answer_seconds=MANY_SECONDS)
-        return await send_version(send, request)
+        return await self._request(
+            DeployPlanView, "POST", path, request, answer_seconds=MANY_SECONDS
+        )
 
 
 def _remaining_work(app: AppView, release: str | None) -> str:

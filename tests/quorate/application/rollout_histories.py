@@ -28,6 +28,7 @@ from msgspec import UNSET
 from quorate import Client, Scheduler, current
 from quorate.application.manifest import manifest_of
 from quorate.application.workflow_functions import Flow
+from quorate.errors import Conflict
 from quorate.testing.deploy_plan import plan_deploy
 from quorate.testing.simulation.process_task_tracking import PROCESS
 from quorate.wire.applications import DeployRequest
@@ -302,7 +303,12 @@ class Rollout:
     async def _retire(self, release: Release) -> None:
         self._tell(f"retire {release.name}")
         asked_s, last = self.now_s, self.decisions[-1]
-        await self.client.apps.retire(NAME, release.name)
+        try:
+            await self.client.apps.retire(NAME, release.name)
+        except Conflict:  # The release has the last workers of a task.
+            await self._staff(last.current)
+            await asyncio.sleep(2)
+            await self.client.apps.retire(NAME, release.name)
         last = last._replace(asked_s=asked_s, answered_s=self.now_s)
         self.decisions.append(last._replace(retired=last.retired | {release}))
 

@@ -219,7 +219,9 @@ async def test_an_older_cluster_gets_no_paths() -> None:
             raise QuorateError("too new", code="feature_level")
         return options
 
-    assert b"openai" in await send_version(send, VersionRequest(manifest_of(app, None)))
+    assert b"openai" in await send_version(
+        send, VersionRequest(manifest_of(app, None)), lambda _: []
+    )
 
 
 async def change_payload(http: Caller, way: str, payload: Any) -> Any:

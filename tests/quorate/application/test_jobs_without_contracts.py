@@ -11,9 +11,11 @@ import pytest
 from pydantic import AfterValidator
 
 from quorate import JobFailed, Results, Task, Worker
+from quorate.application.manifest import manifest_of
 from quorate.clients.job_request_builder import job_request
 from quorate.testing import local_node
 from quorate.testing.deploy_plan import plan_deploy
+from quorate.wire.applications import DeployRequest
 from tests.quorate.application.application_site import Site, site
 from tests.quorate.application.contract_tasks import (
     PartialRefund,
@@ -264,16 +266,31 @@ async def test_an_invalid_payload_fails_after_a_compatible_change(
         await (await site.client.submit("work", {"order": "junk"})).result(30)
 
 
-async def test_a_job_waits_for_a_release_with_other_calls_until_it_is_retired(site: Site) -> None:
-    await deploy(declare(site.app(), by_order), "v1")
-    await deploy(new := declare(site.app(), with_carrier), "v2")
-    await site.start(new.app, release="v2")
-    job = await site.client.submit("work", 5)
-    await asyncio.sleep(5)
-    assert await job.status() == "pending"
-    await site.client.apps.retire("shop", "v1")
+@pytest.mark.parametrize("other", ["earlier", "rolled back", "canary", "withdrawn canary"])
+async def test_an_invalid_payload_waits_for_no_release_without_workers(
+    site: Site, other: str
+) -> None:
+    current = declare(site.app(), with_carrier)
+    rival = declare(site.app(), by_order)
+    if other != "earlier":
+        await deploy(current, "current")
+    request = DeployRequest(manifest_of(rival.app, "other"), canary="canary" in other)
+    await site.client.apps._deploy("shop", request)
+    if other == "withdrawn canary":
+        await site.client.apps.retire("shop", "other")
+    await deploy(current, "current")
+    await site.start(current.app, release="current")
     with pytest.raises(JobFailed):
-        await job.result(30)
+        await (await site.client.submit("work", {"order_id": None})).result(5)
+
+
+async def test_the_job_of_an_old_http_caller_goes_to_a_live_old_worker(site: Site) -> None:
+    for release, function in ("v1", by_order), ("v2", with_carrier):
+        task = declare(site.app(), function)
+        await deploy(task, release)
+        await site.start(task.app, release=release)
+    await site.client.apps.retire("shop")
+    assert await (await site.client.submit("work", 5)).result(5) == by_order(5)
 
 
 async def test_a_job_that_its_own_contract_refuses_fails(site: Site) -> None:

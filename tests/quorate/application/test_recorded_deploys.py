@@ -126,8 +126,9 @@ async def test_a_sleeping_function_needs_its_release_until_the_current_one_resum
     await remind.submit()
     await asyncio.sleep(70)  # The function leaves its worker after a minute.
     await deploy(app, site.client, release="2")
-    assert not (await site.client.apps.retire("shop")).releases[1].can_stop
+    assert "before sleeping" in str((await site.client.apps.get("shop")).releases[1].needed_by)
     await site.start(app, release="2")
+    await site.client.apps.retire("shop")
     await site.client.apps.wait_drained("shop", timeout=20)
 
 

@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from argparse import Namespace
 from collections import Counter
 
+import pytest
+
 from quorate import Scheduler
+from quorate.cli.apps import _retire
+from quorate.errors import Conflict
 from quorate.testing.deploying import deploy
 from tests.quorate.application.application_site import Site, site
 
@@ -51,11 +56,13 @@ async def test_an_earlier_release_takes_the_overflow_until_it_is_retired(site: S
 
 async def test_a_job_waits_for_the_current_release_and_says_why(site: Site) -> None:
     await roll_out(site, "v1")
-    await site.stop(await roll_out(site, "v2"))
+    worker = await roll_out(site, "v2")
     await site.client.apps.retire("shop", "v1")
+    await site.stop(worker)
     job = await site.client.submit("ship")
     assert not await site.during(5)
     assert "release v1 are retired" in (await job.why()).explanation
+    assert not (await site.client.apps.get("shop")).releases[-1].can_stop
     await deploy(release_of(site, "v1"), site.client, release="v1")
     await job.result(timeout=5)
     assert site.ran == ["v1"]
@@ -73,3 +80,29 @@ async def test_undeployed_code_gets_only_the_jobs_that_name_it(site: Site) -> No
     await job.result(timeout=5)
     await asyncio.sleep(1)
     assert await ran(site, 4) == {"v1": 2, "try": 2}
+
+
+@pytest.mark.parametrize("new_queues", [[], ["mail"]])
+async def test_the_last_workers_of_a_task_are_not_retired(site: Site, new_queues) -> None:
+    await roll_out(site, "v1")
+    new = release_of(site, "v2")
+    await deploy(new, site.client, release="v2")
+    if new_queues:
+        await site.start(new, release="v2", queues=new_queues)
+    with pytest.raises(Conflict, match="last workers for task ship in queue default"):
+        await site.client.apps.retire("shop")
+    assert await ran(site, 2) == {"v1": 2}
+
+
+async def test_retire_waits_for_the_new_workers_but_not_for_a_private_queue(site: Site) -> None:
+    await site.start(release_of(site, "v1"), release="v1", queues=["default", "host-1"])
+    new = release_of(site, "v2")
+    await deploy(new, site.client, release="v2")
+    with pytest.raises(Conflict, match="last workers"):
+        await _retire(site.client, Namespace(name="shop", retired=None, wait=3))
+    args = Namespace(name="shop", retired=None, wait=90)
+    retiring = asyncio.create_task(_retire(site.client, args))
+    assert await ran(site, 2) == {"v1": 2}
+    await site.start(new, release="v2", queues=["default", "host-2"], slots=4)
+    await retiring
+    assert await ran(site, 7) == {"v2": 7}

@@ -270,3 +270,10 @@ def test_a_dict_with_the_name_of_its_parameter_stays_a_dict() -> None:
     contract = offline(taking(dict))._contract.assigned
     assert fit_of(offline(taking(int)), b'{"value":5}', contract).problem
     assert not fit_of(offline(taking(dict[str, int])), b'{"value":5}', contract).problem
+
+
+def test_a_named_argument_does_not_become_a_dict_when_its_annotation_is_removed() -> None:
+    for kind, payload in (int, b'{"value":5}'), (list[int], b'{"value":[5]}'):
+        contract = offline(taking(kind))._contract.assigned
+        assert fit_of(offline(taking(Any)), payload, contract).problem
+        assert not fit_of(offline(taking(kind | None)), payload, contract).problem

@@ -81,8 +81,10 @@ def test_jobs_keep_their_arguments_through_a_deploy(quorate_node: str, tmp_path:
     workers = [start("v1", *command)]
     try:
         assert run("v1", "-c", RESULTS, *ids).split() == EXPECTED
-        run("v2", "-m", "quorate", "apps", "retire", "depot")
         workers.append(start("v2", *command))
+        # Only the new worker can run this job, and v1 cannot be retired without that worker.
+        run("v2", "-c", "import depot; depot.ship.delay(1, 'Main Street', 'air').get(timeout=60)")
+        run("v2", "-m", "quorate", "apps", "retire", "depot")
         ids = run("v1", "-c", SUBMIT).split()
         assert run("v2", "-c", RESULTS, *ids).split() == EXPECTED
     finally:

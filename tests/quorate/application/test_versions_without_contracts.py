@@ -1,0 +1,101 @@
+"""Deploys that follow a version of release 0.4.0, which has declared no contracts."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack
+from typing import Any
+
+import pytest
+
+from quorate.application.manifest import manifest_of
+from quorate.testing import local_node
+from quorate.testing.deploy_plan import plan_deploy
+from quorate.wire.applications import (
+    VERSION_LABEL,
+    AnnounceRequest,
+    DeclaredTaskRequest,
+    ParameterRequest,
+)
+from tests.quorate.application.application_site import Site, site
+from tests.quorate.application.contract_tasks import by_batch, by_days, by_order, declare, deploy
+
+__all__ = ["site"]  # a fixture
+
+INT = "cd099a0669d0"  # as release 0.4.0 describes the type
+
+
+async def announce_by_days(site: Site) -> str:
+    manifest = manifest_of(declare(site.app(), by_days).app, "v1")
+    parameters = [ParameterRequest("days", INT, optional=True)]
+    manifest.tasks["work"] = DeclaredTaskRequest(parameters, manifest.tasks["work"].options)
+    return (await site.client.apps._announce("shop", AnnounceRequest(manifest))).label
+
+
+@pytest.mark.parametrize("level", [14, 15])
+async def test_unchanged_code_has_no_changes(level: int) -> None:
+    async with local_node(feature_level_max=level) as url, AsyncExitStack() as stack:
+        site = Site(url, stack)
+        await announce_by_days(site)
+        plan = await plan_deploy(declare(site.app(), by_days).app, site.client, release="v2")
+        assert not plan.changes
+        assert not plan.findings
+
+
+@pytest.mark.parametrize(("kind", "findings"), [(int | None, []), (str, ["callers:work"])])
+async def test_types_are_compared_at_level_14(kind: Any, findings: list[str]) -> None:
+    def changed(days: Any = 30) -> None: ...
+
+    changed.__annotations__["days"] = kind
+    async with local_node(feature_level_max=14) as url, AsyncExitStack() as stack:
+        site = Site(url, stack)
+        await announce_by_days(site)
+        plan = await plan_deploy(declare(site.app(), changed).app, site.client, release="v2")
+        assert [each.id for each in plan.findings] == findings
+
+
+@pytest.mark.parametrize("count", [1, 20])
+async def test_an_argument_keeps_its_name(site: Site, count: int) -> None:
+    await announce_by_days(site)
+    jobs = await site.app(None).submit_many([("work", 365)] * count)
+    await deploy(declare(site.app(), by_days), "v2")
+    new = declare(site.app(), by_batch)
+    await deploy(new, "v3")
+    await site.start(new.app, release="v3", slots=count)
+    for job in jobs:
+        assert await job.result(10) == by_batch(days=365)
+
+
+async def test_a_declared_step_is_not_read_with_the_old_names(site: Site) -> None:
+    await announce_by_days(site)
+    new = declare(site.app(), by_batch)
+    flow = new.app.workflow("purge")
+    flow.add(new, payload=7)
+    await deploy(new, "v2")
+    await site.start(new.app, release="v2")
+    assert await (await flow.submit()).result(10) == by_batch(batch=7)
+
+
+async def test_a_renamed_parameter_is_reported_and_its_job_waits(site: Site) -> None:
+    await announce_by_days(site)
+    job = await site.client.submit("work", 365)
+    new = declare(site.app(), by_order)
+    plan = await plan_deploy(new.app, site.client, release="v2")
+    assert [each.id for each in plan.findings] == ["arguments:work"]
+    await deploy(new, "v2")
+    await site.start(new.app, release="v2")
+    await asyncio.sleep(5)
+    assert await job.status() == "pending"
+
+
+async def test_the_workers_are_needed_by_the_jobs_of_their_time(site: Site) -> None:
+    labels = {VERSION_LABEL: await announce_by_days(site)}
+    await site.start(declare(site.app(None), by_days).app, labels=labels)
+    await site.client.submit("work", 365, delay=600)
+    await declare(site.app(), by_days).submit(365, delay=600)
+    new = declare(site.app(), by_order)
+    await deploy(new, "v2")
+    await site.start(new.app, release="v2")
+    await new.submit(1, delay=600)
+    old = (await site.client.apps.retire("shop")).releases[-1]
+    assert "2 jobs of work whose arguments may not fit the current release" in old.needed_by
