@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 
+from cluster.actors.applications.before_contracts import last_without_contract
 from cluster.actors.applications.live_versions import active_workers
 from cluster.actors.applications.recent_calls import Call, call_of
 from cluster.actors.applications.stranded_work import ANY_QUEUE, Lane
@@ -178,15 +179,19 @@ class _Survey:
         return [
             each
             for each in self._others
-            if each.has_lane(*lane) and self._may_have_written(each, lane[1], digests)
+            if each.has_lane(*lane) and self._may_have_written(each, lane, digests)
             if not _only_adds_optional_parameters(each.outline.tasks[lane[1]], current[0])
         ]
 
-    def _may_have_written(self, version: Version, task: str, digests: set[str]) -> bool:
+    def _may_have_written(self, version: Version, lane: Lane, digests: set[str]) -> bool:
         """A version without contracts cannot be compared, so it counts while it has workers."""
-        if contract := version.outline.tasks[task].contract:
-            return Contract.parse(contract).digest in digests
-        return bool(digests) and bool(workers_of(self._state, version.name))
+        contract = version.outline.tasks[lane[1]].contract
+        if not contract:
+            return bool(digests) and bool(workers_of(self._state, version.name))
+        if "" in digests:  # The release may have declared its contracts after the job was stored.
+            writer = last_without_contract(self._state, self._row.name, lane)
+            return writer is not None and writer.release_name == version.release_name
+        return Contract.parse(contract).digest in digests
 
     def _count_sleeping_functions(self) -> Yielding[None]:
         """Only a replay on the current release shows that it can resume a function."""

@@ -99,3 +99,15 @@ async def test_the_workers_are_needed_by_the_jobs_of_their_time(site: Site) -> N
     await new.submit(1, delay=600)
     old = (await site.client.apps.retire("shop")).releases[-1]
     assert "2 jobs of work whose arguments may not fit the current release" in old.needed_by
+
+
+@pytest.mark.parametrize("function", [by_days, by_order])
+async def test_a_restarted_release_is_needed_only_after_a_change(site: Site, function: Any) -> None:
+    await announce_by_days(site)
+    await site.client.submit("work", 365, delay=600)
+    await site.start(declare(site.app(), by_days).app, release="v1")
+    new = declare(site.app(), function)
+    await deploy(new, "v2")
+    await site.start(new.app, release="v2")
+    old = (await site.client.apps.retire("shop")).releases[-1]
+    assert old.can_stop == (function is by_days)
