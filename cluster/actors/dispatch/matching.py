@@ -1,7 +1,8 @@
 """Pairs ready jobs with free workers.
 
 The order chooses a job, and the job chooses the best worker that it fits. If another job is next
-for that worker, that job chooses first. So every worker gets the first job that it fits.
+for that worker, that job chooses first. So every worker gets the first job that it fits. If it is
+another job's turn at one of the chosen job's limits, the worker of that job is served first.
 
 Invariant: if a free worker fits a job that may start, the worker is `newly_free`, the job's order
 is awake, or the `OrderIndex` is behind.
@@ -18,7 +19,9 @@ from cluster.actors.dispatch.job_runs import RunTaker, Turn
 from cluster.actors.dispatch.order_index import Order, OrderIndex, common_wants
 from cluster.actors.dispatch.queues.lanes import Line
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
+from cluster.actors.dispatch.queues.limit_waitlists import LimitOrder
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
+from cluster.actors.dispatch.shared_limits import SharedLimits
 from cluster.actors.dispatch.start_order import Found, Search, Viewpoint
 from cluster.actors.dispatch.sticky_routing import StickyRouter
 from cluster.actors.dispatch.worker_resources import WorkerResources
@@ -61,6 +64,7 @@ class Matcher:
         self._ready = ready
         self._headroom = headroom
         self._index = OrderIndex(ready, self._pools, headroom)
+        self._limits = SharedLimits(ready, self._pools, headroom, self._index)
         self._runs = RunTaker(ready, headroom)
         self._sticky = StickyRouter(self._pools, ready)
         self.resources = WorkerResources(raft, registry, ready)
@@ -157,7 +161,7 @@ class Matcher:
         elif len(awake) > 1 and (true_rank := self._index.rank_among_workers(found)) > rank:
             heapreplace(awake, (true_rank, order))
         elif self._room(found):
-            self._place(found, order)
+            self._place(found, [order], order.group.viewpoint)
 
     def _room(self, found: Found) -> int:
         blocked = self._ready.blocked
@@ -247,10 +251,13 @@ class Matcher:
         workers = pools.serving(line.key, line.wants)
         return workers if wants is None else pools.preferred(pools.suitable(wants, workers), wants)
 
-    def _place(self, found: Found, order: Order) -> None:
-        """Start this job, or a job that comes before it on its worker."""
+    def _place(
+        self, found: Found, orders: list[Order], viewpoint: Viewpoint,
+        offered: tuple[Line, ...] = (),
+    ) -> None:  # fmt: skip
+        """Start this job, or a job that comes before it on its worker or at a limit. The lines
+        `offered` have the turn at a limit, and their workers have been asked."""
         asked: set[Session] = set()
-        orders, viewpoint = [order], order.group.viewpoint
         best = self._best_workers(found)
         while True:
             session, own_orders, workers = self._choose_worker(found[1], best)
@@ -273,11 +280,80 @@ class Matcher:
             asked.add(session)
             found, best = own, own_best
             orders, viewpoint = own_orders, own_viewpoint
-        if own is None:
+        if own is not None:
+            found, orders, viewpoint = own, own_orders, own_viewpoint
+        if self._ready.blocked.limit_orders.by_subject and self._limits.contested(found):
+            self._place_contested(session, found, orders, viewpoint, offered)
+        elif own is None:
             self._fill(session, found, orders, viewpoint, 1)
         else:
-            share = self._even_share(session, own, workers)
-            self._fill(session, own, own_orders, own_viewpoint, share, workers)
+            share = self._even_share(session, found, workers)
+            self._fill(session, found, orders, viewpoint, share, workers)
+
+    # -- whose turn at a limit -------------------------------------------------------------------
+
+    def _place_contested(
+        self, session: Session, found: Found, orders: list[Order], viewpoint: Viewpoint,
+        offered: tuple[Line, ...],
+    ) -> None:  # fmt: skip
+        """Start at most one job, because the turn at a limit moves on with each start."""
+        self._budget -= CHOICE_COST
+        limits = self._limits.contested(found)
+        ahead = [(each, job) for each in limits if (job := self._limits.ahead_of(found, each))]
+        for limit, rival in ahead:
+            if rival[1] not in offered and len(offered) < CHOICES_MAX:
+                self._offer_turn(rival, limit, offered)
+                return
+        own = self._limits.party_of(found)
+        substitute = None
+        if ahead and orders[0].group.takes_turns and not self._ready.has_weights:
+            substitute = self._substitute(session, found, orders, *ahead[0])
+        if substitute is not None:
+            if not self._room(substitute):
+                return
+            found, limits = substitute, self._limits.contested(substitute)
+        if any(self._limits.yields_last_place(found, each) for each in limits):
+            return
+        self._fill(session, found, orders, viewpoint, 1)
+        if substitute is not None:  # It has used the other queue's turn on the worker.
+            viewpoint.next_turns[own.tenant, own.priority] = self._index.number_of(own.queue) + 1
+        else:
+            for limit, rival in ahead:  # Its worker has used its turn for another job.
+                limit.waiting.end_turn(rival[1])
+        for limit in limits:
+            limit.waiting.end_turn(found[1])
+
+    def _offer_turn(self, rival: Found, limit: LimitOrder, offered: tuple[Line, ...]) -> None:
+        """Serve a worker of the job whose turn it is at the limit, or pass over that job."""
+        workers = self._best_workers(rival)
+        if workers and self._limits.may_start(rival):
+            session, orders, _ = self._choose_worker(rival[1], workers)
+            assert session.pool is not None
+            viewpoint = self._index.viewpoint_of(session.pool)
+            if (found := self._first(orders, viewpoint, session.bit)) is not None:
+                if not self._room(found):
+                    return
+                if self._best_workers(found) & session.bit:
+                    self._place_contested(session, found, orders, viewpoint, (*offered, rival[1]))
+                else:
+                    self._place(found, orders, viewpoint, (*offered, rival[1]))
+                return
+        self._limits.pass_over(rival, limit)
+
+    def _substitute(
+        self, session: Session, found: Found, orders: list[Order], limit: LimitOrder, rival: Found
+    ) -> Found | None:
+        """Return the job of the rival's queue that starts instead of `found`. The worker's turns
+        move on while a limit is full, so they cannot decide between two queues under that limit."""
+        party = self._limits.party_of(rival)
+        if party._replace(queue=found[1].queue) != self._limits.party_of(found):
+            return None
+        viewpoint = Viewpoint(self._index.number_of(party.queue))
+        viewpoint.delay_ms = orders[0].group.viewpoint.delay_ms
+        job = self._first(orders, viewpoint, session.bit)
+        if job is None or limit.waiting.parties.get(job[1]) != party:
+            return None
+        return job if self._best_workers(job) & session.bit else None
 
     # -- how many jobs ---------------------------------------------------------------------------
 
@@ -329,9 +405,8 @@ class Matcher:
             if self._job_counts[each] >= self._jobs_max:
                 self._budget = 0
         self._pools.end_turn(session, among)
-        if self._ready.headroom is not None:
-            self._index.note_start(found)
-        self._drain_gates(orders, first_line)
+        if self._ready.blocked.gates:
+            self._drain_gates(orders, first_line)
 
     def _peers(
         self, session: Session, found: Found, orders: list[Order], share: int, equals: Workers
@@ -375,6 +450,8 @@ class Matcher:
                 break
             following = self._first(orders, viewpoint, session.bit)
             if following is None or not self._chooses_alike(session, first_line, following[1]):
+                break
+            if self._ready.blocked.limit_orders.by_subject and self._limits.contested(following):
                 break
             found = following
         if turn is not None:

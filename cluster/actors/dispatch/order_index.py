@@ -8,7 +8,7 @@ filter, and the jobs that a worker does not fit cost it nothing.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from heapq import heappush
 from typing import cast
@@ -77,8 +77,6 @@ class OrderIndex:
         self.awake: list[tuple[Rank, Order]] = []
         # Lines in reverse order, with the function that adds one of them and returns the cost.
         self._pending: deque[tuple[list[Line], Callable[[Line], int]]] = deque()
-        self._start_count = 0
-        self._last_starts: dict[Hashable, int] = {}
         self._queue_numbers: dict[str, int] = {}
         self._queue_numbers_max = QUEUE_NUMBERS_MIN
         self._orders_until_sweep = SWEEP_THRESHOLD_MIN
@@ -167,7 +165,7 @@ class OrderIndex:
         if head is None:
             return 1
         if isinstance(line, KeyLine):
-            if gate is None and not ready.blocked.room_for_keys(line):
+            if gate is None and not ready.blocked.room_for_keys(line, head):
                 return 1
         elif keyed is not None and keyed.fair_by:
             moved = keyed.set_aside(None)
@@ -354,27 +352,12 @@ class OrderIndex:
         return used, tenant, head[0], turn, head
 
     def rank_among_workers(self, found: Found) -> Rank:
-        """Return the job's place among jobs for other workers, which decides who gets the room
-        under a shared limit. Tenants and queues take turns for that."""
+        """Return the job's place among jobs for other workers. Within a queue, this decides who
+        gets the room under a limit. Between queues, `SharedLimits` decides."""
         head, line = found
-        if self._ready.headroom is None:
-            return 0, head[0], 0, 0, head
-        fair = self._ready.accounts.key_values.get(line.queue)
+        fair = self._ready.accounts.key_values.get(line.key[0])
         used = fair.virtual_time((share_value(line), head[0])) if fair is not None else 0
-        tenant, queue = [self._last_starts.get(each, 0) for each in self._turn_keys(found)]
-        return tenant, head[0], queue, used, head
-
-    def _turn_keys(self, found: Found) -> tuple[Hashable, Hashable]:
-        """Only a start under the same limits uses a turn."""
-        head, line = found
-        limits = self._headroom.limit_names(line.key, head[2])
-        return ("tenant", self._headroom.tenant_of(line.queue), limits), (line.queue, limits)
-
-    def note_start(self, found: Found) -> None:
-        if len(self._last_starts) > QUEUE_NUMBERS_MIN:
-            self._last_starts.clear()
-        self._start_count += 1
-        self._last_starts.update(dict.fromkeys(self._turn_keys(found), self._start_count))
+        return head[0], used, head
 
 
 def share_value(line: Line) -> str:

@@ -49,12 +49,13 @@ SMALL_SIZES = (
 )
 
 
-def run_history(seed: int, *, has_fast_paths: bool) -> Counter[str]:
+def run_history(seed: int, *, has_fast_paths: bool, is_contended: bool = False) -> Counter[str]:
     """Return how many starts each rule has allowed."""
     rng = random.Random(seed)
 
     async def run() -> Counter[str]:
-        return await History(rng, has_fast_paths).run()
+        kind = ContendedHistory if is_contended else History
+        return await kind(rng, has_fast_paths).run()
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(matching, "CATCH_UP_PASSES_MAX", 10_000)
@@ -65,13 +66,34 @@ def run_history(seed: int, *, has_fast_paths: bool) -> Counter[str]:
 
 
 class Referee(ReferenceDispatcher):
-    """Judges the starts, with the three exceptions that the manual makes to the order."""
+    """Judges the starts, with the exceptions that the manual makes to the order."""
 
     def __init__(self) -> None:
         super().__init__()
         self.verdicts = Counter[str]()
         self.may_be_swapped = False
+        self.is_set_aside = lambda job: False  # Whether the leader keeps a key's place from it.
         self.begin_step()
+
+    def may_start(self, job: Job) -> bool:
+        return super().may_start(job) and not self.is_set_aside(job)
+
+    def judge_kept_place(self, job: Job, key: tuple[str, str]) -> None:
+        assert self.room(key) == 1, f"{job} would not take the last place"
+        assert any(
+            each.tenant == job.tenant and self.priority(each) < self.priority(job)
+            for each in self.waiting
+            if key in each.subjects() and not self.blockers(each) and self.is_served(each)
+        ), f"no job is more urgent than {job}"
+        self.verdicts["kept"] += 1
+
+    def _shares_turn(self, job: Job, worker: Worker, others: list[Job]) -> bool:
+        """Return whether a limit's turns decide between this job and one of another queue."""
+        limits = {each for each in job.subjects() if self.options[each]["concurrency"]}
+        if not worker.takes_turns or self.has_weights or not limits:
+            return False
+        queues = self.rival_queues(job, worker)
+        return any(each.queue in queues and limits & {*each.subjects()} for each in others)
 
     def begin_step(self) -> None:
         self.granted = {worker: worker.credit for worker in self.workers}
@@ -80,6 +102,8 @@ class Referee(ReferenceDispatcher):
     def judge(self, job: Job, worker: Worker) -> None:
         assert job in self.candidates(worker), f"{job} cannot start on {worker}"
         assert worker in self.best_workers(job), f"{job} prefers another worker to {worker}"
+        broken = sorted({*self.broken_limit_rules(job)})
+        assert not broken, f"{broken}: {job} takes the place of another job"
         owner, left = self.turn
         if (
             owner == (worker, job.queue) and left > 0
@@ -91,6 +115,8 @@ class Referee(ReferenceDispatcher):
         allowed = [*self.next_jobs(worker)]
         if job in allowed:
             verdict = "in order"
+        elif self._shares_turn(job, worker, allowed) and job in self.heads(job, worker):
+            verdict = "turn at a limit"
         elif self._overtakes(job, allowed):
             verdict = "sticky"
         else:
@@ -104,12 +130,15 @@ class Referee(ReferenceDispatcher):
         )
 
     def start(self, job: Job, worker: Worker) -> None:
+        shares_turn = self._shares_turn(job, worker, self.candidates(worker))
         super().start(job, worker)
         if self.may_be_swapped:  # Then the job has used a turn of the other worker.
             del self.owed[worker.pool, job.tenant, self.priority(job)][job.queue]
             for owed in self.owed.values():
                 for queues in owed.values():
                     queues.discard(job.queue)
+        if shares_turn:
+            self.owed[worker.pool, job.tenant, self.priority(job)].clear()
 
     def _is_sticky(self, job: Job) -> bool:
         return self.options["queue", job.queue]["sticky_by"] in job.keys
@@ -168,6 +197,27 @@ class History:
 
         matcher._hand_over = observed  # The log has the jobs by worker, and not in their order.
         rig.raft.on_effects(self.on_effects)
+        self.referee.is_set_aside = self.is_set_aside
+        yields_last_place = matcher._limits.yields_last_place
+
+        def judged(found, order) -> bool:
+            if is_kept := yields_last_place(found, order):
+                self.referee.now_ms = rig.raft.now_ms
+                self.referee.judge_kept_place(self.jobs[found[0][2]], order.subject[1:])
+            return is_kept
+
+        matcher._limits.yields_last_place = judged
+
+    def is_set_aside(self, job: Job) -> bool:
+        if not self.rig.ready.blocked._kept:
+            return False
+        row = self.rig.raft.state.tables.job_keys.jobs.get(job.id)
+        return any(
+            line.key == (job.queue, job.task) and line.row is row
+            for gate in self.rig.ready.blocked.gates.values()
+            if gate.closed_by[:1] == (blocked_lines.KEPT,)
+            for line in gate.lines
+        )
 
     def on_effects(self, effects, index: int) -> None:
         for ended in effects.jobs_finished:
@@ -212,12 +262,16 @@ class History:
             for worker_id, worker in self.workers.items():
                 assert not referee.candidates(worker), f"a job waits although it fits {worker}"
                 assert sorted(self.sinks[worker_id].ids()) == sorted(self.started[worker_id])
+            referee.note_waiting()
         await rig.resign()
         return referee.verdicts
 
     def some_labels(self, feature: str) -> frozenset:
         names = [name for name in LABELS if feature in self.features and self.rng.random() < 0.2]
         return frozenset((name, self.rng.choice(LABELS[name])) for name in names)
+
+    def key_names(self, queue: str) -> tuple[str, ...]:
+        return self.rng.choice(((), ("customer",), ("api", "customer")))
 
     async def submit(self) -> None:
         rng, raft = self.rng, self.rig.raft
@@ -227,7 +281,7 @@ class History:
         labels = [self.some_labels(each) for each in ("requires", "avoids", "prefers")]
         resources = (("gpu", gpus * AMOUNT_SCALE),) if gpus else ()
         wants = Wants(resources, *[tuple(sorted(each)) for each in labels])
-        names = rng.choice(((), ("customer",), ("api", "customer")))
+        names = self.key_names(spec.queue)
         values = {"api": ["shared"], "customer": rng.sample(CUSTOMERS, rng.choice((1, 3)))}
         count, sets = rng.choice((1, 1, 1, 2, 3, 10)), []
         for job_id in range(raft.state.next_job_id, raft.state.next_job_id + count):
@@ -296,6 +350,8 @@ class History:
     async def restore(self) -> None:
         """Rebuild the queues from the state, as a node does after loading a snapshot."""
         self.referee.used.clear()
+        self.referee.waited.clear()
+        self.referee.last_turns.clear()
         self.rig.ready.rebuild(self.rig.raft.state)
         self.rig.dispatcher.wake()
 
@@ -314,6 +370,9 @@ class History:
         referee.options[subject][option] = value
         if option == "weight":
             referee.owed.clear()
+        if option in ("weight", "aging_ms", "by_deadline"):  # These may rebuild the lines' order.
+            referee.waited.clear()
+            referee.last_turns.clear()
         if option == "fair_by" and not value:
             referee.used.pop(subject, None)
         if option == "paused":
@@ -323,3 +382,43 @@ class History:
         else:
             command = SetLimit(kind, name, **{option: value})
         await self.rig.proposer.propose(command)
+
+
+class ContendedHistory(History):
+    """Most jobs wait for one key. The queue `busy` has other jobs, and other limits never fill."""
+
+    def __init__(self, rng: random.Random, has_fast_paths: bool) -> None:
+        super().__init__(rng, has_fast_paths)
+        self.features = ["requires"]
+        self.queues = rng.choice((["a"], ["a", "b", "busy"], ["a", "b", "busy"]))
+
+    def key_names(self, queue: str) -> tuple[str, ...]:
+        return () if queue == "busy" else ("api", "customer")
+
+    async def configure(self) -> None:
+        options = self.referee.options
+        if options["api", "shared"]["concurrency"]:
+            self.withdraw_credit()
+            return
+        options["api", "shared"]["concurrency"] = 1
+        options["queue", "a"].update(concurrency=50, fair_by="customer")
+        options["customer", "c1"]["weight"] = 3
+        await self.rig.proposer.propose_all([
+            SetLimit("key", "api", "shared", concurrency=1),
+            SetLimit("queue", "a", concurrency=50, fair_by="customer"),
+            SetLimit("key", "customer", "c1", weight=3),
+        ])  # fmt: skip
+
+    def withdraw_credit(self) -> None:
+        """Make some workers busy."""
+        for worker_id, worker in self.workers.items():
+            if self.rng.random() < 0.5:
+                self.rig.registry.grant(worker_id, -worker.credit)
+                worker.credit = 0
+
+    async def complete(self) -> None:
+        for worker_id, worker in self.workers.items():
+            if job_ids := [job.id for job in worker.running if job.keys]:
+                worker.running[:] = [job for job in worker.running if not job.keys]
+                await self.rig.registry.complete(worker_id, job_ids, [1], None, None)
+                return

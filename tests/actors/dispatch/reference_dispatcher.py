@@ -7,7 +7,8 @@ the accounts (`FairShares`) with the real dispatcher.
 from __future__ import annotations
 
 from collections import defaultdict
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from math import inf
 
 from cluster.policy.dispatch.fair_sharing import FairShares
 
@@ -72,13 +73,87 @@ class ReferenceDispatcher:
         self.used = defaultdict(FairShares)  # By what is shared.
         # By pool, tenant and priority: for each queue, the queues that must start before it does.
         self.owed = defaultdict(dict)
+        self.waited = defaultdict(set)  # By limit, the jobs that only it has kept from a free slot.
+        self.claims = set()  # Those of these jobs whose queue has not started a job since.
+        self.last_turns = {}  # By limit, the queue of its last start, and the jobs passed over.
+
+    def room(self, subject):
+        if self.options[subject]["paused"]:
+            return 0
+        if not (concurrency := self.options[subject]["concurrency"]):
+            return inf
+        running = [each for worker in self.workers for each in worker.running]
+        return concurrency - sum(subject in each.subjects() for each in running)
+
+    def blockers(self, job):
+        return [subject for subject in job.subjects() if self.room(subject) <= 0]
 
     def may_start(self, job):
-        running = [s for worker in self.workers for each in worker.running for s in each.subjects()]
-        return not any(
-            self.options[s]["paused"] or 0 < self.options[s]["concurrency"] <= running.count(s)
-            for s in job.subjects()
-        )
+        return not self.blockers(job)
+
+    def note_waiting(self):
+        """Call this when nothing more can start."""
+        self._forget_blocked()
+        for job in self.waiting:
+            blockers = self.blockers(job) if self.best_workers(job) else []
+            if len(blockers) == 1 and not self.options[blockers[0]]["paused"]:
+                self.waited[blockers[0]].add(job)
+                self.claims.add(job)
+
+    def _forget_blocked(self):
+        for subject, jobs in self.waited.items():
+            jobs &= {*self.waiting}
+            jobs -= {job for job in jobs if {*self.blockers(job)} - {subject}}
+
+    def rivals_at(self, subject, job):
+        """Return the tenant's other jobs that wait for the last place of a limit, as `job` does."""
+        if job not in self.waited[subject] or self.room(subject) != 1:
+            return set()
+        others = self.waited[subject].intersection(self.waiting) - {job}
+        return {each for each in others if each.tenant == job.tenant and self.may_start(each)}
+
+    def broken_limit_rules(self, job):
+        """Yield each rule by which another job should get the place of `job` under a limit."""
+        for subject in job.subjects():
+            last_queue, passed_over = self.last_turns.get(subject, ("", ()))
+            owed = passed_over if last_queue == job.queue else ()
+            for rival in self.rivals_at(subject, job):
+                workers = self.best_workers(rival)
+                if self.priority(rival) < self.priority(job):
+                    if workers:
+                        yield "priority"
+                    elif subject[0] in job.keys and rival in self.claims and self.is_served(rival):
+                        yield "a key waits for a busy worker"
+                elif self.priority(rival) > self.priority(job) or not workers:
+                    continue
+                elif rival.queue == job.queue:
+                    is_next = all([*self.next_jobs(each)] == [rival] for each in workers)
+                    if is_next and self._use_of(rival) < self._use_of(job) - 1e-6:
+                        yield "customers by weight"
+                elif rival in owed and self._may_take_turn(rival, job):
+                    yield "queues take turns"
+
+    def is_served(self, job):
+        return any(replace(each, credit=1, running=[]).fits(job) for each in self.workers)
+
+    def _use_of(self, job):
+        value = job.keys.get(self.options["queue", job.queue]["fair_by"], "")
+        return self.used["queue", job.queue].virtual_time((value, self.priority(job)))
+
+    def _may_take_turn(self, rival, job):
+        """A worker that goes by age or by weights may use a queue's turn for another queue."""
+        if self.has_weights or self.priority(rival) != self.priority(job):
+            return False
+        for worker in self.workers:
+            if not worker.takes_turns and self.heads(rival, worker):
+                return False
+        workers = self.best_workers(rival)
+        return bool(workers) and all(self.heads(rival, each) == [rival] for each in workers)
+
+    def heads(self, job, worker):
+        """Return the jobs that may be next for the worker in the queue of `job`."""
+        jobs = [each for each in self.candidates(worker) if each.queue == job.queue]
+        return [*self._next_in_queue(job.queue, lowest(jobs, self.priority))] if jobs else []
 
     def priority(self, job):
         aging_ms = self.options["queue", job.queue]["aging_ms"]
@@ -139,6 +214,12 @@ class ReferenceDispatcher:
         for queues in owed.values():
             queues.intersection_update(rivals)
         owed[job.queue] = rivals
+        for subject in job.subjects():
+            others = self.rivals_at(subject, job)
+            passed_over = {each for each in others if self._may_take_turn(each, job)}
+            self.last_turns[subject] = job.queue, passed_over
+        self.claims = {each for each in self.claims if each.queue != job.queue}
         self.waiting.remove(job)
         worker.running.append(job)
         worker.credit -= 1
+        self._forget_blocked()

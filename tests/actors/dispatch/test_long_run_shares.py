@@ -14,9 +14,10 @@ from cluster.actors.dispatch.worker_resources import WorkerResources
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
-from cluster.machine.commands import JobGroup, SetLimit, SubmitJobs
+from cluster.machine.commands import CancelJobs, JobGroup, SetLimit, SubmitJobs
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.limits.table import rate_of
+from cluster.machine.queue_and_task_controls import SetControl
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.workers.job_requirements import Wants
 from quorate.wire.frames import TURNS_LABEL
@@ -27,7 +28,8 @@ pytestmark = pytest.mark.slow
 class Site:
     """Each job belongs to a party, which is also its customer."""
 
-    def __init__(self, *settings: SetLimit) -> None:
+    def __init__(self, *settings: SetLimit, is_streaming: bool = False) -> None:
+        self.is_streaming = is_streaming
         self.rig, self.rng, self.settings = Rig(), Random(1), settings
         self.starts = Counter[str]()
         self.jobs: dict[int, tuple[str, float]] = {}
@@ -48,11 +50,12 @@ class Site:
         await self.rig.resign()
 
     async def submit(
-        self, party: str, count: int, seconds: float = 1, gpu: int = 0, **spec
+        self, party: str, count: int, seconds: float = 1, gpu: int = 0, api: str = "", **spec
     ) -> None:
         first = self.rig.raft.state.next_job_id
         self.jobs |= dict.fromkeys(range(first, first + count), (party, seconds))
-        keys = KeySet((JobKey("customer", party),), Wants((("gpu", gpu),)) if gpu else None)
+        shared = [JobKey("api", api)] if api else []
+        keys = KeySet((*shared, JobKey("customer", party)), Wants((("gpu", gpu),)) if gpu else None)
         jobs = SubmitJobs([JobGroup(JobSpec(**{"name": "work", **spec}), [b"null"] * count)])
         await self.rig.submissions.submit_command(jobs, KeyJobs([keys], [1] * count))
 
@@ -71,12 +74,15 @@ class Site:
         party, seconds = self.jobs[job_id]
         self.starts[party] += 1
         await asyncio.sleep(seconds * self.rng.uniform(0.8, 1.2))
+        if self.is_streaming:  # The credit arrives before the result is committed.
+            self.rig.registry.grant(worker_id, 1)
         if party == "failing":
             error = AttemptError(job_id, attempt, "ValueError", "", retry_after_ms=100)
             await self.rig.registry.fail(worker_id, [error])
         else:
             await self.rig.registry.complete(worker_id, [job_id], [attempt], None, None)
-        self.rig.registry.grant(worker_id, 1)
+        if not self.is_streaming:
+            self.rig.registry.grant(worker_id, 1)
 
     async def ratio(self, one: str, other: str, seconds: float):
         await asyncio.sleep(seconds)
@@ -110,6 +116,90 @@ async def test_customers_with_their_own_workers_share_the_limit_of_a_fair_queue(
             await site.submit(party, 100, name=party)
             await site.worker(4, task=party)
         assert await site.ratio("a", "b", 30) == 1
+
+
+ONE_AT_A_TIME = pytest.mark.parametrize(
+    "limit", [{"concurrency": 1}, {"rate": rate_of(1, 1_000, 0)}], ids=["concurrency", "rate"]
+)
+
+
+@ONE_AT_A_TIME
+@pytest.mark.parametrize("customers", [1, 6])
+@virtual
+async def test_a_key_waits_for_urgent_jobs_whose_worker_is_busy(limit, customers) -> None:
+    async with Site(SetLimit("key", "api", **limit), is_streaming=True) as site:
+        for number in range(customers):
+            await site.submit(f"low{number}", 50, api="x", queue="idle", priority=8)
+        await site.submit("backlog", 500, seconds=0.7)
+        await site.worker(2, "idle")
+        await site.worker(2)
+        await site.submit("urgent", 50, api="x", priority=1)
+        await asyncio.sleep(3)
+        site.starts.clear()
+        await asyncio.sleep(20)
+        assert site.starts.keys() == {"urgent", "backlog"}
+        assert site.starts["urgent"] > 10
+
+
+@pytest.mark.parametrize("event", ["cancel", "drain", "pause", "raise"])
+@virtual
+async def test_a_key_stops_waiting_for_an_urgent_job(event) -> None:
+    async with Site(SetLimit("key", "api", concurrency=1)) as site:
+        await site.submit("low", 50, api="x", queue="idle", priority=8)
+        await site.worker(2, "idle")
+        await site.submit("long", 1, seconds=100)
+        await site.submit("urgent", 1, api="x", priority=1)
+        worker_id = await site.worker(1)
+        await asyncio.sleep(5)
+        assert site.starts == {"low": 1, "long": 1}
+        commands = {
+            "cancel": CancelJobs([max(site.jobs)]),
+            "pause": SetControl("queue", "default", True),
+            "raise": SetLimit("key", "api", concurrency=2),
+        }
+        if event == "drain":
+            await site.rig.registry.drain(worker_id)
+        else:
+            await site.rig.proposer.propose(commands[event])
+        await asyncio.sleep(10)
+        assert site.starts["low"] > 8
+
+
+@ONE_AT_A_TIME
+@pytest.mark.parametrize("shared", [("key", "api"), ("task", "work")])
+@virtual
+async def test_a_second_limit_does_not_cancel_priority(limit, shared) -> None:
+    async with Site(SetLimit(*shared, **limit), SetLimit("queue", "low", concurrency=50)) as site:
+        for queue, priority in (("urgent", 1), ("low", 8)):
+            await site.submit(queue, 50, api="x", queue=queue, priority=priority)
+            await site.worker(4, queue)
+        await asyncio.sleep(20)
+        assert site.starts.keys() == {"urgent"}
+
+
+@ONE_AT_A_TIME
+@pytest.mark.parametrize("queues", ["ab", "abcdef"])
+@virtual
+async def test_a_busy_queue_does_not_change_the_turns_at_a_limit(limit, queues) -> None:
+    async with Site(SetLimit("key", "api", **limit), is_streaming=True) as site:
+        for queue in queues:
+            await site.submit(queue, 50, api="x", queue=queue)
+        await site.submit("busy", 500, seconds=0.5, queue="z")
+        await site.worker(3, *queues, "z")
+        await asyncio.sleep(40)
+        starts = [site.starts[queue] for queue in queues]
+        assert min(starts) >= max(max(starts) - 2, 3)
+
+
+@pytest.mark.parametrize("limit", [{"concurrency": 4}, {"rate": rate_of(4, 1_000, 0)}])
+@virtual
+async def test_customers_with_their_own_workers_keep_their_weights_at_a_limit(limit) -> None:
+    gold = SetLimit("key", "customer", "gold", weight=3)
+    async with Site(FAIR, gold, SetLimit("queue", "default", **limit)) as site:
+        for party in ("free", "gold"):
+            await site.submit(party, 200, name=party)
+            await site.worker(8, task=party)
+        assert await site.ratio("gold", "free", 40) == 3
 
 
 @virtual

@@ -29,6 +29,13 @@ def test_jobs_start_in_an_order_that_the_reference_allows(first: int, has_fast_p
     check(range(first, first + 5), has_fast_paths)
 
 
+@pytest.mark.matrix(1)
+@pytest.mark.parametrize("first", range(0, 20, 4))
+def test_jobs_get_a_shared_limit_in_the_reference_order(first: int, has_fast_paths: bool) -> None:
+    for seed in range(first, first + 4):
+        assert run_history(seed, has_fast_paths=has_fast_paths, is_contended=True)
+
+
 def test_a_blocked_job_does_not_make_its_fair_queue_older(has_fast_paths: bool) -> None:
     assert run_history(1_449, has_fast_paths=has_fast_paths)
 

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 from cluster.actors.dispatch.queues.keyed_lane import KeyLine
 from cluster.actors.dispatch.queues.lanes import Line
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
+from cluster.actors.dispatch.queues.limit_waitlists import LimitOrders, Party
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.jobs.keys.limit_key_table import KeyUsage, SubjectCosts
 from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey
@@ -26,11 +27,13 @@ if TYPE_CHECKING:
 
 FEW_LINES = 4
 SWEEP_THRESHOLD_MIN = 1_000
+KEPT_RECHECK_MS = 1_000  # The job for which a place is kept may be cancelled, or lose its workers.
 
 # A cause is a `LimitSubject`, or one of the following.
 Cause = tuple[str, ...]
 OVERLOAD = ("overload",)
 PAUSE = "pause"  # Followed by the queue and the task.
+KEPT = "kept"  # Followed by a tenant, a priority and a subject. See `keep_place_from`.
 RESUMING = "resuming"  # Followed by a subject. Its rate does not count resuming functions.
 
 
@@ -53,6 +56,8 @@ class BlockedLines:
     def __init__(self, ready: ReadyQueues) -> None:
         self._ready = ready
         self.gates: dict[frozenset[Cause], Gate] = {}
+        self.limit_orders = LimitOrders()
+        self._kept: dict[Cause, dict[Cause, None]] = {}  # The closed KEPT causes, by subject.
         self._closed: dict[Cause, dict[Gate, None]] = {}
         self._reopen_times_ms: dict[Cause, int] = {}  # The latest entries of `_reopen_heap`.
         self.opened: list[Gate] = []  # The `OrderIndex` empties this list.
@@ -81,14 +86,15 @@ class BlockedLines:
             self._lane_limits[cause] = line.key, subject, is_entered
             limits.track_freed()
             self._tracker = limits
+            self._wait_for(subject, line, head, limits)
             return self._block(line, cause, opens_ms)
         if isinstance(line, KeyLine):
-            return min(room, self.room_for_keys(line))
+            return min(room, self.room_for_keys(line, head))
         moved = line.keyed.set_aside(limits) if line.keyed is not None else 0
         self.moved_jobs += moved
         return 0 if moved else room
 
-    def room_for_keys(self, line: KeyLine) -> int:
+    def room_for_keys(self, line: KeyLine, head: HeadKey) -> int:
         """Do what `room` does, but only for the limits of the line's keys."""
         limits = self._ready.headroom
         if limits is None or line.row is None:
@@ -98,7 +104,22 @@ class BlockedLines:
             return room
         for usage in line.row.places:
             usage.is_awaited = True
+        self._wait_for(subject, line, head, limits)
         return self._block(line, subject, opens_ms)
+
+    def _wait_for(self, subject: LimitSubject, line: Line, head: HeadKey, limits: Headroom) -> None:
+        line.was_blocked = True
+        queue = line.key[0]
+        self.limit_orders.add(subject, line, Party(limits.tenant_of(queue), head[0], queue))
+
+    def keep_place_from(self, line: KeyLine, party: Party, subject: LimitSubject) -> None:
+        """Set the line aside until the use of a key changes, because the key's last place is kept
+        for a more urgent job."""
+        cause = (KEPT, party.tenant, str(party.priority), *subject)
+        for usage in line.row.places if line.row is not None else ():
+            usage.is_awaited = True
+        self._block(line, cause, self._ready.context.now_ms + KEPT_RECHECK_MS)
+        self._kept.setdefault(subject, {})[cause] = None
 
     def _block(self, line: Line, cause: Cause, opens_ms: int = 0) -> int:
         causes = frozenset([cause, *(line.gate.causes if line.gate is not None else ())])
@@ -128,6 +149,11 @@ class BlockedLines:
                 del self._closed[cause]
                 self._lane_limits.pop(cause, None)
                 self._reopen_times_ms.pop(cause, None)
+                if cause[0] == KEPT:
+                    subject = cause[3:]
+                    del self._kept[subject][cause]
+                    if not self._kept[subject]:
+                        del self._kept[subject]
 
     def _check_at(self, cause: Cause, opens_ms: int) -> None:
         is_known = self._reopen_times_ms.get(cause) == opens_ms > self._ready.context.now_ms
@@ -173,7 +199,8 @@ class BlockedLines:
         """Return whether a line waits for the limit or the breaker of one of these keys."""
         gates = self._closed
         return bool(gates) and any(
-            subject in gates or subject._replace(kind="breaker") in gates for subject, _ in asks
+            subject in gates or subject in self._kept or subject._replace(kind="breaker") in gates
+            for subject, _ in asks
         )
 
     @property
@@ -216,8 +243,9 @@ class BlockedLines:
             if subject.kind != "key":
                 causes = filter(self._closed.__contains__, (subject, (RESUMING, *subject)))
                 self._to_check.update(dict.fromkeys(causes))
-            elif subject in self._closed:
+            elif subject in self._closed or subject in self._kept:
                 self._to_check[subject] = None
+                self._to_check.update(self._kept.get(subject, {}))
             elif isinstance(usage, KeyUsage):
                 usage.is_awaited = False
 

@@ -63,13 +63,14 @@ class Ranked:
 class Line(Ranked):
     """Ready jobs that fit the same workers, and start one after the other."""
 
-    __slots__ = ("gate", "key", "keyed")
+    __slots__ = ("gate", "key", "keyed", "was_blocked")
 
     def __init__(self, key: tuple[str, str], keyed: KeyedLane | None) -> None:
         self.stamp = 0
         self.key = key
         self.keyed = keyed  # The lane that this line is a part of.
         self.gate: Gate | None = None  # What has blocked the line last.
+        self.was_blocked = False  # Whether a limit has blocked it since its last start.
 
     @property
     def queue(self) -> str:

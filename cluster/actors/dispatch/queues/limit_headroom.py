@@ -64,11 +64,11 @@ class Headroom:
         """Return whether any limit applies to the lane's queue or task."""
         return bool(limit_checks(self._state().tables, lane))
 
-    def limit_names(self, lane: LaneKey, job_id: int) -> tuple[tuple[str, str], ...]:
-        """Return the kind and name of each limit that applies to a job."""
+    def subjects(self, lane: LaneKey, asks: SubjectCosts) -> list[LimitSubject]:
+        """Return the subjects of the limits on the lane's jobs with these keys."""
         tables = self._state().tables
-        checks = limit_checks(tables, lane) + key_limit_checks(tables, tables.job_keys.asks(job_id))
-        return tuple([each.subject[:2] for each in checks])
+        checks = limit_checks(tables, lane) + key_limit_checks(tables, asks)
+        return [each.subject for each in checks]
 
     def room_for_new(self, lane: LaneKey) -> int:
         """Return how many new jobs of this lane the limits let start now. Always 0 if the queue

@@ -590,6 +590,7 @@ class ReadyQueues:
     def take(self, line: Line, head: HeadKey, bound: HeadKey | None, count: int) -> Sequence[Job]:
         """Remove up to `count` jobs, from the line's first job `head` up to `bound`, and reserve
         capacity under their limits. `BlockedLines.room` must have allowed that many."""
+        line.was_blocked = False
         if line.keyed is not None:
             jobs = line.keyed.take(line, head, bound, count, self.headroom)
         else:
