@@ -55,6 +55,15 @@ async def test_jobs_without_a_worker_have_a_link_and_a_fix(api: Api) -> None:
     assert await kinds(api) == ["queue_full", "queue_paused"]
 
 
+async def test_a_missing_label_is_not_reported_as_a_missing_task(api: Api) -> None:
+    await start(api, "one")
+    await api.submit(requires={"zone": "eu"})
+    wait(api, 31)
+    (found,) = (await api.get(PATH))["items"]
+    assert "has the required labels" in found["text"]
+    assert "--queues" not in found["fix"]
+
+
 async def test_a_worker_has_time_to_restart(api: Api) -> None:
     await api.node.registry.leave(await start(api, "one"))
     await api.submit()

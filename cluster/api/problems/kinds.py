@@ -84,7 +84,7 @@ KINDS = {
     ),
     "no_worker": Kind(
         "critical", READ_QUEUE, "jobs",
-        "{jobs} of {subject} in {queue}: no worker serves this queue and runs this task",
+        "{jobs} of {subject} in {queue}: no worker {lack}",
         "Start one with `quorate worker MODULE:APP --queues {queue}`. If one is running, "
         "`quorate why ID` says what a job requires.",
     ),
@@ -141,7 +141,8 @@ KINDS = {
     "queue_delayed": Kind(
         "warning", READ_QUEUE, "jobs",
         "the oldest job in queue {subject} has waited for more than a minute",
-        "Add workers, or raise the limit that holds the jobs. `quorate why ID` explains a job.",
+        "`quorate why ID` says what holds a job. Add workers, raise the limit, or resume the "
+        "limit key if it is paused.",
     ),
 }
 # fmt: on

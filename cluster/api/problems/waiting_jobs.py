@@ -17,6 +17,7 @@ from quorate.wire.bulk_operations import HeldJobs
 
 ROLLOUT_MS = ALERT_AFTER_MS  # how long jobs may lack their workers in a deploy or a restart
 DELAYED_MS = 60_000
+REQUIREMENTS_FIX = "`quorate why ID` says what a job requires. Start a worker that has it."
 
 
 class WaitingJobs:
@@ -71,12 +72,16 @@ class WaitingJobs:
             if reason == "no_worker" and (is_listed or self._expects_worker(queue, task)):
                 continue
             fix = None
+            lack = "serves this queue and runs this task"
             if reason != "no_worker":
                 if not (pauses := self._state.tables.controls.pauses_holding((queue, task))):
                     continue  # It was resumed during the survey.
                 fix = partial(resume_text, pauses)
+            elif self._state.tables.workers.active.offers(queue, task):
+                lack = "of this task has the required labels, resources or release"
+                fix = partial(str, REQUIREMENTS_FIX)
             self._listed.add((queue, task))
-            facts = {"jobs": counted(jobs, "job"), "queue": stored(queue)}
+            facts = {"jobs": counted(jobs, "job"), "queue": stored(queue), "lack": lack}
             link = pending_jobs(queue, task)
             yield Finding(reason, (queue, task), task, facts, link, queues=(queue,), fix=fix)
 
