@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from functools import partial
 from types import GenericAlias
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +15,7 @@ from ..clients.resources.workflows import Run, Workflows, WorkflowView
 from ..clients.sync import SyncRun
 from ..errors import TaskDefinitionError
 from .computed_limit_keys import require_fixed
+from .lost_result_types import check_payload
 from .option_validation import require_no_outbox
 from .tasks import Task
 from .typed_references import result_type, typed_reference
@@ -120,7 +120,8 @@ class Chain:
             for step_id, member in zip(ids, members, strict=True):
                 given = previous
                 if n > 1 and isinstance(member, Task) and (names := member.signature().names):
-                    sent = partial(_result_type, self._app, self.links[n - 2])
+                    _check_results(self._app, self.links[n - 2], member)
+                    sent = _result_type(self._app, self.links[n - 2])
                     given = typed_reference(member, names[0], previous, sent)
                 yield _workflow_step(self._app, member, step_id, dependencies, given)
             outputs = [{"$output": step_id} for step_id in ids]
@@ -128,6 +129,16 @@ class Chain:
                 ids or dependencies,
                 outputs if isinstance(link, Group) else outputs[0],
             )
+
+
+def _check_results(app: Scheduler, link: Link, consumer: Task[Any]) -> None:
+    members = link.links if isinstance(link, Group) else [link]
+    producers = {each.name: each for each in members if isinstance(each, Task | JobRequest)}
+    for name, producer in producers.items():
+        sent = _result_type(app, producer)
+        if isinstance(link, Group):
+            sent = GenericAlias(list, (sent,))
+        check_payload(consumer, sent, f"task {name}")
 
 
 def _result_type(app: Scheduler, link: Link) -> Any:
@@ -162,6 +173,9 @@ def _workflow_step(
     if request.contract is not None and request.payload is not UNSET:
         step["contract"] = request.contract
     task = app.tasks.get(request.name)
+    gets_result = dependencies and (link is task or request.payload is UNSET)
+    if gets_result and task is not None and not (task.signature().names or task.signature().extra):
+        step["payload"] = None
     if task is not None and (undo := task.undo_request()) is not None:
         step["undo"] = undo
     return step

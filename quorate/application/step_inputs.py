@@ -5,7 +5,6 @@ from __future__ import annotations
 import typing
 from collections import abc
 from dataclasses import is_dataclass
-from functools import partial
 from types import GenericAlias
 from typing import TYPE_CHECKING, Any
 
@@ -14,6 +13,7 @@ from msgspec import UNSET, Struct
 from ..errors import TaskDefinitionError
 from ..wire.compatibility import DEFAULTS_BESIDE_ITEM
 from .item_results import streamed_type
+from .lost_result_types import check_parameter, check_payload
 from .payload_binding import is_ended_job, union_members
 from .typed_references import result_type, typed_reference
 from .workflow_validation import is_resolvable, report_problem, warn_once
@@ -109,7 +109,12 @@ def bound_payload(flow: Flow, step: TaskStep) -> Any:
     }
     if step.fields["each"] is not None:
         name = next(name for name in names if name not in references)
-        sent = partial(_item_type, flow, step.fields["each"])
+        sent = _item_type(flow, each := step.fields["each"])
+        producer = "each=" if isinstance(each, list) else f"step {each}"
+        if references:
+            check_parameter(step.task, name, sent, producer)
+        else:
+            check_payload(step.task, sent, producer)
         item = typed_reference(step.task, name, ITEM, sent)
         return {name: item, **references} if references else signature.handed(item)
     has_one_result = len(after) == 1 and after[0].on == "success"
@@ -129,20 +134,26 @@ def bound_payload(flow: Flow, step: TaskStep) -> Any:
     if "as" in (reference := _reference(flow, step, after[0].step, hints.get(names[0]))):
         reference = _typed(flow, step, names[0], reference)
         return {names[0]: reference} if signature.is_named else reference
-    return signature.handed(_typed(flow, step, names[0], {"$output": after[0].step}))
+    reference = {"$output": after[0].step}
+    sent = _sent_type(flow, reference)
+    check_payload(step.task, sent, f"step {after[0].step}")
+    return signature.handed(typed_reference(step.task, names[0], reference, sent))
 
 
 def _typed(flow: Flow, step: TaskStep, name: str, reference: dict[str, str]) -> Any:
-    def sent() -> Any:
-        if reference.get("$output") not in flow.steps or reference.get("as") == "stream":
-            return Any
-        sources = flow.steps[reference["$output"]]._result_steps()
-        returns = result_type(getattr(sources[0], "task", None)) if len(sources) == 1 else Any
-        if returns is Any or sources[0].fields["each"] is None:
-            return returns
-        return GenericAlias(list, (returns,)) if "as" in reference else Any
-
+    sent = _sent_type(flow, reference)
+    check_parameter(step.task, name, sent, f"step {reference.get('$output')}")
     return typed_reference(step.task, name, reference, sent)
+
+
+def _sent_type(flow: Flow, reference: dict[str, str]) -> Any:
+    if reference.get("$output") not in flow.steps or reference.get("as") == "stream":
+        return Any
+    sources = flow.steps[reference["$output"]]._result_steps()
+    returns = result_type(getattr(sources[0], "task", None)) if len(sources) == 1 else Any
+    if returns is Any or sources[0].fields["each"] is None:
+        return returns
+    return GenericAlias(list, (returns,)) if "as" in reference else Any
 
 
 def _reference(flow: Flow, step: TaskStep, source: str, hint: Any) -> dict[str, str]:

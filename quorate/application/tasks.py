@@ -524,9 +524,13 @@ class Task(Undoable, Generic[R]):
         if codec.is_safe(value):
             return text
         what = f"the result of {self._title}"
-        if feeds_job:
-            return codec.checked(value, text, what, self.app._mode)
-        return codec.checked_result(value, text, what, self.app._mode)
+        if not feeds_job:
+            return codec.checked_result(value, text, what, self.app._mode)
+        text, lost = codec.preserve(value, text, self.app._mode)
+        if lost is not None:
+            advice = ". A parameter that receives this result needs the same annotation"
+            codec.report(value, text, lost, what, mode=self.app._mode, advice=advice)
+        return text
 
     def _encode_result(self, value: Any, feeds_job: bool = False) -> bytes:
         return self._checked_result(value, payloads.encode_result(value), feeds_job)

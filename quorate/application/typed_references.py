@@ -14,23 +14,21 @@ from ..clients.values import markers
 from ..clients.values.codec import names_only_json
 from ..clients.values.type_structure import has_record, members_of
 from ..wire.compatibility import PARAMETER_CONSTRAINTS
+from .workflow_validation import is_resolvable
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from .tasks import Task
 
 
-def typed_reference(task: Task[Any], name: str, reference: Any, sent: Callable[[], Any]) -> Any:
-    """Returns what the parameter `name` must get in place of `reference`. `sent` gives the type of
-    the result, and is called only if the parameter has such a validator."""
+def typed_reference(task: Task[Any], name: str, reference: Any, sent: Any) -> Any:
+    """Returns what the parameter `name` must get in place of `reference`. `sent` is the type of
+    the result."""
     kind = next((each.annotation for each in task.signature().parameters if each.name == name), Any)
     if not (PARAMETER_CONSTRAINTS.applies_to(task.app._mode) and markers.contains_input_rule(kind)):
         return reference
-    returns = sent()
-    if returns is Any or names_only_json(returns):
+    if sent is Any or names_only_json(sent):
         return reference
-    members = [each for each in members_of(returns) if each is not type(None)]
+    members = [each for each in members_of(sent) if each is not type(None)]
     for type_name, cls in markers.INPUT_TYPES.items():
         if members == [cls]:
             return {markers.INPUT: type_name, markers.VALUE: reference}
@@ -46,4 +44,4 @@ def typed_reference(task: Task[Any], name: str, reference: Any, sent: Callable[[
 
 
 def result_type(task: Task[Any] | None) -> Any:
-    return Any if task is None else task.signature().returns
+    return Any if task is None or not is_resolvable(task) else task.signature().returns

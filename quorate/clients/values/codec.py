@@ -242,6 +242,7 @@ class Codec:
         *,
         mode: Mode,
         place: Hashable = None,
+        advice: str = "",
     ) -> None:
         """Warns once for each place and kind of loss, or raises PayloadInvalid if the application
         refuses that loss."""
@@ -251,7 +252,7 @@ class Codec:
         fix = f"That is because {self.unusable}" if self.unusable else shown.fix
         if self._ignored:
             fix = f"Its return annotation is ignored, because {self._ignored}. Change that"
-        message = _message(what, shown, fix)
+        message = _message(what, shown, fix + advice)
         once_per = place or what, fix
         if lost.is_unlisted and not UNLISTED_CONVERSIONS.applies_to(mode):
             warn_once(f"{message} (Scheduler(name=...) makes this an error)", once_per=once_per)

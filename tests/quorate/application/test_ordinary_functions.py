@@ -14,6 +14,7 @@ from typing_extensions import TypedDict
 
 from quorate import Context, JobFailed, PayloadInvalid, Scheduler, TaskDefinitionError
 from quorate.application.argument_fit import argument_problem, fit_of
+from quorate.clients import strict_mode
 from quorate.testing import eager
 from quorate.wire.jobs import JobView, Progress
 
@@ -332,6 +333,79 @@ def test_eager_refuses_a_changed_result_that_feeds_another_job(value: Any) -> No
         parent.submit_sync()
         first.submit_sync()
         assert [job.status for job in jobs if job.name == "task"] == ["failed"] * 2 + ["completed"]
+
+
+@dataclass
+class Bill:
+    total: Decimal
+    count: int
+
+
+@pytest.mark.parametrize(
+    ("returns", "value", "kind", "advice"),
+    [
+        (dict[int, int], {5: 3}, Any, "dict[int, int]"),
+        (dict[int, int], {5: 3}, dict, "dict[int, int]"),
+        (Decimal, PRICE, Any, "decimal.Decimal"),
+        (list[date | None], [None], list, "list[datetime.date | None]"),
+        (bytes, b"a", str, "bytes"),
+        (Bill, Bill(PRICE, 1), dict, f"{__name__}.Bill"),
+        (Bill, Bill(PRICE, 1), Bill, None),
+        (Decimal, PRICE, str, None),
+        (tuple[int, Decimal], (1, PRICE), tuple[Any, Decimal], None),
+        (dict[int, int], {5: 3}, dict[int, Any], None),
+        (list[dict], [{"a": 1}], Any, None),
+    ],
+)
+def test_a_parameter_that_does_not_restore_a_result_gets_a_warning(
+    returns: Any, value: Any, kind: Any, advice: str | None, caplog: Any, monkeypatch: Any
+) -> None:
+    monkeypatch.setattr(strict_mode, "_warned", set())
+    app = Scheduler(NOWHERE, name="shop")
+
+    def first() -> returns:
+        return value
+
+    def first_ones() -> list[returns]:
+        return [value]
+
+    def alone(got: kind) -> None: ...
+    def item(got: kind) -> None: ...
+    def gathered(got: list[kind]) -> None: ...
+
+    flow = app.workflow("flow")
+    flow.task(after=flow.task()(first))(alone)
+    flow.task(each=flow.task()(first_ones))(item)
+    source = app.task()(first)
+    chain = app.chain(source, app.task("linked")(alone))
+    chord = app.chain(app.group(source, source), app.task()(gathered))
+    with eager(app):
+        for each in (flow, chain, chord, chain):
+            each.submit_sync().result()
+    warnings = [text for text in caplog.messages if "does not restore" in text]
+    assert len(warnings) == (4 if advice else 0)
+    for text, consumer in zip(warnings, ("alone", "item", "linked", "gathered"), strict=False):
+        assert all(part in text for part in ("first", consumer, advice))
+
+
+def test_the_fields_of_a_result_are_compared_with_the_parameters(caplog: Any) -> None:
+    def bill() -> Bill:
+        return Bill(PRICE, 1)
+
+    first = task_of(bill)
+    spread = first.app.task("spread")(lambda count, total: total)
+    with eager(first.app):
+        assert first.app.chain(first, spread).submit_sync().result() == str(PRICE)
+    assert "`total: decimal.Decimal`" in caplog.text
+    assert "`count:" not in caplog.text
+
+
+def test_a_chain_passes_no_result_to_a_task_without_parameters() -> None:
+    pair = task_of(lambda: (3, "ok"))
+    last = pair.app.task("last")(lambda: "ran")
+    with eager(pair.app):
+        for link in (last, last.job()):
+            assert pair.app.chain(pair, link).submit_sync().result() == "ran"
 
 
 def test_a_result_fails_if_it_has_no_json_or_breaks_its_annotation() -> None:

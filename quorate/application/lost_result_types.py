@@ -1,0 +1,97 @@
+"""Warns when a parameter does not restore the annotated type of the result that it receives.
+
+A correct program may rely on the JSON, as in `Decimal(price)`, so the result is neither converted
+nor refused.
+"""
+
+from __future__ import annotations
+
+import typing
+from inspect import formatannotation
+from typing import TYPE_CHECKING, Any
+
+from msgspec import Raw
+
+from ..clients.strict_mode import warn_once
+from ..clients.values.codec import StrictOnly
+from ..clients.values.comparison import SCALARS
+from ..clients.values.type_structure import (
+    ARRAYS,
+    fields_of,
+    is_mapping,
+    is_record,
+    is_typed_dict,
+    item_type,
+    key_type,
+    members_of,
+    origin_of,
+)
+
+if TYPE_CHECKING:
+    from .tasks import Task
+
+
+def check_payload(task: Task[Any], sent: Any, producer: str) -> None:
+    """Checks a result that is the task's whole payload, so its fields may be the arguments."""
+    signature = task.signature()
+    takes_fields = signature.is_named and not signature.is_ambiguous_alone
+    objects = [each for each in members_of(sent) if _is_object(each)]
+    if takes_fields and objects:
+        for name in signature.names:
+            check_parameter(task, name, item_type(objects[0], name), producer)
+    else:
+        check_parameter(task, signature.names[0], sent, producer)
+
+
+def check_parameter(task: Task[Any], name: str, sent: Any, producer: str) -> None:
+    """Warns once if the parameter gets JSON in place of the type `sent`."""
+    for parameter in task.signature().parameters:
+        if parameter.name == name and _is_lost(sent, parameter.annotation):
+            warn_once(
+                f"task {task.name} gets the result of {producer} as JSON, such as a string for a "
+                f"Decimal, bytes or an int key, because its parameter {name} does not restore the "
+                f"type. Annotate the parameter as `{name}: {formatannotation(sent)}`",
+                once_per=(__name__, task.name, name, producer),
+            )
+
+
+def _is_lost(sent: Any, expected: Any, seen: tuple[Any, ...] = ()) -> bool:
+    if sent == expected or (sent, expected) in seen:
+        return False
+    targets = [each for each in members_of(expected) if each is not type(None)]
+    return bool(targets) and any(
+        all(_is_member_lost(member, target, (*seen, (sent, expected))) for target in targets)
+        for member in members_of(sent)
+    )
+
+
+def _is_member_lost(sent: Any, target: Any, seen: tuple[Any, ...]) -> bool:
+    """A target with another type, such as `str` for a Decimal, asks for that conversion."""
+    origin = origin_of(sent)
+    if origin in (Any, Raw, typing.Literal, *SCALARS) or isinstance(sent, StrictOnly):
+        return False
+    if target is Any and not is_mapping(sent) and ARRAYS.get(origin) is not list:
+        return True
+    if origin in (bytes, bytearray):
+        return target is str
+    has_untyped_keys = target is Any or (is_mapping(target) and key_type(target) is Any)
+    if is_mapping(sent) and has_untyped_keys and {int, float, bool} & {*members_of(key_type(sent))}:
+        return True
+    return any(_is_lost(part, expected, seen) for part, expected in _paired_parts(sent, target))
+
+
+def _paired_parts(sent: Any, target: Any) -> list[tuple[Any, Any]]:
+    if is_record(sent) or is_typed_dict(sent):
+        if not (target is Any or is_mapping(target)) or is_typed_dict(target):
+            return []
+        return [(each.kind, item_type(target, each.key)) for each in fields_of(sent).values()]
+    if is_mapping(sent) and (target is Any or is_mapping(target)) and not is_typed_dict(target):
+        return [(key_type(sent), key_type(target)), (item_type(sent, ""), item_type(target, ""))]
+    if origin_of(sent) in ARRAYS and (target is Any or origin_of(target) in ARRAYS):
+        items = [each for each in typing.get_args(sent) if each is not ...]
+        return [(each, item_type(target, index)) for index, each in enumerate(items)]
+    return []
+
+
+def _is_object(kind: Any) -> bool:
+    return is_record(kind) or is_mapping(kind)
