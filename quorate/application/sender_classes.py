@@ -23,6 +23,7 @@ from .sender_shapes import (
     Shape,
     class_digest,
     closest_classes,
+    is_renumbered,
     name_digest,
     numbered_names,
     object_shapes,
@@ -85,8 +86,7 @@ def _require_same_order(raw: bytes, kind: Any, shapes: list[Shape], path: str) -
             used = [*range(len(ours))] if raw[:1] == b"[" else []
         namesakes = [each for each in shapes if each.name.endswith(class_digest(member))]
         for theirs in (each.numbered for each in namesakes or shapes):
-            pairs = [(ours[at], theirs[at]) for at in used if 0 <= at < min(len(ours), len(theirs))]
-            if any(our != their and (our in theirs or their in ours) for our, their in pairs):
+            if is_renumbered(theirs, ours, used):
                 raise PayloadInvalid(f"the code has the members of `{path}` in another order")
 
 

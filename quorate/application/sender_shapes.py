@@ -179,6 +179,12 @@ def parameter_shapes(text: str, name: str) -> list[Shape]:
     return shapes["0"].part(name) or []
 
 
+def has_fields(text: str) -> bool:
+    """Returns whether the shapes name a field. Plain dicts and enums have none."""
+    keys = (key for row in text.split(" ")[1:] for key in row.split(",")[1:])
+    return any(not key.startswith((ANY_KEY, NUMBERED)) for key in keys)
+
+
 def object_shapes(shapes: list[Shape], kind: Any) -> list[Shape]:
     """Returns the shapes that an object may have had, if the receiver reads it as `kind`."""
     objects = [each for each in shapes if each.is_record or each.name == MAPPING]
@@ -191,10 +197,18 @@ def part_shapes(shapes: list[Shape], key: str | int) -> list[Shape]:
     return [] if [] in parts else [*dict.fromkeys(each for part in parts for each in part or ())]
 
 
+def is_renumbered(theirs: list[str], ours: list[str], used: Iterable[int]) -> bool:
+    """Returns whether a name has moved to or from one of the used positions."""
+    pairs = [(ours[at], theirs[at]) for at in used if 0 <= at < min(len(ours), len(theirs))]
+    return any(our != their and (our in theirs or their in ours) for our, their in pairs)
+
+
 def has_lost_field(theirs: list[Shape], ours: list[Shape]) -> bool:
-    """Returns whether the receiver's shapes lack a field of the sender's, at any depth."""
+    """Returns whether the receiver's shapes lack or renumber a sender's field, at any depth."""
     pairs = _counterparts(theirs, ours)
     for their, our in pairs:  # The list grows meanwhile.
+        if is_renumbered(their.numbered, our.numbered, range(len(our.numbered))):
+            return True
         for key, parts in their.parts.items():
             if key.startswith((ALIAS, NUMBERED)):
                 continue
@@ -207,11 +221,13 @@ def has_lost_field(theirs: list[Shape], ours: list[Shape]) -> bool:
 
 
 def _counterparts(theirs: list[Shape], ours: list[Shape]) -> list[tuple[Shape, Shape]]:
-    """Pairs each of the sender's shapes with its namesake, or else with all of the receiver's."""
+    """Pairs each of the sender's shapes with its namesake, or else with the receiver's new ones."""
+    names = {each.name for each in theirs}
+    new = [each for each in ours if each.is_record and each.name not in names]
     return [
         (their, our)
         for their in theirs
-        for our in [each for each in ours if each.name == their.name] or ours
+        for our in [each for each in ours if each.name == their.name] or new or ours
     ]
 
 

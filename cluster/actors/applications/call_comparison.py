@@ -10,6 +10,7 @@ from quorate.wire.contracts import Contract
 
 ANY_KEYWORD = "**kwargs"
 UNTYPED = b"{}"
+NO_RESULT = b'{"type":"null"}'
 
 
 def are_comparable(new: DeclaredTaskRequest, old: DeclaredTaskRequest) -> bool:
@@ -56,6 +57,13 @@ def position_problem(new: DeclaredTaskRequest, old: DeclaredTaskRequest) -> str:
                 f"by task name or by an older SDK would go to {parameter.name}"
             )
     return ""
+
+
+def may_misread_result(new: DeclaredTaskRequest, old: DeclaredTaskRequest) -> bool:
+    """Return whether the new result type may refuse or change a value of the old result type."""
+    if new.result is UNSET or old.result is UNSET or bytes(old.result) in (UNTYPED, NO_RESULT):
+        return False
+    return not SchemaComparer().is_as_wide(bytes(new.result), bytes(old.result))
 
 
 def _schema(parameter: ParameterRequest) -> bytes:

@@ -32,6 +32,7 @@ from cluster.api.applications.plan_warnings import (
     alert_warnings,
     caller_warnings,
     event_warnings,
+    result_warnings,
     schedule_warnings,
     workflow_warnings,
 )
@@ -103,6 +104,7 @@ async def plan_deploy(
     warnings = [*schedule_warnings(state, row, changes)]
     if current is not None:
         warnings += await slicer.run(caller_warnings(state, current, current_tasks, version, tasks))
+        warnings += await slicer.run(result_warnings(current, current_tasks, tasks))
         warnings += await workflow_warnings(graphs, current, version)
         before = await read_declared(services, wire.ManifestRequest(rules=current_manifest.rules))
         warnings += await slicer.run(event_warnings(before.rules, declared.rules))

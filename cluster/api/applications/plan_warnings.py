@@ -6,7 +6,11 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from cluster.actors.alerts.conditions_and_transitions import describe_scope
 from cluster.actors.alerts.lost_subjects import has_subject
-from cluster.actors.applications.call_comparison import call_problem, position_problem
+from cluster.actors.applications.call_comparison import (
+    call_problem,
+    may_misread_result,
+    position_problem,
+)
 from cluster.actors.applications.stranded_work import Footprint
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.tenant_name_prefixes import without_tenant
@@ -35,6 +39,23 @@ def caller_warnings(
             problems.append((name, problem))
         yield
     return [_caller_warning(*each) for each in sorted(problems)]
+
+
+def result_warnings(
+    old: Version, old_tasks: Tasks, new_tasks: Tasks
+) -> Yielding[list[FindingView]]:
+    """Finds the tasks whose results may be misread while both versions run."""
+    found = []
+    for name in sorted(old_tasks.keys() & new_tasks.keys()):
+        is_visible = PRINCIPAL.get().sees(old.outline.tasks[name].queue)
+        if is_visible and may_misread_result(new_tasks[name], old_tasks[name]):
+            text = (
+                f"callers may misread a result of {name} from the other release: its type is "
+                "narrower, has lost a field or has reordered its members"
+            )
+            found.append(_warning(f"results:{name}", text))
+        yield
+    return found
 
 
 async def workflow_warnings(graphs: Graphs, old: Version, new: Version) -> list[FindingView]:

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 from msgspec import UNSET
 
+from cluster.actors.applications.live_versions import active_workers
 from cluster.actors.applications.schema_comparison import SchemaComparer
 from cluster.actors.services_for_api import Services
 from cluster.api.applications.stored_manifests import stored_manifest
 from cluster.api.errors import ProblemError
 from cluster.machine.applications.assigned_contracts import lane_owner
+from cluster.machine.applications.standing import Standing, current_versions, standing_of
 from cluster.machine.applications.tables import Version, WorkerVersions
 from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.state import State
+from quorate.wire.applications import VERSION_LABEL
 
 COMPARISONS_CACHED = 4_096
 
@@ -27,6 +31,9 @@ def is_result_outdated(services: Services, spec: JobSpec, worker_id: int) -> boo
     reader = state.tables.versions.find(lane_owner(state, spec).version)
     if writer is None or reader is None or writer is reader:
         return False
+    if _replaces_current_release(state, writer):
+        return False  # A new job would get its result from the same version.
+    writer = _first_with_contract(state, writer, spec.name)
     key = reader.name, writer.name, spec.name
     if key not in _known:
         if len(_known) >= COMPARISONS_CACHED:
@@ -37,6 +44,28 @@ def is_result_outdated(services: Services, spec: JobSpec, worker_id: int) -> boo
             return True
         _known[key] = all(schemas) and not SchemaComparer().is_as_wide(*schemas)
     return _known[key]
+
+
+def _replaces_current_release(state: State, version: Version) -> bool:
+    """Returns whether this version takes new jobs while the current release has no worker."""
+    standing = standing_of(state, {VERSION_LABEL: version.name})
+    current = map(state.tables.versions.find, current_versions(state, version.application))
+    return (
+        standing in (Standing.EARLIER, Standing.CANARY)
+        and any(active_workers(state, version))
+        and not any(any(active_workers(state, each)) for each in filter(None, current))
+    )
+
+
+def _first_with_contract(state: State, writer: Version, task: str) -> Version:
+    """An SDK without contracts declares no result type, so the next declaration stands in."""
+    declaring = (
+        each
+        for each in state.tables.versions.of(writer.application)
+        if each.rank >= writer.rank
+        if task in each.outline.tasks and each.outline.tasks[task].contract
+    )
+    return min(declaring, key=lambda each: each.rank, default=writer)
 
 
 def _result_schema(services: Services, version: Version, task: str) -> bytes:

@@ -12,22 +12,26 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
-from msgspec import Struct, convert, json
+from msgspec import Raw, Struct, convert, json
 
 from ...clients.values import type_structure as types
 from ...clients.values.codec import Codec
+from ...errors import PayloadInvalid
 from ...wire.contracts import Contract
 from ...wire.durable import StepView
 from ...wire.durable_values import ADDED, TYPES
 from ..contracts import default_digests
 from ..dropped_fields import dropped_fields
-from ..sender_shapes import shapes_text, types_in
+from ..sender_classes import with_sender_classes
+from ..sender_shapes import has_fields, numbered_names, parameter_shapes, shapes_text, types_in
 from . import step_names as names
 
 if TYPE_CHECKING:
     from .function_attempt import Function
 
 VALUE = "value"  # the only parameter of these contracts
+RECORDS_MAX = 20  # With more records, a job records only the first call of each type.
+PLAIN_DICT = shapes_text({VALUE: dict})
 
 
 class TypeRecord(Struct, omit_defaults=True):
@@ -41,13 +45,25 @@ class TypeRecord(Struct, omit_defaults=True):
 
 @lru_cache(maxsize=1_000)
 def contract_of_type(codec: Codec) -> Contract | None:
-    """Returns None for a type without fields."""
+    """Returns None for a type without fields, keys or numbered members."""
     with suppress(NameError):  # A class has annotations that cannot be resolved.
         shapes = shapes_text({VALUE: codec.kind})
         parts = types_in([codec.kind]) if shapes else []
-        if any(types.is_record(each) or types.is_typed_dict(each) for each in parts):
+        if any(
+            types.is_record(each) or types.is_mapping(each) or numbered_names(each)
+            for each in parts
+        ):
             return Contract(VALUE, defaults=default_digests([codec.kind]), shapes=shapes)
     return None
+
+
+def _changed_meaning(text: bytes, codec: Codec, earlier: Contract) -> str:
+    """Returns why the codec would read a value as another member or class, or ""."""
+    try:
+        with_sender_classes(Raw(text), codec.kind, parameter_shapes(earlier.shapes, VALUE), VALUE)
+    except PayloadInvalid as error:
+        return str(error)
+    return ""
 
 
 class SavedValueTypes:
@@ -67,6 +83,8 @@ class SavedValueTypes:
                 self._saved.append((decision.number, record.call, contract))
         self._first_own_number = self._journal.seen + 1
         self._recorded = {contract.shapes for _, _, contract in self._saved}
+        self._record_count = len(self._saved)
+        self._replaced: set[Contract] = set()  # the predecessors that a call's own record names
         self._declared_calls: set[bytes] = set()
         # By shapes: each predecessor, and the number of the record that has replaced it.
         self._predecessors: dict[str, dict[Contract, int]] = {}
@@ -82,13 +100,18 @@ class SavedValueTypes:
         replaced_at = self._first_own_number
         for number, _, earlier in reversed(history):
             if earlier.shapes != contract.shapes:
+                self._replaced.add(earlier)
                 predecessors[earlier] = max(replaced_at, predecessors.get(earlier, 0))
             replaced_at = number
         if history:
             is_new = history[-1][2].shapes != contract.shapes
         elif is_new := contract.shapes not in self._recorded:
             predecessors |= dict.fromkeys(self._possible_types(key), self._first_own_number)
+        elif len(self._recorded - {PLAIN_DICT}) > 1 and self._record_count < RECORDS_MAX:
+            # A later release may give this call another of the recorded types.
+            is_new = key not in self._journal.saved and key not in self._journal.opened
         if is_new:
+            self._record_count += 1
             self._recorded.add(contract.shapes)
             self._save(TypeRecord(json.decode(key), contract.text))
 
@@ -98,25 +121,30 @@ class SavedValueTypes:
         since = self._journal.release_since
         if record is None or (since is not None and record.began > since):
             return []
-        return [contract for number, _, contract in self._saved if number <= record.began]
+        earlier = (contract for number, _, contract in self._saved if number <= record.began)
+        # Release 0.4.0 records no types, and a dict would claim each field that its code ignored.
+        return [each for each in earlier if has_fields(each.shapes)]
 
     async def require_fields(self, record: StepView, codec: Codec, text: bytes, value: Any) -> None:
-        """Stops the job if `value`, which was decoded from `text`, has lost a field."""
+        """Stops the job if `value`, which was decoded from `text`, has lost a field or changed."""
         if (contract := contract_of_type(codec)) is None:
             return
         for earlier, replaced_at in self._predecessors.get(contract.shapes, {}).items():
             if not self._given_up.get(earlier, 0) <= record.began < replaced_at:
                 continue
             path = next(dropped_fields(json.decode(text), value, earlier, VALUE, codec.kind), "")
-            if path and self._journal.is_accepted(record):
+            problem = _changed_meaning(text, codec, earlier) if earlier in self._replaced else ""
+            if path:
+                field = path.removeprefix(VALUE).removeprefix(".")
+                problem = f"the code would drop the field `{field}`"
+            if problem and self._journal.is_accepted(record):
                 self._given_up[earlier] = self._first_own_number
                 self._save(TypeRecord(record.name, earlier.text, is_given_up=True))
-            elif path:
+            elif problem:
                 name = names.format_key(names.read(record.name))
-                field = path.removeprefix(VALUE).removeprefix(".")
                 await self._function.stop(
-                    f"The saved result of {name!r} does not fit its current type: the code would "
-                    f"drop the field `{field}`. Keep the field until such jobs have ended."
+                    f"The saved result of {name!r} does not fit its current type: {problem}. "
+                    "Keep the earlier type until such jobs have ended."
                 )
 
     def _save(self, record: TypeRecord) -> None:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import asdict, make_dataclass
-from typing import Any
+from enum import Enum
+from typing import Any, NamedTuple
 
 import pytest
 from pydantic import BaseModel, model_validator
@@ -193,3 +194,43 @@ def test_a_validator_excuses_only_the_fields_that_it_reads() -> None:
     noted = make_dataclass("Refund", [("order", int), ("cents", int), ("note", str)])
     assert not problem_of(PartialRefund, Migrated, PartialRefund(1, 5))
     assert "value.note" in problem_of(noted, Migrated, noted(1, 5, "late"))
+
+
+class Price(NamedTuple):
+    net: int
+    tax: int
+
+
+class PriceWithFee(NamedTuple):
+    net: int
+    fee: int
+    tax: int = 0
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "body", "problem"),
+    [
+        (Enum("Vote", "YES NO"), Enum("Vote", "OPEN YES NO"), 2, "another order"),
+        (Enum("Vote", "YES NO"), Enum("Vote", "YES NO OPEN"), 2, ""),
+        (Price, PriceWithFee, [100, 19], "another order"),
+        (dict, Refund, BODY, "`cents`"),
+        (dict, PartialRefund, BODY, ""),
+    ],
+)
+async def test_a_value_keeps_its_meaning(
+    shop: Shop, old: Any, new: Any, body: Any, problem: str
+) -> None:
+    await shop.begin(reading(shop, old))
+    await shop.send(body)
+    check = await shop.check(reading(shop, new))
+    assert problem in check.detail if problem else check.verdict == "resumes"
+
+
+async def test_a_call_changes_to_the_type_of_an_earlier_call(shop: Shop) -> None:
+    old = reading(shop, Refund, PartialRefund, PartialRefund, Refund)
+    await shop.begin(old)
+    for _ in range(4):
+        await shop.send(BODY)
+    assert (await shop.check(old)).verdict == "resumes"
+    new = reading(shop, Refund, PartialRefund, Refund, Refund)
+    assert "'get-2'" in (await shop.check(new)).detail
