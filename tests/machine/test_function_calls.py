@@ -356,7 +356,7 @@ SAGA = ("flight", COMPLETED, 0), ("hotel", FAILED, 1), ("cancel flight", COMPLET
     ("choice", "kept"),
     [
         ({"keeps": 0}, []),
-        ({"changes": c.JobChanges(b"2"), "failed_steps": REPEAT}, [b"flight", b"cancel flight"]),
+        ({"changes": c.JobChanges(b"2"), "failed_steps": REPEAT}, []),
         ({"failed_steps": REPEAT}, [b"flight", b"cancel flight"]),
         ({"failed_steps": KEEP}, [b"flight", b"hotel", b"cancel flight"]),
     ],

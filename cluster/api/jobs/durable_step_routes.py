@@ -65,6 +65,7 @@ from cluster.machine.durable.steps_kept_on_retry import (
     is_key_use,
     is_lasting,
     records_before_compensation,
+    records_before_unknown_outcome,
 )
 from cluster.machine.feature_level_support import LEVEL_10
 from cluster.machine.jobs import lifecycle, wait_reasons
@@ -486,7 +487,10 @@ def _steps_answer(
         has_new_payload=repair.keeps_steps is not None,
         payload_release=repair.payload_release,
         checked_after=(
-            records_before_compensation(row, keeps_steps=bool(repair.keeps_steps))
+            min(
+                records_before_compensation(row, keeps_steps=bool(repair.keeps_steps)),
+                records_before_unknown_outcome(row),
+            )
             if repair.may_have_compensated
             else None
         ),

@@ -19,6 +19,11 @@ if TYPE_CHECKING:
 
 # `job` has the step or call `name`. It is the job that was `retried`, or one that this job called.
 # `chosen` is the job whose retry takes the choice.
+CHOICE_OF_KEYS = (
+    " Look at `quorate jobs steps {job}`. If nothing was compensated, add `--failed-steps force` "
+    "(`failed_steps` in the API). To start afresh with new keys, use `quorate jobs clone "
+    "{retried} --payload JSON`."
+)
 MESSAGES: dict[Cause, str] = {
     "unfinished_undo": (
         "The undo {name!r} of job {job} is unfinished, so its effect is unknown. Finish the undos "
@@ -57,9 +62,11 @@ MESSAGES: dict[Cause, str] = {
     "old_keys": (
         "Job {job} ran further steps after {name!r} had failed, which may have compensated earlier "
         "work. With another payload its steps run again with their old idempotency keys, so other "
-        "systems would not repeat that work. Look at `quorate jobs steps {job}`. If nothing was "
-        "compensated, add `--failed-steps repeat` (`failed_steps` in the API). To start afresh "
-        "with new keys, use `quorate jobs clone {job} --payload JSON`."
+        "systems would not repeat that work." + CHOICE_OF_KEYS
+    ),
+    "follow_up": (
+        "An `on_failure` job may have compensated the work of job {job}, such as {name!r}. With "
+        "another payload the job would go on as if that work still stood." + CHOICE_OF_KEYS
     ),
     "random_keys": (
         "Job {job} has undone work that may have used the random value {name!r} as its idempotency "
@@ -71,9 +78,7 @@ MESSAGES: dict[Cause, str] = {
     "own_ending": (
         "Job {job} ended by its own decision or a deadline, so its last steps, such as {name!r}, "
         "may have compensated earlier work. With another payload it would go on as if that work "
-        "still stood. Look at `quorate jobs steps {job}`. If nothing was compensated, add "
-        "`--failed-steps repeat` (`failed_steps` in the API). To start afresh with new keys, use "
-        "`quorate jobs clone {retried} --payload JSON`."
+        "still stood." + CHOICE_OF_KEYS
     ),
     "completed_call": (
         "The call {name!r} of job {job} has used an idempotency key or has an undo. As a new "

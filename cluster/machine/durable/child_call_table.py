@@ -49,7 +49,8 @@ class Called(Struct, array_like=True, frozen=True, gc=False):
     From feature level 14 on, `is_named` says that the caller belongs to a named application, and
     `has_new_inputs` that a retry of the caller repeats work from before the call.
     `must_finish` is as in `Call`. From level 15 on, a job that repeats a call has the public id of
-    the first job of that call, which is `public_job`.
+    the first job of that call, which is `public_job`. The job loses its `unique_key` when the call
+    is undone or gets a new job.
     """
 
     wait: Wait
@@ -61,6 +62,7 @@ class Called(Struct, array_like=True, frozen=True, gc=False):
     has_new_inputs: bool = False
     must_finish: bool = False
     public_job: int = 0
+    unique_key: str = ""
 
     def mark_of_result(self, level: int) -> int:
         return UNDOABLE_MARK if self.undo is not None and level >= LEVEL_15 else 0
@@ -77,6 +79,11 @@ class Called(Struct, array_like=True, frozen=True, gc=False):
     def is_resumable(self) -> bool:
         """Whether a retry of the caller may continue with this job instead of creating another."""
         return self.has_failed and not (self.is_abandoned or self.needs_undo)
+
+    @property
+    def awaits_retry(self) -> bool:
+        """Whether the job is undone if a retry of its dead letter completes."""
+        return self.must_finish and self.is_abandoned and not self.outcome
 
     @property
     def is_abandoned(self) -> bool:
@@ -198,6 +205,12 @@ class Callers(KeyedTable[int, Caller]):
             self._index(job_id, called)
         if row.calls:
             self.warm.callers.add(row.job_id)
+
+    def restore(self, row: Caller) -> None:
+        """Put back the calls of a cancelled function, beside those that have outlasted it."""
+        if (left := self._rows.get(row.job_id)) is not None:
+            row.calls |= {i: each for i, each in left.calls.items() if each.awaits_retry}
+        self.put(row)
 
     def add(self, caller: int, job_id: int, called: Called) -> None:
         if caller not in self._rows:

@@ -59,6 +59,7 @@ from cluster.machine.jobs.create_cancel_expire import (
     logical_time_of,
 )
 from cluster.machine.jobs.ending.outcome_json_for_dependents import outcome_json
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import free_unique
 from cluster.machine.jobs.links.commands import LinkedGroup, SubmitLinked
 from cluster.machine.jobs.links.compensation_queue_choice import with_compensation_queue
 from cluster.machine.jobs.links.dependencies_and_callbacks import (
@@ -121,6 +122,8 @@ def call_child(
     )
     is_named = state.level >= LEVEL_14 and tables[WorkerVersions].find(job.worker_id) is not None
     called = Called(wait, is_own, undo, is_named=is_named, must_finish=move.must_finish)
+    if state.level >= LEVEL_15 and (extra := tables.jobs[child_id].extra) is not None:
+        called = replace(called, unique_key=extra.unique_key)
     tables.callers.add(job.id, child_id, inherit_keys(state, row, called))
     if not is_own:
         _adopt(state, job.id, child_id, effects)
@@ -241,6 +244,7 @@ def _undo_abandoned(state: State, row: Caller, effects: Effects) -> None:
     undone = [row.calls[i] for i in abandoned_ids]
     last_undo = run_to_end(_create_undos(state, undone, effects))
     for job_id in abandoned_ids:
+        free_unique(state, row.calls[job_id].unique_key, job_id)
         tables.callers.remove(row, job_id)
     if last_undo and row.job_id in tables.dead:
         _prepare_retry(state, row, undone, last_undo)
@@ -409,6 +413,10 @@ def undo(state: State, watcher: JobWatcher, finished: Finished, effects: Effects
     row = callers.get(watcher.id)
     completed = [each for each in reversed(row.calls.values()) if each.needs_undo]
     keeps_failed = has_failed and state.level >= LEVEL_14
+    if finished.job.state == lifecycle.CANCELLED:  # A dead letter may yet get a result to undo.
+        for job_id, called in row.calls.items():
+            if called.must_finish and called.is_own and called.is_resumable:
+                callers.abandon(row, job_id)
     if finished.job.state == lifecycle.COMPLETED or not completed:
         if not (has_failed and row.calls):
             callers.forget_calls(row.job_id)
@@ -420,7 +428,10 @@ def undo(state: State, watcher: JobWatcher, finished: Finished, effects: Effects
             row, lambda each: each.is_abandoned or (keeps_failed and each.is_resumable)
         )
         return
-    callers.keep_only(row, lambda each: keeps_failed and each.is_resumable)
+    for job_id, called in row.calls.items():
+        if called.needs_undo:
+            free_unique(state, called.unique_key, job_id)
+    callers.keep_only(row, lambda each: each.awaits_retry or (keeps_failed and each.is_resumable))
     first_undo = state.next_job_id
     last_undo = yield from _create_undos(state, completed, effects)
     if (logical_time := logical_time_of(finished.job)) is not None:

@@ -123,8 +123,13 @@ def _seed_of_function(caller: Function, name: bytes, job: Job, function: Functio
     if is_keyless(function):  # Only a step reports whether the job has read its public id.
         has_steps = any(each.is_result for each in function.records)
         return CallSeed(name, seed, inheritance, is_keyless=has_steps and not has_lost_keys)
+    marks = {each.event_number for each in function.records if each.is_result}
     return CallSeed(
-        name, seed, inheritance, needs_choice=has_lost_keys or _may_have_spent_key(function)
+        name,
+        seed,
+        inheritance,
+        needs_choice=has_lost_keys or _may_have_spent_key(function),
+        has_own_keys=marks == {KEY_READ_MARK},
     )
 
 

@@ -57,6 +57,7 @@ RESOURCE_TYPE = ResourceType(
             "Call.must_finish",
             "Called.must_finish",
             "Called.public_job",
+            "Called.unique_key",
             "Function.unused_undos",
             "Function.cancelled_waits",
             "Repair.accepted_release",

@@ -26,6 +26,7 @@ from cluster.machine.durable.step_journal import ENDED, JOB_UNSUCCESSFUL, Call, 
 from cluster.machine.durable.steps_kept_on_retry import (
     REFUSE,
     REPEAT,
+    drop_failed_call,
     has_unfinished_undo,
     is_keyless,
     is_lasting,
@@ -118,7 +119,7 @@ def resume_call(state: State, row: Function, move: Call, spec: JobSpec, effects:
         or not (is_same or would_repeat_effects(state, child))
         or _starts_afresh(state, row, child)
     ):
-        tables.callers.remove(caller, job_id)
+        drop_failed_call(state, caller, job_id)
         return False
     is_other_work = letter is not None and letter.spec_row.spec.name != spec.name
     keeps_steps = None if is_same or row.repair is None else row.repair.keeps_steps
@@ -128,7 +129,9 @@ def resume_call(state: State, row: Function, move: Call, spec: JobSpec, effects:
     if letter is not None and keeps_steps is not None:  # The caller has got a new payload too.
         keys = replacing_keys(tables.job_keys.of(job_id), move.keys)
         changes = JobChanges(move.groups[0].payloads[0], keys=keys)
-        command = replace(command, changes=changes, keeps_steps=keeps_steps)
+        command = replace(
+            command, changes=changes, keeps_steps=keeps_steps, is_forced=not may_have_compensated
+        )
     elif called.has_new_inputs and not is_same:
         is_other_work = True
     if is_other_work:
@@ -223,7 +226,7 @@ def _failed_job(caller: Caller, wait: Wait) -> int:
     failed = (
         job_id
         for job_id, each in caller.calls.items()
-        if each.has_failed and (not each.is_abandoned or (each.must_finish and not each.outcome))
+        if each.has_failed and (not each.is_abandoned or each.awaits_retry)
     )
     return max((i for i in failed if caller.calls[i].wait.stable_name == name), default=0)
 

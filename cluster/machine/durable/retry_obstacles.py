@@ -37,9 +37,11 @@ from cluster.machine.durable.steps_kept_on_retry import (
     is_undo,
     is_undone,
     records_before_compensation,
+    records_before_first_key,
     records_before_last_step,
     spent_random_values,
 )
+from cluster.machine.jobs.links.tables import CALLBACKS
 from quorate.wire.compatibility import CANCELLED_CALLS, CONTINUED_CALLS, Mode
 
 if TYPE_CHECKING:
@@ -56,6 +58,7 @@ Cause = Literal[
     "compensated",
     "old_keys",
     "own_ending",
+    "follow_up",
     "completed_call",
     "random_keys",
 ]
@@ -133,15 +136,22 @@ def obstacle_to_old_keys(state: State, job_id: int, failed_steps: int) -> RetryO
         return None
     if obstacle := _unfinished_undo(row):  # Only a retry from a step gives it up.
         return obstacle
-    may_be_compensated = (
-        failed_steps == REFUSE and _possible_effects(row) > 1 and not is_keyless(row)
-    )
-    if may_be_compensated and (obstacle := _possible_compensation(row)):
+    if failed_steps == REFUSE and (obstacle := _compensation_of_key(row)):
         return obstacle._replace(cause="old_keys")
     for call, child in _functions_to_continue(state, row, REPEAT):
         if not is_keyless(child) and (obstacle := obstacle_of_child(state, child)):
             return obstacle._replace(call=call.name)
     return None
+
+
+def _compensation_of_key(row: Function) -> RetryObstacle | None:
+    return None if _possible_effects(row) < 2 or is_keyless(row) else _possible_compensation(row)
+
+
+def may_have_spent_keys(state: State, row: Function) -> bool:
+    """Return whether a step or a follow-up job may have compensated for work with a key."""
+    obstacle = obstacle_to_new_payload(state, row.job_id, REFUSE, reruns=True)
+    return bool(obstacle or _compensation_of_key(row))
 
 
 def obstacle_of_keys(
@@ -203,6 +213,21 @@ def obstacle_to_new_payload(
     for call, child in _functions_to_continue(state, row, REPEAT):
         if obstacle := _own_ending(child, reruns):
             return obstacle._replace(call=call.name)
+    return _follow_up(state, row)
+
+
+def _follow_up(state: State, top: Function) -> RetryObstacle | None:
+    """Return completed work with a key, if the failure has started an `on_failure` job."""
+    rows = [*_with_calls(state, top)]
+    failed = [i for row in rows for i, each in _calls_of(state, row).items() if each.has_failed]
+    watchers = (each for i in (top.job_id, *failed) for each in state.tables.watched.of(i))
+    callbacks = (state.tables.callbacks.get(each.id) for each in watchers if each.kind == CALLBACKS)
+    if not any(each.on_failure for each in callbacks):
+        return None
+    for row in filter(_standing_results, rows):
+        for record in row.records[records_before_first_key(row) :]:
+            if record.is_result and not is_undone(record):
+                return RetryObstacle("follow_up", row.job_id, record.name)
     return None
 
 

@@ -192,6 +192,7 @@ class CallSeed(Struct, array_like=True, frozen=True, gc=False):
     * `is_keyless`: the steps of the call are known to have used no key.
     * `undoable_job`: if this job completes, it is undone, which spends the public id.
     * `earlier`: for a call from before level 15, its time and its seed in a named application.
+    * `has_own_keys`: every step of the call has read its key.
     """
 
     name: bytes
@@ -202,6 +203,7 @@ class CallSeed(Struct, array_like=True, frozen=True, gc=False):
     is_keyless: bool = False
     undoable_job: int = 0
     earlier: tuple[int, str] | None = None
+    has_own_keys: bool = False
 
 
 class Inheritance(Struct, array_like=True, frozen=True, gc=False):

@@ -34,10 +34,12 @@ from cluster.machine.durable.step_journal import (
     Repair,
     Repeated,
 )
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import free_unique
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
 from quorate.wire.durable_values import RepeatState
 
 if TYPE_CHECKING:
+    from cluster.machine.durable.child_call_table import Caller
     from cluster.machine.state import State
 
 FAILURE_KINDS = (TRIED, FAILED, JOB_UNSUCCESSFUL)
@@ -98,6 +100,12 @@ def records_before_compensation(row: Function, *, keeps_steps: bool) -> int:
     earlier = {each.name for each in row.records[: steps[0] + 1] if is_work(each)} if steps else ()
     later = (n for n in steps if row.records[n].name not in earlier)
     return next(later, len(row.records))
+
+
+def records_before_unknown_outcome(row: Function) -> int:
+    """Return how many records precede the first try that has used its key and got no result."""
+    tries = (n for n, each in enumerate(row.records) if each.kind == COMPLETED and is_key_use(each))
+    return next(tries, len(row.records))
 
 
 def is_work(record: Record) -> bool:
@@ -205,7 +213,6 @@ def trim_for_retry(
         state.tables.callers.forget_failed(job_id)
         new_keys = None
     keyless_count = records_before_first_key(row)
-    _forget_call_seeds(row, len(row.records) if keep_count is None else keep_count)
     finishes_undos = is_plain and (
         (failed_steps == REFUSE and has_unfinished_undo(row))
         or (has_lasting_keys and _is_cancelled_after_failure(row))
@@ -216,6 +223,7 @@ def trim_for_retry(
         keep_mask = _without_failures(row, failed_steps)
     else:
         keep_mask = _prepare_rerun(state, row) if reruns else _first_records(row, keep_count)
+    _forget_call_seeds(row, len(row.records) if keep_count is None else keep_count)
     only_cleans_up = finishes_undos or any(
         each.kind == CANCELLED for each in compress(row.records, keep_mask)
     )
@@ -290,6 +298,7 @@ def _first_records(row: Function, count: int | None) -> list[bool]:
 def spent_random_values(row: Function, keep_count: int | None = None) -> list[int]:
     """Return the indexes of the random values among the first `keep_count` records that may have
     been the idempotency key of undone work."""
+    keyed_calls = {each.name for each in (row.call_seeds or {}).values() if each.has_own_keys}
     last_keyless_step = 0
     last_undone = 0
     for number, record in enumerate(row.records):
@@ -299,7 +308,7 @@ def spent_random_values(row: Function, keep_count: int | None = None) -> list[in
             last_undone = number
         elif is_completed_undo(record):
             last_undone = max(last_undone, last_keyless_step)
-        elif is_undone(record):
+        elif is_undone(record) and record.name not in keyed_calls:
             last_undone = number
     return [n for n, each in enumerate(row.records[:last_undone][:keep_count]) if is_random(each)]
 
@@ -445,7 +454,14 @@ def _forget_calls(
         if called.outcome and (drop_all or name in received or name in repeated):
             caller.calls[job_id] = replace(called, has_failed=False)
         elif called.has_failed and name in repeated and job_id in state.tables.dead:
-            callers.remove(caller, job_id)
+            drop_failed_call(state, caller, job_id)
+
+
+def drop_failed_call(state: State, caller: Caller, job_id: int) -> None:
+    """Let a new job replace the dead letter of a call."""
+    if caller.calls[job_id].is_own:
+        free_unique(state, caller.calls[job_id].unique_key, job_id)
+    state.tables.callers.remove(caller, job_id)
 
 
 def _repair_of(

@@ -26,12 +26,14 @@ from cluster.machine.durable.call_origins import recover_call_seeds
 from cluster.machine.durable.retry_obstacles import (
     RetryObstacle,
     find_obstacle,
+    may_have_spent_keys,
     obstacle_of_keys,
     obstacle_to_new_payload,
     obstacle_to_old_keys,
 )
 from cluster.machine.durable.steps_kept_on_retry import (
     REFUSE,
+    REPEAT,
     trim_for_retry,
 )
 from cluster.machine.jobs import lifecycle
@@ -285,13 +287,14 @@ def replay_refusal(state: State, dead: DeadJob, command: RetryJobs) -> Rejected 
 
 def obstacle_of(state: State, job_id: int, command: RetryJobs) -> RetryObstacle | None:
     """Return what in its steps keeps this command from retrying a durable function, or None."""
-    failed_steps = failed_steps_of(command)
     has_new_payload = command.changes.payload is not None
     is_forced = isinstance(command, RetryFunctions) and command.is_forced
     reruns = repeats_all_steps(command)
     if not is_forced and (obstacle := obstacle_of_keys(state, job_id, command.keeps, reruns)):
         return obstacle
-    if reruns:
+    command = _with_chosen_keys(state, job_id, command)
+    failed_steps = failed_steps_of(command)
+    if repeats_all_steps(command):
         obstacle = find_obstacle(state, job_id, failed_steps, command.job_ids, 0)
         obstacle = obstacle or obstacle_to_old_keys(state, job_id, failed_steps)
     else:
@@ -300,6 +303,19 @@ def obstacle_of(state: State, job_id: int, command: RetryJobs) -> RetryObstacle 
     if obstacle is None and has_new_payload and command.keeps is None:
         return obstacle_to_new_payload(state, job_id, failed_steps, reruns)
     return obstacle
+
+
+def _with_chosen_keys(state: State, job_id: int, command: RetryJobs) -> RetryJobs:
+    """With another payload, only `force` keeps keys whose work may be compensated. Any other choice
+    for failed steps then restarts the function with new keys, as it does below level 15."""
+    row = state.tables.functions.find(job_id)
+    if row is None or state.level < LEVEL_15 or not isinstance(command, RetryFunctions):
+        return command
+    if command.is_forced or command.failed_steps == REFUSE or not repeats_all_steps(command):
+        return command
+    if may_have_spent_keys(state, row):
+        return replace(command, keeps=0, new_keys=None, failed_steps=REPEAT)
+    return replace(command, failed_steps=REFUSE)
 
 
 def repeats_all_steps(command: RetryJobs) -> bool:
@@ -351,6 +367,7 @@ def revive_dead_letter(
         job.payload = command.changes.payload
         change_keys(tables.job_keys, job.id, command.changes.keys)
     if job.id in tables.functions.by_job:
+        command = _with_chosen_keys(state, job.id, command)
         options = command if isinstance(command, RetryFunctions) else RetryFunctions([])
         if state.level >= LEVEL_15 and repeats_all_steps(command):
             recover_call_seeds(job, tables.functions.by_job[job.id])

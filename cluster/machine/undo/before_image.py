@@ -19,7 +19,7 @@ from cluster.machine.base.feature_levels import LEVEL_11, LEVEL_15
 from cluster.machine.durable.child_call_table import CALLS, Caller
 from cluster.machine.durable.declarations import Declaration
 from cluster.machine.durable.step_journal import CallSeed, Function
-from cluster.machine.durable.steps_kept_on_retry import has_begun
+from cluster.machine.durable.steps_kept_on_retry import has_begun, is_keyless
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.checkpoints import Checkpoint
 from cluster.machine.jobs.dead_letters import (
@@ -260,7 +260,11 @@ def _add_links(state: State, letters: Sequence[DeadJob], image: BeforeImage) -> 
         ended_calls = (
             {i: called for i, called in caller.calls.items() if called.outcome} if caller else {}
         )
-        if ended_calls or _awaits_finishing_call(state, job_id):
+        if (
+            ended_calls
+            or _awaits_finishing_call(state, job_id)
+            or _awaits_keyed_work(state, job_id)
+        ):
             image.callers.append(Caller(job_id, ended_calls))
     image.waits, image.callbacks = [*waits.values()], [*callbacks.values()]
 
@@ -272,6 +276,17 @@ def _awaits_finishing_call(state: State, job_id: int) -> bool:
         return False
     children = (state.tables.jobs.get(i) for i, each in caller.calls.items() if each.must_finish)
     return any(child is not None and child.attempt for child in children)
+
+
+def _awaits_keyed_work(state: State, job_id: int) -> bool:
+    """Return whether cancelling this function loses keys that its calls have used, at any depth."""
+    callers = state.tables.callers
+    job_ids = [job_id] if state.level >= LEVEL_15 and job_id in state.tables.jobs else []
+    for caller in job_ids:
+        own = (i for i in callers.open_calls(caller) if callers.get(caller).calls[i].is_own)
+        job_ids.extend([i for i in own if i != job_id])
+    rows = map(state.tables.functions.find, job_ids[1:])
+    return any(row is not None and not is_keyless(row) for row in rows)
 
 
 def _failed_calls(state: State, job_id: int) -> list[Caller]:

@@ -341,7 +341,7 @@ def _restore_side_tables(state: State, job_id: int, side_data: UndoPageData) -> 
             trim_for_retry(state, job_id, keep_count)
     if (caller := side_data.callers.get(job_id)) is not None:
         side_data.to_cancel.extend(state.tables.undo_log.compensation_ids(job_id))
-        tables.callers.put(caller)
+        tables.callers.restore(caller)
     if (row := side_data.callbacks.get(job_id)) is not None:
         existing = tables.callbacks.find(row.first)
         remaining = existing.left if existing is not None else 0

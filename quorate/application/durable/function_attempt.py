@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from contextvars import Context as Variables
 from datetime import datetime
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import msgspec
@@ -731,6 +731,8 @@ class Function:
                     self.rule.note_replayed_without_undo(step.key, record)
         except BaseException as error:
             self.close(step, error)
+            if step.has_undo and step.branch and isinstance(error, asyncio.CancelledError):
+                self.undos.cut_off[step.key] = partial(self.run, name, call, returns, options)
             raise
         self.close(step)
         if self.rule.added and text != b"null" and step.kind == "step":

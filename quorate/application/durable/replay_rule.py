@@ -37,7 +37,7 @@ DETERMINISM = (
     "Code between steps must decide the same way each time: move clock reads, random numbers and "
     "I/O into steps, and sort sets before you loop over them."
 )
-NEW_PAYLOAD = "If the new payload is the cause, check that the skipped steps compensated nothing."
+NEW_PAYLOAD = "If the new payload is the cause, check what the skipped steps did or compensated."
 DECLARE = "declare the change with ctx.added, ctx.removed, ctx.renamed or ctx.patched."
 
 

@@ -219,7 +219,9 @@ class StepJournal(Struct, eq=False, dict=True):
         self.checked_after = answer.checked_after
         if answer.unchecked is not None and not self._is_checked_again(answer):
             after, until = answer.unchecked
-            self.unchecked.append((after, min(until, answer.checked_after or until)))
+            if answer.checked_after is not None:
+                until = min(until, answer.checked_after)
+            self.unchecked.append((after, until))
             self.accepted = answer.unchecked if answer.is_accepted else None
         for each in answer.repeated:
             self.repeated[key := self.key_of(each.name)] = each.after, each.until

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -50,6 +51,7 @@ class Undos:
         self._after_failures: list[tuple[OpenCall, int]] = []  # With the last result before each.
         self.failed_jobs: list[bytes] = []  # These calls stay saved work after a retry by hand.
         self.keyless: set[bytes] = set()  # These undos complete with `KEYLESS_RESULT`.
+        self.cut_off: dict[bytes, Callable[[], Awaitable[Any]]] = {}  # Each continues its step.
         self.is_running = False
 
     async def declare(self, step: OpenCall, options: Options, decode: Decoder) -> None:
@@ -227,7 +229,15 @@ class Undos:
             if error is not None and has_acted and not (is_over or function.journal.cancellation):
                 await self._save_error(UNDOING, error)  # The next replay may only run the undos.
             raise ReplayDiverged(f"{problem} The replay ended with {error!r}.")
-        return bool(self._results)
+        return bool(self._results) or any(map(self._is_unsettled, self.cut_off))
+
+    def _is_unsettled(self, key: bytes) -> bool:
+        """Whether a step that was cut off has used its key, and has no outcome yet."""
+        function = self._function
+        if key in self._results or key in function.used or function.context.is_stopped:
+            return False
+        use = function.journal.key_uses.get(key)
+        return use is not None and use.restarts == function.journal.restarts
 
     async def run(self, error: BaseException | None) -> BaseException | None:
         """Runs the undos as steps, the latest first. Returns the attempt's error, which is that of
@@ -244,6 +254,9 @@ class Undos:
             await self._save_error(UNDOING, timeout if self._has_timed_out else error)
         if error is not None:
             function.final_errors.append(error)
+        for key in filter(self._is_unsettled, [*self.cut_off]):
+            with suppress(Exception), function.context.uninterrupted():  # Its failure is saved.
+                await self.cut_off[key]()
         for key in sorted(self._results, key=lambda each: self._results[each][0])[::-1]:
             options, decode = self.declared[key]
             name = _as_name(msgspec.json.decode(key))

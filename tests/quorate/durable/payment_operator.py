@@ -142,6 +142,8 @@ class Operator:
         reruns = has_payload and "keep_steps" not in body
         may_need_force = reruns and self._style in (Style.CALLED_TASK, Style.RANDOM_KEY)
         is_forced = may_need_force and self._rng.random() < 0.3
+        if reruns and body.pop("failed_steps", None):  # That choice would ask for new keys.
+            is_forced |= self._style.refunds_by_hand
         return await self._send(
             case,
             path,

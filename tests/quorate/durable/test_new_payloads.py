@@ -81,14 +81,17 @@ async def test_an_order_that_was_refunded_by_hand_is_not_shipped(
 
 
 @pytest.mark.parametrize("form", ["raised", "handler"])
-async def test_the_operator_can_say_that_nothing_was_refunded(shop: Shop, form: str) -> None:
+@pytest.mark.parametrize(("choice", "charges"), [("force", 1), ("repeat", 2), ("keep", 2)])
+async def test_the_operator_chooses_the_keys_after_a_possible_refund(
+    shop: Shop, form: str, choice: str, charges: int
+) -> None:
     await shop.begin(refunding(shop, form), payload="bad")
     await asyncio.sleep(5)
     with pytest.raises(Conflict, match="compensated"):
         await shop.retry(payload="home")
-    await shop.retry(payload="home", failed_steps="repeat")
+    await shop.retry(payload="home", failed_steps=choice)
     await shop.job.result(timeout=10)
-    assert (shop.done[-1], len({*shop.keys["charge"]})) == ("ship", 1)
+    assert (shop.done[-1], len({*shop.keys["charge"]})) == ("ship", charges)
 
 
 @pytest.mark.parametrize("name", ["shop", None])

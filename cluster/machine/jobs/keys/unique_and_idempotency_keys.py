@@ -118,6 +118,13 @@ def reacquire_unique(state: State, key: str, job_id: int) -> None:
         acquire_unique(state, key, job_id)
 
 
+def free_unique(state: State, key: str, job_id: int) -> None:
+    """End the TTL of a finished job's unique key, so that a new job can repeat its work."""
+    record = state.tables.uniques.get(key) if key else None
+    if record is not None and record.job_id == job_id:
+        del state.tables.uniques[key]
+
+
 def drop_cache_key(state: State, extra: JobExtra | None, job_id: int) -> None:
     """Take away the cache key of a job that gets another payload, because the key stands for the
     old arguments."""
