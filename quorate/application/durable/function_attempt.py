@@ -32,6 +32,7 @@ from ...wire.durable_values import (
     NUMBERED,
     REFUSED,
     RENAMED,
+    TYPES,
 )
 from ...wire.parsing.encoded_attributes import mark_explicit_null
 from . import saved_errors
@@ -927,6 +928,8 @@ class Function:
             if context.is_cleaning_up and not self.is_refused:
                 with suppress(asyncio.CancelledError):  # The attempt is stopped or suspended.
                     await observed(context, self.cancellation.clean_up_branches())
+            if self.value_types is not None and self._may_be_replayed_after(error):
+                self.keep_in_background(names.read(TYPES), self.value_types.save_deferred())
             await self.steps.finish(has_failed=error is not None, gives_up=gives_up)
             if self.is_interrupted and self.calls:
                 is_kept = isinstance(error, asyncio.CancelledError)
@@ -951,6 +954,12 @@ class Function:
             self.is_finishing = True
             self.scope.close()
         return error
+
+    def _may_be_replayed_after(self, error: BaseException | None) -> bool:
+        """Returns whether this attempt's results may meet other code, and it can still save."""
+        if self.is_lost or isinstance(self.halted, ReplayDiverged):
+            return False
+        return self.is_interrupted or not (error is None or isinstance(error, BeginAgain))
 
     async def _check_end(self, error: BaseException | None) -> None:
         """Keeps a function from completing that has skipped saved work or its cancellation."""

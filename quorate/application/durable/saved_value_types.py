@@ -1,9 +1,12 @@
 """Notices when a replay would drop a field of a saved value that earlier code has read.
 
 A value may have fields that its type has always ignored, so the value alone does not show a loss.
-A job of a named application therefore records the contract of each type with fields, before the
+A job of a named application therefore records the contract of each type with fields, and the
 first call that uses the type. If that call has another type in a replay, the recorded type is a
 *predecessor* of the new type. The values from its time are then checked like a job's arguments.
+
+Only a replay needs these records, so an attempt saves them in one write when it ends without
+completing its job. A killed worker saves none. A type with a predecessor is saved before its call.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ from ..dropped_fields import dropped_fields
 from ..sender_classes import with_sender_classes
 from ..sender_shapes import has_fields, numbered_names, parameter_shapes, shapes_text, types_in
 from . import step_names as names
+from .recorded_cancels_and_timeouts import SavedInterruption
 
 if TYPE_CHECKING:
     from .function_attempt import Function
@@ -41,6 +45,7 @@ class TypeRecord(Struct, omit_defaults=True):
     call: Any
     contract: str
     is_given_up: bool = False
+    since: int | None = None  # If it is saved after its call: the journal's length before the call.
 
 
 @lru_cache(maxsize=1_000)
@@ -75,12 +80,14 @@ class SavedValueTypes:
         self._saved: list[tuple[int, Any, Contract]] = []  # record number, call and contract
         self._given_up: dict[Contract, int] = {}  # for the calls that began before this number
         for decision in self._journal.types:
-            record = convert(decision.source, TypeRecord)
-            contract = Contract.parse(record.contract)
-            if record.is_given_up:
-                self._given_up[contract] = decision.number
-            else:
-                self._saved.append((decision.number, record.call, contract))
+            for record in convert(decision.source, list[TypeRecord]):
+                contract = Contract.parse(record.contract)
+                number = decision.number if record.since is None else record.since
+                if record.is_given_up:
+                    self._given_up[contract] = number
+                else:
+                    self._saved.append((number, record.call, contract))
+        self._deferred: list[tuple[bytes, Contract, int]] = []  # call, contract and `since`
         self._first_own_number = self._journal.seen + 1
         self._recorded = {contract.shapes for _, _, contract in self._saved}
         self._record_count = len(self._saved)
@@ -113,7 +120,21 @@ class SavedValueTypes:
         if is_new:
             self._record_count += 1
             self._recorded.add(contract.shapes)
-            self._save(TypeRecord(json.decode(key), contract.text))
+            if predecessors:
+                self._save(TypeRecord(json.decode(key), contract.text))
+            else:
+                self._deferred.append((key, contract, self._function.known))
+
+    async def save_deferred(self) -> None:
+        """Saves the types that the next attempt needs."""
+        records = [
+            TypeRecord(json.decode(key), contract.text, since=since)
+            for key, contract, since in self._deferred
+        ]
+        if records:
+            note = SavedInterruption(ADDED, TYPES, source=records)
+            await self._function.send_move(note.as_move())
+            del self._deferred[: len(records)]
 
     def _possible_types(self, key: bytes) -> list[Contract]:
         """If another release has made this call, it may have used any type of an earlier call."""
@@ -149,5 +170,5 @@ class SavedValueTypes:
 
     def _save(self, record: TypeRecord) -> None:
         decision = self._function.decisions.add(ADDED, names.read(TYPES))
-        decision.source = record
+        decision.source = [record]
         decision.after = 0  # It is no work that could have followed a failure.

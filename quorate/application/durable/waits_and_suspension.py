@@ -236,6 +236,8 @@ class OpenWaits:
                 function.send_deferred_closes()
                 self._save_long_timers()
                 await function.decisions.save()
+                if function.value_types is not None:
+                    await function.value_types.save_deferred()
                 if function.calls and function.promise.is_outdated:
                     await function.promise.update(may_overlap=False)
                 seconds = self._away_seconds()

@@ -175,6 +175,30 @@ async def test_a_retry_keeps_the_recorded_types(shop: Shop) -> None:
     assert "drop the field `cents`" in await shop.why()
 
 
+async def test_a_function_that_completes_at_once_saves_only_its_steps(shop: Shop) -> None:
+    async def order(ctx: Context) -> int:
+        for number, kind in enumerate([Refund, PartialRefund, dict, Refund]):
+            await ctx.run(("get", number), returning(kind, BODY))
+        answer = await shop.site.client.transport.json("GET", f"/v1/jobs/{ctx.job_id}/steps")
+        return len(answer["items"])
+
+    await shop.begin(order)
+    assert await shop.job.result(10) == 4
+
+
+async def test_a_stopping_worker_records_the_types_of_a_running_function(shop: Shop) -> None:
+    def slow(kind: Any) -> Any:
+        async def order(ctx: Context) -> None:
+            await ctx.run("get", returning(kind, BODY))
+            await ctx.run("pay", asyncio.sleep, 200)
+
+        return order
+
+    await shop.begin(slow(PartialRefund))
+    await shop.stop()
+    assert "drop the field `cents`" in (await shop.check(slow(Refund))).detail
+
+
 class Migrated(BaseModel):
     amount: int = 0
     order: int
