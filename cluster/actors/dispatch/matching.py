@@ -321,7 +321,7 @@ class Matcher:
             for limit, rival in ahead:  # Its worker has used its turn for another job.
                 limit.waiting.end_turn(rival[1])
         for limit in limits:
-            limit.waiting.end_turn(found[1])
+            self._limits.note_start(found, limit)
 
     def _offer_turn(self, rival: Found, limit: LimitOrder, offered: tuple[Line, ...]) -> None:
         """Serve a worker of the job whose turn it is at the limit, or pass over that job."""

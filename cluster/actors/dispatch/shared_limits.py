@@ -41,8 +41,8 @@ class SharedLimits:
                 continue
             party = self.party_of(found)
             orders.add(subject, line, party)
-            urgent = order.without_slot.first(party.tenant)
-            is_claimed = urgent is not None and urgent.priority < party.priority
+            owed = order.without_slot.first(party.tenant)
+            is_claimed = order.kept.party or (owed is not None and owed.priority <= party.priority)
             if has_rival_customers or is_claimed or not order.waiting.is_unrivalled(party):
                 contested.append(order)
         return contested
@@ -83,20 +83,36 @@ class SharedLimits:
         workers = self._pools.suitable(line.wants, self._pools.serving(line.key, line.wants))
         return bool(workers) and (line.was_blocked or line.gate is not None)
 
+    def note_start(self, found: Found, order: LimitOrder) -> None:
+        line = found[1]
+        order.waiting.end_turn(line)
+        order.without_slot.end_turn(line)
+        order.without_slot.discard(line)
+        order.kept.note_start(self.party_of(found), self._ready.context.now_ms)
+
     def yields_last_place(self, found: Found, order: LimitOrder) -> bool:
-        """Block the job if it would take a key's last place from a more urgent job. On a busy
-        worker, that job would never find a slot and a place free at the same time."""
+        """Block the job briefly if it would take a key's last place from a job that has missed its
+        turn. On a busy worker, that job would never find a slot and a place free at once."""
         line, own = found[1], self.party_of(found)
         if not order.without_slot.parties or not isinstance(line, KeyLine) or line.row is None:
             return False
         asks = tuple([each for each in line.row.asks if each[0] == order.subject])
-        if self._headroom.for_keys(asks)[0] > 1:
-            return False
-        while (party := order.without_slot.first(own.tenant)) and party.priority < own.priority:
-            if (urgent := self._first_job(order.without_slot, party)) is None:
+        now_ms = self._ready.context.now_ms
+        while (party := order.without_slot.first(own.tenant)) and party.priority <= own.priority:
+            if (owed := self._first_job(order.without_slot, party)) is None:
                 continue
-            if self._has_claim(urgent[1]) and self.may_start(urgent):
-                self._ready.blocked.keep_place_from(line, own, order.subject)
+            is_urgent = party.priority < own.priority
+            if party == own or not order.kept.may_keep(now_ms, is_urgent=is_urgent):
+                return False
+            if self._headroom.for_keys(asks)[0] > 1:
+                return False
+            must_wait = is_urgent or not self._has_free_worker(owed[1])
+            if must_wait and self._has_claim(owed[1]) and self.may_start(owed):
+                order.kept.keep(party, now_ms, is_urgent=is_urgent)
+                self._ready.blocked.keep_place_from(line, own, order.subject, order.kept.expires_ms)
                 return True
-            order.without_slot.discard(urgent[1])
+            order.without_slot.discard(owed[1])
         return False
+
+    def _has_free_worker(self, line: Line) -> bool:
+        return bool(self._pools.fitting(line.wants, self._pools.serving(line.key, line.wants)))

@@ -81,10 +81,12 @@ class Referee(ReferenceDispatcher):
     def judge_kept_place(self, job: Job, key: tuple[str, str]) -> None:
         assert self.room(key) == 1, f"{job} would not take the last place"
         assert any(
-            each.tenant == job.tenant and self.priority(each) < self.priority(job)
+            each.tenant == job.tenant and self.priority(each) <= self.priority(job)
             for each in self.waiting
+            if (each.queue, self.priority(each)) != (job.queue, self.priority(job))
             if key in each.subjects() and not self.blockers(each) and self.is_served(each)
-        ), f"no job is more urgent than {job}"
+        ), f"no job comes before {job}"
+        self.kept_ms[key] = self.now_ms
         self.verdicts["kept"] += 1
 
     def _shares_turn(self, job: Job, worker: Worker, others: list[Job]) -> bool:

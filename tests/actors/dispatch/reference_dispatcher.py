@@ -75,6 +75,7 @@ class ReferenceDispatcher:
         self.owed = defaultdict(dict)
         self.waited = defaultdict(set)  # By limit, the jobs that only it has kept from a free slot.
         self.claims = set()  # Those of these jobs whose queue has not started a job since.
+        self.kept_ms = {}  # By key, when it last kept a place. A cooldown may follow.
         self.last_turns = {}  # By limit, the queue of its last start, and the jobs passed over.
 
     def room(self, subject):
@@ -122,6 +123,8 @@ class ReferenceDispatcher:
                 if self.priority(rival) < self.priority(job):
                     if workers:
                         yield "priority"
+                    elif self.now_ms <= self.kept_ms.get(subject, -inf) + 11_000:
+                        continue
                     elif subject[0] in job.keys and rival in self.claims and self.is_served(rival):
                         yield "a key waits for a busy worker"
                 elif self.priority(rival) > self.priority(job) or not workers:

@@ -14,10 +14,9 @@ from cluster.actors.dispatch.worker_resources import WorkerResources
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
-from cluster.machine.commands import CancelJobs, JobGroup, SetLimit, SubmitJobs
+from cluster.machine.commands import JobGroup, SetLimit, SubmitJobs
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.limits.table import rate_of
-from cluster.machine.queue_and_task_controls import SetControl
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.workers.job_requirements import Wants
 from quorate.wire.frames import TURNS_LABEL
@@ -141,28 +140,39 @@ async def test_a_key_waits_for_urgent_jobs_whose_worker_is_busy(limit, customers
         assert site.starts["urgent"] > 10
 
 
-@pytest.mark.parametrize("event", ["cancel", "drain", "pause", "raise"])
+TEN_A_SECOND = pytest.mark.parametrize(
+    "limit", [{"concurrency": 1}, {"rate": rate_of(10, 1_000, 1)}], ids=["concurrency", "rate"]
+)
+
+
+@TEN_A_SECOND
+@pytest.mark.parametrize(("slots", "gpu"), [(1, 0), (4, 4_000)], ids=["slot", "resource"])
 @virtual
-async def test_a_key_stops_waiting_for_an_urgent_job(event) -> None:
-    async with Site(SetLimit("key", "api", concurrency=1)) as site:
-        await site.submit("low", 50, api="x", queue="idle", priority=8)
+async def test_a_key_stops_waiting_for_a_worker_that_stays_busy(limit, slots, gpu) -> None:
+    async with Site(SetLimit("key", "api", **limit)) as site:
+        await site.submit("child", 200, seconds=0.1, api="x", queue="idle")
         await site.worker(2, "idle")
-        await site.submit("long", 1, seconds=100)
-        await site.submit("urgent", 1, api="x", priority=1)
-        worker_id = await site.worker(1)
-        await asyncio.sleep(5)
-        assert site.starts == {"low": 1, "long": 1}
-        commands = {
-            "cancel": CancelJobs([max(site.jobs)]),
-            "pause": SetControl("queue", "default", True),
-            "raise": SetLimit("key", "api", concurrency=2),
-        }
-        if event == "drain":
-            await site.rig.registry.drain(worker_id)
-        else:
-            await site.rig.proposer.propose(commands[event])
+        await site.submit("parent", 1, seconds=100, gpu=gpu)
+        for number in range(6):
+            await site.submit(f"urgent{number}", 1, gpu=gpu, api="x", priority=1)
+        await site.worker(slots)
         await asyncio.sleep(10)
-        assert site.starts["low"] > 8
+        assert site.starts.keys() == {"parent", "child"}
+        assert site.starts["child"] > 80
+
+
+@TEN_A_SECOND
+@virtual
+async def test_an_idle_worker_leaves_turns_at_a_key_to_a_busy_worker(limit) -> None:
+    async with Site(SetLimit("key", "api", **limit), is_streaming=True) as site:
+        for queue in ("mail", "reports"):
+            await site.submit(queue, 200, seconds=0.1, api="x", queue=queue)
+        await site.submit("bulk", 200, seconds=0.37, queue="bulk")
+        await site.worker(8, "mail")
+        await site.worker(2, "reports", "bulk")
+        await asyncio.sleep(10)
+        assert site.starts["mail"] >= site.starts["reports"] >= 10
+        assert site.starts["mail"] + site.starts["reports"] > 70
 
 
 @ONE_AT_A_TIME

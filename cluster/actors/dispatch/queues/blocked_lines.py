@@ -27,13 +27,12 @@ if TYPE_CHECKING:
 
 FEW_LINES = 4
 SWEEP_THRESHOLD_MIN = 1_000
-KEPT_RECHECK_MS = 1_000  # The job for which a place is kept may be cancelled, or lose its workers.
 
 # A cause is a `LimitSubject`, or one of the following.
 Cause = tuple[str, ...]
 OVERLOAD = ("overload",)
 PAUSE = "pause"  # Followed by the queue and the task.
-KEPT = "kept"  # Followed by a tenant, a priority and a subject. See `keep_place_from`.
+KEPT = "kept"  # Followed by a queue, a priority and a subject. See `keep_place_from`.
 RESUMING = "resuming"  # Followed by a subject. Its rate does not count resuming functions.
 
 
@@ -112,13 +111,15 @@ class BlockedLines:
         queue = line.key[0]
         self.limit_orders.add(subject, line, Party(limits.tenant_of(queue), head[0], queue))
 
-    def keep_place_from(self, line: KeyLine, party: Party, subject: LimitSubject) -> None:
-        """Set the line aside until the use of a key changes, because the key's last place is kept
-        for a more urgent job."""
-        cause = (KEPT, party.tenant, str(party.priority), *subject)
+    def keep_place_from(
+        self, line: KeyLine, party: Party, subject: LimitSubject, until_ms: int
+    ) -> None:
+        """Set the line aside, because a key's last place is kept for another job. The line returns
+        early if the use of the key changes."""
+        cause = (KEPT, party.queue, str(party.priority), *subject)
         for usage in line.row.places if line.row is not None else ():
             usage.is_awaited = True
-        self._block(line, cause, self._ready.context.now_ms + KEPT_RECHECK_MS)
+        self._block(line, cause, until_ms)
         self._kept.setdefault(subject, {})[cause] = None
 
     def _block(self, line: Line, cause: Cause, opens_ms: int = 0) -> int:

@@ -14,6 +14,9 @@ from cluster.actors.dispatch.queues.lanes import Line
 from cluster.machine.limits.table import LimitSubject
 
 SWEEP_THRESHOLD_MIN = 1_000
+KEEP_MAX_MS = 1_000
+COOLDOWN_AFTER_EXPIRY_MS = 10_000
+COOLDOWN_PER_IDLE_MS = 4  # So turns at equal priority cost a key at most a fifth of its time.
 
 Queues = OrderedDict[str, OrderedDict[Line, None]]
 
@@ -80,10 +83,46 @@ class Waitlist:
             self._tenants[tenant][priority][queue].move_to_end(line)
 
 
+class KeptPlace:
+    """Bounds how long a key stays idle for jobs whose workers are busy. The bound belongs to the
+    key, because the waits for many lines would add up."""
+
+    def __init__(self) -> None:
+        self.party: Party | None = None  # For whom the place is kept.
+        self.expires_ms = 0
+        self._is_urgent = False
+        self._was_just_used = False
+        self._cooldown_ends_ms = 0
+
+    def may_keep(self, now_ms: int, *, is_urgent: bool) -> bool:
+        if self.party is not None:
+            return now_ms < self.expires_ms
+        return now_ms >= self._cooldown_ends_ms and (is_urgent or not self._was_just_used)
+
+    def keep(self, party: Party, now_ms: int, *, is_urgent: bool) -> None:
+        if self.party is None:
+            self.expires_ms = now_ms + KEEP_MAX_MS
+            self._is_urgent = True
+        self.party = party
+        self._is_urgent &= is_urgent
+
+    def note_start(self, party: Party, now_ms: int) -> None:
+        self._was_just_used = party == self.party
+        if self.party is not None and now_ms >= self.expires_ms:
+            self.party = None
+            self._cooldown_ends_ms = self.expires_ms + COOLDOWN_AFTER_EXPIRY_MS
+        elif party == self.party:
+            self.party = None
+            if not self._is_urgent:
+                idle_ms = now_ms - (self.expires_ms - KEEP_MAX_MS)
+                self._cooldown_ends_ms = now_ms + COOLDOWN_PER_IDLE_MS * idle_ms
+
+
 class LimitOrder(NamedTuple):
     subject: LimitSubject
     waiting: Waitlist
     without_slot: Waitlist  # The lines whose workers were busy when a key's turn came to them.
+    kept: KeptPlace
 
 
 class LimitOrders:
@@ -100,7 +139,8 @@ class LimitOrders:
                 self._lone_lines[subject] = line, party
                 self._adds_until_sweep -= lone is None
             else:
-                order = self.by_subject[subject] = LimitOrder(subject, Waitlist(), Waitlist())
+                order = LimitOrder(subject, Waitlist(), Waitlist(), KeptPlace())
+                self.by_subject[subject] = order
                 order.waiting.add(*lone)
         if order is not None:
             self._adds_until_sweep -= line not in order.waiting.parties
