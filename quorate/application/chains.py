@@ -123,6 +123,10 @@ class Chain:
                     _check_results(self._app, self.links[n - 2], member)
                     sent = _result_type(self._app, self.links[n - 2])
                     given = typed_reference(member, names[0], previous, sent)
+                elif n > 1 and isinstance(member, JobRequest) and member.payload is UNSET:
+                    task = self._app.tasks.get(member.name)
+                    if task is not None and task.signature().names:
+                        _check_results(self._app, self.links[n - 2], task)
                 yield _workflow_step(self._app, member, step_id, dependencies, given)
             outputs = [{"$output": step_id} for step_id in ids]
             dependencies, previous = (

@@ -7,8 +7,13 @@ nor refused.
 from __future__ import annotations
 
 import typing
+from collections.abc import Sequence
+from datetime import date, time, timedelta
+from decimal import Decimal
 from inspect import formatannotation
+from pathlib import PurePath
 from typing import TYPE_CHECKING, Any
+from uuid import UUID
 
 from msgspec import Raw
 
@@ -29,6 +34,8 @@ from ..clients.values.type_structure import (
 
 if TYPE_CHECKING:
     from .tasks import Task
+
+ENCODED_AS_TEXT = (bytes, bytearray, date, time, timedelta, Decimal, UUID, PurePath)
 
 
 def check_payload(task: Task[Any], sent: Any, producer: str) -> None:
@@ -59,10 +66,20 @@ def _is_lost(sent: Any, expected: Any, seen: tuple[Any, ...] = ()) -> bool:
     if sent == expected or (sent, expected) in seen:
         return False
     targets = [each for each in members_of(expected) if each is not type(None)]
+    if _is_taken_for_text(members_of(sent), targets):
+        return True
     return bool(targets) and any(
         all(_is_member_lost(member, target, (*seen, (sent, expected))) for target in targets)
         for member in members_of(sent)
     )
+
+
+def _is_taken_for_text(sent: Sequence[Any], targets: list[Any]) -> bool:
+    """A result names its class only if its own type is ambiguous, so `str | date` gets the text."""
+    if str in sent or str not in targets:
+        return False
+    classes = [each for each in sent if each in targets and isinstance(each, type)]
+    return any(issubclass(each, ENCODED_AS_TEXT) for each in classes)
 
 
 def _is_member_lost(sent: Any, target: Any, seen: tuple[Any, ...]) -> bool:
@@ -82,9 +99,13 @@ def _is_member_lost(sent: Any, target: Any, seen: tuple[Any, ...]) -> bool:
 
 def _paired_parts(sent: Any, target: Any) -> list[tuple[Any, Any]]:
     if is_record(sent) or is_typed_dict(sent):
-        if not (target is Any or is_mapping(target)) or is_typed_dict(target):
+        fields = [*fields_of(sent).values()]
+        if is_record(target) or is_typed_dict(target):
+            keys = {each.key for each in fields_of(target).values()}
+            fields = [each for each in fields if each.key in keys]
+        elif not (target is Any or is_mapping(target)):
             return []
-        return [(each.kind, item_type(target, each.key)) for each in fields_of(sent).values()]
+        return [(each.kind, item_type(target, each.key)) for each in fields]
     if is_mapping(sent) and (target is Any or is_mapping(target)) and not is_typed_dict(target):
         return [(key_type(sent), key_type(target)), (item_type(sent, ""), item_type(target, ""))]
     if origin_of(sent) in ARRAYS and (target is Any or origin_of(target) in ARRAYS):

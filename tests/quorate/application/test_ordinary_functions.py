@@ -349,6 +349,10 @@ class Bill:
         (Decimal, PRICE, Any, "decimal.Decimal"),
         (list[date | None], [None], list, "list[datetime.date | None]"),
         (bytes, b"a", str, "bytes"),
+        (bytes, b"a", str | bytes, "bytes"),
+        (Decimal, PRICE, Decimal | str, "decimal.Decimal"),
+        (Bill, Bill(PRICE, 1), TypedDict("Total", {"total": Any}), f"{__name__}.Bill"),
+        (Bill, Bill(PRICE, 1), TypedDict("Count", {"count": Any}), None),
         (Bill, Bill(PRICE, 1), dict, f"{__name__}.Bill"),
         (Bill, Bill(PRICE, 1), Bill, None),
         (Decimal, PRICE, str, None),
@@ -398,6 +402,17 @@ def test_the_fields_of_a_result_are_compared_with_the_parameters(caplog: Any) ->
         assert first.app.chain(first, spread).submit_sync().result() == str(PRICE)
     assert "`total: decimal.Decimal`" in caplog.text
     assert "`count:" not in caplog.text
+
+
+def test_a_request_without_a_payload_is_compared_with_its_result(caplog: Any) -> None:
+    def price() -> Decimal:
+        return PRICE
+
+    first = task_of(price)
+    shown = first.app.task("shown")(lambda amount=None: amount)
+    with eager(first.app):
+        assert first.app.chain(first, shown.job()).submit_sync().result() == str(PRICE)
+    assert "`amount: decimal.Decimal`" in caplog.text
 
 
 def test_a_chain_passes_no_result_to_a_task_without_parameters() -> None:
