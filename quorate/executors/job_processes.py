@@ -5,7 +5,6 @@ Instead, `process_hooks` records each process in the context of the job that sta
 with a session of its own is not the job's, as for a command. It ends only if the job is stopped
 while it waits for it. A function that has returned in time has succeeded, whatever becomes of its
 processes, and leaves its helpers to later jobs (see `child_pipes`). So does a suspended function.
-A failed attempt leaves only the helpers that take input and that the application still refers to.
 
 In an application without a name, a process may be a helper that later jobs use. So a stopped job
 ends only the processes that it is waiting for. In any application, the same goes for a daemon of
@@ -16,7 +15,6 @@ In any other pool, a failed attempt waits for its calls.
 from __future__ import annotations
 
 import asyncio
-import gc
 import logging
 import os
 import signal
@@ -29,7 +27,6 @@ from contextvars import Context as Variables
 from contextvars import copy_context
 from dataclasses import dataclass, field
 from subprocess import Popen
-from traceback import walk_tb
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, cast
 
 from ..application.context import Context
@@ -39,7 +36,6 @@ from ..utils.new_session import status_fields
 from ..wire.compatibility import LEFT_PROCESSES
 from .child_pipes import ChildPipes, is_kept
 from .command import POLL_SECONDS, TERM_SECONDS, WAIT_POLL_SECONDS, live_processes
-from .reachability import reachable
 
 if TYPE_CHECKING:
     from multiprocessing.popen_fork import Popen as Forked
@@ -48,7 +44,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("quorate.worker")
 
-UNWIND_SECONDS = 1.0  # A function that runs so long after its stop may be blocked on a helper.
 NOTICE_SECONDS = 1.0  # After so long, the job's log says why the job has not ended.
 OPT_OUT = "Start a process that should outlive its job with start_new_session=True"
 
@@ -89,9 +84,6 @@ class Start:
     thread: int = field(default_factory=threading.get_ident)
     is_awaited: bool = False  # The job waits for its end, or did so when the job was stopped.
 
-    def takes_input(self) -> bool:
-        return self.pipes is not None and self.pipes.takes_input(self.child)
-
     def interrupt(self) -> None:
         if self.call is not None and not self.call._stopped:
             self.call.interrupt()
@@ -113,8 +105,6 @@ class JobProcesses:
         self._children: dict[int, Start] = {}  # by process id
         self._pools: dict[int, UsedPool] = {}  # by the `id` of the pool
         self._has_woken_waiters = False
-        self._spares_helpers = True  # until the function has ended, or is blocked after its stop
-        self._is_finishing = False
         # The next two have start times by process id. Once its parent has ended, a descendant
         # cannot be found otherwise.
         self._signalled: dict[int, int] = {}  # the processes that were told to end
@@ -187,8 +177,7 @@ class JobProcesses:
     def keep_descendants(self, child: Child) -> None:
         """Remembers the descendants of a child that the function is about to kill, as
         `subprocess.run` kills only the shell of a pipeline."""
-        start = self._running_children().get(child.pid)
-        if start and (self._must_end(start) or (self._owns_all and start.takes_input())):
+        if child.pid in self._to_end():
             self._orphans.update(_with_descendants({child.pid}, {}))
 
     def _is_stopped(self) -> bool:
@@ -228,7 +217,9 @@ class JobProcesses:
             return False
         if isinstance(start.child, BareChild):
             return self._is_stopped() and not self._context.has_returned
-        return self._is_abandoned or not (self._spares_helpers and start.takes_input())
+        if start.pipes is not None and self._context.stop_reason == "waiting":
+            return self._is_abandoned or not start.pipes.takes_input(start.child)
+        return True
 
     def _to_end(self) -> dict[int, Start]:
         """Returns the running children that must not outlive the attempt, by process id."""
@@ -276,14 +267,17 @@ class JobProcesses:
         return bool(pids)
 
     def _warn_if_helper(self, pid: int) -> None:
-        if (start := self._children.get(pid)) and start.takes_input():
-            logger.warning(
-                "job %s (%s): ending process %d, which the job may be waiting for. If other jobs "
-                "share this process, they lose it. Start a shared process in a worker_start hook",
-                self._context.job_id,
-                self._context.name,
-                pid,
-            )
+        start = self._children.get(pid)
+        if start is None or start.pipes is None or not start.pipes.takes_input(start.child):
+            return
+        logger.warning(
+            "job %s (%s) did not complete, so its process %d is ended. If other jobs share this "
+            "process, as through a module-level git.Repo, restart the worker. To prevent that, "
+            "use the shared object once in a worker_start hook",
+            self._context.job_id,
+            self._context.name,
+            pid,
+        )
 
     def kill(self) -> None:
         """Kills the processes at once, because the worker gives up on the attempt."""
@@ -294,17 +288,9 @@ class JobProcesses:
 
     def stop(self) -> asyncio.Task[None]:
         """Starts to end the processes with SIGTERM, and with SIGKILL after TERM_SECONDS."""
-        if self._spares_helpers and self._is_stopped():
-            asyncio.get_running_loop().call_later(UNWIND_SECONDS, self._unblock)
         if self._ending is None or self._ending.done():
             self._ending = asyncio.get_running_loop().create_task(self._end())
         return self._ending
-
-    def _unblock(self) -> None:
-        """Ends the helpers too. The hooks miss some waits, such as `select` or a thread's join."""
-        if not self._is_finishing:
-            self._spares_helpers = False
-            self.stop()
 
     async def _end(self) -> None:
         loop = asyncio.get_running_loop()
@@ -324,7 +310,6 @@ class JobProcesses:
     async def finish(self, error: BaseException | None) -> BaseException | None:
         """Waits for the processes or ends them, after the function has returned or has raised
         `error`. Returns the attempt's error."""
-        self._is_finishing = True
         if self._owns_all:
             # A function may have returned only because its program was ended.
             is_complete = error is None and not self._signalled
@@ -332,8 +317,6 @@ class JobProcesses:
                 self._release_helpers()
                 self._context.has_returned |= not self._is_stopped()
                 await self._wait()
-            elif self._context.stop_reason != "waiting":
-                await self._release_shared_helpers(error)
         else:
             is_complete = not self._to_end() and not self._signalled
             if self._running() - self._to_end().keys():
@@ -362,25 +345,6 @@ class JobProcesses:
                 self._children.pop(pid, None)
             else:
                 pipes.abandon(start.child)
-
-    async def _release_shared_helpers(self, error: BaseException | None) -> None:
-        """After a failure, forgets the helpers that the application refers to. The rest end."""
-        pids: dict[int, int] = {}  # by the `id` of an object through which code can send input
-        for pid, start in self._running_children().items():
-            if not start.takes_input() or start.is_awaited or pid in self._signalled:
-                continue
-            if self._is_stopped() and _was_reading(start.child, error):
-                continue
-            pids[id(start.child)] = pid
-            if not isinstance(start.child, Process):  # The event loop refers to asyncio's streams.
-                pids[id(start.child.stdin or start.child)] = pid
-        shared = await reachable(pids, self._context, ignored=Start)
-        for pid, start in [*self._children.items()]:
-            if pid in shared:
-                self._children.pop(pid, None)
-            elif pid in pids.values():
-                start.pipes = None
-        self._spares_helpers = False
 
     async def _wait_for_calls(self) -> None:
         """Waits for the job's calls in pools, and meanwhile ends the processes that they start."""
@@ -418,14 +382,6 @@ class JobProcesses:
             text = f"The function has returned, but its processes {sorted(pids)} had to be ended."
             context.log(text)
             logger.warning("job %s (%s): %s %s", context.job_id, context.name, text, OPT_OUT)
-
-
-def _was_reading(child: Child, error: BaseException | None) -> bool:
-    """Returns whether the error has interrupted a coroutine that read the child's output."""
-    if error is None or not isinstance(child, Process) or child.stdout is None:
-        return False
-    frames = [frame for frame, _ in walk_tb(error.__traceback__)]
-    return any(each is child.stdout for each in gc.get_referents(*frames))
 
 
 def _with_descendants(children: set[int], known: dict[int, int]) -> dict[int, int]:

@@ -41,12 +41,6 @@ def own_pipe(line):
     read_end, write_end = os.pipe()
     kept.extend([Popen(line, shell=True, stdin=read_end), write_end])
 
-class Drained:
-    def __init__(self, line):
-        self.child = Popen(line, shell=True, stdin=PIPE, stdout=PIPE)
-        self.cycle = self
-        threading.Thread(target=lambda: self.child.stdout.read(), daemon=True).start()
-
 def idle():
     while True:
         time.sleep(0.01)
@@ -74,8 +68,6 @@ STARTS = {
     "popen": lambda line: os.popen(line).read(),
     "local": lambda line: Popen(line, shell=True, stdin=PIPE, stdout=PIPE),
     "local list": lambda line: [Popen(line, shell=True, stdin=PIPE)],
-    "drained": Drained,
-    "raw read": lambda line: os.read(helper(line).stdout.fileno(), 1),
     "fork": fork,
     "waitpid": lambda line: os.waitpid(fork(line), 0),
     "spawn": lambda line: os.waitpid(os.posix_spawn("/bin/sh", ["sh", "-c", line], os.environ), 0),
@@ -89,7 +81,7 @@ def start(how: str, line: str, pid: str, then: str) -> str:
     started = STARTS[how](line)
     wait_for(pid)
     if then == "raise":
-        raise KeyError(how, started)
+        raise KeyError(how)
     return idle() if then == "idle" else "returned"
 
 app.task("thread")(start)
@@ -174,15 +166,15 @@ async def test_a_helper_on_a_pipe_is_neither_awaited_nor_killed(trial: Trial) ->
     assert await trial.run("async", "helper", "return") == ("returned", True)
 
 
-async def test_a_job_that_fails_or_is_stopped_spares_only_shared_helpers(trial: Trial) -> None:
-    shared = ("helper", "own pipe", "kept input")
-    cases = [(task, how) for task in ("process", "async") for how in ("helper", "local")]
-    cases += [("thread", how) for how in (*shared, "local", "local list", "drained", "kept output")]
+async def test_a_job_that_fails_or_is_stopped_ends_its_programs_on_pipes(trial: Trial) -> None:
+    tasks = ("thread", "process", "async")
+    cases = [(task, how) for task in tasks for how in ("helper", "local")]
+    cases += [("thread", how) for how in ("local list", "own pipe", "kept input")]
     for task, how in cases:
-        assert await trial.run(task, how, "raise") == ("KeyError", how in shared), (task, how)
-    cases = [("async", "helper"), *(("thread", how) for how in ("helper", "drained", "raw read"))]
+        assert await trial.run(task, how, "raise") == ("KeyError", False), (task, how)
+    cases = [("thread", "helper"), ("thread", "local list"), ("async", "helper")]
     stopped = [trial.run(task, how, "idle", timeout_seconds=3) for task, how in cases]
-    assert await asyncio.gather(*stopped) == [("timeout", how in shared) for _, how in cases]
+    assert await asyncio.gather(*stopped) == [("timeout", False)] * 3
 
 
 async def test_a_helper_outlives_a_suspension(trial: Trial, observed: ObservedNode) -> None:

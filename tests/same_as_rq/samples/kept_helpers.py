@@ -31,7 +31,9 @@ def ask(text: str) -> str:
 
 @sample(raises="LookupError")
 def fail_after_asking_a_helper(folder: str) -> None:
-    Path(folder, "answer.txt").write_text(ask("first"))
+    own = helper.__wrapped__()  # A failed attempt ends the helpers that it has started.
+    print("first", file=own.stdin, flush=True)
+    Path(folder, "answer.txt").write_text(own.stdout.readline())
     raise LookupError
 
 
