@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.lanes.nightly_parts import (
+    RELEASE_PARTS,
     ROOT,
     Part,
     all_parts,
@@ -16,6 +17,7 @@ from tests.lanes.nightly_parts import (
     run_parts,
     table,
 )
+from tests.releases import RELEASES
 
 SEEDED = """
 import pytest, time
@@ -40,6 +42,11 @@ def test_a_name_selects_a_part_or_all_its_shards() -> None:
     assert names == ["rig-1", "rig-2", "rig-3", "rig-4", "recovery-2"]
     with pytest.raises(ValueError, match="no part 'live'"):
         chosen(all_parts(), ["live"])
+
+
+def test_a_release_is_checked_against_every_earlier_release() -> None:
+    names = [part.name for part in chosen(all_parts(), RELEASE_PARTS)]
+    assert sum(name.startswith("upgrade-") for name in names) == len(RELEASES)
 
 
 @pytest.mark.real

@@ -177,6 +177,15 @@ async def test_a_job_that_fails_or_is_stopped_ends_its_programs_on_pipes(trial: 
     assert await asyncio.gather(*stopped) == [("timeout", False)] * 3
 
 
+async def test_the_worker_warns_when_it_ends_a_helper(
+    observed: ObservedNode, start_process: StartProcess, tmp_path: Path
+) -> None:
+    with (tmp_path / "worker.log").open("w") as log:
+        await start_process(APP, stderr=log)
+    await Trial(observed, tmp_path).run("thread", "helper", "raise")
+    assert "If other jobs share this process" in (tmp_path / "worker.log").read_text()
+
+
 async def test_a_helper_outlives_a_suspension(trial: Trial, observed: ObservedNode) -> None:
     job_id, pid = await trial.add("durable", "helper", "return", FOREVER)
     async with asyncio.timeout(60):
