@@ -150,11 +150,9 @@ class Matcher:
         awake = self._index.awake
         rank, order = awake[0]
         self._budget -= 1
-        workers = self._pools.fitting(order.wants, order.group.members)
         is_open = order.gate is None or order.gate.is_open
-        found = (
-            self._first([order], order.group.viewpoint, workers) if workers and is_open else None
-        )
+        workers = self._pools.fitting(order.wants, order.group.members) if is_open else 0
+        found = self._first([order], order.group.viewpoint, workers) if workers else None
         if found is None:
             heappop(awake)
             order.is_awake = False
@@ -194,8 +192,10 @@ class Matcher:
             refused.append(line.wants or Wants())
             return self.resources.allowed(line, head, self._pools.fitting(line.wants, workers))
 
-        def search_of(order: Order) -> Search:
-            return Search(fits, COUNT_MAX if order.is_mixed and unreserved else LOOKAHEAD_MAX)
+        def search_of(order: Order) -> Search | None:
+            if unreserved and not order.is_mixed:
+                return None
+            return Search(fits, COUNT_MAX if unreserved else LOOKAHEAD_MAX)
 
         found = self._index.first(orders, viewpoint, search_of)
         if found is None and unreserved and len(orders) == 1 and orders[0].is_mixed and refused:
@@ -299,11 +299,14 @@ class Matcher:
         """Start at most one job, because the turn at a limit moves on with each start."""
         self._budget -= CHOICE_COST
         limits = self._limits.contested(found)
-        ahead = [(each, job) for each in limits if (job := self._limits.ahead_of(found, each))]
-        for limit, rival in ahead:
+        ahead: list[tuple[LimitOrder, Found]] = []
+        for limit in limits:
+            if (rival := self._rival_at(limit, found)) is None:
+                continue
             if rival[1] not in offered and len(offered) < CHOICES_MAX:
                 self._offer_turn(rival, limit, offered)
                 return
+            ahead.append((limit, rival))
         own = self._limits.party_of(found)
         substitute = None
         if ahead and orders[0].group.takes_turns and not self._ready.has_weights:
@@ -322,6 +325,16 @@ class Matcher:
                 limit.waiting.end_turn(rival[1])
         for limit in limits:
             self._limits.note_start(found, limit)
+
+    def _rival_at(self, limit: LimitOrder, found: Found) -> Found | None:
+        """Return the job that is ahead at the limit. Pass over jobs that are plainly unable to
+        start, without choosing a worker for `found` again after each one."""
+        while (rival := self._limits.ahead_of(found, limit)) is not None and self._budget > 0:
+            if self._limits.may_use_turn(rival[1]):
+                break
+            self._budget -= 1
+            self._limits.pass_over(rival, limit)
+        return rival
 
     def _offer_turn(self, rival: Found, limit: LimitOrder, offered: tuple[Line, ...]) -> None:
         """Serve a worker of the job whose turn it is at the limit, or pass over that job."""

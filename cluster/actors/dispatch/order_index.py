@@ -39,7 +39,8 @@ from cluster.actors.dispatch.start_order import (
 from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey
 from cluster.machine.workers.job_requirements import Wants
 
-EXACT_ORDERS_MAX = 8  # Per group and required label. Further requirements share orders.
+EXACT_ORDERS_MAX = 8  # Per group, required label and gate. Further requirements share orders.
+LISTED_ORDERS_MAX = 64  # The same bound for all gates together.
 SWEEP_THRESHOLD_MIN = 1_000
 QUEUE_NUMBERS_MIN = 100_000
 MOVES_PER_LINE = 4  # Moving this many jobs between lines costs as much as ordering one line.
@@ -192,7 +193,7 @@ class OrderIndex:
         label = self._pools.rarest(wants.requires) if wants is not None else None
         listed = group.orders.get(label, {})
         key: OrderKey = wants, False, gate
-        if wants is not None and key not in listed and len(listed) >= EXACT_ORDERS_MAX:
+        if wants is not None and key not in listed and _is_crowded(listed, gate):
             key = _coarse(wants), True, gate
         order = listed.get(key) if gate is None else gate.orders.get((group, label, key))
         if order is None:
@@ -371,6 +372,13 @@ def _add_below(branch: Branch, name: str, child: Ranked, head: HeadKey) -> bool:
     if node is None:
         node = ByAge(name)
     return node.add(child, head) and branch.adopt(node, head)
+
+
+def _is_crowded(listed: dict[OrderKey, Order], gate: Gate | None) -> bool:
+    """Return whether further requirements must share orders, which are slower to search."""
+    if len(listed) >= LISTED_ORDERS_MAX:
+        return True
+    return sum(each.gate is gate for each in listed.values()) >= EXACT_ORDERS_MAX
 
 
 def _coarse(wants: Wants) -> Wants:

@@ -67,6 +67,9 @@ class SharedLimits:
                 jobs.append((head, line))
         return min(jobs, key=self._index.rank_among_workers, default=None)
 
+    def may_use_turn(self, line: Line) -> bool:
+        return (line.gate is None or line.gate.is_open) and self._has_free_worker(line)
+
     def may_start(self, found: Found) -> bool:
         head, line = found
         is_open = line.gate is None or line.gate.is_open

@@ -151,6 +151,8 @@ class ByAge(Ranked):
             if found is not None:
                 rank = self._seen_rank(child, found[0], viewpoint)
                 best = (rank, found) if best is None or rank < best[0] else best
+                if found == first:
+                    break
         for entry in passed:
             self._restore(entry)
         return best[1] if best is not None else None

@@ -10,6 +10,7 @@ import pytest
 from actor_rig import FakeSink, Rig, virtual
 
 from cluster.actors.dispatch.queues.blocked_lines import BlockedLines
+from cluster.actors.dispatch.start_order import ByAge
 from cluster.actors.dispatch.worker_resources import WorkerResources
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.actors.workers.connection_types import AttemptError
@@ -320,3 +321,25 @@ async def test_reservations_do_not_make_each_start_scan_the_backlog(monkeypatch)
         checks = count_calls(monkeypatch, WorkerResources, "allowed")
         await asyncio.sleep(20)
         assert len(checks) < 200 * site.starts.total()
+
+
+@virtual
+async def test_overlapping_limits_do_not_repeat_the_search_for_a_job(monkeypatch) -> None:
+    calls, first = Counter[str](), ByAge.first
+
+    def counted(node, viewpoint):
+        calls["first"] += 1
+        return first(node, viewpoint)
+
+    monkeypatch.setattr(ByAge, "first", counted)
+    limits = SetLimit("key", "api", concurrency=2), SetLimit("key", "customer", concurrency=1)
+    async with Site(*limits, is_streaming=True) as site:
+        choice = site.rng.choice
+        for _ in range(300):
+            spec = {"api": choice("xy"), "queue": choice("abc"), "gpu": choice(range(5))}
+            await site.submit(choice("123456"), 1, **spec)
+        for queues in ("ab", "bc", "ca"):
+            await site.worker(2, *queues)
+        await asyncio.sleep(20)
+        assert site.starts.total() > 70
+        assert calls["first"] / site.starts.total() < 250

@@ -128,10 +128,7 @@ class BlockedLines:
         if gate is None:
             gate = self.gates[causes] = Gate(causes)
         if gate.closed_by != cause:
-            self._stop_waiting(gate)
-            gate.is_open = False
-            gate.closed_by = cause
-            self._closed.setdefault(cause, {})[gate] = None
+            self._close(gate, cause)
         if line.gate is not gate:
             self.leave(line)
             line.gate = gate
@@ -141,6 +138,12 @@ class BlockedLines:
         if len(self.gates) >= self._sweep_threshold:
             self._sweep()
         return 0
+
+    def _close(self, gate: Gate, cause: Cause) -> None:
+        self._stop_waiting(gate)
+        gate.is_open = False
+        gate.closed_by = cause
+        self._closed.setdefault(cause, {})[gate] = None
 
     def _stop_waiting(self, gate: Gate) -> None:
         cause, gate.closed_by = gate.closed_by, ()
@@ -187,8 +190,14 @@ class BlockedLines:
             self.leave(line)
             self._ready.context.changed.append(line)
 
+    def _is_full(self, cause: Cause) -> bool:
+        return cause in self._closed and self._reopens_ms(cause) is not None
+
     def _open(self, cause: Cause) -> None:
         for gate in list(self._closed[cause]):
+            if full := [each for each in gate.causes - {cause} if self._is_full(each)]:
+                self._close(gate, min(full))
+                continue
             self._stop_waiting(gate)
             if len(gate.lines) <= FEW_LINES:
                 self._dissolve(gate)
