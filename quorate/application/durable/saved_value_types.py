@@ -114,8 +114,7 @@ class SavedValueTypes:
             is_new = history[-1][2].shapes != contract.shapes
         elif is_new := contract.shapes not in self._recorded:
             predecessors |= dict.fromkeys(self._possible_types(key), self._first_own_number)
-        elif len(self._recorded - {PLAIN_DICT}) > 1 and self._record_count < RECORDS_MAX:
-            # A later release may give this call another of the recorded types.
+        elif self._needs_own_record(contract) and self._record_count < RECORDS_MAX:
             is_new = key not in self._journal.saved and key not in self._journal.opened
         if is_new:
             self._record_count += 1
@@ -124,6 +123,10 @@ class SavedValueTypes:
                 self._save(TypeRecord(json.decode(key), contract.text))
             else:
                 self._deferred.append((key, contract, self._function.known))
+
+    def _needs_own_record(self, contract: Contract) -> bool:
+        """`_possible_types` misses a dict, and a change to another of the recorded types."""
+        return contract.shapes == PLAIN_DICT or len(self._recorded - {PLAIN_DICT}) > 1
 
     async def save_deferred(self) -> None:
         """Saves the types that the next attempt needs."""

@@ -258,3 +258,10 @@ async def test_a_call_changes_to_the_type_of_an_earlier_call(shop: Shop) -> None
     assert (await shop.check(old)).verdict == "resumes"
     new = reading(shop, Refund, PartialRefund, Refund, Refund)
     assert "'get-2'" in (await shop.check(new)).detail
+
+
+async def test_a_later_dict_becomes_a_model(shop: Shop) -> None:
+    await shop.begin(reading(shop, dict, dict))
+    await shop.send(BODY)
+    await shop.send(BODY)
+    assert "'get-1'" in (await shop.check(reading(shop, dict, Refund))).detail
