@@ -106,7 +106,8 @@ class DeadAnswer(Answer):
     with `next_cursor`. `POST /v1/undo/{undo}` reverts the operation within an hour.
     `repeating` counts the durable functions whose completed steps run again, with their old
     idempotency keys, because their payload has changed. `unrecorded_keys` counts those that repeat
-    a call whose keys the cluster has not recorded, and so may repeat its effects."""
+    a call whose keys the cluster has not recorded, and so may repeat its effects. `new_keys`
+    counts the functions whose steps all get new keys instead, and so may charge again."""
 
     count: int = 0
     more: bool = False
@@ -115,6 +116,7 @@ class DeadAnswer(Answer):
     next_cursor: str | None = None
     repeating: int = 0
     unrecorded_keys: int = 0
+    new_keys: int = 0
 
 
 class FailureGroup(Answer):

@@ -200,7 +200,9 @@ FailedSteps = Annotated[
     Meta(
         description="For a durable function that ran further steps after a failed step: refuse "
         "the retry, repeat the failed step, or keep its failure and continue after it. `force` is "
-        "like `repeat`, and also repeats work whose idempotency key may be wrong."
+        "like `repeat`, and also repeats work whose idempotency key may be wrong. With another "
+        "payload and no `keep_steps`, `repeat` and `keep` give all steps new keys after a possible "
+        "compensation, so a payment may be charged again. `force` keeps the old keys."
     ),
 ]
 

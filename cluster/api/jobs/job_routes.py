@@ -68,7 +68,7 @@ from cluster.api.jobs.lookup_and_listing import (
 )
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import check_payload, payload_of, single_job_group
-from cluster.api.jobs.retry_refusals import explain_refusal
+from cluster.api.jobs.retry_refusals import NEW_KEYS, explain_refusal
 from cluster.api.jobs.step_journal_queries import (
     add_waited_event,
     copy_steps_command,
@@ -109,7 +109,7 @@ from cluster.machine.durable.steps_kept_on_retry import KEEP, REPEAT
 from cluster.machine.feature_level_support import LEVEL_10
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.jobs.commands import CancelWithoutCleanUp
-from cluster.machine.jobs.dead_letters import RetryFunctions
+from cluster.machine.jobs.dead_letters import RetryFunctions, renews_all_keys
 from cluster.machine.jobs.keys.argument_keys import changed_keys
 from cluster.machine.jobs.links.commands import DatedGroup, LinkedGroup
 from cluster.machine.schedules.ledger_updates import ledger_of
@@ -448,6 +448,9 @@ async def retry_job(call: ApiRequest[JobRetryRequest, Query]) -> web.Response:
             command = RetryFunctions(**{**asdict(command), "new_keys": new_keys})
             if call.services.raft.feature_level >= LEVEL_15 and last_interruption(view, row):
                 command = replace(command, keeps_round=True)  # An unknown step keeps its key.
+    state = call.services.raft.state
+    if state.level >= LEVEL_15 and renews_all_keys(state, job_id, command):
+        warnings.append(NEW_KEYS)
     async with reserve_job_quota(call.services, 1):
         undo = await open_undo_if_requested(call, "retry jobs")
         result = await propose(call.services, replace(command, undo_id=undo.id))

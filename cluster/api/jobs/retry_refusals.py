@@ -10,6 +10,7 @@ from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.errors import ProblemError, problem_from_rejection
 from cluster.api.jobs.step_journal_queries import decode_step_name
+from cluster.machine.base.feature_levels import LEVEL_15
 from cluster.machine.command_results import Rejected
 from cluster.machine.jobs.dead_letters import RetryJobs, obstacle_of
 from quorate.wire.durable import name_text
@@ -21,8 +22,18 @@ if TYPE_CHECKING:
 # `chosen` is the job whose retry takes the choice.
 CHOICE_OF_KEYS = (
     " Look at `quorate jobs steps {job}`. If nothing was compensated, add `--failed-steps force` "
-    "(`failed_steps` in the API). To start afresh with new keys, use `quorate jobs clone "
-    "{retried} --payload JSON`."
+    "(`failed_steps` in the API), which keeps the old keys. If the work was compensated, use "
+    "`quorate dlq replay {retried} --merge JSON --failed-steps repeat` without `--keep-steps`. All "
+    "steps then get new keys, and so may charge again."
+)
+# Follows every other message that recommends `--failed-steps repeat`.
+WITH_ANOTHER_PAYLOAD = (
+    " If you also change the payload without `--keep-steps`, `repeat` and `keep` may give all "
+    "steps new idempotency keys, and so charge again. `--failed-steps force` keeps the old keys."
+)
+NEW_KEYS = (
+    "All steps run again with new idempotency keys, and so may charge again. With another "
+    'payload, failed_steps="force" keeps the old keys.'
 )
 MESSAGES: dict[Cause, str] = {
     "unfinished_undo": (
@@ -129,6 +140,15 @@ def explain_refusal(services: Services, job_id: int, command: RetryJobs | None) 
         step=quote(name),
         call=quote(_text(services, obstacle.call or obstacle.name, "CALL")),
     )
+    recommends_repeat = obstacle.cause in (
+        "half_done",
+        "followed",
+        "undone",
+        "repaired",
+        "compensated",
+    )
+    if recommends_repeat and state.level >= LEVEL_15:
+        detail += WITH_ANOTHER_PAYLOAD
     if obstacle.cause == "followed" and any(map(is_random, row.records)):
         detail += KEPT_RANDOM_VALUE.format(job=obstacle.job_id, retried=job_id)
     if calls:

@@ -39,6 +39,7 @@ from cluster.machine.durable.steps_kept_on_retry import (
     records_before_compensation,
     records_before_first_key,
     records_before_last_step,
+    records_before_unknown_outcome,
     spent_random_values,
 )
 from cluster.machine.jobs.links.tables import CALLBACKS
@@ -217,7 +218,7 @@ def obstacle_to_new_payload(
 
 
 def _follow_up(state: State, top: Function) -> RetryObstacle | None:
-    """Return completed work with a key, if the failure has started an `on_failure` job."""
+    """Return work that has used a key, if the failure has started an `on_failure` job."""
     rows = [*_with_calls(state, top)]
     failed = [i for row in rows for i, each in _calls_of(state, row).items() if each.has_failed]
     watchers = (each for i in (top.job_id, *failed) for each in state.tables.watched.of(i))
@@ -228,6 +229,9 @@ def _follow_up(state: State, top: Function) -> RetryObstacle | None:
         for record in row.records[records_before_first_key(row) :]:
             if record.is_result and not is_undone(record):
                 return RetryObstacle("follow_up", row.job_id, record.name)
+    for row in rows:  # A try without a result may have had its effect too.
+        if (number := records_before_unknown_outcome(row)) < len(row.records):
+            return RetryObstacle("follow_up", row.job_id, row.records[number].name)
     return None
 
 

@@ -318,6 +318,13 @@ def _with_chosen_keys(state: State, job_id: int, command: RetryJobs) -> RetryJob
     return replace(command, failed_steps=REFUSE)
 
 
+def renews_all_keys(state: State, job_id: int, command: RetryJobs) -> bool:
+    """Return whether the command's new payload gives all steps of this function new keys."""
+    if job_id not in state.tables.functions.by_job or not repeats_all_steps(command):
+        return False
+    return state.level < LEVEL_15 or _with_chosen_keys(state, job_id, command).keeps == 0
+
+
 def repeats_all_steps(command: RetryJobs) -> bool:
     keeps_steps = isinstance(command, RetryFunctions) and command.keeps_steps
     return command.changes.payload is not None and command.keeps is None and not keeps_steps

@@ -34,6 +34,7 @@ HERE = str(Path(__file__).parents[2])
 BUILT_IN = ("quorate.executors.", "quorate.worker.", "quorate.delegation.")
 THREADS = str(Path(futures.__file__).parent)
 
+MESSAGE_SUFFIX = "_quorate_message_suffix"
 NO_MASK = SecretMask()
 
 
@@ -54,10 +55,16 @@ class AttemptTimedOut(NonRetryable):
     """The saved error of a job whose undos outlast the attempt that has timed out."""
 
 
+def extend_message(error: BaseException, text: str) -> None:
+    """Appends text to the message that the job reports, and keeps the exception's type."""
+    vars(error)[MESSAGE_SUFFIX] = f" ({text[: MESSAGE_CHARS_MAX // 2]})"
+
+
 def exception_message(error: BaseException) -> str:
     """Returns the exception's message, cut to the cluster's limit. Never raises."""
     try:
-        return str(error)[:MESSAGE_CHARS_MAX]
+        suffix: str = vars(error).get(MESSAGE_SUFFIX, "")
+        return str(error)[: MESSAGE_CHARS_MAX - len(suffix)] + suffix
     except BaseException as str_error:  # A user's class may have a broken __str__.
         return f"{type(error).__name__} (its text cannot be made: {type(str_error).__name__})"
 

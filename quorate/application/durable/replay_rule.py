@@ -37,7 +37,10 @@ DETERMINISM = (
     "Code between steps must decide the same way each time: move clock reads, random numbers and "
     "I/O into steps, and sort sets before you loop over them."
 )
-NEW_PAYLOAD = "If the new payload is the cause, check what the skipped steps did or compensated."
+NEW_PAYLOAD = (
+    "If the new payload is the cause, check what the skipped steps did or compensated. Then let "
+    "the job go on with `quorate jobs retry ID --accept-changes`."
+)
 DECLARE = "declare the change with ctx.added, ctx.removed, ctx.renamed or ctx.patched."
 
 

@@ -19,6 +19,7 @@ from ..attempts.exception_reports import (
     AttemptTimedOut,
     UndoPostponed,
     exception_message,
+    extend_message,
     is_retry_later,
 )
 from . import saved_errors
@@ -273,7 +274,22 @@ class Undos:
                 return postponed
             except Exception as failure:
                 failures.append(failure)
-        return failures[0] if failures else error
+        error = failures[0] if failures else error
+        self._report_unknown_outcomes(error)
+        return error
+
+    def _report_unknown_outcomes(self, error: BaseException | None) -> None:
+        """Names the steps that were cut off, have used their keys, and have no result to undo."""
+        warning = " ".join(
+            f"The step {names.format_key(key)!r} has an unknown outcome and was not undone. "
+            "Check its effect."
+            for key in self.cut_off
+            if key in self._function.journal.key_uses and key not in self._results
+        )
+        if warning:
+            self._function.context.log(warning)
+            if error is not None:
+                extend_message(error, warning)
 
     @property
     def _has_timed_out(self) -> bool:

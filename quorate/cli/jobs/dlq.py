@@ -139,11 +139,16 @@ def _post(
     )
     print_done(args, summary, response)
     if repeating := response.get("repeating"):
-        may_renew = failed_steps_of(args).get("failed_steps") in ("repeat", "keep")
-        exception = ", or new keys after a possible compensation" if may_renew else ""
         print(
             f"The completed steps of {format_count(repeating, 'durable function')} run again, "
-            f"with their old idempotency keys{exception}. --keep-steps keeps the results instead.",
+            "with their old idempotency keys. --keep-steps keeps the results instead.",
+            file=sys.stderr,
+        )
+    if renewed := response.get("new_keys"):
+        print(
+            f"Warning: all steps of {format_count(renewed, 'durable function')} run again with new "
+            "idempotency keys, and so may charge again. Check their effects. From feature level 15 "
+            "on, --failed-steps force keeps the old keys.",
             file=sys.stderr,
         )
     if unrecorded := response.get("unrecorded_keys"):

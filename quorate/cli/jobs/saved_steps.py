@@ -39,7 +39,9 @@ def add_failed_steps_option(parser: ArgumentParser) -> None:
         choices=("repeat", "keep", "force"),
         help="if a durable function continued after a failed step: `repeat` runs that step again "
         "in the retry, and `keep` keeps its failure. `force` is like `repeat`, and also repeats "
-        "work whose idempotency key may be wrong",
+        "work whose idempotency key may be wrong. With `dlq replay --merge` and no --keep-steps, "
+        "`repeat` and `keep` give ALL steps new keys if a step or an on_failure job may have "
+        "compensated, so a payment may be charged again. `force` keeps the old keys",
     )
 
 

@@ -187,10 +187,12 @@ class Jobs(Resource[JobView]):
             from_step: Run a durable function again from this step, keeping the earlier results.
             failed_steps: Whether to "repeat" or "keep" a failed step. This is required if the
                 function ran further steps after it.
-                "force" also repeats work whose idempotency key may be wrong.
+                "force" also repeats work whose idempotency key may be wrong. With a `payload` and
+                no `keep_steps`, "repeat" and "keep" give all steps new keys after a possible
+                compensation, so a payment may be charged again. "force" keeps the old keys.
             accept_changes: Let a function whose replay has stopped go on with the code as it is.
             keep_steps: With a `payload`, keep the completed steps of a durable function. Otherwise
-                they run again, with their old idempotency keys.
+                they run again, by default with their old idempotency keys.
 
         Raises:
             Conflict: The job is not in the dead-letter queue.

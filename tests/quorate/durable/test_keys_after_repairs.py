@@ -229,7 +229,7 @@ async def test_a_step_that_may_have_compensated_needs_a_choice(shop: Shop) -> No
             raise
 
     await shop.begin(order, payload={"address": "bad"})
-    with pytest.raises(Conflict, match="jobs clone"):
+    with pytest.raises(Conflict, match="--merge JSON --failed-steps repeat"):
         await shop.retry(payload={"address": "home"})
     await shop.retry(payload={"address": "home"}, failed_steps="force")
     assert (await shop.job.status(), charges(shop)) == ("completed", 1)

@@ -236,7 +236,7 @@ async def test_a_continued_task_has_the_options_of_its_new_call(shop: Shop) -> N
     await shop.site.start(app, release="1")
     shop.job = await app.submit("order", "work")
     await asyncio.sleep(30)
-    await shop.retry(payload="home", failed_steps="repeat")
+    await shop.retry(payload="home", failed_steps="force")
     assert shop.done == [None, "work"]
     await asyncio.sleep(30)
     assert shop.done == [None, "work", None, "home"]

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
 from shop_releases import Shop, check, open_shop, start
 
+from cluster.api.jobs.retry_refusals import KEPT_RANDOM_VALUE, MESSAGES
 from quorate import Context, EndedJob, NonRetryable, current
+from quorate.cli.command_line import build_parser
 from quorate.errors import Conflict
 
 pytestmark = pytest.mark.slow
@@ -28,7 +31,7 @@ async def test_an_on_failure_job_may_have_refunded(
     shop: Shop, owner: str, choice: str, charges: int
 ) -> None:
     async def order(address: str, ctx: Context) -> None:
-        await (shop.step("charge") if charges else ctx.run("quote", int))
+        await (shop.step("charge") if charges else ctx.run("quote", check, address))
         await ctx.call("ship", ship.with_options(**options.get("call", {})), address)
 
     app = shop.app(order)
@@ -45,7 +48,10 @@ async def test_an_on_failure_job_may_have_refunded(
     for keep_steps in (False, True) if charges else ():
         with pytest.raises(Conflict, match="on_failure"):
             await shop.retry(payload="home", keep_steps=keep_steps)
-    await shop.retry(payload="home", failed_steps=choice)
+    body = {"payload": "home", "failed_steps": choice}
+    answer = await shop.site.client.transport.json("POST", f"/v1/jobs/{shop.job.id}/retry", body)
+    assert ("new idempotency keys" in str(answer.get("warnings"))) == (charges == 2)
+    await asyncio.sleep(5)
     assert (await shop.job.status(), len({*shop.keys.get("charge", ())})) == ("completed", charges)
 
 
@@ -117,6 +123,9 @@ async def test_a_step_that_was_cut_off_between_tries_finishes_before_the_undos(
     await asyncio.sleep(90)
     assert (await shop.job.status(), len({*shop.keys["charge"]})) == ("failed", 1)
     assert shop.done[-2:] == ["refund" if timeouts == 3 else "charge", "release"]
+    error = (await shop.jobs.get(shop.job.id)).error_message
+    for text in (error, str(await shop.jobs.logs(shop.job.id))):
+        assert ("was not undone" in text) == (timeouts == 99)
 
 
 async def start_paying(shop: Shop, *, timeouts: int) -> Any:
@@ -181,6 +190,7 @@ async def test_a_new_payload_cannot_skip_a_try_with_a_key(shop: Shop, keep_steps
     await shop.retry(payload="home", keep_steps=keep_steps)
     assert shop.done == ["charge"]
     assert "--accept-changes" in await shop.why()
+    assert "--accept-changes" in (await shop.jobs.get(shop.job.id)).error_message
 
 
 async def test_a_caller_is_not_restored_if_its_cancelled_call_has_charged(shop: Shop) -> None:
@@ -199,3 +209,47 @@ async def test_a_caller_is_not_restored_if_its_cancelled_call_has_charged(shop: 
     await send("POST", f"/v1/undo/{answer['undo']}", {})
     await asyncio.sleep(2)
     assert (await job.status(), shop.done) == ("cancelled", ["charge"])
+
+
+@pytest.mark.parametrize("is_call", [False, True])
+@pytest.mark.parametrize(("choice", "new_keys"), [("repeat", 1), ("keep", 1), ("force", 0)])
+async def test_an_on_failure_job_may_have_refunded_a_try_that_timed_out(
+    shop: Shop, choice: Any, new_keys: int, is_call: bool
+) -> None:
+    async def charge(address: str) -> None:
+        await shop.effect("charge")
+        if address == "bad":
+            raise TimeoutError
+
+    async def pay(address: str, ctx: Context) -> None:
+        await ctx.run("charge", charge, address)
+
+    async def order(address: str, ctx: Context) -> None:
+        await (ctx.call("pay", "pay", address) if is_call else pay(address, ctx))
+
+    app = shop.app(order)
+    app.task(name="pay", max_retries=0)(pay)
+
+    @app.task()
+    async def refund(job: EndedJob) -> None:
+        pass
+
+    await shop.site.start(app, release="1")
+    shop.job = await app.submit("order", "bad", on_failure=refund.job())
+    await asyncio.sleep(2)
+    for keep_steps in (False, True):
+        with pytest.raises(Conflict, match=r"on_failure.*force.*old keys.*repeat.*charge again"):
+            await shop.retry(payload="home", keep_steps=keep_steps)
+    body = {"ids": [shop.job.id], "payload": "home", "failed_steps": choice}
+    answer = await shop.site.client.transport.json("POST", "/v1/dlq/replay", body)
+    await asyncio.sleep(2)
+    assert answer.get("new_keys", 0) == new_keys
+    assert (await shop.job.status(), len({*shop.keys["charge"]})) == ("completed", 1 + new_keys)
+
+
+def test_every_command_that_a_refusal_names_exists() -> None:
+    text = " ".join([*MESSAGES.values(), KEPT_RANDOM_VALUE])
+    commands = re.findall(r"`quorate (.*?)`", re.sub(r"\{\w+\}", "1", text))
+    parser = build_parser()
+    assert commands
+    assert [each for each in commands if parser.parse_known_args(each.split())[1]] == []

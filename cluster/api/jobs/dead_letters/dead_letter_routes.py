@@ -39,6 +39,7 @@ from cluster.machine import views
 from cluster.machine.commands import PurgeDead, RetryJobs
 from cluster.machine.durable.steps_kept_on_retry import calls_without_seeds
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.dead_letters import renews_all_keys
 from cluster.machine.views import JobFilter
 from quorate.wire import jobs as wire
 from quorate.wire.base import Page
@@ -169,6 +170,11 @@ async def replay(call: ApiRequest[ReplayRequest, Query]) -> DeadAnswer:
     repeating = (
         _with_results(services, job_ids) if has_new_payload and not request.keep_steps else set()
     )
+    explained = command
+    if request.payload_merge:  # A merge has the refusals and the keys of any new payload.
+        explained = replace(command, changes=replace(command.changes, payload=b"{}"))
+    renewed = {i for i in job_ids if renews_all_keys(services.raft.state, i, explained)}
+    repeating -= renewed
     functions = services.raft.state.tables.functions.by_job
     unrecorded = {job_id for job_id in repeating if calls_without_seeds(functions[job_id])}
     async with reserve_job_quota(services, len(job_ids)):
@@ -180,12 +186,13 @@ async def replay(call: ApiRequest[ReplayRequest, Query]) -> DeadAnswer:
             codes = await propose_in_parts(
                 services, lambda part: replace(command, job_ids=part), job_ids
             )
-    if request.payload_merge:  # A refusal is explained as that of any new payload.
-        command = replace(command, changes=replace(command.changes, payload=b"{}"))
-    answer = await _bulk_answer(services, selection, codes, "pending", undo, command)
+    answer = await _bulk_answer(services, selection, codes, "pending", undo, explained)
     replayed = {job_id for job_id, code in zip(job_ids, codes, strict=True) if not code}
     return replace(
-        answer, repeating=len(repeating & replayed), unrecorded_keys=len(unrecorded & replayed)
+        answer,
+        repeating=len(repeating & replayed),
+        unrecorded_keys=len(unrecorded & replayed),
+        new_keys=len(renewed & replayed),
     )
 
 
