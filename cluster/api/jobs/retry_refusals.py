@@ -56,7 +56,9 @@ MESSAGES: dict[Cause, str] = {
         "compensated work still held. Look at `quorate jobs steps {job}`. If only undos have "
         "compensated, use `quorate jobs retry {chosen} --failed-steps repeat` (`failed_steps` in "
         "the API). To redo what other steps have compensated, use `quorate jobs retry {job} --from "
-        "STEP`. To continue after the failure, use `quorate jobs retry {job} --failed-steps keep`."
+        "STEP`. That gives the failed step a new idempotency key, so first check whether it has "
+        "had its effect. To continue after the failure, use `quorate jobs retry {job} "
+        "--failed-steps keep`."
     ),
     "undone": (
         "The call {name!r} of job {job} has been undone, and further steps may have used its "
@@ -78,6 +80,12 @@ MESSAGES: dict[Cause, str] = {
     "follow_up": (
         "An `on_failure` job may have compensated the work of job {job}, such as {name!r}. With "
         "another payload the job would go on as if that work still stood." + CHOICE_OF_KEYS
+    ),
+    "cancelled": (
+        "Job {job} was cancelled, and a step with an unknown outcome has failed since. This retry "
+        "may drop the cancellation and continue the job. To finish the step and the undos, use "
+        "`quorate jobs retry {job} --failed-steps repeat`. To retry as you asked, add "
+        "`--failed-steps force`."
     ),
     "random_keys": (
         "Job {job} has undone work that may have used the random value {name!r} as its idempotency "

@@ -25,6 +25,7 @@ from cluster.machine.durable.steps_kept_on_retry import (
     KEEP,
     REFUSE,
     REPEAT,
+    has_failed_since_cancellation,
     has_unfinished_undo,
     is_cancelled,
     is_completed_undo,
@@ -62,6 +63,7 @@ Cause = Literal[
     "follow_up",
     "completed_call",
     "random_keys",
+    "cancelled",
 ]
 
 
@@ -163,12 +165,22 @@ def obstacle_of_keys(
     row = state.tables.functions.find(job_id)
     if row is None or state.level < LEVEL_15:
         return None
+    if (reruns or keep_count is not None) and _still_owes_undo(row):
+        return RetryObstacle("cancelled", job_id, row.records[0].name)
     if obstacle := _doubtful_key(row, keep_count, reruns):
         return obstacle
     for call, child in _functions_to_continue(state, row, REPEAT):
         if obstacle := _doubtful_key(child, None, reruns):
             return obstacle._replace(call=call.name)
     return None
+
+
+def _still_owes_undo(row: Function) -> bool:
+    """Return whether a cancelled job has failed to learn the outcome of a step that used a key."""
+    if not is_cancelled(row) or has_unfinished_undo(row):
+        return False
+    has_unknown_outcome = records_before_unknown_outcome(row) < len(row.records)
+    return has_unknown_outcome and has_failed_since_cancellation(row)
 
 
 def _doubtful_key(row: Function, keep_count: int | None, reruns: bool) -> RetryObstacle | None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Container, Iterator, Sequence
-from itertools import accumulate, compress
+from itertools import accumulate, compress, dropwhile
 from typing import TYPE_CHECKING
 
 from msgspec import Raw, json
@@ -330,7 +330,15 @@ def _is_cancelled_after_failure(row: Function) -> bool:
     has_failed = any(
         each.kind == FAILED and each.event_number == ENDING_MARK for each in row.records
     )
-    return has_failed and is_cancelled(row) and any(map(is_undo, row.records))
+    if not (has_failed and is_cancelled(row) and any(map(is_undo, row.records))):
+        return False
+    return not has_failed_since_cancellation(row)
+
+
+def has_failed_since_cancellation(row: Function) -> bool:
+    """Return whether a step has failed that a cancelled job had to finish, in order to undo it."""
+    later = dropwhile(lambda each: each.kind != CANCELLED, row.records)
+    return any(each.kind == FAILED and each.event_number in RESULT_MARKS for each in later)
 
 
 def _count_taken_over(row: Function) -> int:

@@ -253,3 +253,39 @@ def test_every_command_that_a_refusal_names_exists() -> None:
     parser = build_parser()
     assert commands
     assert [each for each in commands if parser.parse_known_args(each.split())[1]] == []
+
+
+async def test_a_retry_refunds_an_order_that_was_cancelled_during_an_outage(shop: Shop) -> None:
+    is_down = True
+    keys = set()
+
+    async def charge() -> str:
+        keys.add(current().step_key)
+        if is_down:
+            raise TimeoutError
+        return "refund"
+
+    async def reserve() -> str:
+        shop.done.append("reserve")
+        return "release"
+
+    async def undo(effect: str) -> None:
+        shop.done.append(effect)
+
+    async def order(ctx: Context) -> None:
+        await ctx.with_options(undo=undo).run("reserve", reserve)
+        await ctx.with_options(undo=undo, max_retries=3).run("charge", charge)
+        await shop.step("ship")
+
+    await shop.begin(order)
+    await shop.job.cancel()
+    await asyncio.sleep(120)
+    assert (await shop.job.status(), shop.done) == ("failed", ["reserve", "release"])
+    is_down = False
+    for options in {"from_step": "reserve"}, {"payload": {}}:
+        with pytest.raises(Conflict, match="drop the cancellation"):
+            await shop.retry(**options)
+    await shop.retry(failed_steps="repeat")
+    await asyncio.sleep(5)
+    assert (await shop.job.status(), shop.done) == ("cancelled", ["reserve", "release", "refund"])
+    assert len(keys) == 1
