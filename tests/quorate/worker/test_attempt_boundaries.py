@@ -506,13 +506,16 @@ async def test_a_retry_never_runs_beside_the_processes_of_a_timed_out_attempt(
         # `timeout`. The second one looks for it.
         program = "trap '' TERM; exec sleep 100"
         first = f'timeout 100 sh -c "echo \\$\\$ > {pid}; {program}" & wait'
-        second = f"grep -s '^State:.[RSD]' /proc/$(cat {pid})/status > {pid}.seen; true"
+        second = f"grep -s '^State:.[RSD]' /proc/$(cat {pid})/status >> {pid}.seen; true"
         line = f"if test -e {pid}; then {second}; else {first}; fi"
         payload = {"command": line} if task == "command" else {"how": how, "line": line}
-        jobs[task, how] = await observed.add(task, payload, timeout_seconds=3), Path(f"{pid}.seen")
+        # On a busy machine, a retry can time out too while it starts an interpreter.
+        job_id = await observed.add(task, payload, timeout_seconds=3, max_retries=15)
+        jobs[task, how] = job_id, Path(f"{pid}.seen")
     overlaps = []
     for case, (job_id, seen) in jobs.items():
-        assert (await observed.finished(job_id))["status"] == "completed"
+        job = await observed.finished(job_id)
+        assert job["status"] == "completed", (case, job.get("error_message"))
         overlaps += [case] if not seen.exists() or seen.read_text() else []
     assert overlaps == []
 
