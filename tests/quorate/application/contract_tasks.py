@@ -12,7 +12,13 @@ from pydantic import create_model
 from quorate import Scheduler, Task
 from quorate.application.argument_fit import argument_problem
 from quorate.application.manifest import manifest_of
-from quorate.wire.applications import DeployRequest
+from quorate.wire.applications import (
+    AnnounceRequest,
+    DeclaredTaskRequest,
+    DeployRequest,
+    ParameterRequest,
+)
+from tests.quorate.application.application_site import Site
 
 Refund = make_dataclass("Refund", [("order", int)])
 PartialRefund = make_dataclass("Refund", [("order", int), ("cents", int, field(default=0))])
@@ -71,3 +77,13 @@ def problem_of(old: Any, new: Any, value: Any) -> str:
 
 def model(name: str, fields: list[Any]) -> Any:
     return create_model(name, **{each[0]: (*each[1:], ...)[:2] for each in fields})
+
+
+INT = "cd099a0669d0"  # as release 0.4.0 describes the type
+
+
+async def announce_by_days(site: Site) -> str:
+    manifest = manifest_of(declare(site.app(), by_days).app, "v1")
+    parameters = [ParameterRequest("days", INT, optional=True)]
+    manifest.tasks["work"] = DeclaredTaskRequest(parameters, manifest.tasks["work"].options)
+    return (await site.client.apps._announce("shop", AnnounceRequest(manifest))).label

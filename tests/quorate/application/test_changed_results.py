@@ -14,8 +14,13 @@ from quorate.application.sender_shapes import has_lost_field, parameter_shapes, 
 from quorate.testing.deploy_plan import plan_deploy
 from quorate.wire.applications import VERSION_LABEL
 from tests.quorate.application.application_site import Site, site
-from tests.quorate.application.contract_tasks import PartialRefund, Refund, declare, deploy
-from tests.quorate.application.test_versions_without_contracts import announce_by_days
+from tests.quorate.application.contract_tasks import (
+    PartialRefund,
+    Refund,
+    announce_by_days,
+    declare,
+    deploy,
+)
 
 __all__ = ["site"]  # a fixture
 

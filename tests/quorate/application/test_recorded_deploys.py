@@ -140,7 +140,7 @@ async def test_a_misfit_reaches_the_retired_release_beside_split_pools(site: Sit
         return carrier
 
     await site.start(old, release="1")
-    await deploy(whole, site.client, release="2", accept=["callers:ship"])
+    await deploy(whole, site.client, release="2", accept=["callers:ship", "results:ship"])
     await site.start(pool, release="2")
     await site.client.apps.retire("shop")
     assert await (await ship.submit(1, "air")).result(10) == "air"

@@ -8,28 +8,22 @@ from typing import Any
 
 import pytest
 
-from quorate.application.manifest import manifest_of
 from quorate.testing import local_node
 from quorate.testing.deploy_plan import plan_deploy
 from quorate.wire.applications import (
     VERSION_LABEL,
-    AnnounceRequest,
-    DeclaredTaskRequest,
-    ParameterRequest,
 )
 from tests.quorate.application.application_site import Site, site
-from tests.quorate.application.contract_tasks import by_batch, by_days, by_order, declare, deploy
+from tests.quorate.application.contract_tasks import (
+    announce_by_days,
+    by_batch,
+    by_days,
+    by_order,
+    declare,
+    deploy,
+)
 
 __all__ = ["site"]  # a fixture
-
-INT = "cd099a0669d0"  # as release 0.4.0 describes the type
-
-
-async def announce_by_days(site: Site) -> str:
-    manifest = manifest_of(declare(site.app(), by_days).app, "v1")
-    parameters = [ParameterRequest("days", INT, optional=True)]
-    manifest.tasks["work"] = DeclaredTaskRequest(parameters, manifest.tasks["work"].options)
-    return (await site.client.apps._announce("shop", AnnounceRequest(manifest))).label
 
 
 @pytest.mark.parametrize("level", [14, 15])
