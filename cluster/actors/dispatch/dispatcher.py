@@ -165,9 +165,16 @@ class Dispatcher(Actor):
         self._ready.held_from_priority = HELD_PRIORITY_MIN if is_overloaded else None
         try:
             self._ready.begin_pass(self._raft.now_ms)
+            held = self._matcher.held_slots
+            held.release()
             has_more_work = self._run_pass()
             recheck_ms = self._raft.now_ms + RECHECK_MS if is_overloaded else 0
-            wake_times = self._ready.opens_ms, self._quarantine.opens_ms, recheck_ms
+            wake_times = (
+                self._ready.opens_ms,
+                self._quarantine.opens_ms,
+                held.expires_ms,
+                recheck_ms,
+            )
             if pending_wake_times := [at for at in wake_times if at]:
                 self._wake_at(min(pending_wake_times))
             elif self._wake_timer is not None:

@@ -15,6 +15,7 @@ from heapq import heappop, heapreplace
 from itertools import islice
 
 from cluster.actors.dispatch.available_worker_index import ANY_QUEUE, WorkerShare
+from cluster.actors.dispatch.held_slots import HeldSlots
 from cluster.actors.dispatch.job_runs import RunTaker, Turn
 from cluster.actors.dispatch.order_index import Order, OrderIndex, common_wants
 from cluster.actors.dispatch.queues.lanes import Line
@@ -65,6 +66,7 @@ class Matcher:
         self._headroom = headroom
         self._index = OrderIndex(ready, self._pools, headroom)
         self._limits = SharedLimits(ready, self._pools, headroom, self._index)
+        self.held_slots = HeldSlots(raft, self._pools, self._limits)
         self._runs = RunTaker(ready, headroom)
         self._sticky = StickyRouter(self._pools, ready)
         self.resources = WorkerResources(raft, registry, ready)
@@ -79,6 +81,7 @@ class Matcher:
     def stop(self) -> None:
         """Stop following the lines and workers. The next pass starts from scratch."""
         self._index.clear()
+        self.held_slots.release()
         self.resources.stop()
         self._raft.state.tables.run_times_ms = None
 
@@ -281,7 +284,10 @@ class Matcher:
             found, best = own, own_best
             orders, viewpoint = own_orders, own_viewpoint
         if own is not None:
-            found, orders, viewpoint = own, own_orders, own_viewpoint
+            found = own
+            orders, viewpoint = own_orders, own_viewpoint
+        if self._limits.overtaken and self.held_slots.hold_from(found, session):
+            return
         if self._ready.blocked.limit_orders.by_subject and self._limits.contested(found):
             self._place_contested(session, found, orders, viewpoint, offered)
         elif own is None:
@@ -314,7 +320,8 @@ class Matcher:
         if substitute is not None:
             if not self._room(substitute):
                 return
-            found, limits = substitute, self._limits.contested(substitute)
+            found = substitute
+            limits = self._limits.contested(substitute)
         if any(self._limits.yields_last_place(found, each) for each in limits):
             return
         self._fill(session, found, orders, viewpoint, 1)

@@ -12,8 +12,10 @@ from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.limit_waitlists import LimitOrder, Party, Waitlist
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.dispatch.start_order import Found
+from cluster.machine.limits.table import LimitSubject
 
 LINES_COMPARED_MAX = 8  # Further lines of one party take turns.
+OVERTAKEN_KEYS_MAX = 8
 
 
 class SharedLimits:
@@ -24,6 +26,8 @@ class SharedLimits:
         self._pools = pools
         self._headroom = headroom
         self._index = index
+        # The latest keys at which an urgent job missed its turn, each with that job's tenant.
+        self.overtaken: dict[LimitSubject, str] = {}
 
     def party_of(self, found: Found) -> Party:
         head, line = found
@@ -105,6 +109,8 @@ class SharedLimits:
             if (owed := self._first_job(order.without_slot, party)) is None:
                 continue
             is_urgent = party.priority < own.priority
+            if is_urgent:
+                self._note_overtaken(order.subject, own.tenant)
             if party == own or not order.kept.may_keep(now_ms, is_urgent=is_urgent):
                 return False
             if self._headroom.for_keys(asks)[0] > 1:
@@ -116,6 +122,38 @@ class SharedLimits:
                 return True
             order.without_slot.discard(owed[1])
         return False
+
+    def _note_overtaken(self, subject: LimitSubject, tenant: str) -> None:
+        self.overtaken[subject] = tenant
+        if len(self.overtaken) > OVERTAKEN_KEYS_MAX:
+            del self.overtaken[next(iter(self.overtaken))]
+
+    def urgent_line(self, subject: LimitSubject, found: Found, until_ms: int) -> Line | None:
+        """Return the line that is next at an `overtaken` key, if it is more urgent than this job
+        and may get the key in time. Forget the key once its jobs all have the same priority."""
+        tenant = self.overtaken[subject]
+        order = self._ready.blocked.limit_orders.by_subject.get(subject)
+        jobs = [] if order is None else self._job_of_each_priority(order, tenant)
+        if len(jobs) < 2:
+            del self.overtaken[subject]
+            return None
+        head, line = jobs[0]
+        own = self.party_of(found)
+        if own.tenant != tenant or own.priority <= head[0]:
+            return None
+        if line.gate is None or line.gate.closed_by != subject:
+            return None
+        return line if (self._headroom.reopens_ms(subject) or 0) <= until_ms else None
+
+    def _job_of_each_priority(self, order: LimitOrder, tenant: str) -> list[Found]:
+        """Return the tenant's next jobs at the limit, the most urgent one first."""
+        jobs: dict[float, Found] = {}
+        for waitlist in (order.waiting, order.without_slot):
+            for priority in waitlist.priorities(tenant):
+                while priority not in jobs and (party := waitlist.first(tenant, priority)):
+                    if (job := self._first_job(waitlist, party)) is not None:
+                        jobs[priority] = job
+        return [jobs[priority] for priority in sorted(jobs)]
 
     def _has_free_worker(self, line: Line) -> bool:
         return bool(self._pools.fitting(line.wants, self._pools.serving(line.key, line.wants)))

@@ -89,6 +89,15 @@ class Referee(ReferenceDispatcher):
         self.kept_ms[key] = self.now_ms
         self.verdicts["kept"] += 1
 
+    def judge_held_slot(self, job: Job, worker: Worker) -> None:
+        assert any(
+            each.tenant == job.tenant and self.priority(each) < self.priority(job)
+            for each in self.waiting
+            if any(subject[0] in each.keys for subject in self.blockers(each))
+        ), f"no job that waits for a key is more urgent than {job}"
+        worker.credit -= 1
+        self.verdicts["held"] += 1
+
     def _shares_turn(self, job: Job, worker: Worker, others: list[Job]) -> bool:
         """Return whether a limit's turns decide between this job and one of another queue."""
         limits = {each for each in job.subjects() if self.options[each]["concurrency"]}
@@ -209,6 +218,26 @@ class History:
             return is_kept
 
         matcher._limits.yields_last_place = judged
+        self.follow_held_slots(matcher.held_slots)
+
+    def follow_held_slots(self, slots) -> None:
+        hold_from, release = slots.hold_from, slots.release
+        holders = []
+
+        def judged(found, session) -> bool:
+            if is_held := hold_from(found, session):
+                holders.append(self.workers[session.worker_id])
+                self.referee.now_ms = self.rig.raft.now_ms
+                self.referee.judge_held_slot(self.jobs[found[0][2]], holders[-1])
+            return is_held
+
+        def released() -> None:
+            release()
+            while holders:
+                holders.pop().credit += 1
+
+        slots.hold_from = judged
+        slots.release = released
 
     def is_set_aside(self, job: Job) -> bool:
         if not self.rig.ready.blocked._kept:

@@ -163,6 +163,60 @@ async def test_a_key_stops_waiting_for_a_worker_that_stays_busy(limit, slots, gp
 
 
 @TEN_A_SECOND
+@pytest.mark.parametrize("bulk_s", [1, 8])
+@pytest.mark.parametrize(("workers", "customers"), [(1, 1), (4, 1), (1, 300)])
+@virtual
+async def test_urgent_jobs_on_a_busy_pool_use_a_key_fully(
+    limit, bulk_s, workers, customers
+) -> None:
+    async with Site(SetLimit("key", "api", **limit), is_streaming=True) as site:
+        await site.submit("low", 300, seconds=0.1, api="x", queue="idle", priority=8)
+        await site.submit("bulk", 200, seconds=bulk_s)
+        await site.worker(8, "idle")
+        for _ in range(workers):
+            await site.worker(4 // workers)
+        for number in range(customers):
+            await site.submit(f"urgent{number}", 300 // customers, 0.08, api="x", priority=1)
+        await asyncio.sleep(10)
+        site.starts.clear()
+        await asyncio.sleep(10)
+        assert site.starts["low"] == 0
+        assert site.starts.pop("bulk") >= 20 / bulk_s
+        assert site.starts.total() > 90
+
+
+@pytest.mark.parametrize("slots", [1, 3, 4, 8])
+@virtual
+async def test_urgent_jobs_at_full_keys_leave_most_slots_to_other_jobs(slots) -> None:
+    async with Site(SetLimit("key", "api", concurrency=1), is_streaming=True) as site:
+        await site.worker(8, "idle")
+        for api in "uvwxyz":
+            await site.submit("low", 1, api=api, queue="idle", priority=8)
+            await site.submit("low", 5, seconds=100, api=api, queue="idle", priority=8)
+            await site.submit("urgent", 1, api=api, priority=1)
+        await site.submit("first", slots, seconds=5)
+        await site.submit("bulk", 1_000, seconds=0.2)
+        await site.worker(slots)
+        await asyncio.sleep(15)
+        assert "urgent" not in site.starts
+        assert site.starts["bulk"] > 44 * (slots - slots // 4)
+
+
+@virtual
+async def test_a_held_slot_does_not_stop_the_job_for_which_the_others_wait() -> None:
+    async with Site(SetLimit("key", "api", concurrency=1), is_streaming=True) as site:
+        await site.submit("low", 1, api="x", queue="idle", priority=8)
+        await site.submit("low", 5, seconds=100, api="x", queue="idle", priority=8)
+        await site.worker(8, "idle")
+        await site.submit("urgent", 1, api="x", priority=1)
+        await site.submit("parent", 3, seconds=100)
+        await site.submit("child", 3, seconds=4)
+        await site.worker(4)
+        await asyncio.sleep(20)
+        assert site.starts == {"low": 2, "parent": 3, "child": 3}
+
+
+@TEN_A_SECOND
 @virtual
 async def test_an_idle_worker_leaves_turns_at_a_key_to_a_busy_worker(limit) -> None:
     async with Site(SetLimit("key", "api", **limit), is_streaming=True) as site:

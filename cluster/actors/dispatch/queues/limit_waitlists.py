@@ -57,13 +57,19 @@ class Waitlist:
         if not priorities:
             del self._tenants[tenant]
 
-    def first(self, tenant: str | None = None) -> Party | None:
-        """Return the party that is next, among all tenants or within one."""
+    def priorities(self, tenant: str) -> list[float]:
+        return list(self._tenants.get(tenant, ()))
+
+    def first(self, tenant: str | None = None, priority: float | None = None) -> Party | None:
+        """Return the party that is next: among all, within a tenant, or within its priority."""
         if tenant is None:
             tenant = next(iter(self._tenants), "")
         if (priorities := self._tenants.get(tenant)) is None:
             return None
-        priority = min(priorities)
+        if priority is None:
+            priority = min(priorities)
+        elif priority not in priorities:
+            return None
         return Party(tenant, priority, next(iter(priorities[priority])))
 
     def lines(self, party: Party) -> Collection[Line]:
