@@ -31,6 +31,7 @@ from tests.lanes.results import Results, read_results
 ROOT = Path(__file__).parents[2]
 LIMIT_S = 30 * 60
 CLEAN_UP_S = 60
+WAITING_PARTS_PER_JOB = 3
 # What `make release-check` runs: the promises to users of earlier releases, and the comparisons
 # with a ledger or a rival that fit into an hour beside them.
 RELEASE_PARTS = (
@@ -52,6 +53,7 @@ class Part:
     python: str = ""  # A version that `.ci/install` knows. The default is this interpreter.
     installs: Sequence[str] = ()  # The parts of `.ci/install` that only this part needs.
     runs_alone: bool = False  # It cannot be divided, and needs two cores to end in time.
+    mostly_waits: bool = False  # Its tests sleep on the real clock.
 
 
 @dataclass(frozen=True)
@@ -93,6 +95,7 @@ def all_parts() -> list[Part]:
     payments = f"{durable}/test_payment_model.py"
     deploys = "tests/quorate/application/test_deploy_model.py"
     rollouts = "tests/quorate/application/test_rollout_model.py"
+    released_tests = "tests/releases/test_released_tests.py"
     of_marked_tests = [
         *in_shards(4, Part("rig", [rig, "-k", "through_deploys"])),
         *in_shards(3, Part("upgrade", [rig, "-k", "an_upgrade"])),
@@ -124,7 +127,7 @@ def all_parts() -> list[Part]:
         Part("bench", ["tests/bench", *_ignoring([full_node])]),
         *in_shards(2, Part("airflow", ["tests/docs/airflow_recipes"])),
         *in_shards(4, Part("released-programs", ["tests/docs/test_released_programs.py"])),
-        *in_shards(9, Part("released-tests", ["tests/releases/test_released_tests.py"])),
+        *in_shards(9, Part("released-tests", [released_tests], mostly_waits=True)),
     ]
     named = {each for part in of_marked_tests for each in part.arguments if each[:6] == "tests/"}
     seeds = ["tests/sim/test_seeds.py", "tests/sim/test_raft_seeds.py"]
@@ -183,12 +186,20 @@ def run_part(part: Part, folder: Path, limit_s: float = LIMIT_S) -> Outcome:
 
 
 def run_parts(parts: list[Part], folder: Path, jobs: int) -> list[Outcome]:
-    """Runs the parts that must run alone, and then the others, `jobs` at a time."""
-    run = partial(run_part, folder=folder)
-    outcomes = [run(part) for part in parts if part.runs_alone]
+    """Runs the parts that must run alone, then `jobs` parts at a time, and last those that wait."""
+    busy = [part for part in parts if not (part.runs_alone or part.mostly_waits)]
+    waiting = [part for part in parts if part.mostly_waits]
+    return [
+        *(run_part(part, folder=folder) for part in parts if part.runs_alone),
+        *_run_side_by_side(busy, folder, jobs),
+        *_run_side_by_side(waiting, folder, jobs * WAITING_PARTS_PER_JOB),
+    ]
+
+
+def _run_side_by_side(parts: list[Part], folder: Path, jobs: int) -> list[Outcome]:
     pool = ThreadPoolExecutor(jobs)
     try:
-        return [*outcomes, *pool.map(run, [part for part in parts if not part.runs_alone])]
+        return list(pool.map(partial(run_part, folder=folder), parts))
     finally:
         pool.shutdown(cancel_futures=True)  # After Ctrl-C, no further part starts.
 
