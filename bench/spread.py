@@ -20,13 +20,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple, cast
 
-from bench.cores import STEADY
-from bench.harness import job_json, replicas_equal, requiring_keys
+from bench.harness import QUIET, job_json, replicas_equal, requiring_keys
 from bench.raw_requests import submission
 from bench.spread_tasks import TASKS_MAX
 from bench.usage import usage_of
 from chaos.live.processes import LocalCluster, NodeChild, shown_key
 
+# Long election timeouts, so that a leader that waits for its core is not replaced.
+STEADY = (*QUIET, "--election-min-ms", "6000", "--election-max-ms", "12000")
 BATCH_JOBS = 500
 BATCH_CONNECTIONS = 2
 CUSTOMERS = 5_000

@@ -24,7 +24,7 @@ BATCHES, DURABLE = "batches", "durable"
 ALL_SINGLES = (SINGLES, LATENCY, WAITING, ROUND_TRIPS)
 TABLES = (MATCHED, *ALL_SINGLES, BATCHES, DURABLE)
 # The peers against which Quorate's targets are set.
-CLOSEST = ("huey", "dramatiq", "celery", "saq", "chasquimq", "bullmq", "dbos", "restate")
+CLOSEST = ("huey", "dramatiq", "celery", "chasquimq", "bullmq", "dbos", "restate")
 
 
 @dataclass(frozen=True)
@@ -123,32 +123,12 @@ _BULLMQ = Peer(
 # These have a call that submits many jobs, so they appear in the batch table too.
 _WITH_BATCHES = (
     Peer(
-        "rq", "RQ", "redis", ("rq==3.0.0", HIREDIS),
-        "rq worker -w rq.worker.SimpleWorker --logging_level WARNING default",
-        "SimpleWorker (no fork per job)", keeps_results=True,
-    ),
-    Peer(
-        "procrastinate", "Procrastinate", "postgres",
-        ("procrastinate==3.10.0", "psycopg[binary,pool]"),
-        "procrastinate --app procrastinate_peer.app worker -c 30 --delete-jobs always",
-        "concurrency 30, finished jobs are deleted",
-    ),
-    Peer(
-        "awa", "Awa", "postgres", ("awa-pg==0.6.9", "psycopg[binary]"), "python awa_peer.py work",
-        "512 workers",
-    ),
-    Peer(
         "chasquimq", "ChasquiMQ", "redis-8", ("chasquimq==1.3.0", "redis==6.4.0", HIREDIS, UVLOOP),
         "python chasquimq_peer.py work", "concurrency 100",
     ),
     Peer(
         "nats", "NATS JetStream", "nats", ("nats-py==2.17.0", UVLOOP), "python nats_peer.py work",
         "a work queue with three replicas, a push consumer",
-    ),
-    Peer(
-        "graphile", "graphile-worker", "postgres", ("graphile-worker==0.17.3",),
-        "node graphile_peer.mjs work", "concurrency 24, a local queue of 500, batched completions",
-        is_node=True,
     ),
 )  # fmt: skip
 
@@ -186,24 +166,6 @@ PEERS = (
             env={"PEERS_BACKEND": "rpc://"}, keeps_results=False),
     replace(_ON_REDIS, name="celery-quorate-1", title="Celery, on one Quorate node",
             server="quorate-1", packages=()),
-    Peer(
-        "taskiq", "Taskiq", "redis", ("taskiq==0.13.0", "taskiq-redis==1.2.4", HIREDIS, UVLOOP),
-        "taskiq worker -w 1 --max-async-tasks 100 --log-level WARNING taskiq_peer:broker",
-        "RedisStreamBroker, 100 concurrent tasks", keeps_results=True,
-    ),
-    Peer(
-        "saq", "SAQ", "redis", ("saq[redis]==0.26.4", "typing_extensions", HIREDIS, UVLOOP),
-        "saq saq_peer.settings --quiet", "concurrency 100", keeps_results=True,
-    ),
-    Peer(
-        "arq", "arq", "redis", ("arq==0.28.0", HIREDIS, UVLOOP), "arq arq_peer.WorkerSettings",
-        "100 concurrent jobs, polls every 10 ms", keeps_results=True,
-    ),
-    Peer(
-        "apscheduler", "APScheduler", "postgres",
-        ("apscheduler[asyncpg,sqlalchemy]==4.0.0a6", "anyio<4.9"),
-        "python apscheduler_peer.py work", "a pre-release, 100 concurrent jobs, asyncpg",
-    ),
     _BULLMQ,
     *_WITH_BATCHES,
     *(replace(peer, tables=(BATCHES,), worker=f"{_QUORATE} 2000", setting="2,000 slots")
@@ -220,10 +182,6 @@ PEERS = (
         "restate", "Restate", "restate",
         ("restate-sdk==1.5.5", "hypercorn==0.18.0", "aiohttp==3.14.5", UVLOOP),
         "python restate_peer.py work", "one node, a service served by Hypercorn", (DURABLE,),
-    ),
-    Peer(
-        "temporal", "Temporal", "temporal", ("temporalio==1.38.0", UVLOOP),
-        "python temporal_peer.py work", "one activity per step, no workflow sandbox", (DURABLE,),
     ),
 )  # fmt: skip
 

@@ -13,7 +13,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from bench.peers.catalogue import MODULES, Peer
-from bench.peers.servers import RABBITMQ, REDIS_8, RESTATE, RESTATE_HOME, TEMPORAL, postgres_program
+from bench.peers.servers import RABBITMQ, REDIS_8, RESTATE, RESTATE_HOME, postgres_program
 
 NODE_HINT = "node and npm (Debian: apt-get install nodejs npm)"
 REDIS_HINT = "redis-server 6.2 or later (Debian: apt-get install redis-server)"
@@ -23,7 +23,7 @@ NATS_HINT = "nats-server (Debian: apt-get install nats-server)"
 POSTGRES_HINT = "initdb and postgres 13 or later (Debian: apt-get install postgresql)"
 RESTATE_PACKAGE = "@restatedev/restate-server@1.8.1"
 # The servers that come from conda-forge: the program and its package.
-CONDA = {"redis-8": (REDIS_8, "redis-server=8.8"), "temporal": (TEMPORAL, "temporalio-cli=1.7")}
+CONDA = {"redis-8": (REDIS_8, "redis-server=8.8")}
 _INSTALLED = "installed.txt"
 
 

@@ -27,7 +27,6 @@ from chaos.live.processes import free_ports
 
 START_S = 30.0
 REDIS_8 = HOME / "redis-8/bin/redis-server"  # Debian has 7
-TEMPORAL = HOME / "temporal-cli/bin/temporal"
 RESTATE_HOME = HOME / "restate-server"
 _CPU = "arm64" if platform.machine() == "aarch64" else "x64"
 RESTATE = RESTATE_HOME / f"node_modules/@restatedev/restate-server-linux-{_CPU}/bin/restate-server"
@@ -207,28 +206,6 @@ class Restate:
         return [self._process.pid]
 
 
-class Temporal:
-    """Temporal's development server on an SQLite file. It is not a production set-up."""
-
-    def __init__(self, folder: Path) -> None:
-        self._port, http, metrics = free_ports(3)
-        self.url = f"127.0.0.1:{self._port}"
-        argv = [str(TEMPORAL), "server", "start-dev", "--headless", "--log-level", "error"]
-        argv += ["--ip", "127.0.0.1", "--port", str(self._port), "--http-port", str(http)]
-        argv += ["--metrics-port", str(metrics), "--db-filename", str(folder / "temporal.db")]
-        self._process = Process("temporal", argv, folder, os.environ)
-
-    async def start(self) -> None:
-        await self._process.start()
-        await _listening(self._process, self._port)
-
-    async def stop(self) -> None:
-        await self._process.end(signal.SIGKILL)
-
-    def pids(self) -> list[int]:
-        return [self._process.pid]
-
-
 def make(peer: Peer, folder: Path) -> Server:
     kind, env = peer.server, {**peer.env, **disk.slowed(folder, peer.sync_delay_ms)}
     if kind.startswith("quorate"):
@@ -240,7 +217,7 @@ def make(peer: Peer, folder: Path) -> Server:
         return Redis(folder, program(kind), env)
     assert not peer.sync_delay_ms, f"the syncs of {kind} cannot be delayed"
     others: dict[str, Callable[[Path], Server]] = {
-        "postgres": Postgres, "nats": Nats, "restate": Restate, "temporal": Temporal,
+        "postgres": Postgres, "nats": Nats, "restate": Restate,
     }  # fmt: skip
     return others[kind](folder)
 
@@ -259,7 +236,6 @@ def program(kind: str) -> str:
     return {
         "redis": "redis-server", "redis-8": str(REDIS_8), "nats": "nats-server",
         "postgres": str(postgres_program("postgres")), "restate": str(RESTATE),
-        "temporal": str(TEMPORAL),
     }[kind]  # fmt: skip
 
 
@@ -269,7 +245,7 @@ def release(kind: str) -> str:
     if kind == "rabbitmq":  # It has no such flag, but its folder is named after the release.
         return re.findall(r"\d+\.\d+", str(RABBITMQ.resolve()))[0]
     done = subprocess.run([program(kind), "--version"], capture_output=True, text=True, check=True)
-    found = re.search(r"\d+\.\d+", done.stdout.rpartition("(Server ")[2])  # Temporal's format.
+    found = re.search(r"\d+\.\d+", done.stdout)
     return found[0] if found else ""
 
 

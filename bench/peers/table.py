@@ -171,8 +171,6 @@ def title(peer: Peer) -> str:
         return f"{peer.title} {server}, three nodes, no fsync"
     if peer.server == "restate":
         return f"{peer.title} {server}"
-    if peer.server == "temporal":
-        return f"{peer.title} {server}, development server"
     store = "PostgreSQL" if peer.server == "postgres" else "Redis"
     release = ".".join(peer.version.split(".")[:2])
     if peer.server == "rabbitmq":

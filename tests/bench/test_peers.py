@@ -173,10 +173,10 @@ def test_a_run_replaces_only_the_tables_that_it_measured(
         ("singles", "quorate-1"): CPU | {"rate": 2_000, "cpu_us": 6},
         ("singles", "dramatiq"): CPU | {"rate": 500, "cpu_us": 9},
     }
-    page.fill(PEERS, [measured], {"awa": "no wheel"}, tmp_path)
+    page.fill(PEERS, [measured], {"dbos": "no wheel"}, tmp_path)
     text = page.PAGE.read_text()
     assert "| Dramatiq 2.2 on Redis 7 | 0.25 | 1.50 | 4 | no |" in text
-    assert "Not measured: awa (no wheel)." in " ".join(text.split())
+    assert "Not measured: dbos (no wheel)." in " ".join(text.split())
     assert [name for name in catalogue.TABLES if f"old {name} table" not in text] == ["singles"]
     assert text.partition("## Run the")[2] == before.partition("## Run the")[2]
 
@@ -208,24 +208,24 @@ def test_every_peer_is_measured_in_every_round(
     monkeypatch.setattr("bench.peers.__main__.measure", measure)
     monkeypatch.setattr("bench.peers.__main__._obstacle", lambda peer: "")
     monkeypatch.setattr(disk, "SYNCS", 1)
-    flags = ["--only", "quorate,arq", "--tables", "singles", "--rounds", "3", "--no-record"]
+    flags = ["--only", "quorate,nats", "--tables", "singles", "--rounds", "3", "--no-record"]
     monkeypatch.setattr(sys, "argv", ["peers", *flags, "--folder", str(tmp_path)])
     assert peers_main() == 0
-    assert starts == ["quorate", "arq", "quorate", "quorate"]
+    assert starts == ["quorate", "nats", "quorate", "quorate"]
     printed = capsys.readouterr().out
     assert "| 200 ±50% |" in printed
     assert "| 20 ±50% |" in printed
-    assert "* quorate: 10.00 x arq" in printed
+    assert "* quorate: 10.00 x nats" in printed
 
 
 def test_peers_and_tables_can_be_chosen() -> None:
     assert chosen() == list(PEERS)
-    assert [(peer.name, peer.tables) for peer in chosen("saq, quorate", "latency,singles")] == [
+    assert [(peer.name, peer.tables) for peer in chosen("chasquimq, quorate", "latency,singles")] == [
         ("quorate", ("singles", "latency")),
-        ("saq", ("singles",)),
+        ("chasquimq", ("singles",)),
     ]
     with pytest.raises(ValueError, match="unknown peers: nosuch"):
-        chosen("saq,nosuch")
+        chosen("chasquimq,nosuch")
     with pytest.raises(ValueError, match="none of the peers huey appears in the tables batches"):
         chosen("huey", "batches")
 
@@ -239,11 +239,11 @@ def test_a_peer_that_cannot_be_installed_is_left_out_and_named(
     monkeypatch.setattr(catalogue, "HOME", tmp_path)
     monkeypatch.setattr(install, "_run", refuse)
     monkeypatch.setattr(install, "missing", lambda peer: [])
-    monkeypatch.setattr(sys, "argv", ["peers", "--only", "nats,awa", "--install"])
+    monkeypatch.setattr(sys, "argv", ["peers", "--only", "nats,dbos", "--install"])
     assert peers_main() == 0
     said = capsys.readouterr().err
     assert "nats is left out: cannot install nats-py==" in said
-    assert "awa is left out: cannot install awa-pg==" in said
+    assert "dbos is left out: cannot install dbos==" in said
 
 
 def test_no_python_peer_on_redis_parses_replies_in_python() -> None:
