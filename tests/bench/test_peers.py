@@ -220,7 +220,9 @@ def test_every_peer_is_measured_in_every_round(
 
 def test_peers_and_tables_can_be_chosen() -> None:
     assert chosen() == list(PEERS)
-    assert [(peer.name, peer.tables) for peer in chosen("chasquimq, quorate", "latency,singles")] == [
+    assert [
+        (peer.name, peer.tables) for peer in chosen("chasquimq, quorate", "latency,singles")
+    ] == [
         ("quorate", ("singles", "latency")),
         ("chasquimq", ("singles",)),
     ]

@@ -115,7 +115,9 @@ class ReturningWorkers:
 
     def _check(self) -> None:
         keep_returning = self._returns_since_check >= RETURNS_PER_CHECK_MIN
-        if keep_returning and self._clock.monotonic_ms() < self._hold_end_ms:
+        # A saturated leader may be the reason why few workers return.
+        is_needed = keep_returning or self.is_loop_saturated()
+        if is_needed and self._clock.monotonic_ms() < self._hold_end_ms:
             self._hold_until_next_check()
         else:
             self._end_hold()

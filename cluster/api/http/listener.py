@@ -1,13 +1,19 @@
 """The API's listening sockets. They accept connections in batches, and leave the last file
-descriptors to the journal, snapshots and other nodes."""
+descriptors to the journal, snapshots and other nodes.
+
+If more than a batch is waiting, the newest connections go first. In the order of arrival, each
+worker of a reconnecting fleet would get its answer after its timeout, and would have to try again.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import logging
+import select
 import socket
 import ssl
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -21,6 +27,9 @@ log = logging.getLogger("quorate.api")
 
 BACKLOG = 1_024  # connections that wait to be accepted
 BATCH_MAX = 32  # The handshakes of a batch must take much less than an election timeout.
+ACCEPTED_AT_ONCE = 256
+OLDEST_PER_BATCH = 4  # So that a patient caller is served during a long overload.
+PEER_CLOSED: int = getattr(select, "POLLRDHUP", select.POLLHUP)  # Only Linux has the first.
 
 
 class ApiListener:
@@ -35,6 +44,7 @@ class ApiListener:
         self._sockets = contextlib.ExitStack()
         self._handshakes: set[asyncio.Task[None]] = set()
         self._pauses = 0
+        self._waiting = deque[socket.socket]()
 
     async def open(self, host: str, port: int) -> int:
         """Listens on each address of `host`, and returns the port. Raises OSError."""
@@ -55,6 +65,8 @@ class ApiListener:
     async def close(self) -> None:
         """Closes the port, and the connections that are still in their TLS handshake."""
         self._sockets.close()
+        while self._waiting:
+            self._waiting.pop().close()
         if self._handshakes:
             await asyncio.sleep(0)  # A task that has not started would not close its socket.
             for handshake in self._handshakes:
@@ -69,7 +81,7 @@ class ApiListener:
         listening.setblocking(False)
         acceptor = BatchAcceptor(
             listening,
-            BATCH_MAX,
+            ACCEPTED_AT_ONCE,
             on_accept=self._on_accept,
             on_error=self._on_error,
             require_room=partial(file_descriptors.require_spare, listening.fileno()),
@@ -77,6 +89,39 @@ class ApiListener:
         self._sockets.callback(acceptor.stop)
 
     def _on_accept(self, accepted: socket.socket, address: str) -> None:
+        if not self._waiting:
+            self._loop.call_soon(self._serve_batch)
+        self._waiting.append(accepted)
+
+    def _serve_batch(self) -> None:
+        waiting = self._waiting
+        is_crowded = len(waiting) > BATCH_MAX
+        served = 0
+        for _ in range(min(len(waiting), ACCEPTED_AT_ONCE)):
+            takes_newest = is_crowded and served >= OLDEST_PER_BATCH
+            accepted = waiting.pop() if takes_newest else waiting.popleft()
+            if is_crowded and self._is_abandoned(accepted):
+                accepted.close()
+                continue
+            self._serve(accepted)
+            served += 1
+            if served == BATCH_MAX:
+                break
+        if waiting:
+            self._loop.call_soon(self._serve_batch)
+
+    def _is_abandoned(self, accepted: socket.socket) -> bool:
+        """Returns whether the caller has left, without sending a request that changes anything."""
+        poll = select.poll()
+        poll.register(accepted, PEER_CLOSED)
+        if not poll.poll(0):
+            return False
+        try:
+            return self._tls is not None or accepted.recv(4, socket.MSG_PEEK) in (b"", b"GET ")
+        except OSError:
+            return True
+
+    def _serve(self, accepted: socket.socket) -> None:
         handshake = self._loop.create_task(self._connect(accepted))
         self._handshakes.add(handshake)
         handshake.add_done_callback(self._handshakes.discard)

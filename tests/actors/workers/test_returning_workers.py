@@ -114,6 +114,19 @@ async def test_jobs_wait_for_many_returning_workers_but_not_for_the_last_ones() 
     assert has_started_a_job(rig)
 
 
+@pytest.mark.parametrize("recovers", [True, False])
+@virtual
+async def test_jobs_wait_while_the_leader_is_too_busy_to_take_workers_back(recovers: bool) -> None:
+    rig, worker_ids = await after_election(MANY_MISSING + 20, detects=False)
+    rig.registry.returning.is_loop_saturated = lambda: True
+    await come_back(rig, worker_ids[:1])
+    await asyncio.sleep(5 * HOLD_CHECK_S)
+    assert not has_started_a_job(rig)
+    rig.registry.returning.is_loop_saturated = lambda: not recovers
+    await asyncio.sleep(HOLD_CHECK_S if recovers else HOLD_MAX_MS / 1000)
+    assert has_started_a_job(rig)
+
+
 @virtual
 async def test_jobs_do_not_wait_for_many_workers_that_stay_away() -> None:
     rig, worker_ids = await after_election(MANY_MISSING + 20)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import resource
+import select
 import socket
 import ssl
 from collections.abc import Callable, Iterator
@@ -18,6 +19,7 @@ import uvloop
 from yarl import URL
 
 from cluster.api.http.fast_connection_acceptor import Acceptor
+from cluster.api.http.listener import BATCH_MAX, ApiListener
 from quorate.cli.access.certificates import issue, make_authority
 from quorate.testing import local_node
 
@@ -95,6 +97,49 @@ def test_a_few_turns_of_the_loop_accept_many_callers(
                 assert await status_line(callers[-1], tls) == OK
 
     run(scenario())
+
+
+async def requests_served(requests: list[bytes], *, callers_leave: bool) -> list[bytes]:
+    """Returns the requests of waiting callers, in the order in which they got a protocol."""
+    served: list[bytearray] = []
+
+    class Recorder(asyncio.Protocol):
+        def connection_made(self, transport) -> None:
+            self.transport = transport
+            self.request = bytearray()
+            served.append(self.request)
+
+        def data_received(self, data: bytes) -> None:
+            self.request += data
+            self.transport.close()
+
+    listener = ApiListener(Recorder, None)
+    port = await listener.open("127.0.0.1", 0)
+    with waiting_callers(f"http://127.0.0.1:{port}", len(requests)) as callers:
+        for caller, request in zip(callers, requests, strict=True):
+            caller.sendall(request)
+            if callers_leave:
+                caller.shutdown(socket.SHUT_WR)
+        await turns(CALLERS)
+        await listener.close()
+    return [bytes(each) for each in served]
+
+
+@on_both_loops
+def test_the_newest_of_a_crowd_go_first_but_the_oldest_are_not_forgotten(run: Run) -> None:
+    requests = [b"GET /%d" % number for number in range(CALLERS)]
+    served = run(requests_served(requests, callers_leave=False))
+    assert sorted(served) == sorted(requests)
+    assert {requests[0], *requests[-20:]} <= {*served[:BATCH_MAX]}
+
+
+@on_both_loops
+@pytest.mark.skipif(not hasattr(select, "POLLRDHUP"), reason="needs Linux")
+def test_reads_of_callers_that_have_left_are_dropped_only_in_a_crowd(run: Run) -> None:
+    few = [b"GET /", b"POST /"]
+    assert run(requests_served(few, callers_leave=True)) == few
+    crowd = [*few, *[b"GET /"] * CALLERS]
+    assert run(requests_served(crowd, callers_leave=True)) == [b"POST /"]
 
 
 @on_both_loops
