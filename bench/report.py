@@ -19,7 +19,6 @@ WORDING = {
     "P5": "p99 {p99}",
     "P8": "at most {worst ratio} times",
     "P9": "{ready after}",
-    "P10": "{leader} of a core",
     "P15": "{ratio} times",
 }
 
