@@ -3,7 +3,8 @@
 Such a job needs a slot and the key at the same moment. If other jobs refilled each slot at once,
 the key would stay idle until the next slot is free, or go to less urgent jobs on other workers.
 
-A held slot is deducted from the worker's credit. Each pass returns it and decides again.
+A held slot is deducted from the worker's credit. Each pass returns it and decides again. After a
+hold has expired unused, both its key and its worker have a cooldown.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from typing import NamedTuple
 
 from cluster.actors.dispatch.available_worker_index import DispatchPools
 from cluster.actors.dispatch.queues.lanes import Line
-from cluster.actors.dispatch.queues.limit_waitlists import KEEP_MAX_MS
+from cluster.actors.dispatch.queues.limit_waitlists import COOLDOWN_AFTER_EXPIRY_MS, KEEP_MAX_MS
 from cluster.actors.dispatch.shared_limits import SharedLimits
 from cluster.actors.dispatch.start_order import Found
 from cluster.actors.workers.connection_types import WorkerSink
@@ -37,26 +38,40 @@ class HeldSlots:
         self._limits = limits
         self._holds: dict[LimitSubject, Hold] = {}
         self._previous: dict[LimitSubject, Hold] = {}  # Those of the previous pass.
+        self._cooldown_ends_ms: dict[LimitSubject | Session, int] = {}
         self.expires_ms = 0  # When the first hold expires, or 0.
 
     def release(self) -> None:
-        for hold in self._holds.values():
+        for subject, hold in self._holds.items():
+            if hold.expires_ms <= self._raft.now_ms:
+                self._start_cooldown(subject, hold.session)
             if hold.session.sink is hold.sink:
                 hold.session.refund(1)
         self._previous = self._holds
         self._holds = {}
         self.expires_ms = 0
 
+    def _start_cooldown(self, *parties: LimitSubject | Session) -> None:
+        ends = self._cooldown_ends_ms
+        for party in [each for each in ends if not self._has_cooldown(each)]:
+            del ends[party]
+        ends.update(dict.fromkeys(parties, self._raft.now_ms + COOLDOWN_AFTER_EXPIRY_MS))
+
+    def _has_cooldown(self, party: LimitSubject | Session) -> bool:
+        return self._raft.now_ms < self._cooldown_ends_ms.get(party, 0)
+
     def hold_from(self, found: Found, session: Session) -> bool:
         """Hold a slot if this job would take it from an urgent job. Return whether it is held."""
-        if session.polls:
+        if session.polls or self._has_cooldown(session):
             return False
         now_ms = self._raft.now_ms
-        for subject in [each for each in self._limits.overtaken if each not in self._holds]:
+        for subject in list(self._limits.overtaken):
+            if subject in self._holds or self._has_cooldown(subject):
+                continue
             previous = self._previous.get(subject)
             expires_ms = now_ms + KEEP_MAX_MS if previous is None else previous.expires_ms
             line = self._limits.urgent_line(subject, found, expires_ms)
-            if line is not None and now_ms < expires_ms and self._may_hold(line, session):
+            if line is not None and self._may_hold(line, session):
                 session.credit -= 1
                 self._holds[subject] = Hold(session, session.sink, expires_ms)
                 self.expires_ms = min(expires_ms, self.expires_ms or expires_ms)

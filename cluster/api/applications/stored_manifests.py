@@ -11,7 +11,8 @@ from quorate.wire import decoders
 
 def stored_manifest(services: Services, version: Version) -> wire.ManifestRequest:
     """Returns a version's manifest. Raises KeyMissing, or ProblemError if its key was deleted."""
-    keys, text = services.data_keys, version.manifest
+    keys = services.data_keys
+    text = version.manifest
     if keys.is_on:
         text = keys.decrypt(text, keys.owner_of(version.name))
     if not text.startswith(b"{"):

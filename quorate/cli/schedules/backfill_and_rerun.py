@@ -55,7 +55,9 @@ def add(verbs: Subparsers) -> None:
     )
     backfill_option("--newest-first", action="store_true", help="begin with the last date")
     backfill_option(
-        "--skip-succeeded", action="store_true", help="leave out dates whose latest run completed"
+        "--skip-succeeded",
+        action="store_true",
+        help="leave out dates whose latest run completed, unless they are stale",
     )
     backfill_option(
         "--current-timing",

@@ -202,18 +202,23 @@ async def test_urgent_jobs_at_full_keys_leave_most_slots_to_other_jobs(slots) ->
         assert site.starts["bulk"] > 44 * (slots - slots // 4)
 
 
+@pytest.mark.parametrize("keys", ["x", "xy", "uvwxyz"])
 @virtual
-async def test_a_held_slot_does_not_stop_the_job_for_which_the_others_wait() -> None:
+async def test_the_last_slot_works_while_long_jobs_have_the_keys(keys) -> None:
     async with Site(SetLimit("key", "api", concurrency=1), is_streaming=True) as site:
-        await site.submit("low", 1, api="x", queue="idle", priority=8)
-        await site.submit("low", 5, seconds=100, api="x", queue="idle", priority=8)
+        for api in keys:
+            await site.submit("low", 1, api=api, queue="idle", priority=8)
+            await site.submit("low", 5, seconds=100, api=api, queue="idle", priority=8)
         await site.worker(8, "idle")
-        await site.submit("urgent", 1, api="x", priority=1)
+        for api in keys:
+            await site.submit("urgent", 1, api=api, queue="urgent", priority=1)
         await site.submit("parent", 3, seconds=100)
-        await site.submit("child", 3, seconds=4)
-        await site.worker(4)
+        await site.submit("first", 1, seconds=4)
+        await site.submit("child", 300, seconds=0.1)
+        await site.worker(4, "default", "urgent")
         await asyncio.sleep(20)
-        assert site.starts == {"low": 2, "parent": 3, "child": 3}
+        assert "urgent" not in site.starts
+        assert site.starts["child"] >= 130
 
 
 @TEN_A_SECOND
