@@ -7,6 +7,7 @@ import asyncio
 import time
 from collections import Counter
 from contextlib import suppress
+from math import ceil
 from pathlib import Path
 
 from chaos.live.availability.faults import Ill
@@ -22,7 +23,7 @@ from quorate.drill import journal
 
 # Keys expire and snapshots are taken often enough for both to be steady after a minute.
 FLAGS = ["--idempotency-ttl-seconds", "60"]
-SLOW_FLAGS = ["--snapshot-journal-mb", "1"]  # for low rates, which write little
+COUNTED_RATE_PER_MB = 1_000  # At this rate, the journal grows by about 1 MiB a minute.
 COUNTED_SLOTS = 1_000
 BATCHES_WAITING = 20  # a smaller backlog counts as healthy
 BATCHES_AHEAD = 10  # a larger backlog pauses the clients
@@ -51,7 +52,8 @@ async def soak(arguments: argparse.Namespace, folder: Path) -> list[str]:
     """Writes samples to the CSV file, and returns the violations other than growth."""
     slots = COUNTED_SLOTS if arguments.counted else SLOTS
     part = ClusterPart(slots=slots, protocols=("stream",))
-    flags = FLAGS + ([] if arguments.counted else SLOW_FLAGS)
+    snapshot_mb = ceil(arguments.rate / COUNTED_RATE_PER_MB) if arguments.counted else 1
+    flags = [*FLAGS, "--snapshot-journal-mb", str(snapshot_mb)]
     async with arena(part, folder, arguments.seed, flags) as (field, asker):
         cluster = field.cluster
         load = Load(asker, arguments.rate, arguments.batch, is_counted=arguments.counted)
