@@ -5,8 +5,6 @@ The same number always gives the same order, so two runs can be compared order b
 
 from __future__ import annotations
 
-import asyncio
-
 from chaos.live.production.rig import PATIENCE_S, TENANTS, Rig
 
 # Each kind, with the side effect after which the customer cancels the order.
@@ -16,7 +14,7 @@ KINDS = {
     "booking-cancelled-in-try": "reserve",
     "booking-cancelled-in-finally": "release",
 }
-SETTLE_S = 1.0  # from a side effect until its step is saved
+SLEEP_AFTER = {"reserve": "stay", "release": "cooling"}
 
 
 def fixed_orders(count: int) -> list[str]:
@@ -40,8 +38,10 @@ async def place(rig: Rig, order: str) -> None:
         return
 
     async def is_reached() -> bool:
-        return KINDS[kind] in rig.ledger.effects().get(order, "")
+        if KINDS[kind] not in rig.ledger.effects().get(order, ""):
+            return False
+        saved = await rig.get(f"/v1/jobs/{job}/steps")
+        return any(step["name"] == SLEEP_AFTER[KINDS[kind]] for step in saved["items"])
 
-    await rig.until(is_reached, f"the side effect {KINDS[kind]} of {order}", PATIENCE_S)
-    await asyncio.sleep(SETTLE_S)
+    await rig.until(is_reached, f"the sleep after {KINDS[kind]} of {order}", PATIENCE_S)
     await rig.visit(tenant, "cancel", job=job)

@@ -18,9 +18,11 @@ log = logging.getLogger(__name__)
 FOLDER = Path(os.environ["SHOP_FOLDER"])
 LEDGER = os.open(FOLDER / "ledger", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
 COOLING_S = 15
+DAY_S = 86_400
 RETRY_S = 60  # Longer than the stalls of the nodes' disks, and than their restarts.
+APPLICATION = os.environ["SHOP_APPLICATION"]
 
-match os.environ["SHOP_APPLICATION"]:
+match APPLICATION:
     case "named":
         app = Scheduler(name="shop", retry_seconds=RETRY_S)
     case "strict":
@@ -86,12 +88,14 @@ async def checkout(order: Order, ctx: Context) -> None:
 
 @app.task(name="booking")
 async def booking(order: Order, ctx: Context) -> None:
+    # If a cancellation must end the cooling, the cooling must not end before it arrives.
+    is_interrupted = "cancelled-in-finally" in order.id and APPLICATION != "plain"
     try:
         await ctx.run("reserve", call_provider, "reserve", order)
         await ctx.sleep("stay", order.seconds)
     finally:
         await ctx.run("release", call_provider, "release", order)
-        await ctx.sleep("cooling", COOLING_S)
+        await ctx.sleep("cooling", DAY_S if is_interrupted else COOLING_S)
         await ctx.run("unlock", call_provider, "unlock", order)
 
 
