@@ -23,6 +23,7 @@ AREAS = {
 }
 ON_THE_REAL_CLOCK = (RELEASES["0.2.0"], RELEASES["0.3.0"])  # Later tests use virtual time.
 REPEATS_MAX = 20
+NODE_MODULES = ("tests/api/clients/node_modules", "tests/api/access/provider/node_modules")
 
 
 class Expected(msgspec.Struct, forbid_unknown_fields=True):
@@ -63,6 +64,8 @@ def lay_out_public_tests(commit: str, folder: Path, python: Path) -> None:
     unpack(commit, folder, *FOLDERS)
     for name in HARNESS:
         shutil.copy(ROOT / name, folder / name)
+    for name in NODE_MODULES:
+        (folder / name).symlink_to(ROOT / name)
     with (folder / "tests/conftest.py").open("a") as conftest:  # Child processes read it too.
         conftest.write('pytest_plugins.append("tests.releases.plugin")\n')
         if commit in ON_THE_REAL_CLOCK:

@@ -285,7 +285,8 @@ class Matcher:
             orders, viewpoint = own_orders, own_viewpoint
         if own is not None:
             found = own
-            orders, viewpoint = own_orders, own_viewpoint
+            orders = own_orders
+            viewpoint = own_viewpoint
         if self._limits.overtaken and self.held_slots.hold_from(found, session):
             return
         if self._ready.blocked.limit_orders.by_subject and self._limits.contested(found):
