@@ -113,17 +113,18 @@ class StepOutbox:
             job_id, attempt = store.key
             while store.waiting:
                 move = store.waiting[0][0]
-                is_plain = move.kind == "completed" and not move.is_shown
-                if not (is_plain and isinstance(move.value, Raw)):
+                if move.kind != "completed" or move.is_shown or not isinstance(move.value, Raw):
                     break  # This move goes by HTTP.
                 result = bytes(move.value)
-                if len(result) > RESULT_BYTES_MAX:
+                if (result_size := len(result)) > RESULT_BYTES_MAX:
                     break
                 pending_moves.append(store.take())
                 took_ms = round(move.seconds * 1000)
-                identity = job_id, attempt, store.number
-                items.append((*identity, move.name, result, move.began, took_ms, move.known))
-                size += len(move.name) + len(result)
+                name = move.name
+                items.append(
+                    (job_id, attempt, store.number, name, result, move.began, took_ms, move.known)
+                )
+                size += len(name) + result_size
                 if len(items) == STEPS_AT_ONCE or size > FRAME_BYTES_MAX:
                     yield self._frame(next_number(), pending_moves, items)
                     pending_moves, items, size = [], [], 0

@@ -86,7 +86,9 @@ class CleanUpPromise:
     @property
     def is_outdated(self) -> bool:
         """Whether `update` has something to do."""
-        return self._paused != [] or self._journal.promised is not self._journal.has_clean_up
+        if self._paused:
+            return True
+        return self._journal.promised is not self._journal.has_clean_up
 
     async def update(self, *, may_overlap: bool = True) -> None:
         """Returns when the cluster knows of the clean-up that was found. If the replay has found

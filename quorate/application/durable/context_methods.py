@@ -63,6 +63,7 @@ class DurableMethods:
     __slots__ = ()
 
     if TYPE_CHECKING:
+        _function: Function | None
 
         def function(self) -> Function: ...
 
@@ -100,7 +101,7 @@ class DurableMethods:
         call, returns = _prepare_step(function, args, kwargs)
         if type(returns) is StrictOnly:
             returns = returns.resolved(self.function().context._mode)
-        return await self.function().run(name, call, returns)
+        return await (self._function or self.function()).run(name, call, returns)
 
     def with_options(
         self,

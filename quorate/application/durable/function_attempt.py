@@ -438,7 +438,7 @@ class Function:
         if codec is not None and contract_of_type(codec) and self._records_types:
             self.value_types = self.value_types or SavedValueTypes(self)
             self.value_types.declare(call.key, codec)
-        while self.journal.decisions.get(call.key):
+        while self.journal.decisions and self.journal.decisions.get(call.key):
             await self.decisions.replay(call)
         if call.key in self.background:  # A step never runs concurrently with itself.
             await asyncio.wait((self.background[call.key],))
@@ -503,8 +503,9 @@ class Function:
         context = self.context
         if context.unawaited is not None and context.unawaited.unchecked:
             context.unawaited.check_dropped()
-        is_handler = call.handled is not None or context.is_cleaning_up
-        if is_handler and (problem := self.rule.missing_undo()):
+        if (call.handled is not None or context.is_cleaning_up) and (
+            problem := self.rule.missing_undo()
+        ):
             await self.stop(problem)
         if self.expected.entries or self.journal.undoing or not self.is_alone:
             if self.meaning.is_unknown:
@@ -613,8 +614,10 @@ class Function:
             if self.waits.has_left or self.context.stop_reason == "lost":
                 await self.refuse()
             try:
-                is_concurrent = len(self.open) > 1 or len(self.scope.branches) > 1
-                answer = await (self._track(move) if is_concurrent else self.store.send_move(move))
+                if len(self.open) > 1 or len(self.scope.branches) > 1:
+                    answer = await self._track(move)
+                else:
+                    answer = await self.store.send_move(move)
                 if not answer.code or answer.code == "news":
                     if number := answer.number:
                         self.journal.room_pause_seconds = answer.room_pause_seconds
@@ -739,7 +742,7 @@ class Function:
         if self.rule.added and text != b"null" and step.kind == "step":
             self.rule.has_new_outcome |= self.rule.is_added(step)
         try:
-            value = decode_step_result(decode, text, step.key)
+            value = decode_step_result(decode.decode, text, step.key)
         except StepRefused as error:
             await self._refuse_result(step.key, error, record)
         if record is not None and self.value_types is not None:

@@ -136,15 +136,14 @@ class Decisions:
         self.received = 0  # The highest number among those that are results.
         self.received_undeclared = 0  # The same without the results of added calls.
 
-    def note_input(self, place: float, call: OpenCall | None = None) -> None:
+    def note_input(self, place: int, call: OpenCall | None = None) -> None:
         self.inputs += 1
-        if place > self.received:
-            self.received = int(place)
+        self.received = max(self.received, place)
         added = self._function.rule.added
         if place > self.received_undeclared and not (
             added and call and begins_with(call.key, added)
         ):
-            self.received_undeclared = int(place)
+            self.received_undeclared = place
 
     def add(self, kind: str, key: bytes) -> SavedInterruption:
         decision = SavedInterruption(kind, msgspec.json.decode(key), after=self.received)

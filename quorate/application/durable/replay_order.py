@@ -263,7 +263,7 @@ class Sequencer:
         if function.journal.saved and not function.rule.is_added(turn.call):
             last_wait = turn.place if turn.call.kind in WAITS else function.passed[1]
             function.passed = turn.place, last_wait
-        self.decisions.note_input(turn.place, turn.call)
+        self.decisions.note_input(int(turn.place), turn.call)
         if self._stall is not None:
             self._stall.note_result()
         turn.signal.set_result(None)
@@ -307,7 +307,7 @@ class Sequencer:
         assert entry.decision is not None
         self._expected.note_fired(entry)
         self._expected.position = entry.place
-        self.decisions.note_input(entry.place)
+        self.decisions.note_input(int(entry.place))
         for timer in timers:
             if deadline := entry.decision.deadline:
                 timer.has_saved_deadline = True

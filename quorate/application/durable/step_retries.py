@@ -69,8 +69,9 @@ class StepRetries(msgspec.Struct):
         """Starts a try, with the step's timeout. `task` is the current task."""
         self._began_at = time.monotonic()
         self._cancellations = task.cancelling()
-        seconds = self._options.timeout_seconds
-        return call() if seconds is None else _with_timeout(seconds, call)
+        if self._options.timeout_seconds is None:
+            return call()
+        return _with_timeout(self._options.timeout_seconds, call)
 
     def failed(self, error: Exception, began: int) -> DurableRequest | None:
         """Returns the move that records a failed try. Returns None if the try was being cancelled,

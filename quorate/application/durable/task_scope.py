@@ -259,7 +259,7 @@ class Branch(Struct, eq=False, dict=True):
             branch.last_call, branch.is_durable = call.key, True
             while (parent := branch.parent) and parent.parent and parent.task is None:
                 branch.parent = parent.parent  # A chain of ended tasks must not grow for ever.
-            branch = branch.parent
+            branch = parent
 
     def lineage(self) -> Iterator[Branch]:
         """Yields this branch, the branch that started it, and so on."""
