@@ -3,8 +3,9 @@
 Such a job needs a slot and the key at the same moment. If other jobs refilled each slot at once,
 the key would stay idle until the next slot is free, or go to less urgent jobs on other workers.
 
-A held slot is deducted from the worker's credit. Each pass returns it and decides again. After a
-hold has expired unused, both its key and its worker have a cooldown.
+A held slot is deducted from the worker's credit. Each pass returns it and decides again. Both the
+key and the worker have a cooldown after a hold has expired unused, or after holds have delayed one
+job for too long.
 """
 
 from __future__ import annotations
@@ -23,12 +24,16 @@ from cluster.machine.limits.table import LimitSubject
 from cluster.raft_state import RaftState
 
 SLOTS_PER_HOLD = 4
+DELAY_MAX_MS = 5_000
+DELAYED_JOBS_MAX = 64
 
 
 class Hold(NamedTuple):
     session: Session
     sink: WorkerSink | None  # Credit belongs to a connection.
     expires_ms: int  # The job that has the key may be waiting for a job that needs this slot.
+    began_ms: int
+    delayed_job_id: int
 
 
 class HeldSlots:
@@ -39,17 +44,28 @@ class HeldSlots:
         self._holds: dict[LimitSubject, Hold] = {}
         self._previous: dict[LimitSubject, Hold] = {}  # Those of the previous pass.
         self._cooldown_ends_ms: dict[LimitSubject | Session, int] = {}
+        self._delays_ms: dict[int, int] = {}  # How long each job has waited beside a held slot.
         self.expires_ms = 0  # When the first hold expires, or 0.
 
     def release(self) -> None:
         for subject, hold in self._holds.items():
-            if hold.expires_ms <= self._raft.now_ms:
+            delay_ms = self._add_delay(hold)
+            if hold.expires_ms <= self._raft.now_ms or delay_ms >= DELAY_MAX_MS:
                 self._start_cooldown(subject, hold.session)
             if hold.session.sink is hold.sink:
                 hold.session.refund(1)
         self._previous = self._holds
         self._holds = {}
         self.expires_ms = 0
+
+    def _add_delay(self, hold: Hold) -> int:
+        """Return how long this hold and earlier ones have delayed the same job."""
+        delays = self._delays_ms
+        delay_ms = delays.pop(hold.delayed_job_id, 0) + self._raft.now_ms - hold.began_ms
+        delays[hold.delayed_job_id] = delay_ms
+        if len(delays) > DELAYED_JOBS_MAX:
+            del delays[next(iter(delays))]
+        return delay_ms
 
     def _start_cooldown(self, *parties: LimitSubject | Session) -> None:
         ends = self._cooldown_ends_ms
@@ -71,18 +87,20 @@ class HeldSlots:
             previous = self._previous.get(subject)
             expires_ms = now_ms + KEEP_MAX_MS if previous is None else previous.expires_ms
             line = self._limits.urgent_line(subject, found, expires_ms)
-            if line is not None and self._may_hold(line, session):
+            if line is not None and self._may_hold(line, found[1], session):
                 session.credit -= 1
-                self._holds[subject] = Hold(session, session.sink, expires_ms)
+                job_id = found[0][2]
+                self._holds[subject] = Hold(session, session.sink, expires_ms, now_ms, job_id)
                 self.expires_ms = min(expires_ms, self.expires_ms or expires_ms)
                 return True
         return False
 
-    def _may_hold(self, line: Line, session: Session) -> bool:
-        """Return whether the worker fits the line, and the line's workers can spare a slot."""
+    def _may_hold(self, line: Line, rival: Line, session: Session) -> bool:
+        """Return whether the line needs this worker, and the line's workers can spare a slot."""
         pools = self._pools
         workers = pools.suitable(line.wants, pools.serving(line.key, line.wants))
-        if not pools.fitting(line.wants, workers & session.bit):
+        free = pools.fitting(line.wants, workers)
+        if not free & session.bit or free & ~pools.serving(rival.key, rival.wants):
             return False
         held = sum(1 for each in self._holds.values() if each.session.bit & workers)
         needed = SLOTS_PER_HOLD * (held + 1)

@@ -221,6 +221,29 @@ async def test_the_last_slot_works_while_long_jobs_have_the_keys(keys) -> None:
         assert site.starts["child"] >= 130
 
 
+@pytest.mark.parametrize(("has_idle_worker", "least"), [(False, 150), (True, 250)])
+@virtual
+async def test_the_last_slot_works_beside_urgent_jobs_at_a_slow_rate(
+    has_idle_worker, least
+) -> None:
+    limit = SetLimit("key", "api", rate=rate_of(2, 1_000, 1))
+    async with Site(limit, is_streaming=True) as site:
+        await site.submit("low", 300, seconds=0.05, api="x", queue="idle", priority=8)
+        await site.submit("long", 3, seconds=100)
+        await site.submit("first", 1, seconds=0.8)
+        await site.submit("bulk", 1_000, seconds=0.1)
+        await site.worker(8, "idle")
+        await site.worker(4, "default", "urgent")
+        await site.submit("urgent", 300, seconds=0.05, api="x", queue="urgent", priority=1)
+        await asyncio.sleep(3)
+        if has_idle_worker:
+            await site.worker(8, "urgent")
+        site.starts.clear()
+        await asyncio.sleep(30)
+        assert site.starts["bulk"] >= least
+        assert site.starts["urgent"] >= 50
+
+
 @TEN_A_SECOND
 @virtual
 async def test_an_idle_worker_leaves_turns_at_a_key_to_a_busy_worker(limit) -> None:
