@@ -26,7 +26,7 @@ from cluster.api.jobs.declared_task_defaults import (
     tenant_and_queue,
 )
 from cluster.machine.base.tenant_row_quotas import prefix_owner
-from cluster.machine.base.yielding_generators import Yielding
+from cluster.machine.base.yielding_generators import Yielding, run_to_end
 from cluster.machine.jobs.keys.argument_keys import changed_keys, readable_keys
 from cluster.machine.jobs.links.commands import Callback
 from cluster.machine.shared_value_types import JobChanges, JobSpec
@@ -83,14 +83,18 @@ def _request_warnings(services: Services, request: Any, *, is_follow_up: bool) -
 
 def schedule_warnings(services: Services, schedule: ScheduleView) -> list[str]:
     if schedule.workflow is None:
-        return definition_warnings(services, [schedule])
-    return definition_warnings(services, [*schedule.workflow.steps, *_follow_ups(schedule)])
+        return run_to_end(definition_warnings(services, [schedule]))
+    jobs: list[Definition] = [*schedule.workflow.steps, *_follow_ups(schedule)]
+    return run_to_end(definition_warnings(services, jobs))
 
 
-def definition_warnings(services: Services, definitions: Iterable[Definition]) -> list[str]:
+def definition_warnings(
+    services: Services, definitions: Iterable[Definition]
+) -> Yielding[list[str]]:
     """Returns the distinct warnings for jobs that the cluster will create later."""
     warnings: dict[str, None] = {}
     for definition in definitions:
+        yield
         if isinstance(definition, StepPlan) and not definition.has_job:
             continue
         for each in (definition, *_follow_ups(definition)):

@@ -122,7 +122,7 @@ async def submit_workflow(call: ApiRequest[wire.WorkflowRequest, Query]) -> web.
     plans = await TimeSlicer(services.clock).run(build_step_plans(request, services.settings, fill))
     plans = storable_plans(services.raft.feature_level, with_requested_waits(services, plans))
     require_supported_features(services, request, plans)
-    warnings = definition_warnings(services, plans)
+    warnings = await TimeSlicer(services.clock).run(definition_warnings(services, plans))
     plans = tuple(ahead_of_backlog(services, [*plans]))
     queues = (plan.spec.queue for plan in plans if plan.has_job)
     if request.key and (job := SENDING_JOB.get()):
