@@ -15,6 +15,7 @@ from .parsing.job_fields import LABEL_CHARACTERS_MAX
 from .parsing.name_validation import is_label
 
 _decode_fields = decoders.decoder(dict[str, msgspec.Raw]).decode
+_decode_scalar = decoders.decoder(str | int | float | bool).decode
 
 
 def key_in(payload: bytes, paths: Iterable[Sequence[str]]) -> str | None:
@@ -24,7 +25,7 @@ def key_in(payload: bytes, paths: Iterable[Sequence[str]]) -> str | None:
         try:
             for name in path:
                 text = _decode_fields(text)[name]
-            value = msgspec.json.decode(text, type=str | int | float | bool)
+            value = _decode_scalar(text)
         except (KeyError, ValueError, RecursionError):
             continue
         return _as_label(value)

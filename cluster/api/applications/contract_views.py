@@ -13,6 +13,7 @@ from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.applications.stored_manifests import stored_manifest
 from cluster.machine.applications.tables import Version
 from quorate.wire import applications as wire
+from quorate.wire import decoders
 from quorate.wire.contracts import Contract
 from quorate.wire.parsing.nesting_depth import is_too_deep
 
@@ -38,7 +39,7 @@ def _parsed(text: Raw | UnsetType) -> Schema | None:
     if text is UNSET or is_too_deep(bytes(text)):
         return None
     try:
-        schema = json.decode(text, type=Schema)
+        schema = decoders.decode(text, type=Schema)
     except ValueError:
         return None
     return schema if isinstance(schema.get("$defs", {}), dict) else None
@@ -68,6 +69,6 @@ def _payload_schema(task: wire.DeclaredTaskRequest) -> Schema | None:
 def _move_definitions(schema: Schema, prefix: str, definitions: Schema) -> Schema:
     """Moves a parameter's `$defs` to the payload's. The prefix keeps their names distinct."""
     text = json.encode(schema).replace(REFERENCE, REFERENCE + prefix.encode())
-    renamed = json.decode(text, type=Schema)
+    renamed = decoders.decode(text, type=Schema)
     definitions.update((prefix + name, each) for name, each in renamed.pop("$defs", {}).items())
     return renamed

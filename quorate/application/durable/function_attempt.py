@@ -21,6 +21,7 @@ from ...clients.job_request_builder import JobRequest
 from ...clients.strict_mode import warn_once, warn_or_raise
 from ...clients.values.codec import Codec, StrictOnly
 from ...errors import BeginAgain, NonRetryable, QuorateError, ReplayDiverged
+from ...wire import decoders
 from ...wire.compatibility import UNDECLARED_CHANGES, UNUSABLE_RESULT_TYPES
 from ...wire.durable import MoveAnswer, StepView
 from ...wire.durable_values import (
@@ -761,7 +762,7 @@ class Function:
         async def call() -> Any:
             old = self.journal.old_results
             if options.is_random and old and (found := old.get(names.key_of(full_name))):
-                return msgspec.json.decode(found[1], type=returns)
+                return decoders.decode(found[1], type=returns)
             return make()
 
         return await self.run(full_name, call, returns, options)
