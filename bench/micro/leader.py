@@ -156,7 +156,8 @@ def _telling(story: Story, jobs: int) -> Callable[[], Work]:
         timed = runner.run(begin())
 
         def work() -> None:
-            runner.run(timed())
+            # `runner.run` would add its signal handling, whose cost differs between Pythons.
+            runner.get_loop().run_until_complete(timed())
             runner.close()
 
         return work
