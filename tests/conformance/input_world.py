@@ -210,6 +210,7 @@ PATH_PARTS = {
     r"^PUT /v1/jobs/.*{job_id}$|/(secrets|steps|output-limit|events) {job_id}$": "<running>",
     r"/dlq/.*{job_id}$|/(retry|clone|result|logs) {job_id}$": "<dead>",
     r"{job_id}$": "<job>",
+    r"/apps/{name}/retire {name}$": "<deployed_app>",
     r"/state/{name} {name}$": "state",
     r"/poll {worker_id}$": "<worker_with_job>",
     r"/rerun {schedule_id}$": "<pipeline>",
@@ -502,6 +503,14 @@ class Things:
         """An application with one version, so that the next one becomes current."""
         await self._node.send(Request("DELETE", "/v1/apps/it", b"", self._key))
         await self._ask("POST", "/v1/apps/it/versions", {"manifest": {**MANIFEST, "release": "0"}})
+        return "it"
+
+    async def deployed_app(self) -> str:
+        """An application with a current and an earlier release."""
+        await self._node.send(Request("DELETE", "/v1/apps/it", b"", self._key))
+        for release in ("a", "b"):
+            manifest = {**MANIFEST, "release": release}
+            await self._ask("POST", "/v1/apps/it/deploy", {"manifest": manifest})
         return "it"
 
     async def rule(self) -> str:

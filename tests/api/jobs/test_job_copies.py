@@ -278,6 +278,7 @@ class Way(NamedTuple):
 
 
 LATER, DECLARED = CallbackRequest.__struct_fields__, ("name", *TaskOptions.__struct_fields__)
+SCHEDULED = {*LATER} - {"contract"}  # A schedule refuses a contract.
 WAYS = [
     Way(batch),
     Way(patch),
@@ -287,9 +288,9 @@ WAYS = [
     Way(retry, FIELDS - START, drops={"total_timeout_seconds", "release"}),
     Way(follow_up, LATER),
     Way(workflow_step, LATER),
-    Way(job_with_schedule, LATER),
-    Way(patched_schedule, LATER),
-    Way(exported_schedule, LATER),
+    Way(job_with_schedule, SCHEDULED),
+    Way(patched_schedule, SCHEDULED),
+    Way(exported_schedule, SCHEDULED),
     Way(task_defaults, DECLARED),
     Way(task_defaults_in_batch, {*DECLARED} - {"locks"}),
     Way(task_defaults_in_schedule, DECLARED),

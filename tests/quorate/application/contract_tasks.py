@@ -57,6 +57,8 @@ def declare(app: Scheduler, function: Callable[..., Any], **options: Any) -> Tas
     async def work(*args: Any, **kwargs: Any) -> Any:
         return function(*args, **kwargs)
 
+    # From Python 3.14 on, `wraps` does not copy annotations that a test has assigned.
+    work.__annotations__ = function.__annotations__
     task: Task[Any] = app.task("work", max_retries=0, **options)(work)
     return task
 
