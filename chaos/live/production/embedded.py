@@ -110,7 +110,20 @@ class _Shop(LocalCluster):
             await service.reload()
         await self._drain()  # A killed process would take its running jobs with it.
         self._say(f"{service.name} loses its hosting process")
-        await service.kill_host()
+        pid = await service.kill_host()
+        if len(self._serving) > 1:
+            await self._await_loss(pid)
+
+    async def _await_loss(self, pid: int) -> None:
+        """The pool's child has kept the killed worker's socket open. Until the leader sees it
+        close, an order can go to that worker, and fails because it has no retry."""
+
+        async def is_lost() -> bool:
+            workers = (await self.get("/v1/workers"))["items"]
+            active = [each["name"] for each in workers if each["status"] == "active"]
+            return not any(name.endswith(f"-{pid}") for name in active)
+
+        await self.until(is_lost, "the loss of the killed worker", PATIENCE_S)
 
     async def make_reachable(self, service: Service) -> None:
         """Restarts the only service at its new addresses, while durable functions sleep."""

@@ -100,12 +100,14 @@ class Service(NodeChild):
         self.signal(signal.SIGHUP)
         await self.healthy(replaced=before)
 
-    async def kill_host(self) -> None:
-        """Kills the hosting process. Its pool's child lives on until the node runs again."""
+    async def kill_host(self) -> int:
+        """Kills the hosting process, and returns its id. Its pool's child lives on until the node
+        runs again."""
         host, *_ = await self.healthy()
         os.kill(host.pid, signal.SIGKILL)
         await self.healthy(replaced=[host])
         os.kill(host.child, signal.SIGKILL)  # It raises an error if the child has not survived.
+        return host.pid
 
 
 def _exists(pid: int) -> bool:
