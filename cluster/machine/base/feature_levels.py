@@ -7,6 +7,7 @@ LEVEL_12 = 12
 LEVEL_13 = 13
 LEVEL_14 = 14
 LEVEL_15 = 15
+LEVEL_16 = 16
 LEVEL_DESCRIPTIONS: dict[int, str] = {
     BASE_LEVEL: "jobs, workers, schedules, calendars, dead letters",
     LEVEL_3: "AssignNew: assignments in the entry of the submission",
@@ -97,4 +98,5 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     "the attempts that have streamed are recorded; "
     "an application records its deployed releases, its pools and its crashes; "
     "an application lists its workers' private queues once, instead of with each task",
+    LEVEL_16: "the digest leaves out the number of rate limiters",
 }
