@@ -36,6 +36,10 @@ from quorate.wire.parsing.encoded_attributes import (
 NULL = msgspec.Raw(b"null")
 EPOCH_ORDINAL = date(1970, 1, 1).toordinal()
 DAY_S = 86_400
+KILLED_CHILDREN = (
+    "The function returned, but its child processes were killed, so their work may be incomplete. "
+    "To run such a job again, declare its task with children_must_finish=True."
+)
 # A response may have tens of thousands of timestamps. Building them from these tables is ten times
 # faster than `datetime`.
 _MINUTES = [f"T{minute // 60:02d}:{minute % 60:02d}:" for minute in range(1440)]
@@ -132,6 +136,7 @@ def render_job(
         description=description,
         metadata=metadata,
         cost=_cost(view) if view.spent is not None or view.uses else None,
+        warnings=_warnings(view) if view.uses else msgspec.UNSET,
     )
 
 
@@ -142,9 +147,18 @@ def view_of_spec(spec: JobSpec, prefix: str) -> wire.JobView:
     )
 
 
+def _warnings(view: JobView) -> list[str] | msgspec.UnsetType:
+    last = view.uses[-1]
+    if view.state == lifecycle.COMPLETED and last.attempt == view.attempt and last.killed_children:
+        return [KILLED_CHILDREN]
+    return msgspec.UNSET
+
+
 def _cost(view: JobView) -> Any:
     spent = view.spent or Spent()
     measured = [use for use in view.uses if use.cpu_us or use.memory_bytes]
+    if view.spent is None and not measured and view.uses[-1].killed_children:
+        return None
     uses = [wire.UseAnswer(e.attempt, e.cpu_us / 1e6, e.memory_bytes or None) for e in measured]
     return wire.CostAnswer(to_micros(spent.paid), to_micros(spent.wasted), uses)
 

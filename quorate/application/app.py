@@ -102,6 +102,7 @@ class Scheduler:
             would not arrive as it was sent. Defaults to True if the application has a name.
         name: The name under which the cluster knows the application and its versions. A named
             application owns its schedules, rules, templates, workflows and task defaults.
+        children_must_finish: The default of the task option of that name.
     """
 
     def __init__(
@@ -116,7 +117,13 @@ class Scheduler:
         tls_key: TlsPath = None,
         strict: bool | None = None,
         name: str | None = None,
+        children_must_finish: bool = False,
     ) -> None:
+        if children_must_finish not in (True, False):
+            raise TypeError(
+                f"children_must_finish must be True or False, not {children_must_finish!r}"
+            )
+        self._children_must_finish = children_must_finish
         if name is not None and not (isinstance(name, str) and re.match(APPLICATION_NAME, name)):
             raise ValueError(f"{name!r} is not a valid name: write {APPLICATION_NAME_RULE}")
         self._is_named = name is not None
@@ -230,6 +237,8 @@ class Scheduler:
         cache: Duration | None = None,
         clean_up: bool = True,
         on_error: Literal["fail", "stop"] = "fail",
+        on_shutdown: Literal["requeue", "fail"] = "requeue",
+        children_must_finish: bool | None = None,
         **unknown: Any,
     ) -> Any:
         """Returns a decorator that declares a function as a task.
@@ -253,6 +262,12 @@ class Scheduler:
                 and the steps in its `except` and `finally` blocks do not run.
             on_error: With "stop", an unexpected exception outside steps stops a durable function
                 until new code or an operator continues it. No undo runs, and no retry is used.
+            on_shutdown: With "fail", a job that its worker's shutdown interrupts fails with
+                `worker_stopped`, instead of starting again. Add `max_retries=0` for a job that
+                must start at most once.
+            children_must_finish: If True, a job completes only if the child processes that its
+                function has left running end before a timeout or a shutdown. Otherwise the job
+                times out or returns to its queue. Defaults to the application's setting.
 
         Raises:
             TaskDefinitionError: The function or an option is invalid, or the name is taken.
@@ -300,6 +315,7 @@ class Scheduler:
                     f'task {task.name}: on_error must be "fail" or "stop", not {on_error!r}'
                 )
             task.on_error = on_error
+            task._set_stop_options(on_shutdown, children_must_finish)
             try:
                 task.cache = cache_seconds(cache)
             except (TypeError, ValueError) as error:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, cast
 from ..clients import current_job
 from ..clients.current_job import comes_first, waiting_for_others
 from ..errors import QuorateError
-from ..wire.compatibility import LAST_TIMEOUTS, Mode, plain_mode
+from ..wire.compatibility import LAST_TIMEOUTS, LEFT_PROCESSES, Mode, plain_mode
 from ..wire.parsing.size_limits import PROGRESS_CHARS_MAX
 from ..wire.parsing.trace_ids import traceparent
 from .attempts.attempt_log_buffer import LOG_BYTES_MAX, BoundedLog, JobLogger
@@ -474,6 +474,21 @@ class Context(DurableMethods):
     def _mode(self) -> Mode:
         task = self._task
         return plain_mode() if task is None else task.app._mode
+
+    @property
+    def _children_must_finish(self) -> bool:
+        task = self._task
+        return task is not None and task._children_must_finish
+
+    @property
+    def _owns_children(self) -> bool:
+        """Whether the job waits for the processes that it starts, and ends them if it fails."""
+        return LEFT_PROCESSES.applies_to(self._mode) or self._children_must_finish
+
+    def _report_killed_children(self) -> None:
+        """Reports that the processes which the function left running could not finish."""
+        if (report := getattr(self._port, "report_killed_children", None)) is not None:
+            report(self)
 
     @property
     def non_retryable(self) -> tuple[type[BaseException], ...]:

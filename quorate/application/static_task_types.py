@@ -159,6 +159,8 @@ if TYPE_CHECKING:
         locks: Sequence[str] | None
         clean_up: bool
         on_error: Literal["fail", "stop"]
+        on_shutdown: Literal["requeue", "fail"]
+        children_must_finish: bool | None
         non_retryable: type[BaseException] | Iterable[type[BaseException]]
         on_success: Successor | None
         on_failure: Successor | None

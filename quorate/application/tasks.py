@@ -34,7 +34,7 @@ from ..clients.strict_mode import warn_or_raise
 from ..clients.sync import SyncHandle
 from ..clients.values.codec import StrictOnly, names_only_json
 from ..clients.values.comparison import SCALARS
-from ..errors import PayloadInvalid, QuorateError, ValidationError
+from ..errors import PayloadInvalid, QuorateError, TaskDefinitionError, ValidationError
 from ..utils.lazy_annotations import header_of
 from ..wire.compatibility import ONE_KEY_FOR_MANY
 from ..wire.fork_safety import late_import
@@ -164,6 +164,7 @@ class Task(Undoable, Generic[R]):
         self._finishes_calls = False
         self.on_error = "fail"  # With "stop", a bug stops a durable function.
         self.repeats: Collection[str] = INTERRUPTIONS
+        self._children_must_finish = False
         self.fallback_timeout = 0.0  # In seconds, for jobs that have NO_TIMEOUT_SECONDS.
         self.framework_call: FrameworkCall | None = None
         self._original = self  # Copies with other options share its contract.
@@ -256,6 +257,23 @@ class Task(Undoable, Generic[R]):
     @property
     def _title(self) -> str:
         return f"task {self.name}"
+
+    def _set_stop_options(self, on_shutdown: str, children_must_finish: bool | None) -> None:
+        """Validates and stores the options that decide the result of a stopped job."""
+        if on_shutdown not in ("requeue", "fail"):
+            raise TaskDefinitionError(
+                f'{self._title}: on_shutdown must be "requeue" or "fail", not {on_shutdown!r}'
+            )
+        if on_shutdown == "fail":
+            self.repeats = INTERRUPTIONS - {"shutdown"}
+        if children_must_finish is None:
+            children_must_finish = self.app._children_must_finish
+        if children_must_finish not in (True, False):
+            raise TaskDefinitionError(
+                f"{self._title}: children_must_finish must be True or False, "
+                f"not {children_must_finish!r}"
+            )
+        self._children_must_finish = children_must_finish
 
     def _let_calls_finish(self) -> None:
         self._finishes_calls = True

@@ -133,6 +133,7 @@ def _executor_of_kind(task: Task[Any], tools: Tools, kind: Kind) -> Executor:
     if task.batch is not None:
         batched = Batched(task, tools)
         batched.task = task
+        batched.repeats = task.repeats
         return batched
     executor = KINDS[kind](task, tools)
     executor.task = task

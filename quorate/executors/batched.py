@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from ..application.context import GetContext
+from ..application.context import GetContext, current
 from ..application.tasks import Task
 from ..clients.job_tenant import job_tenant
 from ..errors import PayloadInvalid
@@ -204,6 +204,7 @@ class Batched(Executor):
         results = await self._function(
             {self._parameter: [member.item for member in called_members]}
         )
+        await _wait_for_children()
         if results is None:
             return [None] * len(members)
         if not isinstance(results, list | tuple) or len(results) != len(called_members):
@@ -226,3 +227,13 @@ class Batched(Executor):
                 member.result.set_exception(result)
             else:
                 member.result.set_result(result)
+
+
+async def _wait_for_children() -> None:
+    """Holds back all results of a call whose child processes must finish. The processes are
+    recorded only in the context of the batch's first job."""
+    context = current()
+    if context.processes is None or not context._children_must_finish:
+        return
+    if (error := await context.processes.finish(None)) is not None:
+        raise error

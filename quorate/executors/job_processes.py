@@ -4,7 +4,8 @@ Functions share the worker's process group, so no signal reaches just the proces
 Instead, `process_hooks` records each process in the context of the job that starts it. A process
 with a session of its own is not the job's, as for a command. It ends only if the job is stopped
 while it waits for it. A function that has returned in time has succeeded, whatever becomes of its
-processes, and leaves its helpers to later jobs (see `child_pipes`). So does a suspended function.
+processes, unless its task has `children_must_finish`. It leaves its helpers to later jobs (see
+`child_pipes`), and so does a suspended function.
 
 In an application without a name, a process may be a helper that later jobs use. So a stopped job
 ends only the processes that it is waiting for. In any application, the same goes for a daemon of
@@ -100,7 +101,7 @@ class JobProcesses:
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._owns_all = LEFT_PROCESSES.applies_to(context._mode)
+        self._owns_all = context._owns_children
         self._is_abandoned = False
         self._children: dict[int, Start] = {}  # by process id
         self._pools: dict[int, UsedPool] = {}  # by the `id` of the pool
@@ -314,9 +315,7 @@ class JobProcesses:
             # A function may have returned only because its program was ended.
             is_complete = error is None and not self._signalled
             if is_complete:
-                self._release_helpers()
-                self._context.has_returned |= not self._is_stopped()
-                await self._wait()
+                is_complete = await self._finish_after_return()
         else:
             is_complete = not self._to_end() and not self._signalled
             if self._running() - self._to_end().keys():
@@ -332,6 +331,19 @@ class JobProcesses:
         if error is None and not is_complete:
             return asyncio.CancelledError("its processes were still running")
         return error
+
+    async def _finish_after_return(self) -> bool:
+        """Waits for the processes that the function has left. Returns whether its result counts."""
+        context = self._context
+        self._release_helpers()
+        if context._children_must_finish:
+            await self._wait()
+            return not self._running() and not self._signalled
+        context.has_returned |= not self._is_stopped()
+        await self._wait()
+        if self._running() or self._signalled:
+            context._report_killed_children()
+        return True
 
     def _release_helpers(self) -> None:
         """Forgets the helpers, and treats the other children with pipes like any child."""

@@ -124,6 +124,9 @@ class Port:
     def report_measured(self, context: Context, cpu_us: int, memory_bytes: int) -> None:
         self.send(wire.UsageReport(cpu_us, memory_bytes))
 
+    def report_killed_children(self, context: Context) -> None:
+        self.send(wire.KilledChildren())
+
     def store_of(self, context: Context) -> Store:
         self.store = PipeStepStore(context, self.send)
         return self.store
@@ -321,7 +324,8 @@ class Process:
             if context.is_cleaning_up:
                 return None
             output = None if value is None else task._encode_result(value, context._feeds_job)
-            if context.processes is not None and not context.cancelled:
+            is_result_final = not (context.cancelled or task._children_must_finish)
+            if context.processes is not None and is_result_final:
                 self._port.send(wire.Returned(output))
             return output
         finally:

@@ -100,11 +100,13 @@ class ProcessFunction(Executor):
         except ProcessGone as error:
             await pool.drop(process)
             if returned:
+                context._report_killed_children()
                 return _output_of(returned[0])
             raise ProcessCrashed(str(error)) from None
         except asyncio.CancelledError:
             await asyncio.shield(pool.drop(process))
             if returned:
+                context._report_killed_children()
                 return _output_of(returned[0])
             raise asyncio.CancelledError from (
                 Stopped(timeout_stacks[0]) if timeout_stacks else None
@@ -215,3 +217,5 @@ async def _forward_report(message: wire.ToWorker, context: Context) -> None:
         context.used(message.key, message.amount)
     elif isinstance(message, wire.UsageReport):
         context.has_used(message.cpu_us, message.memory_bytes)
+    elif isinstance(message, wire.KilledChildren):
+        context._report_killed_children()

@@ -26,7 +26,6 @@ from weakref import WeakKeyDictionary
 from ..aliases import when_imported
 from ..application.context import CURRENT, Context
 from ..application.durable.interruptible_thread_call import RUNNING, ThreadCall
-from ..wire.compatibility import LEFT_PROCESSES
 from ..wire.fork_safety import forking, without_forks
 from .child_pipes import ChildPipes
 from .command import SHELL
@@ -64,7 +63,7 @@ def _owner() -> Owner | None:
 
 def _owner_of_threads() -> Owner | None:
     owner = _owner()
-    return owner if owner and LEFT_PROCESSES.applies_to(owner.context._mode) else None
+    return owner if owner and owner.context._owns_children else None
 
 
 def _processes() -> JobProcesses | None:
@@ -91,7 +90,7 @@ def _recording(construct: Method) -> Method:
                 _unowned[child] = (threading.current_thread(), pipes)
                 return
             _processes_of(owner).add(child, owner.call, pipes=pipes)
-        if LEFT_PROCESSES.applies_to(owner.context._mode) and not isinstance(child, Process):
+        if owner.context._owns_children and not isinstance(child, Process):
             pipes.watch(child, partial(_waiting_for, child.pid))
 
     return construct_and_record

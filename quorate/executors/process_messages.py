@@ -158,6 +158,10 @@ class Returned(msgspec.Struct, array_like=True, tag="returned"):
     output: bytes | None
 
 
+class KilledChildren(msgspec.Struct, array_like=True, tag="killed_children"):
+    """The processes that the function left running could not finish."""
+
+
 class ChildWait(msgspec.Struct, array_like=True, tag="child_wait"):
     """The function has started or stopped waiting for a child that may have its own session, and
     would then outlive the pool process."""
@@ -202,6 +206,7 @@ ToWorker = (
     | Checkpoint
     | CostReport
     | UsageReport
+    | KilledChildren
     | StoreRequest
     | Suspended
     | Returned

@@ -307,7 +307,10 @@ class Progress(Answer):
 
 Warnings = Annotated[
     list[str] | UnsetType,
-    Meta(description="Only in the response to a write: unknown tasks and missing limit keys."),
+    Meta(
+        description="In the response to a write: unknown tasks and missing limit keys. "
+        "For a completed job: child processes that were killed."
+    ),
 ]
 
 

@@ -287,6 +287,9 @@ class EndRequest(Request, kw_only=True):
         ]
         | None
     ) = None
+    killed_children: Annotated[
+        bool, Meta(description="The function returned, but its child processes could not finish.")
+    ] = False
 
 
 class CompleteRequest(EndRequest):

@@ -97,6 +97,10 @@ class JobPort:
         """Queues the attempt's resource usage, just before its end; from any thread."""
         self._on_loop(lambda: self._reports.measures.put(context.key, cpu_us, memory_bytes))
 
+    def report_killed_children(self, context: Context) -> None:
+        """Queues the fact that the attempt's child processes could not finish."""
+        self._reports.measures.put_killed_children(context.key)
+
     def report_log(self, context: Context, text: str) -> None:
         """Queues a live log line; from any thread."""
         self._on_loop(partial(self._reports.log, context.key, text))

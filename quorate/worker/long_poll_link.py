@@ -428,7 +428,7 @@ class PollLink:
             except NotFound:
                 pass
             except QuorateError as error:
-                legacy_report = _for_first_release(report)
+                legacy_report = _for_older_node(report)
                 if isinstance(error, ValidationError) and legacy_report != report:
                     report = legacy_report
                     continue
@@ -448,13 +448,13 @@ class PollLink:
         usage = self._parts.reports.measures.of(key)
         if usage is None:
             return report
-        cpu_us, memory_bytes, slotless_ms, took_ms = usage
         return replace(
             report,
-            cpu_seconds=cpu_us / 1e6 or None,
-            memory_bytes=memory_bytes or None,
-            slotless_seconds=slotless_ms / 1e3 or None,
-            took_seconds=took_ms / 1e3 or None,
+            cpu_seconds=usage.cpu_us / 1e6 or None,
+            memory_bytes=usage.memory_bytes or None,
+            slotless_seconds=usage.slotless_ms / 1e3 or None,
+            took_seconds=usage.took_ms / 1e3 or None,
+            killed_children=usage.killed_children,
         )
 
     async def _report_live(self, job_id: int, report: Report) -> None:
@@ -518,8 +518,10 @@ def _report_of(result: Result, worker_id: str | None) -> Ending:
     )
 
 
-def _for_first_release(report: Ending) -> Ending:
-    """Returns the report without the fields that a node of the first release refuses."""
+def _for_older_node(report: Ending) -> Ending:
+    """Returns the report without its newest fields, which an older node refuses."""
+    if report.killed_children:
+        return replace(report, killed_children=False)
     newer_fields = "cpu_seconds", "memory_bytes", "slotless_seconds", "took_seconds"
     report = replace(report, **dict.fromkeys(newer_fields))
     if isinstance(report, CompleteRequest):

@@ -11,11 +11,14 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 from operator import itemgetter
 from typing import Any, NamedTuple
 
+from msgspec.structs import astuple
+
 from ..application.context import LOG_BYTES_MAX
 from ..clients.texts import escape_surrogates
 from ..clients.texts.log_masking import register_log_mask
 from ..clients.texts.secret_masking import SecretMask
 from ..wire.frames import encode
+from ..wire.frames.from_worker import MeasuredItem
 from .durable_step_frames import StepOutbox
 from .frame_decoding import AttemptKey
 from .stream_chunk_sender import ChunkOutbox
@@ -34,7 +37,6 @@ _key_of = itemgetter(0, 1)
 
 
 MEASUREMENTS_PER_FRAME = 10_000
-NO_MEASUREMENT = 0, 0, 0, 0
 
 CHECKPOINT_INTERVAL_SECONDS = 1.0
 EARLY_SECONDS = 0.01  # tolerance for a timer that fires early
@@ -420,6 +422,12 @@ class ReportQueue:
             await self._emptied.wait()
 
 
+def _trimmed(item: MeasuredItem) -> tuple[int, ...]:
+    """Returns the item's fields, without the rare last one if that is unset."""
+    fields = astuple(item)
+    return fields if item.killed_children else fields[:-1]
+
+
 class UsageOutbox:
     """Buffers the resource usage of attempts, which is sent just before their results. A
     measurement is kept until the result is acknowledged, because the link may break first. Use it
@@ -428,7 +436,7 @@ class UsageOutbox:
     def __init__(self, has_price: bool) -> None:
         self.is_supported = False  # whether the node supports measurements
         self._has_price = has_price  # Then the time without a slot is reported, because it is free.
-        self._measurements: dict[AttemptKey, tuple[int, int, int, int]] = {}
+        self._measurements: dict[AttemptKey, MeasuredItem] = {}
         self._unsent: dict[AttemptKey, None] = {}
 
     def __bool__(self) -> bool:
@@ -437,36 +445,33 @@ class UsageOutbox:
     def put(self, key: AttemptKey, cpu_us: int, memory_bytes: int) -> None:
         """Adds a measurement. An attempt that runs in a thread and then on the loop reports
         twice."""
-        previous_cpu_us, peak_bytes, slotless_ms, took_ms = self._measurements.get(
-            key, NO_MEASUREMENT
-        )
-        self._measurements[key] = (
-            previous_cpu_us + cpu_us,
-            max(peak_bytes, memory_bytes),
-            slotless_ms,
-            took_ms,
-        )
-        self._unsent[key] = None
+        item = self._unsent_item(key)
+        item.cpu_us += cpu_us
+        item.memory_bytes = max(item.memory_bytes, memory_bytes)
 
     def put_slotless(self, key: AttemptKey, seconds: float, took_seconds: float = 0.0) -> None:
         """Adds `seconds` without a slot. `took_seconds` is the attempt's total time, if it has
         ended."""
         if self._has_price:
-            cpu_us, memory_bytes, previous_slotless_ms, _ = self._measurements.get(
-                key, NO_MEASUREMENT
-            )
-            slotless_ms = previous_slotless_ms + max(int(seconds * 1000), 0)
-            self._measurements[key] = cpu_us, memory_bytes, slotless_ms, int(took_seconds * 1000)
-            self._unsent[key] = None
+            item = self._unsent_item(key)
+            item.slotless_ms += max(int(seconds * 1000), 0)
+            item.took_ms = int(took_seconds * 1000)
 
-    def of(self, key: AttemptKey) -> tuple[int, int, int, int] | None:
-        """Returns CPU microseconds, peak bytes, milliseconds without a slot and total milliseconds,
-        or None if nothing was measured."""
+    def put_killed_children(self, key: AttemptKey) -> None:
+        self._unsent_item(key).killed_children = True
+
+    def _unsent_item(self, key: AttemptKey) -> MeasuredItem:
+        """Returns the attempt's measurement for a change, which the next frame will send."""
+        self._unsent[key] = None
+        return self._measurements.setdefault(key, MeasuredItem(*key, cpu_us=0))
+
+    def of(self, key: AttemptKey) -> MeasuredItem | None:
+        """Returns the attempt's measurement, or None if nothing was measured."""
         return self._measurements.get(key)
 
     def frames(self) -> list[bytes]:
         items = (
-            [(*key, *self._measurements[key]) for key in self._unsent] if self.is_supported else []
+            [_trimmed(self._measurements[key]) for key in self._unsent] if self.is_supported else []
         )
         self._unsent.clear()
         parts = (

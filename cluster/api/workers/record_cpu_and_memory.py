@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from cluster.actors.errors import NotLeader, Overloaded
 from cluster.actors.proposals.proposer import Proposal
 from cluster.actors.services_for_api import Services
+from cluster.machine.base.feature_levels import LEVEL_16
 from cluster.machine.feature_level_support import COMMAND_LEVELS
 from cluster.machine.jobs.attempt_cpu_and_memory import AMOUNT_MAX, MeasureJobs
 from cluster.raft_state import RaftState
@@ -36,6 +37,9 @@ class _MeasurementProposal:
             0 if job is None else max(now_ms - job.started_ms - item.took_ms, 0)
             for item, job in zip(items, rows, strict=True)
         ]
+        killed_children = []
+        if self._raft.feature_level >= LEVEL_16:
+            killed_children = [item.job_id for item in items if item.killed_children]
         command = MeasureJobs(
             self._worker_id,
             [item.job_id for item in items],
@@ -43,6 +47,7 @@ class _MeasurementProposal:
             [min(item.cpu_us, AMOUNT_MAX) for item in items],
             [min(item.memory_bytes, AMOUNT_MAX) for item in items],
             [min(i.slotless_ms + ms, AMOUNT_MAX) for i, ms in zip(items, delays_ms, strict=True)],
+            tuple(killed_children),
         )
         return [(command, None)]
 
@@ -91,13 +96,19 @@ def propose_final_measurement(
 ) -> None:
     """Proposes the measurements in an HTTP request that ends an attempt. A `worker_id` of 0 means
     the worker that runs the job."""
-    if request.cpu_seconds is request.memory_bytes is request.slotless_seconds is None:
+    is_unmeasured = request.cpu_seconds is request.memory_bytes is request.slotless_seconds is None
+    if is_unmeasured and not request.killed_children:
         return
     job = services.raft.state.tables.jobs.row(job_id)
     if job is not None:
         cpu_us = round((request.cpu_seconds or 0) * 1e6)
-        times_ms = (
-            round((each or 0) * 1e3) for each in (request.slotless_seconds, request.took_seconds)
+        item = MeasuredItem(
+            job_id,
+            attempt,
+            cpu_us,
+            memory_bytes=request.memory_bytes or 0,
+            slotless_ms=round((request.slotless_seconds or 0) * 1e3),
+            took_ms=round((request.took_seconds or 0) * 1e3),
+            killed_children=request.killed_children,
         )
-        item = MeasuredItem(job_id, attempt, cpu_us, request.memory_bytes or 0, *times_ms)
         propose_measurements(services, worker_id or job.worker_id, [item])

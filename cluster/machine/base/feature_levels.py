@@ -98,5 +98,6 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     "the attempts that have streamed are recorded; "
     "an application records its deployed releases, its pools and its crashes; "
     "an application lists its workers' private queues once, instead of with each task",
-    LEVEL_16: "the digest leaves out the number of rate limiters",
+    LEVEL_16: "a job records that its child processes were killed; "
+    "the digest leaves out the number of rate limiters",
 }

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 from msgspec import Meta, Struct
 
 from cluster.machine.base.column_validation import check_same_length
+from cluster.machine.base.feature_levels import LEVEL_16
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.command_results import DONE, Result
 from cluster.machine.jobs import lifecycle
@@ -32,6 +33,7 @@ class MeasureJobs(Struct, array_like=True, frozen=True, gc=False, tag=191):
     cpu_us: list[Amount]
     memory_bytes: list[Amount]
     slotless_ms: list[Amount]
+    killed_children: tuple[int, ...] = ()  # the jobs whose child processes could not finish
 
     def __post_init__(self) -> None:
         used = self.cpu_us, self.memory_bytes, self.slotless_ms
@@ -43,6 +45,7 @@ def measure_jobs(state: State, command: MeasureJobs, effects: Effects) -> Result
     """Store the measurements. Those for attempts that have already ended are ignored."""
     jobs, spending = state.tables.jobs, state.tables.spending
     used = zip(command.cpu_us, command.memory_bytes, command.slotless_ms, strict=True)
+    killed_children = set(command.killed_children if state.level >= LEVEL_16 else ())
     for job_id, attempt, amounts in zip(command.job_ids, command.attempts, used, strict=True):
         job = jobs.row(job_id)
         if (
@@ -50,5 +53,5 @@ def measure_jobs(state: State, command: MeasureJobs, effects: Effects) -> Result
             and job.state == lifecycle.RUNNING
             and (job.attempt, job.worker_id) == (attempt, command.worker_id)
         ):
-            spending.put_use(job_id, Use(attempt, *amounts))
+            spending.put_use(job_id, Use(attempt, *amounts, job_id in killed_children))
     return DONE

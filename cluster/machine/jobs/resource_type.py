@@ -17,6 +17,7 @@ from cluster.machine.base.feature_levels import (
     LEVEL_13,
     LEVEL_14,
     LEVEL_15,
+    LEVEL_16,
 )
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
@@ -131,6 +132,7 @@ RESOURCE_TYPE = ResourceType(
             "JobSpec.contract",
             "JobChanges.keys",
         ),
+        LEVEL_16: ("MeasureJobs.killed_children", "Use.killed_children"),
     },
     counts_as="jobs",
     counted_apart={DeadLetters: "dead_letters", Relays: "keys"},

@@ -19,6 +19,7 @@ from cluster.machine.base.cold_values import encode_with_values
 from cluster.machine.broker_records import DeleteRecords
 from cluster.machine.durable import step_journal
 from cluster.machine.durable.child_call_table import Called
+from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
 from cluster.machine.jobs.dead_letters import DeadColumns, RetryFunctions
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
 from cluster.machine.jobs.links.commands import Callback, Needs
@@ -33,6 +34,7 @@ from cluster.machine.schedules.commands import (
 )
 from cluster.machine.schedules.ledger import Interval, IntervalFacts, Ledger
 from cluster.machine.shared_value_types import JobChanges, JobSpec, RetrySpec
+from cluster.machine.workers.attempt_cost import Use
 from cluster.machine.workers.job_requirements import Wants
 from cluster.machine.workers.table import RemoveWorker
 from cluster.machine.workflows.commands import Edge, MarkStep, StepPlan, Wait
@@ -91,6 +93,8 @@ ALWAYS_ENCODED: dict[type[Struct], str] = {
     RemoveWorker: "worker_id lost reason is_shared",
     TaskCode: "queue parameters options",
     StoreVersion: "row",
+    MeasureJobs: "worker_id job_ids attempts cpu_us memory_bytes slotless_ms",
+    Use: "attempt cpu_us memory_bytes slotless_ms",
     SwitchVersion: "name expected_version to served owned read changes",
 }
 # For each type, the defaults of its later fields, last field first.

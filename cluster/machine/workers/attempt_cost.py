@@ -46,6 +46,7 @@ class Use(Struct, array_like=True, frozen=True, gc=False):
     cpu_us: int = 0
     memory_bytes: int = 0  # peak memory
     slotless_ms: int = 0  # time without a slot, which is not charged
+    killed_children: bool = False  # The function returned, but its processes could not finish.
 
 
 class WorkerPrice(NamedTuple):

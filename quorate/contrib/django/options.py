@@ -28,7 +28,8 @@ SET_BY_DJANGO = {"queue": "queue_name", "priority": "priority"}
 # The options that both a task and a submission have. A Django task cannot be cached.
 JOB_OPTIONS = frozenset(SubmitOptions.__annotations__)
 JOB_OPTIONS &= {*inspect.signature(Scheduler.task).parameters} - {*SET_BY_DJANGO, "cache"}
-FOR_WORKERS = frozenset({"kind", "non_retryable"})  # Not sent with a submission.
+# These are not sent with a submission.
+FOR_WORKERS = frozenset({"kind", "non_retryable", "on_shutdown", "children_must_finish"})
 
 
 class Options(Struct, frozen=True):

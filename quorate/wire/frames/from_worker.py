@@ -206,13 +206,15 @@ class MeasuredItem(Struct, array_like=True, gc=False):
     memory_bytes: JobNumber = 0
     slotless_ms: JobNumber = 0
     took_ms: JobNumber = 0
+    killed_children: bool = False
 
 
 class Measured(Struct, array_like=True, tag="measured"):
     """Reports the resource usage of attempts, before their results. `cpu_us` and the peak
     `memory_bytes` are 0 if unknown. `slotless_ms` is time spent waiting for other jobs or sharing a
     batched call, and is not billed. For a batched call, `took_ms` is the total time on the worker,
-    so that network time is not billed either."""
+    so that network time is not billed either. `killed_children` says that the function returned,
+    but its child processes could not finish."""
 
     items: Annotated[list[MeasuredItem], ITEMS]
 

@@ -234,17 +234,67 @@ async def test_a_stopped_job_ends_a_program_in_its_own_session_only_if_it_waits_
     assert outcomes == {case: ("timeout", case in left) for case in awaited + left}
 
 
+@pytest.mark.parametrize("flags", [(), ("--protocol", "poll")])
 async def test_a_stopping_worker_completes_a_job_whose_function_has_returned(
-    observed: ObservedNode, start_process: StartProcess, tmp_path: Path
+    observed: ObservedNode, start_process: StartProcess, tmp_path: Path, flags: tuple[str, ...]
 ) -> None:
-    worker = await start_process(APP, "--grace-seconds", "3")
+    worker = await start_process(APP, "--grace-seconds", "3", *flags)
     trial = Trial(observed, tmp_path)
     jobs = [await trial.add(task, "plain", "return", STUBBORN) for task in ("process", "thread")]
     worker.terminate()
     await ended(worker)
     for job_id, pid in jobs:
-        assert observed.job(job_id)["status"] == "completed"
+        job = observed.job(job_id)
+        assert job["status"] == "completed"
+        assert "children_must_finish=True" in job["warnings"][0]
+        assert job["cost"] is None
         assert not is_alive(pid)
+
+
+BATCH_TASK = """
+from quorate import Batch
+
+@app.task(batch=Batch(size=2, wait=2))
+def batch(lines: list[str]) -> None:
+    Popen(lines[0], shell=True)
+"""
+
+
+@pytest.mark.parametrize("name", ["shop", None])
+async def test_a_job_completes_only_with_children_that_must_finish(
+    observed: ObservedNode, start_process: StartProcess, tmp_path: Path, name: str | None
+) -> None:
+    source = APP.replace('name="shop"', f"name={name!r}, children_must_finish=True")
+    worker = await start_process(source + BATCH_TASK, "--grace-seconds", "1")
+    trial = Trial(observed, tmp_path)
+    tasks = ("process", "thread", "async")
+    for task in tasks:
+        assert await trial.run(task, "helper", "return") == ("returned", True)
+        job_id, pid = await trial.add(task, "plain", "finish", "sleep 0.2")
+        job = await observed.finished(job_id)
+        assert (job["status"], job.get("warnings"), is_alive(pid)) == ("completed", None, False)
+
+    batch = [await observed.add("batch", FOREVER) for _ in range(2)]
+    runs = [trial.run(task, "plain", "time out", STUBBORN, timeout_seconds=3) for task in tasks]
+    assert await asyncio.gather(*runs) == [("timeout", False)] * 3
+
+    jobs = dict([await trial.add(task, "plain", "return", STUBBORN) for task in tasks])
+    worker.terminate()
+    await ended(worker)
+    for job in map(observed.job, [*jobs, *batch]):
+        assert (job["status"], job["failures"]) == ("pending", 0)
+    assert not any(map(is_alive, jobs.values()))
+
+
+async def test_a_task_overrides_whether_children_must_finish(
+    observed: ObservedNode, start_process: StartProcess, tmp_path: Path
+) -> None:
+    source = APP.replace('name="shop"', 'name="shop", children_must_finish=True')
+    await start_process(source + 'app.task("lenient", children_must_finish=False)(start)')
+    trial = Trial(observed, tmp_path)
+    job_id, _ = await trial.add("lenient", "plain", "return", FOREVER, timeout_seconds=3)
+    job = await observed.finished(job_id)
+    assert (job["status"], len(job["warnings"])) == ("completed", 1)
 
 
 # Each start of a program invites a job to fork, at the moment when `Popen` has its pipes open.

@@ -128,6 +128,7 @@ export function Job({ id, close }) {
     <${Why} key=${`${job.status}-why`} job=${job} />
     ${isRunning && job.progress && html`<p class="progress"><progress value=${job.progress.fraction ?? undefined} /> ${job.progress.message}</p>`}
     ${job.error_message && html`<p class="error"><b>${job.error_type}</b> ${job.error_message}</p>`}
+    ${job.warnings?.map((text) => html`<p class="warning">${text}</p>`)}
     <${Mailbox} key=${`${job.id}-${Boolean(job.finished_at)}-mailbox`} job=${job} />
     ${!job.isHidden && html`<${Steps} key=${`${job.id}-steps`} job=${job} />`}
     ${events && html`<${Timeline} events=${events} />`}
