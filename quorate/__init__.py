@@ -23,7 +23,7 @@ from . import aliases
 
 if TYPE_CHECKING:
     from .application.app import Scheduler
-    from .application.argument_keys import Argument
+    from .application.arguments.argument_keys import Argument
     from .application.attempts.checkpoints import CheckpointTooLarge
     from .application.batch_task_option import Batch
     from .application.context import Context, current
@@ -103,7 +103,7 @@ _DEFINING_MODULES = {
     "Scheduler": "quorate.application.app",
     "Attached": "quorate.attached",
     "attach": "quorate.attached",
-    "Argument": "quorate.application.argument_keys",
+    "Argument": "quorate.application.arguments.argument_keys",
     "Batch": "quorate.application.batch_task_option",
     "CheckpointTooLarge": "quorate.application.attempts.checkpoints",
     "ThreadStopped": "quorate.application.durable.interruptible_thread_call",

@@ -55,7 +55,7 @@ HELPERS = {
     "quorate.application.attempts.exception_reports": "short_traceback",
     "quorate.application.attempts.log_and_print_capture": "log_event",
     "quorate.application.computed_limit_keys": "compute_keys",
-    "quorate.application.contracts": "FrameworkCall",
+    "quorate.application.arguments.contracts": "FrameworkCall",
     "quorate.application.durable.interruptible_thread_call": "ThreadCall",
     "quorate.application.durable.step_store_interface": "StepRecords",
     "quorate.application.find_scheduler_in_app": "FrameworkScheduler mode_of",
@@ -88,10 +88,10 @@ HELPERS = {
 }
 
 if TYPE_CHECKING:
+    from .application.arguments.contracts import FrameworkCall
     from .application.attempts.exception_reports import short_traceback
     from .application.attempts.log_and_print_capture import log_event
     from .application.computed_limit_keys import compute_keys
-    from .application.contracts import FrameworkCall
     from .application.durable.interruptible_thread_call import ThreadCall
     from .application.durable.step_store_interface import StepRecords
     from .application.find_scheduler_in_app import FrameworkScheduler, mode_of

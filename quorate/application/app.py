@@ -42,9 +42,9 @@ from ..wire.compatibility import Mode, plain_mode
 from ..wire.fork_safety import ProcessLock, late_import
 from ..wire.schedules import ScheduleView
 from . import declaration_sync
+from .arguments.function_signatures import as_function
 from .computed_limit_keys import is_computed
 from .event_rules import DeclaredRule, ReactionOptions, task_started_by
-from .function_signatures import as_function
 from .lifecycle_hooks import Hooks
 from .option_validation import (
     check_function,

@@ -8,7 +8,7 @@ from typing import Any
 from ..clients.strict_mode import warn_once
 from ..errors import TaskDefinitionError
 from ..utils.lazy_annotations import header_of
-from .argument_keys import Argument
+from .arguments.argument_keys import Argument
 
 COMPUTED = ("keys", "costs")
 Values = Mapping[str, Any]

@@ -15,7 +15,7 @@ from ..clients.connection.url_paths import path_of
 from ..clients.large_outputs import MARK
 from ..errors import NonRetryable
 from ..wire import decoders
-from .payload_binding import ArgumentDecoder, union_members
+from .arguments.payload_binding import ArgumentDecoder, union_members
 
 if TYPE_CHECKING:
     from ..clients.client import Client

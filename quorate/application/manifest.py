@@ -16,10 +16,10 @@ from ..clients import payloads
 from ..clients.failure_rule import with_rule
 from ..clients.manifests_for_older_nodes import without_schemas
 from ..wire import applications as wire
-from .contracts import short_digest
-from .parameter_fields import declared_parameters
+from .arguments.contracts import short_digest
+from .arguments.parameter_fields import declared_parameters
+from .arguments.type_digests import describe_type
 from .task_defaults import manifest_options
-from .type_digests import describe_type
 from .workflow_functions import ANY_INPUT, BuiltInStep, Flow, SubWorkflowStep, TaskStep
 
 if TYPE_CHECKING:

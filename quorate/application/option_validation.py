@@ -29,10 +29,10 @@ from ..wire.parsing.job_fields import CallbackRequest, LaterRequest
 from ..wire.parsing.name_validation import is_label
 from ..wire.parsing.stored_secret_references import MARK as SECRET_MARK
 from ..wire.schedule_logical_time import SAMPLE_TIME
-from .argument_keys import Argument
+from .arguments.argument_keys import Argument
+from .arguments.extra_keywords import mapping_type
+from .arguments.function_signatures import BATCH_RULE, is_context, parameters_of
 from .computed_limit_keys import COMPUTED, require_mapping
-from .extra_keywords import mapping_type
-from .function_signatures import BATCH_RULE, is_context, parameters_of
 
 if TYPE_CHECKING:
     from ..clients.resources.schedules import ScheduleSpec

@@ -12,9 +12,9 @@ from msgspec import UNSET, Struct
 
 from ..errors import TaskDefinitionError
 from ..wire.compatibility import DEFAULTS_BESIDE_ITEM
+from .arguments.payload_binding import is_ended_job, union_members
 from .item_results import streamed_type
 from .lost_result_types import check_parameter, check_payload
-from .payload_binding import is_ended_job, union_members
 from .typed_references import result_type, typed_reference
 from .workflow_validation import is_resolvable, report_problem, warn_once
 

@@ -9,7 +9,7 @@ from ..clients.job_request_builder import option_fields
 from ..wire import decoders
 from ..wire.parsing.app_release_label import RELEASE_LABEL
 from ..wire.parsing.job_fields import TaskOptions
-from .argument_keys import Argument, payload_paths
+from .arguments.argument_keys import Argument, payload_paths
 from .computed_limit_keys import COMPUTED
 
 if TYPE_CHECKING:

@@ -40,16 +40,16 @@ from ..wire.compatibility import ONE_KEY_FOR_MANY
 from ..wire.fork_safety import late_import
 from ..wire.parsing.encoded_attributes import NO_PAYLOAD, mark_explicit_null
 from ..wire.parsing.fast_byte_search import any_contains
+from .arguments.contracts import FrameworkCall, TaskContract, contract_of
+from .arguments.fixed_arguments import ArgumentFixer
+from .arguments.function_signatures import Signature, read_batch_signature, read_signature
+from .arguments.parameter_fields import missing_defaults
+from .arguments.payload_binding import ArgumentDecoder
 from .compensation import Undoable
 from .computed_limit_keys import COMPUTED, compute_with_defaults, is_computed
-from .contracts import FrameworkCall, TaskContract, contract_of
 from .durable.calls_from_sync_functions import called_directly
 from .durable.sync_context import SyncContext
-from .fixed_arguments import ArgumentFixer
-from .function_signatures import Signature, read_batch_signature, read_signature
 from .item_results import with_streams
-from .parameter_fields import missing_defaults
-from .payload_binding import ArgumentDecoder
 from .task_kind_validation import ENGINE_KINDS, Kind
 
 if TYPE_CHECKING:

@@ -25,8 +25,8 @@ from ..wire import decoders
 from ..wire.template_digest import canonical_content, content_digest
 from ..wire.template_parameters import PARAM, Parameter
 from ..wire.templates import TemplateContent
+from .arguments.parameter_fields import declared_parameters
 from .computed_limit_keys import is_computed
-from .parameter_fields import declared_parameters
 from .workflow_functions import Flow, RunInput, SubWorkflowStep, TaskStep, WaitStep
 
 if TYPE_CHECKING:

@@ -8,10 +8,10 @@ from inspect import iscoroutinefunction
 from types import FunctionType
 from typing import Any
 
+from ..application.arguments.payload_binding import AMBIGUOUS_FIRST_BYTES
 from ..application.attempts.forked_child_exit import exit_if_forked
 from ..application.context import GetContext
 from ..application.durable.asyncio_hooks import observed
-from ..application.payload_binding import AMBIGUOUS_FIRST_BYTES
 from ..application.tasks import Task
 from ..clients.payloads import LARGE_BYTES
 from ..wire.parsing.encoded_attributes import MARK_BYTES, SINGLE_ARGUMENT

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Raw, Struct
 from msgspec.structs import replace
 
-from ..application.argument_fit import argument_problem
+from ..application.arguments.argument_fit import argument_problem
 from ..application.manifest import manifest_of, older_parameters
 from ..clients.durations import Duration
 from ..clients.manifests_for_older_nodes import send_version

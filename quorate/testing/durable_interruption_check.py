@@ -12,6 +12,7 @@ import copy
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
+from ..application.arguments.fixed_arguments import encode_fixed
 from ..application.attempts.exception_reports import exception_message, type_name
 from ..application.durable import step_names as names
 from ..application.durable.recorded_cancels_and_timeouts import interruption_of
@@ -19,7 +20,6 @@ from ..application.durable.step_names import StepNameError
 from ..application.durable.step_result_encoding import StepRefused
 from ..application.durable.step_store_interface import DurableRequest
 from ..application.durable.unawaited_calls import NeverAwaited
-from ..application.fixed_arguments import encode_fixed
 from ..clients import payloads
 from ..wire.durable import MoveAnswer, StepView
 from .memory_mailbox import MemoryMailbox

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from ..application.arguments.saved_arguments import fixed_payload, read_past
 from ..application.attempts.exception_reports import exception_message, type_name
 from ..application.durable import step_names as names
 from ..application.durable.saved_errors import restore_error
 from ..application.durable.step_store_interface import DurableRequest
-from ..application.saved_arguments import fixed_payload, read_past
 from ..application.task_kind_validation import ENGINE_KINDS
 from ..clients.durations import Duration, to_seconds
 from ..clients.response_types import read

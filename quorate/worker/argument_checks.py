@@ -6,7 +6,7 @@ after its payload has failed to decode, so a job that fits costs nothing.
 
 from __future__ import annotations
 
-from ..application.argument_fit import fit_of
+from ..application.arguments.argument_fit import fit_of
 from ..application.attempts.exception_reports import is_retry_later, type_name
 from ..errors import PayloadInvalid, RetryLater
 from .running_attempt import RunningAttempt

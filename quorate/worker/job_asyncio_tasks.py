@@ -18,11 +18,11 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, cast
 
+from ..application.arguments.fixed_arguments import ArgumentFixer
+from ..application.arguments.saved_arguments import Past, fixed_payload, past_of, read_past
 from ..application.attempts import forked_child_exit
 from ..application.context import CURRENT, GetContext
 from ..application.durable.asyncio_hooks import observed
-from ..application.fixed_arguments import ArgumentFixer
-from ..application.saved_arguments import Past, fixed_payload, past_of, read_past
 from ..application.telemetry_observers import WATCHERS
 from ..clients import payloads
 from ..executors.async_function import AsyncFunction

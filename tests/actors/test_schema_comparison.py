@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from cluster.actors.applications.schema_comparison import SchemaComparer
-from quorate.application.json_schemas import schema_of
+from quorate.application.arguments.json_schemas import schema_of
 
 
 @dataclass

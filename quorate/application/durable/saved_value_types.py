@@ -23,10 +23,16 @@ from ...errors import PayloadInvalid
 from ...wire.contracts import Contract
 from ...wire.durable import StepView
 from ...wire.durable_values import ADDED, TYPES
-from ..contracts import default_digests
-from ..dropped_fields import dropped_fields
-from ..sender_classes import with_sender_classes
-from ..sender_shapes import has_fields, numbered_names, parameter_shapes, shapes_text, types_in
+from ..arguments.contracts import default_digests
+from ..arguments.dropped_fields import dropped_fields
+from ..arguments.sender_classes import with_sender_classes
+from ..arguments.sender_shapes import (
+    has_fields,
+    numbered_names,
+    parameter_shapes,
+    shapes_text,
+    types_in,
+)
 from . import step_names as names
 from .recorded_cancels_and_timeouts import SavedInterruption
 

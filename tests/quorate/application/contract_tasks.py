@@ -10,7 +10,7 @@ from typing import Any
 from pydantic import create_model
 
 from quorate import Scheduler, Task
-from quorate.application.argument_fit import argument_problem
+from quorate.application.arguments.argument_fit import argument_problem
 from quorate.application.manifest import manifest_of
 from quorate.wire.applications import (
     AnnounceRequest,

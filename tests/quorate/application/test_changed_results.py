@@ -10,7 +10,11 @@ from typing import Any
 import pytest
 
 from quorate import Task
-from quorate.application.sender_shapes import has_lost_field, parameter_shapes, shapes_text
+from quorate.application.arguments.sender_shapes import (
+    has_lost_field,
+    parameter_shapes,
+    shapes_text,
+)
 from quorate.testing.deploy_plan import plan_deploy
 from quorate.wire.applications import VERSION_LABEL
 from tests.quorate.application.application_site import Site, site

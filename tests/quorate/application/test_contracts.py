@@ -12,7 +12,7 @@ import pytest
 from pydantic import AfterValidator, Field, create_model
 
 from quorate import Context, JobFailed, Worker
-from quorate.application.argument_fit import argument_problem
+from quorate.application.arguments.argument_fit import argument_problem
 from quorate.testing import local_node
 from tests.quorate.application.application_site import Site, site
 from tests.quorate.application.contract_tasks import (

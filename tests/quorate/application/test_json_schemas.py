@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from pydantic import AfterValidator, Field, constr, create_model
 
-from quorate.application.json_schemas import schema_of
+from quorate.application.arguments.json_schemas import schema_of
 
 
 def record(*fields: Any) -> Any:

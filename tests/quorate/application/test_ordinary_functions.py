@@ -13,7 +13,7 @@ import pytest
 from typing_extensions import TypedDict
 
 from quorate import Context, JobFailed, PayloadInvalid, Scheduler, TaskDefinitionError
-from quorate.application.argument_fit import argument_problem, fit_of
+from quorate.application.arguments.argument_fit import argument_problem, fit_of
 from quorate.clients import strict_mode
 from quorate.testing import eager
 from quorate.wire.jobs import JobView, Progress

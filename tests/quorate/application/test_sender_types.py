@@ -21,8 +21,8 @@ from pydantic import (
 from typing_extensions import TypedDict
 
 from cluster.actors.applications.schema_comparison import SchemaComparer
-from quorate.application.argument_fit import argument_problem, fit_of
-from quorate.application.json_schemas import schema_of
+from quorate.application.arguments.argument_fit import argument_problem, fit_of
+from quorate.application.arguments.json_schemas import schema_of
 from quorate.wire.contracts import Contract
 from tests.quorate.application.application_site import Site, site
 from tests.quorate.application.contract_tasks import (

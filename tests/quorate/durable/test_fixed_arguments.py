@@ -25,7 +25,7 @@ from pydantic import (
 from shop_releases import Shop, open_shop
 
 from quorate import Context, Scheduler, SyncContext, Worker
-from quorate.application.restored_values import restored
+from quorate.application.arguments.restored_values import restored
 from quorate.testing import local_node, survives_interruptions
 from quorate.testing.deploy_plan import plan_deploy
 

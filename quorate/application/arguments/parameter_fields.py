@@ -12,11 +12,11 @@ from inspect import Parameter
 from itertools import chain
 from typing import Any
 
-from ..clients.custom_codecs import ModelError, is_pydantic_field, pydantic_reader
-from ..clients.values.type_structure import annotated, with_constraints_of
-from ..errors import PayloadInvalid
-from ..utils.lazy_annotations import header_of
-from ..wire.compatibility import PARAMETER_CONSTRAINTS, Mode
+from ...clients.custom_codecs import ModelError, is_pydantic_field, pydantic_reader
+from ...clients.values.type_structure import annotated, with_constraints_of
+from ...errors import PayloadInvalid
+from ...utils.lazy_annotations import header_of
+from ...wire.compatibility import PARAMETER_CONSTRAINTS, Mode
 from .payload_binding import ArgumentDecoder
 
 

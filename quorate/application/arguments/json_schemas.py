@@ -11,11 +11,11 @@ from typing import Any, get_args
 
 import msgspec
 
-from ..clients.custom_codecs import has_pydantic_model
-from ..clients.values import type_structure as types
-from ..clients.values.markers import has_pydantic_rules, name_of, needs_pydantic
-from ..wire.contracts import CLASS_KEYWORD, ORDER_KEYWORD
-from ..wire.fork_safety import late_import
+from ...clients.custom_codecs import has_pydantic_model
+from ...clients.values import type_structure as types
+from ...clients.values.markers import has_pydantic_rules, name_of, needs_pydantic
+from ...wire.contracts import CLASS_KEYWORD, ORDER_KEYWORD
+from ...wire.fork_safety import late_import
 from .sender_shapes import numbered_names, types_in
 
 Schema = dict[str, Any]

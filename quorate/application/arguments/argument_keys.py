@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from ..clients.payloads import encode_payload
-from ..clients.values import type_structure as types
-from ..errors import TaskDefinitionError
+from ...clients.payloads import encode_payload
+from ...clients.values import type_structure as types
+from ...errors import TaskDefinitionError
 
 if TYPE_CHECKING:
-    from .tasks import Task
+    from ..tasks import Task
 
 NO_KEYS = (type(None), dict, list, tuple, set, frozenset)
 
@@ -34,7 +34,7 @@ class Argument:
 
     def __call__(self, arguments: Mapping[str, Any]) -> str | None:
         """Returns the key for these arguments, or None if they have no value at the path."""
-        from ..wire.key_paths import key_in
+        from ...wire.key_paths import key_in
 
         value: Any = arguments
         for name in self._names:

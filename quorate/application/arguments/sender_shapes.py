@@ -19,8 +19,8 @@ from hashlib import blake2b
 from types import NoneType
 from typing import Any
 
-from ..clients.values import markers
-from ..clients.values import type_structure as types
+from ...clients.values import markers
+from ...clients.values import type_structure as types
 
 ARRAY, MAPPING, SCALAR = "[", "{", "="  # A name without one of these prefixes is a record's.
 ANY_KEY = "*"

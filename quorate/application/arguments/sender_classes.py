@@ -13,10 +13,10 @@ from typing import Any
 
 from msgspec import Raw, ValidationError, json
 
-from ..clients.custom_codecs import ModelError
-from ..clients.values import markers
-from ..clients.values import type_structure as types
-from ..errors import PayloadInvalid
+from ...clients.custom_codecs import ModelError
+from ...clients.values import markers
+from ...clients.values import type_structure as types
+from ...errors import PayloadInvalid
 from .sender_shapes import (
     MAPPING,
     SCALAR,

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec import Raw, json
 
-from ..clients.payloads import PayloadWithSecrets
-from ..clients.values.markers import split_array, split_object
-from ..errors import PayloadInvalid, RetryLater
-from ..wire.contracts import Contract, assigned_text
-from ..wire.parsing.encoded_attributes import (
+from ...clients.payloads import PayloadWithSecrets
+from ...clients.values.markers import split_array, split_object
+from ...errors import PayloadInvalid, RetryLater
+from ...wire.contracts import Contract, assigned_text
+from ...wire.parsing.encoded_attributes import (
     ARGUMENT_MARKS,
     NAMED_ARGUMENTS,
     NO_PAYLOAD,
@@ -22,15 +22,15 @@ from ..wire.parsing.encoded_attributes import (
     split_traceparent,
     with_argument_mark,
 )
-from .attempts.exception_reports import exception_message
+from ..attempts.exception_reports import exception_message
 from .contracts import FrameworkCall
 from .dropped_fields import dropped_fields
 from .sender_classes import with_sender_classes
 from .sender_shapes import ANY_KEY, MAPPING, parameter_shapes
 
 if TYPE_CHECKING:
+    from ..tasks import Task
     from .function_signatures import Signature
-    from .tasks import Task
 
 REBOUND = "the payload would be bound to other parameters than it was written for"
 

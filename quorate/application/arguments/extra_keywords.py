@@ -9,13 +9,13 @@ from typing import Any
 
 from msgspec import Raw, json
 
-from ..clients import payloads
-from ..clients.values.codec import EXACT, Codec
-from ..clients.values.comparison import Comparison, Difference
-from ..clients.values.markers import split_object
-from ..errors import PayloadInvalid
-from ..wire.compatibility import Mode
-from ..wire.parsing.encoded_attributes import (
+from ...clients import payloads
+from ...clients.values.codec import EXACT, Codec
+from ...clients.values.comparison import Comparison, Difference
+from ...clients.values.markers import split_object
+from ...errors import PayloadInvalid
+from ...wire.compatibility import Mode
+from ...wire.parsing.encoded_attributes import (
     NAMED_ARGUMENTS,
     NO_PAYLOAD,
     SINGLE_ARGUMENT,

@@ -15,11 +15,11 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec import UNSET
 
-from ..clients import payloads
-from ..clients.custom_codecs import STARS, is_pydantic_model, to_plain
-from ..clients.values import type_structure as types
-from ..clients.values.markers import INPUT_TYPES, TYPE, name_of
-from ..errors import PayloadInvalid
+from ...clients import payloads
+from ...clients.custom_codecs import STARS, is_pydantic_model, to_plain
+from ...clients.values import type_structure as types
+from ...clients.values.markers import INPUT_TYPES, TYPE, name_of
+from ...errors import PayloadInvalid
 
 MASKED = msgspec.json.decode(STARS)
 # pydantic's types whose constraint depends on the time of day.

@@ -20,19 +20,19 @@ from typing import Any
 
 import msgspec
 
-from ..clients import payloads
-from ..clients.response_types import EndedJob
-from ..clients.values.markers import without_validation
-from ..errors import PayloadInvalid, RetryLater
-from ..wire.parsing.encoded_attributes import (
+from ...clients import payloads
+from ...clients.response_types import EndedJob
+from ...clients.values.markers import without_validation
+from ...errors import PayloadInvalid, RetryLater
+from ...wire.parsing.encoded_attributes import (
     ARGUMENT_MARKS,
     EXPLICIT_NULL,
     NAMED_ARGUMENTS,
     NO_PAYLOAD,
     SINGLE_ARGUMENT,
 )
-from ..wire.parsing.size_limits import ATTEMPTS_SKIPPED_MIN
-from .context import CURRENT, Context
+from ...wire.parsing.size_limits import ATTEMPTS_SKIPPED_MIN
+from ..context import CURRENT, Context
 
 ArgumentDecoder = Callable[[bytes], dict[str, Any]]
 Parameters = Sequence[inspect.Parameter]

@@ -22,8 +22,8 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
-from ..clients.custom_codecs import ungrouped
-from ..clients.values.type_structure import alias_targets, fields_of
+from ...clients.custom_codecs import ungrouped
+from ...clients.values.type_structure import alias_targets, fields_of
 
 DIGESTS_MAX = 200  # A larger type gets a single digest, so every change of it counts as narrowing.
 FACTS_MAX = 20_000  # Classes that refer to one another can be reached on very many paths.

@@ -21,20 +21,20 @@ import msgspec
 from msgspec import Raw, Struct
 from msgspec.structs import replace
 
-from ..clients.custom_codecs import is_pydantic_field, is_pydantic_model
-from ..clients.payloads import PayloadWithSecrets
-from ..clients.values import type_structure as types
-from ..errors import PayloadInvalid
-from ..wire import decoders
-from ..wire.durable import STEP_BYTES_MAX
-from ..wire.parsing.encoded_attributes import (
+from ...clients.custom_codecs import is_pydantic_field, is_pydantic_model
+from ...clients.payloads import PayloadWithSecrets
+from ...clients.values import type_structure as types
+from ...errors import PayloadInvalid
+from ...wire import decoders
+from ...wire.durable import STEP_BYTES_MAX
+from ...wire.parsing.encoded_attributes import (
     EXPLICIT_NULL,
     NAMED_ARGUMENTS,
     NO_PAYLOAD,
     SINGLE_ARGUMENT,
 )
-from .context import CURRENT
-from .current_in_code import names_current
+from ..context import CURRENT
+from ..current_in_code import names_current
 from .parameter_fields import declared_parameters, default_value
 from .restored_values import (
     DICT,
@@ -49,8 +49,8 @@ from .restored_values import (
 )
 
 if TYPE_CHECKING:
+    from ..tasks import Task
     from .function_signatures import Signature
-    from .tasks import Task
 
 FIXED = b"\0"  # The first byte of an encoded `Fixed`. No JSON begins with it.
 EMPTY_CONTAINERS = (list, dict, set, tuple, frozenset)

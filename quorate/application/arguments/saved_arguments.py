@@ -7,13 +7,13 @@ from typing import NamedTuple
 
 import msgspec
 
-from ..errors import PayloadInvalid
-from ..wire import decoders
-from ..wire.durable import StepView
-from ..wire.durable_values import ADDED, ARGUMENTS
-from .durable.recorded_cancels_and_timeouts import SavedInterruption, interruption_of
-from .durable.step_journal import has_new_payload
-from .durable.step_store_interface import Store
+from ...errors import PayloadInvalid
+from ...wire import decoders
+from ...wire.durable import StepView
+from ...wire.durable_values import ADDED, ARGUMENTS
+from ..durable.recorded_cancels_and_timeouts import SavedInterruption, interruption_of
+from ..durable.step_journal import has_new_payload
+from ..durable.step_store_interface import Store
 from .fixed_arguments import ArgumentFixer, SavedArguments, encode_fixed
 
 

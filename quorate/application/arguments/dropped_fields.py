@@ -7,14 +7,14 @@ from typing import Any
 
 from msgspec import json
 
-from ..clients.custom_codecs import is_pydantic_model
-from ..clients.payloads import decoder_for
-from ..clients.response_types import EndedJob
-from ..clients.values import markers
-from ..clients.values import type_structure as types
-from ..wire.contracts import Contract
+from ...clients.custom_codecs import is_pydantic_model
+from ...clients.payloads import decoder_for
+from ...clients.response_types import EndedJob
+from ...clients.values import markers
+from ...clients.values import type_structure as types
+from ...wire.contracts import Contract
+from ..item_results import Results
 from .contracts import field_digest
-from .item_results import Results
 from .sender_shapes import (
     ANY_KEY,
     Shape,

@@ -15,20 +15,20 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ..clients.custom_codecs import is_pydantic_model
-from ..clients.payloads import encode_payload
-from ..clients.values import type_structure as types
-from ..errors import PayloadInvalid
-from ..utils.lazy_annotations import header_of
-from ..wire.contracts import CONTRACT_CHARACTERS_MAX, Contract, assigned_text
+from ...clients.custom_codecs import is_pydantic_model
+from ...clients.payloads import encode_payload
+from ...clients.values import type_structure as types
+from ...errors import PayloadInvalid
+from ...utils.lazy_annotations import header_of
+from ...wire.contracts import CONTRACT_CHARACTERS_MAX, Contract, assigned_text
+from ..item_results import streamed_type
 from .extra_keywords import is_unpacked, mapping_type
-from .item_results import streamed_type
 from .json_schemas import schema_of
 from .parameter_fields import declared_parameters
 from .sender_shapes import shapes_text, types_in
 
 if TYPE_CHECKING:
-    from .tasks import Task
+    from ..tasks import Task
 
 T = typing.TypeVar("T")
 

@@ -19,10 +19,10 @@ from typing import Any
 import msgspec
 from msgspec import UNSET
 
-from ..clients import payloads
-from ..clients.job_request_builder import SubmitOptions
-from ..clients.values.codec import Codec, StrictOnly, warn_of_constraints
-from ..clients.values.markers import (
+from ...clients import payloads
+from ...clients.job_request_builder import SubmitOptions
+from ...clients.values.codec import Codec, StrictOnly, warn_of_constraints
+from ...clients.values.markers import (
     INPUT,
     has_pydantic_rules,
     is_input_rule,
@@ -30,18 +30,18 @@ from ..clients.values.markers import (
     validated,
     without_validation,
 )
-from ..clients.values.type_structure import contents_of, members_of
-from ..errors import TaskDefinitionError
-from ..utils.lazy_annotations import ANNOTATION_ATTRIBUTES, header_of
-from ..wire.compatibility import PARAMETER_CONSTRAINTS, Mode
-from ..wire.parsing.encoded_attributes import (
+from ...clients.values.type_structure import contents_of, members_of
+from ...errors import TaskDefinitionError
+from ...utils.lazy_annotations import ANNOTATION_ATTRIBUTES, header_of
+from ...wire.compatibility import PARAMETER_CONSTRAINTS, Mode
+from ...wire.parsing.encoded_attributes import (
     NAMED_ARGUMENTS,
     SINGLE_ARGUMENT,
     with_argument_mark,
 )
-from .context import Context
+from ..context import Context
+from ..item_results import StreamAddress, streamed_type
 from .extra_keywords import KeywordCodec, mapping_type, with_extra_keywords
-from .item_results import StreamAddress, streamed_type
 from .parameter_fields import declared_parameters, with_field_defaults
 from .payload_binding import ArgumentDecoder, build_binding, is_ended_job, union_members
 
