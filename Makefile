@@ -12,7 +12,7 @@ ROOM_TESTS = $(shell find tests -name 'test_*$(ROOM)*.py' -o -path '*/$(ROOM)/*'
 
 include tests/lanes/parts.mk
 
-.PHONY: up test check room demo docs test-all test-full test-real quick nightly release-check sim chaos bench peers lab setup style dist lock api clean help
+.PHONY: up test check room demo docs test-all test-full test-real quick compare nightly release-check sim chaos bench peers lab setup style dist lock api clean help
 
 ##@ To begin
 
@@ -50,6 +50,10 @@ test-real: setup  ## the tests with real processes, sockets or clocks; one that 
 
 quick: style  ## ruff, and the hermetic tests of the state machine, actors, API and consensus
 	+@$(RUN_SERVER)
+
+compare: setup  ## the same programs on the last release and on this checkout: make compare SUBJECT=limits OLD=0.4.0
+	@$(INSTALL) --group sdk
+	@set -f; $(BIN)/python -m tests.compare $(SUBJECT) $(if $(OLD),--old $(OLD)) $(if $(NEW),--new $(NEW))
 
 nightly: setup  ## longer searches, upgrades and the production rig, in parts: make nightly PARTS="quarters rig-1"
 	@$(BIN)/python -m tests.lanes.nightly_parts $(PARTS)

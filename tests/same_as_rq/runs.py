@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
 import signal
@@ -16,6 +15,8 @@ from typing import Any
 
 from chaos.live.processes import ROOT, free_ports
 from tests.broker.conftest import PATIENCE, running_nodes, until
+
+from .side_effects import files_in
 
 PACKAGE = "tests.same_as_rq"
 PYTHON = ROOT / "build/rq/bin/python"
@@ -137,27 +138,9 @@ def run_module(module: str, way: str, folder: Path, servers: Environment) -> dic
             assert worker.wait(PATIENCE) == 0, (folder / "worker.log").read_text()
     # All samples of the module write to these files, and the order of overlapping jobs is open.
     shared = {
-        f"./{name}": sorted(content.splitlines()) for name, content in _files_in(working).items()
+        f"./{name}": sorted(content.splitlines()) for name, content in files_in(working).items()
     }
     return {
-        name: Run(files=_files_in(folder / "calls" / name) | shared, **fields)
+        name: Run(files=files_in(folder / "calls" / name) | shared, **fields)
         for name, fields in json.loads((folder / "report.json").read_text()).items()
     }
-
-
-def _files_in(folder: Path) -> dict[str, str]:
-    """Returns the text or digest of each file. Names that start with a dot are scratch space."""
-    paths = [path.relative_to(folder) for path in sorted(folder.rglob("*")) if path.is_file()]
-    return {
-        str(path): _content_of(folder / path)
-        for path in paths
-        if not any(part.startswith(".") for part in path.parts)
-    }
-
-
-def _content_of(path: Path) -> str:
-    content = path.read_bytes()
-    try:
-        return content.decode()
-    except UnicodeDecodeError:
-        return f"sha256:{hashlib.sha256(content).hexdigest()}"
