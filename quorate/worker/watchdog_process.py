@@ -5,7 +5,7 @@ that its jobs are not reassigned. When the worker dies, the watchdog kills its c
 the cluster.
 
 `watchdog.py` runs this file as a script. Every worker has a watchdog, so it imports only a little
-of the standard library: `contextlib`, `json` and `signal` would cost 1.3 MiB.
+of the standard library.
 
 It reads lines from stdin. Each is empty or JSON (see `_apply`), and shows that the worker's loop is
 responsive, except for a list of `waiting` attempts and the id of a `fork`.
@@ -13,22 +13,18 @@ responsive, except for a list of `waiting` attempts and the id of a `fork`.
 
 from __future__ import annotations
 
+import json
 import math
 import os
 import select
+import signal
 import struct
 import sys
 import time
 
 TYPE_CHECKING = False  # Importing `typing` costs half a MiB.
 if TYPE_CHECKING:
-    import signal
     from typing import Any
-
-    make_scanner: Any
-else:
-    import _signal as signal
-    from _json import make_scanner
 
 SILENT_SHARE = 0.25  # After this share of the TTL without a line, the loop counts as blocked.
 CHECKS_PER_TTL = 8
@@ -43,19 +39,6 @@ CALLS_MAX = 1_000  # rows in the shared table of threads
 NAME_BYTES = 64
 # Thread, job, attempt, earlier failures, deadline and task name; see watchdog.py.
 CALL = struct.Struct(f"=QQQQd{NAME_BYTES}s")
-
-
-class Json:
-    """The decoder settings for the C scanner of `json`, which the watchdog calls directly because
-    importing `json` would cost memory."""
-
-    strict = True
-    object_hook = object_pairs_hook = None
-    parse_float = parse_constant = float
-    parse_int = int
-
-
-scan = make_scanner(Json)
 
 
 class WatchedWorker:
@@ -89,7 +72,7 @@ class WatchedWorker:
         """Processes data from the pipe, which may end in the middle of a line."""
         *lines, self._partial_line = (self._partial_line + data).split(b"\n")
         for line in lines:
-            message: dict[str, Any] = scan(line.decode(), 0)[0] if line else {}
+            message: dict[str, Any] = json.loads(line) if line else {}
             if "waiting" in message:
                 self._to_hand_back += message["waiting"]
             elif "fork" in message:
@@ -284,7 +267,6 @@ def _send(
     method: str, url: str, message: dict[str, Any], key: str, tls: dict[str, str | None]
 ) -> bool:
     """Sends one request, and returns whether the node accepted it."""
-    import json
     import ssl
     from http.client import HTTPConnection, HTTPException, HTTPSConnection
     from urllib.parse import urlsplit

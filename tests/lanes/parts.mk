@@ -87,7 +87,7 @@ real-%: setup
 # These parts have tests of both lanes. `.ci/install` installs what they need.
 
 newest-%:
-	@echo "make $@"; $(IN_MEMORY) build/python3.14/bin/python -m pytest --hypothesis-profile=ci -m "$(OTHER_VERSIONS)" $(RECORD) $(TESTS_$*)
+	@echo "make $@"; $(IN_MEMORY) build/python3.15/bin/python -m pytest --hypothesis-profile=ci -m "$(OTHER_VERSIONS)" $(RECORD) $(TESTS_$*)
 
 test-newest: newest-sdk newest-features ;
 
