@@ -96,7 +96,7 @@ def test_the_watchdog_of_a_worker_loads_next_to_nothing() -> None:
     folder = str(Path(watchdog.__file__).parent)
     loaded = loaded_by(f"sys.path.append({folder!r})\nimport watchdog_process", "-I", "-S")
     assert "watchdog_process" in loaded
-    assert loaded & {"contextlib", "enum", "json", "re", "signal", "typing"} == set()
+    assert loaded & {"asyncio", "contextlib", "http", "quorate", "ssl", "typing"} == set()
 
 
 @pytest.mark.extended

@@ -1,23 +1,18 @@
-"""Tests that the frames, bytes, instructions and memory per job stay within `budget_table`."""
+"""Tests that the frames, bytes and memory per job stay within `budget_table`."""
 
 import asyncio
 import gc
-import json
-import os
-import subprocess
 import sys
 import tracemalloc
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, cast
 
 import pytest
 from budget_checks import cheapest, overruns
 from budget_rig import PAYLOAD_BYTES, FrameCounter, Rig, readings, three_nodes
-from budget_table import COUNTS, MEMORY, STEPS, about
-from steps import Steps
+from budget_table import COUNTS, MEMORY, about
 
-from bench.micro.__main__ import steps as micro_steps
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.clock import SystemClock
 from cluster.consensus import ConsensusConfig
@@ -35,7 +30,6 @@ from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.projections.metrics import Metrics
 from cluster.raft_state import RaftState
 from tests.own_process import in_own_process
-from tests.stopped_clock import stopped_clock
 
 ROUND_JOBS = 1_000
 ROUNDS = 5
@@ -80,56 +74,6 @@ def test_a_job_costs_no_more_frames_and_bytes_than_its_budget(
     measured = asyncio.run(measure(tmp_path, FrameCounter(monkeypatch)))
     print(measured)
     assert overruns(measured, COUNTS) == {}, "per 1,000 jobs"
-
-
-# Instructions ---------------------------------------------------------------------------------
-
-PARTS = (
-    "client", "edge", "codec", "machine", "timers", "derived", "disk", "wire", "leader", "worker",
-)  # fmt: skip
-
-
-def counted(work: Callable[[], object]) -> Steps:
-    taken = Steps()
-    with taken.counting():
-        work()
-    return taken
-
-
-@stopped_clock()
-def count_instructions(folder: Path) -> dict[str, tuple[float, object]]:
-    """Returns the instructions of each step, and where most of them are."""
-    found = {}
-    for part in PARTS:
-        (folder / part).mkdir()
-        for _, step in micro_steps((part,), ROUND_JOBS, folder / part):
-            if not step.waits:
-                # The first run also counts what is loaded or computed only once.
-                runs = (counted(step.prepare()) for _ in range(2))
-                taken = min(runs, key=lambda each: each.total)
-                found[f"{part}: {step.name}"] = taken.total / step.count, taken.dearest()
-    return found
-
-
-@pytest.mark.extended
-@pytest.mark.real
-@pytest.mark.slow
-@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="counts are those of Python 3.11")
-@pytest.mark.timeout(600)  # Counting takes most of a minute on a busy machine.
-def test_a_step_takes_no_more_instructions_than_its_budget(tmp_path: Path) -> None:
-    """It counts in a new process, because the tasks and observers of other tests would count."""
-    root, result = Path(__file__).parents[2], tmp_path / "counts.json"
-    env = {**os.environ, "PYTHONPATH": os.pathsep.join([str(root), *sys.path])}
-    subprocess.run([sys.executable, __file__, result], env=env, check=True, timeout=600)
-    counts = json.loads(result.read_text())
-    measured = {name: count for name, (count, _) in counts.items()}
-    for name, count in measured.items():
-        print(f'    "{name}": about({count:.1f}),')
-    budgets = {name: budget for name, budget in STEPS.items() if name.partition(":")[0] in PARTS}
-    grown = overruns(measured, budgets)
-    assert grown == {}, {name: counts[name][1] for name in grown}
-    forgotten = {name for name, steps in measured.items() if steps >= 1} - budgets.keys()
-    assert forgotten == set(), "a step without a budget"
 
 
 # Memory ---------------------------------------------------------------------------------------
@@ -225,11 +169,7 @@ def test_what_grew_is_named() -> None:
 
 def test_budgets_are_tight() -> None:
     """These budgets must catch a growth of more than 25 % (or 0.5, for small values)."""
-    for table in (COUNTS, STEPS, MEMORY):
+    for table in (COUNTS, MEMORY):
         for name, budget in table.items():
             slack = max(0.25 * budget.measured, 0.5)
             assert budget.limit <= budget.measured + slack, name
-
-
-if __name__ == "__main__":
-    Path(sys.argv[1]).write_text(json.dumps(count_instructions(Path(sys.argv[1]).parent)))

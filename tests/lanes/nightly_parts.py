@@ -138,10 +138,10 @@ def all_parts() -> list[Part]:
         *in_shards(
             3, Part("sizes", files_with_larger_searches(), "not nightly", {"FULL_SIZE": "1"})
         ),
-        # The worker patches asyncio, which differs in every version. Other runs have 3.11 and 3.14.
+        # The worker patches asyncio, which differs in every version. Other runs have 3.11 and 3.15.
         *(
             Part(f"python{version}", ["tests/quorate"], "not nightly", python=version)
-            for version in ("3.12", "3.13")
+            for version in ("3.12", "3.13", "3.14")
         ),
     ]
 

@@ -110,7 +110,7 @@ test-lowest: setup
 	@echo "make $@"; PYTHONPATH="$(CURDIR)/build/lowest/site-packages" $(PYTEST) -m "$(OTHER_VERSIONS)" $(RECORD) $(TESTS_lowest)
 
 # conda-forge's Python lacks os.pidfd_open and os.memfd_create, so workers use their fallbacks there.
-# The tests of that code, and the budgets of instructions and memory, also run on the machine's Python.
+# The tests of that code, and the budgets of frames and memory, also run on the machine's Python.
 TESTS_native = tests/budget/test_budgets.py tests/quorate/executors/test_executors.py \
 	tests/quorate/utils/test_stop_signal_races.py \
 	$(patsubst %,tests/quorate/worker/test_%.py,shared_process watchdog worker_edges worker_harm)
