@@ -54,8 +54,7 @@ def test_queues_take_turns_and_a_due_countdown_keeps_its_place(
     until(lambda: project.jobs(countdown)[0].reason != "scheduled")
     project.worker("solo", "-Q", "celery,mail", "--without-mingle", worker_prefetch_multiplier=1)
     rest[-1].get(PATIENCE)
-    assert project.runs()[:2] == ["first", "mail"]
-    assert "countdown" in project.runs()[2 : 4 if priority else 3]
+    assert project.runs()[:4] == ["first", "mail", "countdown", "bulk"]
 
 
 @pytest.mark.slow

@@ -15,6 +15,7 @@ from ...clients.sync import SyncHandle
 from ...errors import QuorateError
 from .held_jobs import HeldJobs
 from .placeholder_handles import uncommitted_handle, without_loop_thread
+from .read_only_transactions import start_recording
 
 if TYPE_CHECKING:
     from ...application.app import Scheduler
@@ -54,6 +55,7 @@ def _hold(app: Scheduler, requests: Sequence[JobRequest], transaction: Any) -> b
     """Returns whether the jobs wait for a commit, or a future if another thread decides that."""
     if not requests:
         return False
+    start_recording()  # The program may have imported its framework after its tasks.
     held = HeldJobs(app, requests)
     if transaction is None or isinstance(transaction, str):
         if "django.db" not in sys.modules:

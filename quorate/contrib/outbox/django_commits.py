@@ -22,6 +22,7 @@ from django.db.backends.signals import connection_created
 from ...errors import QuorateError
 from . import transaction_status
 from .held_jobs import COMMIT_FAILED, ROLLED_BACK_BY_DATABASE, HeldJobs, Loss, submit_committed
+from .read_only_transactions import is_read
 
 ROLLED_BACK_BY_DJANGO = Loss(
     "Django rolled the atomic block back after a database error or a caught exception",
@@ -82,10 +83,10 @@ def _hold(held: HeldJobs, alias: str | None, *, follows_tests: bool = True) -> b
 def hold_in(aliases: list[str], held: HeldJobs) -> None:
     """Submits the jobs once all these databases have committed, and never if one rolls back."""
     for alias in aliases:
-        _watch(connections[alias]).add(held)
+        watch(connections[alias]).add(held)
 
 
-def _watch(connection: Any, **_: object) -> ConnectionWatcher:
+def watch(connection: Any, **_: object) -> ConnectionWatcher:
     if not hasattr(connection, "quorate_watcher"):
         connection.quorate_watcher = ConnectionWatcher(connection)
     watcher: ConnectionWatcher = connection.quorate_watcher
@@ -93,7 +94,7 @@ def _watch(connection: Any, **_: object) -> ConnectionWatcher:
 
 
 # Django does not record who has asked for a rollback, so a watcher must be there before the job.
-connection_created.connect(_watch)
+connection_created.connect(watch)
 
 
 def _refuse_manual_commits(connection: Any) -> None:
@@ -150,7 +151,9 @@ class ConnectionWatcher:
         self._committed: list[HeldJobs] = []  # They wait for Django to run their hooks.
         # How many submissions were waiting when each savepoint was created.
         self._savepoints: dict[str, int] = {}
-        self._undone = 0  # The database has rolled back this many of the first submissions.
+        self._undone: set[HeldJobs] = set()  # The database has rolled back their changes.
+        self._has_several_databases = len(connections.settings) > 1
+        self._has_only_read = self._has_several_databases and not connection.in_atomic_block
         self._is_rollback_requested = False
         self._has_missed_cause: bool = connection.needs_rollback
         wrappers: dict[str, Callable[..., Any]] = {
@@ -187,8 +190,13 @@ class ConnectionWatcher:
 
     def _rollback(self, rollback: Callable[[], None]) -> None:
         self._discard_from(0, self._loss_by_rollback())
-        self._savepoints.clear()
+        self._forget_transaction()
         rollback()
+
+    def _forget_transaction(self) -> None:
+        self._savepoints.clear()
+        self._undone.clear()
+        self._has_only_read = self._has_several_databases
 
     def _loss_by_rollback(self) -> Loss | None:
         """Returns None if the rollback that is under way is explicit."""
@@ -204,34 +212,40 @@ class ConnectionWatcher:
         for held in self._waiting[start:]:
             held.discard(loss)
         del self._waiting[start:]
-        self._undone = min(self._undone, start)
 
-    def _execute(self, execute: Callable[..., Any], *args: Any) -> Any:
+    def _mark_undone(self) -> None:
+        for held in self._waiting:
+            if not (held.has_several_databases and self._has_only_read):
+                self._undone.add(held)
+
+    def _execute(self, execute: Callable[..., Any], sql: object, *args: Any) -> Any:
+        if self._has_only_read and self._connection.in_atomic_block:
+            self._has_only_read = is_read(sql)
         try:
-            return execute(*args)
+            return execute(sql, *args)
         except DatabaseError as error:
             link = self._connection.connection
             cause = error.__cause__ or error
             if transaction_status.has_rolled_back(self._connection.vendor, link, cause):
-                self._undone = len(self._waiting)
+                self._mark_undone()
             raise
 
     def _commit(self, commit: Callable[[], None]) -> None:
         link = self._connection.connection
         if self._waiting and transaction_status.is_aborted(self._connection.vendor, link, link):
-            self._undone = len(self._waiting)
+            self._mark_undone()
         try:
             commit()
         except Exception:
             if not self._connection.in_atomic_block:  # There, Django only refuses the call.
                 self._discard_from(0, COMMIT_FAILED)
             raise
-        for held in self._waiting[: self._undone]:
-            held.discard(ROLLED_BACK_BY_DATABASE)
+        for held in self._waiting:
+            if held in self._undone:
+                held.discard(ROLLED_BACK_BY_DATABASE)
         self._committed += self._waiting
         self._waiting = []
-        self._savepoints.clear()
-        self._undone = 0
+        self._forget_transaction()
 
     def _close(self, close: Callable[[], None]) -> None:
         try:
@@ -239,6 +253,7 @@ class ConnectionWatcher:
         finally:
             if not self._connection.run_on_commit:  # An in-memory database ignores the call.
                 self._discard_from(0, CLOSED)
+                self._forget_transaction()
                 for held in self._committed:
                     held.discard(CLOSED)
 

@@ -64,6 +64,7 @@ class HeldJobs:
         self.requests = requests
         self.on_accepted = on_accepted
         self.commits_missing = 0
+        self.has_several_databases = False
         count = "a job" if len(requests) == 1 else f"{len(requests)} jobs"
         self._subject = f"{count} of task {requests[0].name} from {_submitting_line()}"
         self._unsettled: weakref.finalize[..., HeldJobs] | None = None
@@ -72,6 +73,7 @@ class HeldJobs:
         """Makes the jobs wait for one more transaction. If that transaction is garbage-collected,
         or is still open when the program exits, the jobs are reported as lost."""
         self.commits_missing += 1
+        self.has_several_databases = self.commits_missing > 1
         if self._unsettled is None:
             self._unsettled = weakref.finalize(self, _log_forgotten, self._subject, os.getpid())
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from traceback import walk_stack
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, ref
@@ -23,6 +25,7 @@ from .held_jobs import (
     Send,
     submit_committed,
 )
+from .read_only_transactions import reading_connections
 
 if TYPE_CHECKING:
     from ...application.app import Scheduler
@@ -55,7 +58,7 @@ def session_of(given: Any) -> tuple[Session | None, bool]:
 def hold(session: Session, held: HeldJobs, is_async: bool) -> bool:
     """Holds the jobs until the session commits. Returns False, and does nothing, if there is
     nothing to wait for."""
-    _refuse_outer_transaction(session)
+    _refuse_outer_transaction(session, [held])
     if not session.in_transaction():
         return False
     if _is_in_autocommit(session) and not (session.new or session.dirty or session.deleted):
@@ -66,14 +69,15 @@ def hold(session: Session, held: HeldJobs, is_async: bool) -> bool:
     return True
 
 
-def _refuse_outer_transaction(session: Session) -> None:
+def _refuse_outer_transaction(session: Session, jobs: list[HeldJobs]) -> None:
     """Raises QuorateError if the session's commit leaves a transaction open. That transaction
     cannot be followed, because a connection reports its commit before it is made."""
+    if not any(held.app.client.has_outbox for held in jobs):
+        return  # With the in-memory client, the outer transaction only isolates a test.
     root = session.get_transaction()
     joined = [] if root is None else [*root._connections.values()]
     committed = [transaction for _, transaction, commits, _ in joined if commits]
-    binds = [session.bind, *getattr(session, "binds", {}).values()]
-    for bind in binds + [connection for connection, *_ in joined]:
+    for bind in _binds_of(session):
         outer = bind.get_transaction() if isinstance(bind, Connection) else None
         if outer is not None and outer not in committed:
             raise QuorateError(
@@ -91,6 +95,30 @@ def _connections_of(session: Session) -> set[Connection]:
     root = session.get_transaction()
     joined = [] if root is None else root._connections.values()
     return {connection for connection, *_ in joined}
+
+
+def _binds_of(session: Session) -> list[Any]:
+    """Returns the engines and connections that the session is configured with or has used."""
+    binds = [session.bind, *getattr(session, "binds", {}).values(), *_connections_of(session)]
+    return [bind for bind in binds if bind is not None]
+
+
+def _can_fail_harmlessly(session: Session, connection: Connection) -> bool:
+    """Whether the connection has only read, and the session has another database."""
+    has_other = any(bind.engine is not connection.engine for bind in _binds_of(session))
+    return has_other and connection in reading_connections
+
+
+def _listen(session: Session, name: str, listener: Callable[..., None]) -> None:
+    """Adds a listener. The caller may be a listener of the same event, so the collection that
+    SQLAlchemy is iterating over must not change."""
+    collection = getattr(session.dispatch, name).for_modify(session.dispatch)
+    collection.listeners = collection.listeners.copy()
+    event.listen(session, name, listener)
+
+
+def _has_committed(transaction: SessionTransaction) -> bool:
+    return bool(transaction._state.name == "COMMITTED")
 
 
 def _connection_savepoints(session: Session) -> set[tuple[Connection, str]]:
@@ -158,7 +186,7 @@ def _awaiting_sender(app: Scheduler) -> Send:
 @dataclass
 class Waiting:
     held: HeldJobs
-    transaction: SessionTransaction | None  # the innermost one, which may be a savepoint
+    transaction: SessionTransaction  # the innermost one, which may be a savepoint
     is_async: bool
     savepoints: set[tuple[Connection, str]]  # those of the connections that precede the jobs
     is_stored: bool = False  # With autocommit, a flush has stored the changes before the jobs.
@@ -166,30 +194,43 @@ class Waiting:
 
 
 class SessionWatcher:
-    """Follows the transactions of one session."""
+    """Follows the transactions of one session.
+
+    An earlier listener that raises would hide the events at the end of a transaction, so the
+    watcher wraps `commit` and `close` of each transaction that has jobs.
+    """
 
     def __init__(self, session: Session) -> None:
         self.waiting: list[Waiting] = []
-        self._committed: SessionTransaction | None = None
         self._committing: SessionTransaction | None = None
-        event.listen(session, "after_begin", self._on_begin)
-        event.listen(session, "after_flush_postexec", self._on_flush)
-        event.listen(session, "before_commit", self._before_commit)
-        event.listen(session, "after_commit", self._on_commit)
-        event.listen(session, "after_transaction_end", self._on_end)
+        _listen(session, "after_begin", self._on_begin)
+        _listen(session, "after_flush_postexec", self._on_flush)
         for connection in _connections_of(session):
             self._watch(connection)
 
     def add(self, session: Session, held: HeldJobs, is_async: bool) -> None:
         held.hold()
-        transaction: Any = _innermost(session)
+        transaction = self._follow_innermost(session)
         self.waiting.append(Waiting(held, transaction, is_async, _connection_savepoints(session)))
-        if transaction._state.name == "COMMITTED":  # A new watcher has missed the event.
-            self._committed = transaction
 
-    def mark_undone(self) -> None:
+    def _follow_innermost(self, session: Session) -> SessionTransaction:
+        transaction: Any = _innermost(session)
+        if "close" not in vars(transaction):
+            transaction.commit = partial(self._commit, transaction)
+            transaction.close = partial(self._close, transaction)
+        return transaction
+
+    def mark_undone(self, connection: Connection) -> None:
         for each in self.waiting:
-            each.is_undone = not each.is_stored
+            if not _can_fail_harmlessly(each.transaction.session, connection):
+                each.is_undone = not each.is_stored
+
+    def before_commit_of(self, connection: Connection) -> None:
+        if not self.waiting:
+            return
+        self._committing = self.waiting[0].transaction
+        if _is_aborted(connection):
+            self.mark_undone(connection)
 
     def discard_since(self, savepoint: tuple[Connection, str]) -> None:
         for each in self.waiting:
@@ -203,6 +244,8 @@ class SessionWatcher:
     def _watch(self, connection: Connection) -> None:
         if connection not in _watchers:
             event.listen(connection, "rollback_savepoint", _on_savepoint_rollback)
+            event.listen(connection, "commit", _before_commit)
+            event.listen(connection, "prepare_twophase", _before_commit)
         _watchers[connection] = ref(self)
         if not event.contains(connection.dialect, "handle_error", _on_error):
             event.listen(connection.dialect, "handle_error", _on_error)
@@ -212,27 +255,35 @@ class SessionWatcher:
             for each in self.waiting:
                 each.is_stored = True
 
-    def _before_commit(self, session: Session) -> None:
-        self._committing = _innermost(session)
-        is_final = bool(self.waiting) and not session.in_nested_transaction()
-        if is_final and any(map(_is_aborted, _connections_of(session))):
-            self.mark_undone()
+    def _commit(self, transaction: SessionTransaction, *args: Any, **options: Any) -> None:
+        self._committing = transaction
+        try:
+            type(transaction).commit(transaction, *args, **options)
+        finally:
+            if _has_committed(transaction) and not transaction.nested:
+                # A listener has raised after the commit, so SQLAlchemy has not called `close`.
+                self._end(transaction, is_committed=True)
 
-    def _on_commit(self, session: Session) -> None:
-        self._committed = _innermost(session)
+    def _close(self, transaction: SessionTransaction, *args: Any, **options: Any) -> None:
+        del transaction.commit, transaction.close
+        is_committed = _has_committed(transaction)
+        if is_committed:
+            for connection, _, commits, _ in set(transaction._connections.values()):
+                if not commits:  # A test has opened this transaction.
+                    self.before_commit_of(connection)
+        try:
+            transaction.close(*args, **options)
+        finally:
+            self._end(transaction, is_committed)
 
-    def _on_end(self, session: Session, transaction: SessionTransaction) -> None:
-        """Runs once the session has released its connection, and can be used again."""
-        if transaction.parent is not None and not transaction.nested:
-            return  # A flush has ended.
-        is_committed = transaction is self._committed
+    def _end(self, transaction: SessionTransaction, is_committed: bool) -> None:
+        session = transaction.session
         has_tried_commit = transaction is self._committing
-        self._committed = None
         self._committing = None
         ended = [each for each in self.waiting if each.transaction is transaction]
         if is_committed and transaction.nested:
             for each in ended:
-                each.transaction = _innermost(session)
+                each.transaction = self._follow_innermost(session)
         elif ended:
             self.waiting = [each for each in self.waiting if each.transaction is not transaction]
             _settle(session, ended, is_committed, has_tried_commit)
@@ -255,7 +306,7 @@ def _settle(
     if not ready:
         return
     try:
-        _refuse_outer_transaction(session)  # It may have begun after the submission.
+        _refuse_outer_transaction(session, ready)  # It may have begun after the submission.
     except QuorateError:
         for held in ready:
             held.discard(OUTER_TRANSACTION)
@@ -276,6 +327,11 @@ def _on_savepoint_rollback(connection: Connection, name: str, context: None) -> 
         watcher.discard_since((connection, name))
 
 
+def _before_commit(connection: Connection, *_: object) -> None:
+    if (watcher := _watchers[connection]()) is not None:
+        watcher.before_commit_of(connection)
+
+
 def _on_error(context: ExceptionContext) -> None:
     connection = context.connection
     if connection is None or connection not in _watchers or context.is_disconnect:
@@ -285,4 +341,4 @@ def _on_error(context: ExceptionContext) -> None:
     if watcher is None or link is None:
         return
     if transaction_status.has_rolled_back(context.dialect.name, link, context.original_exception):
-        watcher.mark_undone()
+        watcher.mark_undone(connection)

@@ -87,6 +87,7 @@ def test_a_refused_job_is_raised_and_loses_no_other(jobs: SubmittedJobs, session
 def test_a_session_inside_an_outer_transaction_is_refused(
     jobs: SubmittedJobs, mode: str, has_begun: bool
 ) -> None:
+    app.client.has_outbox = True  # The in-memory client stands for a real client here.
     engine = sqlalchemy.create_engine("sqlite://")
     with engine.connect() as connection:
         with connection.begin(), orm.Session(connection, join_transaction_mode=mode) as session:

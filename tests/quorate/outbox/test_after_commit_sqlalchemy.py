@@ -541,3 +541,111 @@ def test_a_commit_that_raises_is_named_as_the_cause(
     assert "the commit failed" in failed
     assert "session.commit()" in forgotten
     assert jobs == []
+
+
+@pytest.mark.parametrize("driver", BLOCKING[:2])
+@pytest.mark.parametrize(
+    "name", ["after_begin", "after_flush_postexec", "before_commit", "after_commit"]
+)
+def test_a_listener_of_one_session_can_submit(
+    jobs: SubmittedJobs, session: Session, name: str
+) -> None:
+    def submit(*_: object) -> None:
+        confirm.after_commit(session).submit_sync(1)
+
+    event.listen(session, name, submit)
+    for number in range(3):
+        session.add(Order(id=number))
+        session.commit()
+        if number == 1:
+            event.remove(session, name, submit)
+    assert payloads(jobs) == [1, 1]
+
+
+@pytest.mark.parametrize("driver", [BLOCKING[1]])
+def test_a_listener_submits_no_job_for_a_failed_transaction(
+    jobs: SubmittedJobs, session: Session, caplog: pytest.LogCaptureFixture
+) -> None:
+    event.listen(session, "before_commit", lambda _: confirm.after_commit(session).submit_sync(1))
+    session.execute(INSERT)
+    with suppress(IntegrityError):
+        session.execute(INSERT)
+    session.commit()
+    assert (jobs, count_orders(session), len(errors(caplog))) == ([], 0, 1)
+
+
+@pytest.mark.parametrize("driver", BLOCKING[:2])
+@pytest.mark.parametrize("name", ["after_commit", "after_transaction_end"])
+@pytest.mark.parametrize("is_of_class", [False, True])
+def test_a_listener_that_raises_after_the_commit_loses_no_job(
+    jobs: SubmittedJobs,
+    engine: Engine,
+    caplog: pytest.LogCaptureFixture,
+    name: str,
+    is_of_class: bool,
+) -> None:
+    make = sessionmaker(engine)
+    with make() as session:
+        event.listen(make if is_of_class else session, name, lambda *_: 1 / 0)
+        session.execute(INSERT)
+        confirm.after_commit(session).submit_sync(1)
+        with pytest.raises(ZeroDivisionError):
+            session.commit()
+        assert payloads(jobs) == [1]
+    with Session(engine) as session:
+        assert (count_orders(session), payloads(jobs), errors(caplog)) == (1, [1], [])
+
+
+@pytest.mark.parametrize("has_written", [False, True])
+def test_an_interrupted_query_of_a_second_database_matters_only_after_a_write(
+    jobs: SubmittedJobs, session: Session, has_written: bool
+) -> None:
+    other = create_engine("sqlite://")
+    Base.metadata.create_all(other)
+    session.execute(INSERT)
+    confirm.after_commit(session).submit_sync(1)
+    connection = session.connection(bind_arguments={"bind": other})
+    if has_written:
+        connection.execute(INSERT)
+    connection.connection.set_progress_handler(lambda: True, 1)
+    with pytest.raises(DBAPIError, match="interrupted"):
+        connection.execute(text("DELETE FROM orders") if has_written else select(Order))
+    connection.connection.set_progress_handler(None, 1)
+    session.commit()
+    other.dispose()
+    assert payloads(jobs) == ([] if has_written else [1])
+
+
+@pytest.mark.parametrize("driver", BLOCKING[:2])
+@pytest.mark.parametrize("mode", ["conditional_savepoint", "create_savepoint"])
+def test_in_the_test_kit_a_session_inside_an_outer_transaction_submits_at_its_commit(
+    jobs: SubmittedJobs, engine: Engine, mode: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    with engine.connect() as connection:
+        connection.begin()
+        with Session(connection, join_transaction_mode=mode) as session:
+            later = confirm.after_commit(session)
+            session.add(Order(id=1))
+            later.submit_sync(1)
+            assert jobs == []
+            session.commit()
+            later.submit_sync(2)
+            assert payloads(jobs) == [1, 2]
+            session.add(Order(id=3))
+            session.flush()
+            later.submit_sync(3)
+            session.rollback()
+    assert (payloads(jobs), errors(caplog)) == ([1, 2], [])
+
+
+@pytest.mark.parametrize("driver", [BLOCKING[1]])
+def test_in_the_test_kit_a_failed_outer_transaction_submits_no_job(
+    jobs: SubmittedJobs, engine: Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    with engine.begin() as connection, Session(connection) as session:
+        session.execute(INSERT)
+        confirm.after_commit(session).submit_sync(1)
+        with suppress(IntegrityError):
+            session.execute(INSERT)
+        session.commit()
+    assert (jobs, len(errors(caplog))) == ([], 1)
