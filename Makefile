@@ -1,6 +1,6 @@
 # Every target makes its own .venv; nothing but python3 (>= 3.11, with venv) and make is needed.
 IS_RIGHT = -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1
-PYTHON ?= $(shell for each in python3 python3.14 python3.13 python3.12 python3.11; do $$each $(IS_RIGHT) && echo $$each && break; done)
+PYTHON ?= $(shell for each in python3 python3.15 python3.14 python3.13 python3.12 python3.11; do $$each $(IS_RIGHT) && echo $$each && break; done)
 VENV   := .venv
 BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.installed

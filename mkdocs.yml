@@ -164,6 +164,7 @@ nav:
       - reference/cli.md
       - reference/settings.md
       - reference/functions.md
+      - reference/after-commit.md
       - reference/limits.md
       - reference/metrics.md
       - reference/errors.md

@@ -174,6 +174,8 @@ class Task(Undoable, Generic[R]):
         self.__doc__ = function.__doc__
         self.__name__ = getattr(function, "__name__", name)
         self.__wrapped__ = function
+        if "sqlalchemy" in sys.modules or "django.db" in sys.modules:
+            extension_registry.hook("after_commit.start_recording")()
 
     def __repr__(self) -> str:
         return f"<Task {self.name} ({self.kind})>"
