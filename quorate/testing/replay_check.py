@@ -33,7 +33,7 @@ from ..wire.durable import (
     StepView,
     name_text,
 )
-from ..wire.durable_values import ABANDONED, DECISIONS
+from ..wire.durable_values import ABANDONED, ADDED, ARGUMENTS, DECISIONS
 from ..wire.jobs import JobView
 from ..wire.schedule_logical_time import LogicalTime
 from .memory_step_store import MemoryStepStore
@@ -287,9 +287,14 @@ async def dead_letters_of(task: Task[Any], client: Client, queue: str | None) ->
 
 async def _has_steps(client: Client, job: JobView) -> bool:
     try:
-        return bool(await client.jobs.steps(job.job_id))
+        return _has_saved_work(await client.jobs.steps(job.job_id))
     except NotFound:
         return False
+
+
+def _has_saved_work(records: Sequence[StepView]) -> bool:
+    """An ordinary task saves its arguments too. A replay of it would run all its side effects."""
+    return any(each.name != [ARGUMENTS, ADDED] for each in records)
 
 
 def _as_retried(journal: StepsAnswer) -> StepsAnswer:
@@ -318,7 +323,7 @@ async def _check(app: Scheduler, client: Client, job: JobView, seconds: float) -
         return None
     try:
         journal = await _read_journal(client, job.job_id)
-        if not journal.items:
+        if not _has_saved_work(journal.items):
             return None
         answer = await client.transport.request("GET", f"/v1/jobs/{job.job_id}")
         stored = bytes(decoders.decode(answer.body, type=_Payload).payload)
