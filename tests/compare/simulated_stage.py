@@ -17,6 +17,7 @@ from unittest.mock import patch
 
 from quorate import Scheduler, Worker
 from quorate.cli import main
+from quorate.testing.simulation import node
 from quorate.testing.simulation.cluster import NODE_SETTINGS
 from quorate.testing.simulation.process_task_tracking import SimulatedProcess
 from quorate.testing.simulation.time_and_fault_control import simulate
@@ -43,6 +44,8 @@ class SimulatedStage(Stage):
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         NODE_SETTINGS.update(self._scenario.node_settings)
+        if level := NODE_SETTINGS.get("feature_level_max"):
+            node.HIGHEST_LEVEL = level  # A simulated cluster begins at this level.
         operator = Scheduler()
         async with simulate(operator, 0, {}, START, (1, 0, 0), 100_000) as self._world:
             self._cluster = self._world.cluster

@@ -70,6 +70,10 @@ def _imports(statement: ast.AST) -> Iterator[tuple[str, str]]:
             yield each.asname or each.name.partition(".")[0], prefix + each.name
 
 
+def imported_paths(file: Path) -> set[str]:
+    return {path for node in ast.walk(ast.parse(file.read_bytes())) for _, path in _imports(node)}
+
+
 def _defined(statement: ast.stmt) -> set[str]:
     """Returns the names that a statement defines or changes. `@app.task` changes `app`."""
     if not isinstance(statement, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):

@@ -27,11 +27,10 @@ async def rollout(stage: Stage, broken: str, deploys: str) -> None:
         if deploys == "recorded":
             await stage.record_deploy(release)
         for _ in range(count):
-            await stage.start_worker({"is_broken": release == broken}, release=release)
+            await stage.start_worker({"is_broken": release == broken}, release=release, slots=16)
         await asyncio.sleep(60)
-    for photo in range(30):
-        await resize.submit(photo)
-        await notify.submit(photo)
+    for photo in range(300):
+        await (notify if photo % 10 else resize).submit(photo)
         await asyncio.sleep(0.1)
     await stage.settle()
     stage.measure("completed", len(await stage.jobs(name="resize", status="completed")))
