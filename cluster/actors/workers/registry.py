@@ -135,7 +135,7 @@ class WorkerRegistry:
         self._raft = raft
         self._proposer = proposer
         self._clock = clock
-        self._live = live
+        self.live = live
         self._grace_ms = reconnect_grace_ms
         self._deprioritiser = Deprioritiser(self.completions.failures, self.update_eligibility)
         self.outages = OutageDetector(reconnect_grace_ms)
@@ -273,7 +273,7 @@ class WorkerRegistry:
         memory."""
         held, session = self.held_attempts(worker_id), self.sessions.get(worker_id)
         seen_ms = self.last_seen_ms(worker_id) or self._now_ms()
-        log_texts = self._live.log_texts(held)
+        log_texts = self.live.log_texts(held)
         is_expected = session is not None and self._is_loss_expected(session, is_idle=not held)
         loss = Loss(worker_id, reason, held, log_texts, seen_ms, silent_ms, is_expected)
         if session is not None and not session.is_awaited:
@@ -623,7 +623,7 @@ class WorkerRegistry:
         refused = []
         for job_id, attempt, fraction, message in items:
             if self.runs(worker_id, job_id, attempt):
-                self._live.set_progress(job_id, fraction, message, self._now_ms())
+                self.live.set_progress(job_id, fraction, message, self._now_ms())
             else:
                 refused.append(job_id)
         return refused
@@ -634,7 +634,7 @@ class WorkerRegistry:
         refused = []
         for job_id, attempt, text, is_all in items:
             if self.runs(worker_id, job_id, attempt):
-                self._live.add_log(job_id, attempt, text, is_all=is_all)
+                self.live.add_log(job_id, attempt, text, is_all=is_all)
             else:
                 refused.append(job_id)
         return refused
