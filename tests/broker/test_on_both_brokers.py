@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import signal
 from collections.abc import Iterator
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -108,3 +108,14 @@ def test_two_sites_each_send_all_their_runs(either: Project) -> None:
         either.start("beat", "-s", str(either.folder / site), beat_schedule={"report": entry})
     until(lambda: either.runs().count("north") >= 40)
     assert either.runs().count("south") >= 3
+
+
+@pytest.mark.extended
+def test_a_due_countdown_starts_before_the_tasks_that_are_fetched_with_it(either: Project) -> None:
+    past = datetime.now(UTC) - timedelta(seconds=1)
+    for _ in range(10):
+        either.call("record", "countdown", eta=past)
+        either.call("record", "later")
+    either.worker("solo", worker_prefetch_multiplier=20)
+    until(lambda: len(either.runs()) == 20)
+    assert either.runs() == ["countdown", "later"] * 10

@@ -388,6 +388,8 @@ class JobConsumer:
             return False
         callback, no_ack = self.queues[job.queue]
         delivery.hand_to(callback, no_ack=no_ack)
+        if message["headers"].get("eta"):  # Celery starts it from a timer, even if it is due.
+            self._transport.end_turn()
         return True
 
     def _raise(self, error: BaseException) -> None:

@@ -378,6 +378,7 @@ class Transport(virtual.Transport):
             raise ImproperlyConfigured("highest_priority must be 0 (Redis) or 9 (RabbitMQ).")
         self.is_nine_highest = highest == 9
         self.declarations: dict[str, _Declaration] = {}
+        self._turn_ends_at = 0.0
         self._calls = deque[Callable[[], bool | None]]()
         self._wake_pair: tuple[socket.socket, socket.socket] | None = None  # reader and writer
         self._is_woken = False
@@ -453,13 +454,18 @@ class Transport(virtual.Transport):
     def _on_readable(self) -> None:
         with suppress(TimeoutError):
             self._wait(0)
-        deadline, has_more = time.monotonic() + TURN_SECONDS, True
+        self._turn_ends_at = time.monotonic() + TURN_SECONDS
+        has_more = True
         try:
-            while has_more and time.monotonic() < deadline:
+            while has_more and time.monotonic() < self._turn_ends_at:
                 has_more = self._deliver_one()
         finally:
             if has_more:
                 self.wake()
+
+    def end_turn(self) -> None:
+        """Lets the worker's event loop run its timers before the next delivery."""
+        self._turn_ends_at = 0.0
 
     def _deliver_one(self) -> bool:
         """Control messages come first, because they may revoke a task that is waiting here."""
