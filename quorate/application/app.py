@@ -103,6 +103,7 @@ class Scheduler:
         name: The name under which the cluster knows the application and its versions. A named
             application owns its schedules, rules, templates, workflows and task defaults.
         children_must_finish: The default of the task option of that name.
+        save_defaults: The default of the task option of that name.
     """
 
     def __init__(
@@ -118,12 +119,16 @@ class Scheduler:
         strict: bool | None = None,
         name: str | None = None,
         children_must_finish: bool = False,
+        save_defaults: bool = True,
     ) -> None:
         if children_must_finish not in (True, False):
             raise TypeError(
                 f"children_must_finish must be True or False, not {children_must_finish!r}"
             )
         self._children_must_finish = children_must_finish
+        if save_defaults not in (True, False):
+            raise TypeError(f"save_defaults must be True or False, not {save_defaults!r}")
+        self._saves_defaults = save_defaults
         if name is not None and not (isinstance(name, str) and re.match(APPLICATION_NAME, name)):
             raise ValueError(f"{name!r} is not a valid name: write {APPLICATION_NAME_RULE}")
         self._is_named = name is not None
@@ -239,6 +244,7 @@ class Scheduler:
         on_error: Literal["fail", "stop"] = "fail",
         on_shutdown: Literal["requeue", "fail"] = "requeue",
         children_must_finish: bool | None = None,
+        save_defaults: bool | None = None,
         **unknown: Any,
     ) -> Any:
         """Returns a decorator that declares a function as a task.
@@ -268,6 +274,9 @@ class Scheduler:
             children_must_finish: If True, a job completes only if the child processes that its
                 function has left running end before a timeout or a shutdown. Otherwise the job
                 times out or returns to its queue. Defaults to the application's setting.
+            save_defaults: If False, a job saves no default arguments. Every attempt and replay then
+                validates the payload again, and gets the defaults of the code that runs it.
+                Defaults to the application's setting.
 
         Raises:
             TaskDefinitionError: The function or an option is invalid, or the name is taken.
@@ -316,6 +325,7 @@ class Scheduler:
                 )
             task.on_error = on_error
             task._set_stop_options(on_shutdown, children_must_finish)
+            task._set_save_defaults(save_defaults)
             try:
                 task.cache = cache_seconds(cache)
             except (TypeError, ValueError) as error:

@@ -161,6 +161,7 @@ if TYPE_CHECKING:
         on_error: Literal["fail", "stop"]
         on_shutdown: Literal["requeue", "fail"]
         children_must_finish: bool | None
+        save_defaults: bool | None
         non_retryable: type[BaseException] | Iterable[type[BaseException]]
         on_success: Successor | None
         on_failure: Successor | None

@@ -160,6 +160,7 @@ class Task(Undoable, Generic[R]):
         self.outbox: Any = None  # set by `with_options` and `after_commit`
         self.cache = 0.0  # How long a successful result is reused, in seconds.
         self.clean_up = True  # A durable function is resumed for a cancellation or deadline.
+        self._saves_defaults = True
         self._fixer: ArgumentFixer | None = None  # It is set together with the signature.
         self._finishes_calls = False
         self.on_error = "fail"  # With "stop", a bug stops a durable function.
@@ -218,6 +219,7 @@ class Task(Undoable, Generic[R]):
                 fixer = ArgumentFixer(self, signature)
                 if fixer.may_be_durable or fixer.has_factories:
                     self._fixer = fixer
+                if self._fixer is not None and self._saves_defaults:
                     signature = msgspec.structs.replace(signature, bind=fixer.bind)
             self._signature = signature
         return self._signature
@@ -276,6 +278,15 @@ class Task(Undoable, Generic[R]):
                 f"not {children_must_finish!r}"
             )
         self._children_must_finish = children_must_finish
+
+    def _set_save_defaults(self, save_defaults: bool | None) -> None:
+        if save_defaults is None:
+            save_defaults = self.app._saves_defaults
+        if save_defaults not in (True, False):
+            raise TaskDefinitionError(
+                f"{self._title}: save_defaults must be True or False, not {save_defaults!r}"
+            )
+        self._saves_defaults = save_defaults
 
     def _let_calls_finish(self) -> None:
         self._finishes_calls = True

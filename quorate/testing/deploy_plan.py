@@ -233,6 +233,7 @@ def _argument_problem(
     if (
         job.reason == "waiting"
         and sees_payloads
+        and task._saves_defaults
         and task._fixer
         and not task._fixer.is_valid(payload)
     ):

@@ -12,7 +12,7 @@ import copy
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
-from ..application.arguments.fixed_arguments import encode_fixed
+from ..application.arguments.fixed_arguments import Past, encode_fixed
 from ..application.attempts.exception_reports import exception_message, type_name
 from ..application.durable import step_names as names
 from ..application.durable.recorded_cancels_and_timeouts import interruption_of
@@ -97,8 +97,9 @@ class InterruptionCheck:
         """Runs the function, replays it with interruptions, and returns the outcome of the first
         run. Raises NotDurable if an interruption changes the outcome."""
         self._task.signature()
-        if (fixer := self._task._fixer) is not None and fixer.is_valid(self._payload):
-            self._payload = encode_fixed(fixer.fix(self._payload, None, is_valid=True))
+        fixer = self._task._fixer
+        if fixer is not None and fixer.is_enabled and fixer.is_valid(self._payload):
+            self._payload = encode_fixed(fixer.fix(self._payload, Past(), is_valid=True))
         mailbox = self._stub.mailbox
         store = self._stub.recorder.store = SnapshottingStore()
         store.mailbox = mailbox

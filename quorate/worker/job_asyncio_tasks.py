@@ -18,8 +18,8 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, cast
 
-from ..application.arguments.fixed_arguments import ArgumentFixer
-from ..application.arguments.saved_arguments import Past, fixed_payload, past_of, read_past
+from ..application.arguments.fixed_arguments import ArgumentFixer, Past
+from ..application.arguments.saved_arguments import fixed_payload, past_of, read_past
 from ..application.attempts import forked_child_exit
 from ..application.context import CURRENT, GetContext
 from ..application.durable.asyncio_hooks import observed

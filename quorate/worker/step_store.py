@@ -46,6 +46,7 @@ from ..wire.durable import (
 from ..wire.jobs import JobView
 from .durable_step_frames import PendingMove, StepOutbox
 from .frame_decoding import AttemptKey
+from .job_notes_check import JobNotesCheck
 from .level_13_check import Level13Check
 from .node_transport import NodeTransport
 
@@ -170,6 +171,9 @@ class WorkerStepStore(Store):
             self.refusal = error
             raise
 
+    async def keeps_job_notes(self) -> bool:
+        return await self._link.job_notes_check.is_supported()
+
     async def metadata(self) -> Mapping[str, str]:
         return await self._link.metadata(self.key)
 
@@ -225,6 +229,7 @@ class StepLink:
         self._cluster_supports_steps = False  # The cluster is known to support steps.
         self._warned_at: float | None = None
         self._failures_unlogged = 0
+        self.job_notes_check = JobNotesCheck(self._transport)
         self.level_13_check: Level13Check | None = None
 
     def check_level_13(self) -> Level13Check:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from ...clients.custom_codecs import is_pydantic_model
 from ...clients.payloads import encode_payload
 from ...clients.values import type_structure as types
 from ...errors import TaskDefinitionError
@@ -83,8 +84,5 @@ def _json_fields(kind: Any, name: str) -> Iterator[tuple[str, Any]]:
         if kind is Any or types.is_mapping(kind):
             yield name, (Any, *types.parts_of(kind))[-1]
     elif (field := types.fields_of(kind).get(name)) is not None:
-        spellings = [field.key]
-        if model_field := getattr(kind, "model_fields", {}).get(name):
-            alias = model_field.validation_alias
-            spellings = [*getattr(alias, "choices", [alias]), field.key, name]
+        spellings = [*field.aliases, field.key, name] if is_pydantic_model(kind) else [field.key]
         yield from ((key, field.kind) for key in spellings if isinstance(key, str))

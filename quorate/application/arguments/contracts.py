@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import dataclasses
 import inspect
 import typing
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 from hashlib import blake2b
@@ -15,7 +14,6 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ...clients.custom_codecs import is_pydantic_model
 from ...clients.payloads import encode_payload
 from ...clients.values import type_structure as types
 from ...errors import PayloadInvalid
@@ -25,7 +23,7 @@ from ..item_results import streamed_type
 from .extra_keywords import is_unpacked, mapping_type
 from .json_schemas import schema_of
 from .parameter_fields import declared_parameters
-from .sender_shapes import shapes_text, types_in
+from .sender_shapes import shapes_text
 
 if TYPE_CHECKING:
     from ..tasks import Task
@@ -35,7 +33,6 @@ T = typing.TypeVar("T")
 DEFAULTS_MAX = 40  # A further field counts as set, whatever its value.
 POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 STARS: dict[object, str] = {Parameter.VAR_POSITIONAL: "*", Parameter.VAR_KEYWORD: "**"}
-EMPTY_FACTORIES = (list, dict, set, frozenset, tuple)
 
 _encode = msgspec.json.Encoder(order="sorted", enc_hook=str).encode
 
@@ -206,31 +203,17 @@ def field_digest(key: str, value: Any) -> str:
 
 def default_digests(kinds: Iterable[Any]) -> tuple[str, ...]:
     by_key: dict[str, set[str]] = {}
-    for record in filter(types.is_record, types_in(kinds)):
-        defaults = dict(_defaults_of(types.origin_of(record)))
+    for record in filter(types.is_record, types.types_in(kinds)):
         for field in types.fields_of(record).values():
-            digest = ""
-            with suppress(KeyError, PayloadInvalid):
-                value = msgspec.json.decode(encode_payload(defaults[field.name]))
-                digest = field_digest(field.key, value)
-            by_key.setdefault(field.key, set()).add(digest)
+            by_key.setdefault(field.key, set()).add(_default_digest(field))
     agreed = [min(digests) for digests in by_key.values() if len(digests) == 1]
     return tuple(filter(None, agreed))[-DEFAULTS_MAX:]  # New fields tend to come last.
 
 
-def _defaults_of(record: Any) -> Iterator[tuple[str, Any]]:
-    """Yields the defaults by field name. The sentinel of a required field cannot be encoded."""
-    if is_pydantic_model(record):
-        fields = record.model_fields
-    elif dataclasses.is_dataclass(record):
-        fields = {field.name: field for field in dataclasses.fields(record)}
-    elif issubclass(record, msgspec.Struct):
-        fields = {field.name: field for field in msgspec.structs.fields(record)}
-    else:
-        parameters = header_of(record).parameters
-        fields = {
-            name: each for name, each in parameters.items() if repr(each.default) != "NOTHING"
-        }
-    for name, field in fields.items():
-        factory: Any = getattr(field, "default_factory", None)
-        yield name, factory() if factory in EMPTY_FACTORIES else field.default
+def _default_digest(field: types.Field) -> str:
+    """Returns "" for a default that contracts do not record."""
+    if field.default.is_wrapped or field.default.constant is types.NO_DEFAULT:
+        return ""
+    with suppress(PayloadInvalid):
+        return field_digest(field.key, msgspec.json.decode(encode_payload(field.default.constant)))
+    return ""

@@ -18,7 +18,6 @@ from .contracts import field_digest
 from .sender_shapes import (
     ANY_KEY,
     Shape,
-    aliases_of,
     has_lost_field,
     object_shapes,
     parameter_shapes,
@@ -107,9 +106,9 @@ def _container_type(kind: Any, received: Any) -> Any:
 def _field_type(kind: Any, key: str) -> Any:
     if not types.is_record(kind):
         return types.item_type(kind, key) if types.is_mapping(kind) else Any
-    for name, field in getattr(kind, "__pydantic_fields__", {}).items():
-        if key in (name, *aliases_of(field)):
-            return field.annotation
+    for name, field in types.pydantic_fields_of(kind).items():
+        if key in (name, *field.alias_keys):
+            return field.kind
     return next((each.kind for each in types.fields_of(kind).values() if each.key == key), Any)
 
 
@@ -128,8 +127,8 @@ def _fields_by_key(sent: dict[str, Any], received: Any) -> Mapping[str, Any]:
     kept = {each.key: getattr(received, each.name, None) for each in types.fields_of(kind).values()}
     if tag_field := _tag_field(received):
         kept[tag_field] = None
-    for name, field in getattr(kind, "__pydantic_fields__", {}).items():
-        kept |= dict.fromkeys((name, *aliases_of(field)), getattr(received, name, None))
+    for name, field in types.pydantic_fields_of(kind).items():
+        kept |= dict.fromkeys((name, *field.alias_keys), getattr(received, name, None))
     if is_pydantic_model(kind):
         kept |= dict.fromkeys(received.model_extra or ())
     return kept

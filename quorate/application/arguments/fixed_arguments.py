@@ -2,27 +2,26 @@
 
 Binding adds defaults to a payload, and validators may change its values. A job saves those
 *changes* beside its steps, but never the payload, which may be large or hold secrets. A durable
-function saves them before its first step. Any other job saves them only if a factory has made a
-default, and then before its function starts.
+function saves them before its first step. Until then, and in a job without steps, only the values
+that factories have made are saved, before the function starts.
 
 The worker passes a job's executor a `Fixed` in place of the payload, if they differ.
 """
 
 from __future__ import annotations
 
-import dataclasses
 import inspect
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 from msgspec import Raw, Struct
-from msgspec.structs import replace
 
 from ...clients.custom_codecs import is_pydantic_field, is_pydantic_model
 from ...clients.payloads import PayloadWithSecrets
+from ...clients.strict_mode import warn_once
 from ...clients.values import type_structure as types
 from ...errors import PayloadInvalid
 from ...wire import decoders
@@ -32,6 +31,7 @@ from ...wire.parsing.encoded_attributes import (
     NAMED_ARGUMENTS,
     NO_PAYLOAD,
     SINGLE_ARGUMENT,
+    with_argument_mark,
 )
 from ..context import CURRENT
 from ..current_in_code import names_current
@@ -39,21 +39,28 @@ from .parameter_fields import declared_parameters, default_value
 from .restored_values import (
     DICT,
     Change,
+    Path,
     TypeName,
     apply_change,
     as_json,
     changes_of,
+    defaults_in,
     restored,
     undeclared_types,
     with_types,
 )
+from .sent_fields import fill_in, part_at, with_saved_keys
 
 if TYPE_CHECKING:
     from ..tasks import Task
     from .function_signatures import Signature
 
 FIXED = b"\0"  # The first byte of an encoded `Fixed`. No JSON begins with it.
-EMPTY_CONTAINERS = (list, dict, set, tuple, frozenset)
+
+# It keeps the digits of numbers, which may be meant for a Decimal.
+_decode_exactly = msgspec.json.Decoder(float_hook=Raw).decode
+
+Defaults = dict[Path, types.Default]  # Of parameters and fields, by their place in the arguments.
 
 
 class SavedArguments(Struct, omit_defaults=True):
@@ -66,13 +73,29 @@ class SavedArguments(Struct, omit_defaults=True):
     type_names: list[TypeName] = []
 
 
+class Past(NamedTuple):
+    """What earlier attempts of a job have left."""
+
+    saved: SavedArguments | None = None
+    is_durable: bool = False
+    has_new_payload: bool = False
+    is_cancelled: bool = False
+
+    @property
+    def is_resumed(self) -> bool:
+        """Whether a durable function continues with the payload that it has begun with."""
+        return self.is_durable and not self.has_new_payload
+
+
 class Fixed(Struct):
-    """A payload with the JSON of its bound arguments. `unsaved` is for the function to save."""
+    """A payload with the JSON of its bound arguments. `unsaved` is for the function to save before
+    its first step, and `urgent` for the worker to save before the function starts."""
 
     payload: bytes
     arguments: dict[str, Any]
     unsaved: SavedArguments | None = None
     type_names: list[TypeName] = []
+    urgent: SavedArguments | None = None
 
 
 class _Bound(NamedTuple):
@@ -89,37 +112,104 @@ class ArgumentFixer:
         declared = declared_parameters(task.function, task.app._mode)
         self._parameters = {name: declared[name] for name in signature.names if name in declared}
         self._takes_others = any(each.kind is each.VAR_KEYWORD for each in declared.values())
+        self._task_name = task.name
+        self.is_enabled = task._saves_defaults
         self._signature = signature
         self._mode = task.app._mode
         self._is_batch = task.batch is not None
         self.may_be_durable = signature.context is not None or names_current(task.function)
         kinds = [*_nested_types([each.annotation for each in self._parameters.values()])]
-        self._factories = {name for kind in kinds for name in _fields_with_factories(kind)}
-        self._factories |= {name for name, each in declared.items() if _has_factory(each.default)}
-        self.has_factories = bool(self._factories)
+        records = filter(types.is_record, kinds)
+        defaults = [field.default for each in records for field in types.fields_of(each).values()]
+        defaults += [types.default_of(each.default) for each in declared.values()]
+        self.has_factories = any(each.is_generated for each in defaults)
         has_defaults = any(each.default is not each.empty for each in self._parameters.values())
         self._has_validators = any(map(_has_validators, kinds))
         self.may_change = has_defaults or self._has_validators or any(map(types.is_record, kinds))
 
     # -- before the function starts --------------------------------------------------------------
 
-    def fix(self, payload: bytes, saved: SavedArguments | None, *, is_valid: bool) -> Fixed:
-        """Binds a payload together with what the job has `saved`. Raises PayloadInvalid."""
-        whole = self._whole_parameter(payload) if saved is None else saved.whole
-        arguments = _by_name(payload, whole)
-        kept = [each for each in (saved.changes if saved else ()) if apply_change(arguments, each)]
-        type_names = saved.type_names if saved else []
-        if is_valid and not (saved and saved.is_complete):
-            bound = self._as_json(self._signature.bind(payload))
-            for each in kept:
-                apply_change(bound.json, each._replace(is_default=False))
-            replaced = {*_inside(kept, bound.type_names)}
-            others = [each for each in bound.type_names if each not in replaced]
-            bound = _Bound(bound.json, _inside(kept, type_names) + others)
+    def fix(self, payload: bytes, past: Past, *, is_valid: bool) -> Fixed:
+        """Binds a payload together with what the job has saved. Raises PayloadInvalid."""
+        saved = past.saved or SavedArguments()
+        whole = saved.whole if past.saved and past.is_resumed else self._whole_parameter(payload)
+        values = self._with_defaults(self._signature.bind(payload)) if is_valid else {}
+        arguments = self._sent(payload, whole, values)
+        is_complete = saved.is_complete and past.is_resumed
+        kept = _without_sent_values(saved, _by_name(payload, whole), arguments, is_complete)
+        defaults = self._defaults(values)
+        if not past.is_resumed:
+            kept = _lasting(kept, defaults, is_durable=past.is_durable)
+        kept = [each for each in kept if apply_change(arguments, each)]
+        self._warn_of_changed_constants(kept, defaults, values)
+        if is_valid and not is_complete:
+            if self._has_validators and any(each.path[1:] for each in kept):
+                values = self._bound_with(kept, payload, whole, values)
+            bound = _overwritten(self._as_json(values), kept, saved.type_names)
         else:
-            bound = self._as_json(self._bind_fixed(Fixed(payload, arguments, None, type_names)))
+            values = self._bind_fixed(Fixed(payload, arguments, None, saved.type_names))
+            defaults = self._defaults(values)
+            bound = self._as_json(values)
         fixed = self._with_changes(Fixed(payload, arguments), bound, kept, whole)
-        return replace(fixed, unsaved=None) if fixed.unsaved == saved else fixed
+        if fixed.unsaved is None and saved.changes:  # A replay must not find the old record.
+            fixed.unsaved = SavedArguments(whole=whole)
+        if fixed.unsaved == past.saved:
+            fixed.unsaved = None
+        if fixed.unsaved is not None:
+            fixed.urgent = _urgent(fixed.unsaved, past, defaults)
+        return fixed
+
+    def _sent(self, payload: bytes, whole: str, values: dict[str, Any]) -> dict[str, Any]:
+        """Returns the JSON of the payload's arguments, with the keys that saved arguments use."""
+        arguments = _by_name(payload, whole)
+        for name in arguments.keys() & self._parameters.keys():
+            if types.has_record(kind := self._kind(name)):
+                value = values.get(name, msgspec.UNSET)
+                arguments[name] = with_saved_keys(kind, arguments[name], value)
+        return arguments
+
+    def _defaults(self, values: dict[str, Any]) -> Defaults:
+        defaults: Defaults = {}
+        for name, parameter in self._parameters.items():
+            defaults[name,] = types.default_of(parameter.default)
+            with suppress(RecursionError):  # A field that has no JSON may lead into a cycle.
+                defaults.update(defaults_in(values.get(name), (name,)))
+        return defaults
+
+    def _bound_with(
+        self, kept: list[Change], payload: bytes, whole: str, values: dict[str, Any]
+    ) -> dict[str, Any]:
+        """Binds the payload as if it had sent the saved defaults, because a validator may derive
+        other fields from them."""
+        sent = _by_name(payload, whole, _decode_exactly)
+        saved = {each.path: each.value for each in kept}
+        for name in sent.keys() & self._parameters.keys():
+            fill_in(self._kind(name), sent[name], values[name], saved, (name,))
+        text = with_argument_mark(msgspec.json.encode(sent), NAMED_ARGUMENTS)
+        with suppress(Exception):  # A validator may refuse a default that it has never seen.
+            return self._signature.bind(text)
+        return values
+
+    def _warn_of_changed_constants(
+        self, kept: list[Change], defaults: Defaults, values: dict[str, Any]
+    ) -> None:
+        """The message has neither the values nor the keys of dicts, which may be confidential."""
+        json_of = cache(lambda name: as_json(values.get(name)))
+        for path, value, is_default in kept:
+            constant = as_json(defaults.get(path, types.Default()).constant)
+            if not is_default or constant is msgspec.UNSET or _are_alike(constant, value):
+                continue
+            name = f"`{path[0]}`"
+            if path[1:]:
+                if not _are_alike(constant, part_at(json_of(path[0]), path[1:])):
+                    continue  # A validator computes the field.
+                name = f"the field `{path[-1]}` in {name}"
+            warn_once(
+                f"task {self._task_name}: a job continues with the default of {name} that it has "
+                "saved, which differs from the default in the code. To use the code's default and "
+                "save none, declare the task with save_defaults=False",
+                once_per=("saved default", self._task_name, name),
+            )
 
     def _with_changes(self, fixed: Fixed, bound: _Bound, kept: list[Change], whole: str) -> Fixed:
         new = [*changes_of(fixed.arguments, bound.json)]
@@ -139,23 +229,6 @@ class ArgumentFixer:
                 with suppress(RecursionError):  # A field that has no JSON may lead into a cycle.
                     found.type_names.extend([*undeclared_types(self._kind(name), value, (name,))])
         return found
-
-    def for_new_payload(self, payload: bytes, saved: SavedArguments) -> SavedArguments:
-        """Keeps only what cannot have been derived from the old payload: the defaults of
-        parameters, and those from factories."""
-        optional = {
-            name for name, each in self._parameters.items() if each.default is not each.empty
-        }
-        changes = [
-            each
-            for each in saved.changes
-            if each.is_default and each.path[-1] in (self._factories if each.path[1:] else optional)
-        ]
-        return SavedArguments(changes, self._whole_parameter(payload), type_names=saved.type_names)
-
-    def is_urgent(self, unsaved: SavedArguments) -> bool:
-        """Whether another attempt of the same code would get other arguments."""
-        return any(each.is_default and each.path[-1] in self._factories for each in unsaved.changes)
 
     def is_valid(self, payload: bytes) -> bool:
         with suppress(Exception):  # A user's validator may raise anything.
@@ -183,14 +256,14 @@ class ArgumentFixer:
 
     def bind(self, payload: bytes) -> dict[str, Any]:
         """Takes the place of `Signature.bind`."""
-        get_context = CURRENT.get(None) if self.may_be_durable else None
+        get_context = CURRENT.get(None) if not self._is_batch else None
         if payload[:1] == FIXED:
             fixed = decoders.decode_msgpack(payload[1:], type=_Encoded).decoded()
             if get_context is not None:
                 get_context()._unsaved_arguments = lambda: fixed.unsaved
             return self._bind_fixed(fixed)
         bound = self._signature.bind(payload)
-        if get_context is not None and self.may_change:
+        if get_context is not None and self.may_be_durable and self.may_change:
             # Most such jobs run no step, so the work is left to the first one where possible.
             bound_json = self._as_json(bound) if self._has_validators else None
             get_context()._unsaved_arguments = partial(self._unsaved, payload, bound_json)
@@ -198,14 +271,16 @@ class ArgumentFixer:
 
     def _unsaved(self, payload: bytes, bound_json: _Bound | None) -> SavedArguments | None:
         """The function may have modified its arguments by now, so they are bound again."""
+        values: dict[str, Any] = {}
         if bound_json is None:
             try:
-                bound_json = self._as_json(self._signature.bind(payload))
+                values = self._signature.bind(payload)
+                bound_json = self._as_json(values)
             except PayloadInvalid:  # A time in the future has passed meanwhile.
                 return None
         whole = self._whole_parameter(payload)
         return self._with_changes(
-            Fixed(payload, _by_name(payload, whole)), bound_json, [], whole
+            Fixed(payload, self._sent(payload, whole, values)), bound_json, [], whole
         ).unsaved
 
     def _bind_fixed(self, fixed: Fixed) -> dict[str, Any]:
@@ -265,14 +340,73 @@ def encode_fixed(fixed: Fixed) -> bytes:
     return text
 
 
-def _by_name(payload: bytes, whole: str) -> dict[str, Any]:
+def _by_name(
+    payload: bytes, whole: str, decode: Callable[[bytes], Any] = msgspec.json.decode
+) -> dict[str, Any]:
     """Returns the JSON of the arguments. Binding decides whether null selects a default."""
     if payload in (b"", NO_PAYLOAD) or (payload == EXPLICIT_NULL and not whole):
         return {}
-    value = msgspec.json.decode(payload)
+    value = decode(payload)
     if whole and not payload.startswith(NAMED_ARGUMENTS):
         return {} if value is None else {whole: value}
     return value if isinstance(value, dict) else {}
+
+
+def _without_sent_values(
+    saved: SavedArguments, as_sent: dict[str, Any], arguments: dict[str, Any], is_complete: bool
+) -> list[Change]:
+    """Release 0.5.0 has saved a field as a default if the payload spelled it differently. Reduces
+    such a change to what binding has added and, if the record `is_complete`, changed."""
+    changes: list[Change] = []
+    for each in saved.changes:
+        if each.is_default and part_at(as_sent, each.path) is msgspec.UNSET:
+            parts = changes_of(part_at(arguments, each.path), each.value, each.path)
+            changes += [part for part in parts if part.is_default or is_complete]
+        else:
+            changes.append(each)
+    return changes
+
+
+def _lasting(changes: list[Change], defaults: Defaults, *, is_durable: bool) -> list[Change]:
+    """Returns the changes that outlast a new payload: what factories have made and, for a durable
+    function, the defaults of parameters."""
+    paths = {path for path, default in defaults.items() if default.is_generated}
+    if is_durable:
+        paths |= {path for path, default in defaults.items() if default.exists and not path[1:]}
+    return [each for each in changes if each.is_default and each.path in paths]
+
+
+def _urgent(unsaved: SavedArguments, past: Past, defaults: Defaults) -> SavedArguments | None:
+    """Returns the record without which another attempt of this code would get other arguments."""
+    generated = _lasting(unsaved.changes, defaults, is_durable=False)
+    if not generated:
+        return None
+    if past.is_durable:
+        return unsaved
+    if past.saved is not None and generated == past.saved.changes:
+        return None
+    if generated == unsaved.changes:
+        return unsaved  # A first step then has nothing to add.
+    type_names = _inside(generated, unsaved.type_names)
+    return SavedArguments(generated, unsaved.whole, type_names=type_names)
+
+
+def _overwritten(bound: _Bound, kept: list[Change], type_names: list[TypeName]) -> _Bound:
+    """Puts saved changes, with their types, into freshly bound arguments."""
+    for each in kept:
+        apply_change(bound.json, each._replace(is_default=False))
+    replaced = {*_inside(kept, bound.type_names)}
+    others = [each for each in bound.type_names if each not in replaced]
+    return _Bound(bound.json, _inside(kept, type_names) + others)
+
+
+def _are_alike(first: Any, second: Any) -> bool:
+    """Compares JSON without the order of arrays, because each process orders a set differently."""
+    if isinstance(first, list) and isinstance(second, list) and len(first) == len(second):
+        return all(map(_are_alike, sorted(first, key=repr), sorted(second, key=repr)))
+    if isinstance(first, dict) and isinstance(second, dict) and first.keys() == second.keys():
+        return all(_are_alike(first[key], second[key]) for key in first)
+    return bool(first == second)
 
 
 def _inside(changes: list[Change], type_names: list[TypeName]) -> list[TypeName]:
@@ -309,14 +443,12 @@ def _savable(
 
 def _nested_types(kinds: list[Any]) -> Iterator[Any]:
     """Yields these annotations and their parts at any depth, also those of pydantic's models."""
-    seen: list[Any] = []
+    seen = types.Seen()
     while kinds:
-        for part in types.contents_of(kinds.pop()):
-            if part not in seen:
-                seen.append(part)
-                yield part
-                if is_pydantic_model(part):
-                    kinds += [field.rebuild_annotation() for field in part.model_fields.values()]
+        for part in filter(seen.add, types.contents_of(kinds.pop())):
+            yield part
+            if is_pydantic_model(part):
+                kinds += [field.kind_with_rules for field in types.fields_of(part).values()]
 
 
 def _has_validators(kind: Any) -> bool:
@@ -334,28 +466,5 @@ def _json_keys(kind: Any) -> set[str] | None:
     members = [each for each in types.members_of(kind) if each is not type(None)]
     if not all(types.is_record(each) or types.is_typed_dict(each) for each in members):
         return None
-    return {field.key for each in members for field in types.fields_of(each).values()}
-
-
-def _fields_with_factories(kind: Any) -> Iterator[str]:
-    """Yields the JSON keys of a record's fields whose default may differ each time."""
-    cls = types.origin_of(kind)
-    if not inspect.isclass(cls) or not types.is_record(cls):
-        return
-    if is_pydantic_model(cls):
-        fields = {each.serialization_alias or name: each for name, each in cls.model_fields.items()}  # type: ignore[attr-defined]
-    elif dataclasses.is_dataclass(cls):
-        fields = {each.name: each for each in dataclasses.fields(cls)}
-    elif issubclass(cls, msgspec.Struct):
-        fields = {each.encode_name: each for each in msgspec.structs.fields(cls)}
-    else:
-        fields = {each.name: each for each in cls.__attrs_attrs__}  # type: ignore[attr-defined]
-    for key, field in fields.items():
-        if _has_factory(field) or _has_factory(field.default):
-            yield key
-
-
-def _has_factory(field: Any) -> bool:
-    """Whether the description of a field, from any library, has a factory that is not trivial."""
-    factory = getattr(field, "default_factory", None) or getattr(field, "factory", None)
-    return callable(factory) and factory not in EMPTY_CONTAINERS
+    fields = [field for each in members for field in types.fields_of(each).values()]
+    return {key for field in fields for key in (field.key, *field.alias_keys)}

@@ -16,7 +16,7 @@ from ...clients.values import type_structure as types
 from ...clients.values.markers import has_pydantic_rules, name_of, needs_pydantic
 from ...wire.contracts import CLASS_KEYWORD, ORDER_KEYWORD
 from ...wire.fork_safety import late_import
-from .sender_shapes import numbered_names, types_in
+from .sender_shapes import numbered_names
 
 Schema = dict[str, Any]
 
@@ -37,7 +37,7 @@ def schema_of(kind: Any) -> Schema:
     """Returns a self-contained schema. A type that neither library describes allows any value."""
     normaliser = _Normaliser()
     schema: Schema = normaliser.normalise(_generate(kind, ()), {})
-    if orders := sorted(filter(None, map(numbered_names, types_in([kind])))):
+    if orders := sorted(filter(None, map(numbered_names, types.types_in([kind])))):
         schema[ORDER_KEYWORD] = orders
     return schema | {"$defs": normaliser.definitions} if normaliser.definitions else schema
 

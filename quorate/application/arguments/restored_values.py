@@ -30,7 +30,7 @@ TIMELESS = {
     "PastDatetime": datetime,
 }
 
-Path = tuple[str | int, ...]
+Path = types.JsonPath
 TypeName = tuple[Path, str]  # The type of a part, by its name in `INPUT_TYPES`, or DICT.
 DICT = "dict"  # Unlike a record, a saved dict gets no new keys from later code.
 
@@ -108,9 +108,10 @@ def _add_generated_fields(value: Any, dumped: Any) -> None:
         for key in value.keys() & dumped.keys():
             _add_generated_fields(value[key], dumped[key])
     elif is_pydantic_model(type(value)) and isinstance(dumped, dict):
-        for name, field in type(value).model_fields.items():
-            key, part = field.serialization_alias or name, getattr(value, name, None)
-            is_generated = field.default_factory is not None and name not in value.model_fields_set
+        for name, field in types.pydantic_fields_of(type(value)).items():
+            key = field.saved_key
+            part = getattr(value, name, None)
+            is_generated = field.default.factory is not None and name not in value.model_fields_set
             if is_generated and (true_json := as_json(part)) is not UNSET:
                 dumped[key] = true_json
             else:
@@ -208,10 +209,35 @@ def _parts(kind: Any, value: Any) -> Iterator[tuple[str | int, Any, Any]]:
             yield str(key) if type(value) is dict else key, types.item_type(kind, key), part
     elif types.is_record(type(value)):
         cls: Any = type(value)
-        model_fields = getattr(cls, "model_fields", {})
-        for name, key, field_kind in types.fields_of(cls).values():
-            alias = getattr(model_fields.get(name), "serialization_alias", None)
-            yield alias or key, field_kind, getattr(value, name, None)
+        for field in types.fields_of(cls).values():
+            yield field.saved_key, field.kind, getattr(value, field.name, None)
+
+
+def defaults_in(value: Any, path: Path) -> Iterator[tuple[Path, types.Default]]:
+    """Yields the declared default of each field of each record in a value that has a JSON form."""
+    cls: Any = type(value)
+    if types.is_root_model(cls):
+        yield from defaults_in(value.root, path)
+    elif types.is_record(cls):
+        for field in types.fields_of(cls).values():
+            if not _is_supplied_by_validator(value, field):
+                yield (*path, field.saved_key), field.default
+            yield from defaults_in(getattr(value, field.name, None), (*path, field.saved_key))
+    elif isinstance(value, dict):
+        for key, part in value.items():
+            json_key = key if type(key) is str else str(as_json(key))
+            yield from defaults_in(part, (*path, json_key))
+    elif isinstance(value, list | tuple | set | frozenset):
+        for index, part in enumerate(value):
+            yield from defaults_in(part, (*path, index))
+
+
+def _is_supplied_by_validator(value: Any, field: types.Field) -> bool:
+    """A validator that sees the whole input may take the field from another key."""
+    if not (is_pydantic_model(type(value)) and field.name in value.model_fields_set):
+        return False
+    validators = value.__pydantic_decorators__.model_validators.values()
+    return any(each.info.mode != "after" for each in validators)
 
 
 def _has_name(kind: Any, name: str | None) -> bool:
@@ -274,16 +300,16 @@ def _unvalidated(kind: Any, wanted: Any) -> Any:
 
 def _fields(kind: Any, wanted: dict[str, Any]) -> Iterator[tuple[str, Any, Any]]:
     """Yields the name, the annotation and the JSON of each field of a record that `wanted` has."""
-    model_fields = getattr(types.origin_of(kind), "model_fields", {})
-    for name, key, field_kind in types.fields_of(kind).values():
-        alias = getattr(model_fields.get(name), "serialization_alias", None)
-        if (part := wanted.get(alias or key, UNSET)) is not UNSET:
-            yield name, field_kind, part
+    for field in types.fields_of(kind).values():
+        if field.saved_key in wanted:
+            yield field.name, field.kind, wanted[field.saved_key]
 
 
 def _record(cls: Any, values: dict[str, Any]) -> Any:
     if is_pydantic_model(cls):
-        required = {name for name, field in cls.model_fields.items() if field.is_required()}
+        required = {
+            name for name, field in types.fields_of(cls).items() if not field.default.exists
+        }
         if missing := required - values.keys():
             raise PayloadInvalid(f"the field `{min(missing)}` is missing")
         return cls.model_construct(**values)

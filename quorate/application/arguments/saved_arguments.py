@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple
 
 import msgspec
 
@@ -14,16 +13,7 @@ from ...wire.durable_values import ADDED, ARGUMENTS
 from ..durable.recorded_cancels_and_timeouts import SavedInterruption, interruption_of
 from ..durable.step_journal import has_new_payload
 from ..durable.step_store_interface import Store
-from .fixed_arguments import ArgumentFixer, SavedArguments, encode_fixed
-
-
-class Past(NamedTuple):
-    """What earlier attempts of a job have left."""
-
-    saved: SavedArguments | None = None
-    is_durable: bool = False
-    has_new_payload: bool = False
-    is_cancelled: bool = False
+from .fixed_arguments import ArgumentFixer, Past, SavedArguments, encode_fixed
 
 
 def past_of(record: SavedInterruption | None, *, is_durable: bool, has_new_payload: bool) -> Past:
@@ -65,21 +55,22 @@ async def fixed_payload(
 ) -> bytes:
     """Returns what to start the job's executor with. `fit` adapts a payload to the code, or refuses
     it. A function that has begun is not refused for what its validators say today."""
+    if not fixer.is_enabled:
+        return fit(payload)
     is_valid = fixer.is_valid(payload)
-    if is_valid or not past.is_durable or past.has_new_payload:
+    if is_valid or not past.is_resumed:
         payload = fit(payload)
         if not (is_valid and (fixer.may_change or past.saved)):
             return payload
     try:
-        saved = past.saved
-        if saved is not None and past.has_new_payload:
-            saved = fixer.for_new_payload(payload, saved)
-        fixed = fixer.fix(payload, saved, is_valid=is_valid)
+        fixed = fixer.fix(payload, past, is_valid=is_valid)
     except (PayloadInvalid, msgspec.DecodeError):
         return fit(payload)  # The executor reports the error.
     # The cluster ends a cancelled job that saves work before it has declared its clean-up.
-    if fixed.unsaved is not None and fixer.is_urgent(fixed.unsaved) and not past.is_cancelled:
-        record = SavedInterruption(ADDED, ARGUMENTS, source=fixed.unsaved)
-        if not (await store().send_move(record.as_move())).code:
+    is_urgent = fixed.urgent is not None and not past.is_cancelled
+    if is_urgent and (past.is_durable or await store().keeps_job_notes()):
+        record = SavedInterruption(ADDED, ARGUMENTS, source=fixed.urgent)
+        answer = await store().send_move(record.as_move())
+        if not answer.code and fixed.urgent == fixed.unsaved:
             fixed.unsaved = None
     return encode_fixed(fixed)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import typing
 from base64 import urlsafe_b64encode
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import lru_cache
@@ -58,18 +58,6 @@ def class_digest(kind: Any) -> str:
     return name_digest(markers.name_of(kind))
 
 
-def types_in(kinds: Iterable[Any]) -> list[Any]:
-    """Returns the members of these annotations, and their parts at any depth."""
-    seen: list[Any] = []
-    pending = [*kinds]
-    while pending:
-        for member in types.members_of(pending.pop()):
-            if member not in seen:
-                seen.append(member)
-                pending += types.parts_of(member)
-    return seen
-
-
 def numbered_names(kind: Any) -> list[str]:
     """Returns the members of a class in order, if JSON has only their numbers or positions."""
     origin = types.origin_of(kind)
@@ -81,12 +69,6 @@ def numbered_names(kind: Any) -> list[str]:
     is_named_tuple = issubclass(origin, tuple) and hasattr(origin, "_fields")
     is_array = getattr(getattr(origin, "__struct_config__", None), "array_like", False)
     return [*types.fields_of(kind)] if is_named_tuple or is_array else []
-
-
-def aliases_of(model_field: Any) -> Iterator[str]:
-    for alias in getattr(model_field.validation_alias, "choices", [model_field.validation_alias]):
-        if alias is not None:
-            yield alias if isinstance(alias, str) else alias.path[0]
 
 
 # -- writing ---------------------------------------------------------------------------------------
@@ -151,10 +133,10 @@ def _describe(kind: Any) -> tuple[str, dict[str, Any]]:
 def _kept_fields(kind: Any) -> dict[str, Any]:
     parts = {name_digest(each.key): each.kind for each in types.fields_of(kind).values()}
     origin = types.origin_of(kind)
-    for name, model_field in getattr(origin, "__pydantic_fields__", {}).items():
-        for digest in map(name_digest, (name, *aliases_of(model_field))):
+    for each in types.pydantic_fields_of(origin).values():
+        for digest in map(name_digest, (each.name, *each.alias_keys)):
             if digest not in parts:
-                parts[ALIAS + digest] = model_field.annotation
+                parts[ALIAS + digest] = each.kind
     if tag_field := getattr(getattr(origin, "__struct_config__", None), "tag_field", None):
         parts[name_digest(tag_field)] = Any
     config = getattr(origin, "model_config", getattr(origin, "__pydantic_config__", None))

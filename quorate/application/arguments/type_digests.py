@@ -9,7 +9,6 @@ digests. So a new member, value or optional field only adds digests, and other c
 
 from __future__ import annotations
 
-import dataclasses
 import enum
 import inspect
 import re
@@ -20,10 +19,8 @@ from hashlib import blake2b
 from itertools import islice
 from typing import Annotated, Any, Literal
 
-import msgspec
-
-from ...clients.custom_codecs import ungrouped
-from ...clients.values.type_structure import alias_targets, fields_of
+from ...clients.custom_codecs import is_pydantic_model, ungrouped
+from ...clients.values.type_structure import alias_targets, fields_of, is_record
 
 DIGESTS_MAX = 200  # A larger type gets a single digest, so every change of it counts as narrowing.
 FACTS_MAX = 20_000  # Classes that refer to one another can be reached on very many paths.
@@ -80,8 +77,8 @@ def _text(value: object) -> str:
 
 
 def _required_fields(kind: type) -> list[str]:
-    if (model_fields := getattr(kind, "model_fields", None)) is not None:  # pydantic
-        return [name for name, each in model_fields.items() if each.is_required()]
+    if is_pydantic_model(kind):
+        return [name for name, field in fields_of(kind).items() if not field.default.exists]
     if issubclass(kind, dict):
         return sorted(getattr(kind, "__required_keys__", ()))
     try:
@@ -92,9 +89,6 @@ def _required_fields(kind: type) -> list[str]:
 
 
 def _fields(kind: type) -> Mapping[str, Any]:
-    if (model_fields := getattr(kind, "model_fields", None)) is not None:  # pydantic
-        return {name: each.rebuild_annotation() for name, each in model_fields.items()}
-    is_record = issubclass(kind, msgspec.Struct | tuple | dict) or hasattr(kind, "__attrs_attrs__")
-    if not (is_record or dataclasses.is_dataclass(kind)):
+    if not (is_record(kind) or issubclass(kind, tuple | dict)):
         return {}
-    return {field.name: field.kind for field in fields_of(kind).values()}
+    return {name: field.kind_with_rules for name, field in fields_of(kind).items()}

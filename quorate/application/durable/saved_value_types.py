@@ -31,7 +31,6 @@ from ..arguments.sender_shapes import (
     numbered_names,
     parameter_shapes,
     shapes_text,
-    types_in,
 )
 from . import step_names as names
 from .recorded_cancels_and_timeouts import SavedInterruption
@@ -59,7 +58,7 @@ def contract_of_type(codec: Codec) -> Contract | None:
     """Returns None for a type without fields, keys or numbered members."""
     with suppress(NameError):  # A class has annotations that cannot be resolved.
         shapes = shapes_text({VALUE: codec.kind})
-        parts = types_in([codec.kind]) if shapes else []
+        parts = types.types_in([codec.kind]) if shapes else []
         if any(
             types.is_record(each) or types.is_mapping(each) or numbered_names(each)
             for each in parts

@@ -169,7 +169,7 @@ def _fields_of(record: object) -> Mapping[str, Any]:
 def _fields(value: Any) -> Mapping[Any, Any]:
     if isinstance(value, Mapping):
         return dict(value.items())
-    fields = {key: getattr(value, name, UNSET) for name, key, _ in _fields_of(value).values()}
+    fields = {each.key: getattr(value, each.name, UNSET) for each in _fields_of(value).values()}
     return {key: part for key, part in fields.items() if part is not UNSET}
 
 

@@ -15,6 +15,7 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import partial
 from importlib.util import find_spec
+from itertools import chain
 from pathlib import Path
 from types import NoneType, UnionType
 from typing import Any
@@ -465,14 +466,10 @@ def _as_written(kind: Any, member: Any) -> Any:
     return member
 
 
-def has_choice(kind: Any, seen: tuple[Any, ...] = ()) -> bool:
+def has_choice(kind: Any) -> bool:
     """Returns whether the annotation has a union at any depth whose members may need a marker."""
-    parts = (part for member in types.members_of(kind) for part in types.parts_of(member))
-    return kind not in seen and (
-        len(records_in(kind)) > 1
-        or bool(text_members(kind))
-        or any(has_choice(part, (*seen, kind)) for part in parts)
-    )
+    parts = (part for member in types.types_in([kind]) for part in types.parts_of(member))
+    return any(len(records_in(each)) > 1 or text_members(each) for each in chain([kind], parts))
 
 
 def is_ambiguous(kind: Any, raw: bytes) -> bool:
@@ -568,9 +565,9 @@ class Writer(msgspec.Struct, frozen=True):
         if record is None:
             return raw
         fields = split_object(raw)
-        for name, key, field_kind in types.fields_of(record).values():
-            if key in fields:
-                fields[key] = self.mark(getattr(value, name), field_kind, fields[key])
+        for name, field in types.fields_of(record).items():
+            if (key := field.key) in fields:
+                fields[key] = self.mark(getattr(value, name), field.kind, fields[key])
         complete = _join(fields)
         if self.keeps_unset and is_pydantic_model(record):
             self._mark_unset(value, record, fields)
@@ -598,10 +595,10 @@ class Writer(msgspec.Struct, frozen=True):
                 fields[UNSET_FIELDS] = Raw(_join([field.name for field in unset]))
             return
         # The receiver fills in omitted defaults. A Literal stays, because it may be a union's tag.
-        for name, key, kind in unset:
-            is_default = getattr(value, name) == model.model_fields[name].default
-            if is_default and typing.get_origin(kind) is not typing.Literal:
-                fields.pop(key, None)
+        for field in unset:
+            is_default = getattr(value, field.name) == field.default.value
+            if is_default and typing.get_origin(field.kind) is not typing.Literal:
+                fields.pop(field.key, None)
 
 
 def _mark_scalar(value: Any, kind: Any, raw: bytes) -> bytes:

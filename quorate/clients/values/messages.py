@@ -107,7 +107,11 @@ def _problems(kind: Any, value: Any, text: bytes, in_record: bool = False) -> It
             yield problem
         if types.is_record(cls):
             declared = types.fields_of(member if types.is_record(member) else cls).values()
-            parts = [(k, getattr(value, n), fields[key]) for n, key, k in declared if key in fields]
+            parts = [
+                (each.kind, getattr(value, each.name), fields[each.key])
+                for each in declared
+                if each.key in fields
+            ]
         elif isinstance(value, Mapping):
             raws = [fields[k] for k in value] if value.keys() <= fields.keys() else fields.values()
             pairs = zip(value, raws, strict=False)

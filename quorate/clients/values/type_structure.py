@@ -1,16 +1,22 @@
-"""Takes annotations apart. A *record* is a dataclass, attrs class, Struct or pydantic model."""
+"""Takes annotations apart. A *record* is a dataclass, attrs class, Struct or pydantic model.
+
+This is the one module that reads how those libraries describe their fields: see `Field`.
+"""
 
 from __future__ import annotations
 
 import dataclasses
+import inspect
 import typing
 from collections import abc
+from contextlib import suppress
 from functools import lru_cache
 from types import UnionType
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 
+from ...utils.lazy_annotations import header_of
 from ..custom_codecs import cached, is_pydantic_field, is_pydantic_model
 
 # Maps the annotations of JSON arrays to the class that the receiver gets.
@@ -21,12 +27,72 @@ ARRAYS: dict[Any, type] = {
     frozenset: frozenset,
 }
 MAPPINGS = (dict, abc.Mapping, abc.MutableMapping)
+EMPTY_FACTORIES = (list, dict, set, frozenset, tuple)
+NO_DEFAULT: Any = dataclasses.MISSING
+
+JsonPath = tuple[str | int, ...]
 
 
-class Field(NamedTuple):
+class Default(msgspec.Struct, frozen=True):
+    """The default of a field or parameter: a constant `value`, a `factory`, or neither.
+
+    It `is_wrapped` if Python sees another object as the default, such as pydantic's `Field` in a
+    dataclass, or the `Factory` of attrs.
+    """
+
+    value: Any = NO_DEFAULT
+    factory: Any = None
+    is_wrapped: bool = False
+
+    @property
+    def exists(self) -> bool:
+        return self.value is not NO_DEFAULT or self.factory is not None
+
+    @property
+    def is_generated(self) -> bool:
+        """Whether the default may be another value each time."""
+        return self.factory is not None and self.factory not in EMPTY_FACTORIES
+
+    @property
+    def constant(self) -> Any:
+        """The value that the default always has, or NO_DEFAULT."""
+        return self.factory() if self.factory in EMPTY_FACTORIES else self.value
+
+
+class Field(msgspec.Struct, frozen=True):
+    """A field of a record, TypedDict or named tuple.
+
+    Attributes:
+        name: Its name in Python.
+        key: Its name in the JSON that the SDK sends.
+        saved_key: Its name in saved arguments, which have pydantic's serialization alias.
+        kind: Its annotation.
+        default: Its default, if it belongs to a record.
+        aliases: The keys and paths at which pydantic looks for it, in order of precedence.
+        rules: The constraints and validators that pydantic has taken out of `kind`.
+    """
+
     name: str
-    key: str  # The field's name in JSON.
+    key: str
+    saved_key: str
     kind: Any
+    default: Default = Default()
+    aliases: tuple[str | JsonPath, ...] = ()
+    rules: tuple[Any, ...] = ()
+
+    @property
+    def kind_with_rules(self) -> Any:
+        return annotated(self.kind, self.rules)
+
+    @property
+    def spellings(self) -> tuple[str | JsonPath, ...]:
+        """Where a payload may have the field, in order of precedence."""
+        return (*self.aliases, self.key, self.name) if self.aliases else (self.key,)
+
+    @property
+    def alias_keys(self) -> list[str]:
+        """The keys of an object that the aliases read."""
+        return [each if isinstance(each, str) else str(each[0]) for each in self.aliases]
 
 
 def origin_of(kind: Any) -> Any:
@@ -79,28 +145,98 @@ def fields_of(kind: Any) -> dict[str, Field]:
     """Returns the fields of a record, TypedDict or named tuple by name."""
     cls = origin_of(kind)
     if is_pydantic_model(cls):
-        by_alias = cls.model_config.get("serialize_by_alias")
-        return {
-            name: Field(name, (by_alias and field.serialization_alias) or name, field.annotation)
-            for name, field in cls.model_fields.items()
-        }
+        return pydantic_fields_of(cls)
     try:
         hints = typing.get_type_hints(cls, include_extras=True)
     except (NameError, TypeError):
         hints = {}
     if dataclasses.is_dataclass(cls):
-        defaults = {field.name: field.default for field in dataclasses.fields(cls)}
-        names = [*defaults]
-        hints = {name: with_constraints_of(defaults[name], hints.get(name, Any)) for name in names}
+        declared = {field.name: field.default for field in dataclasses.fields(cls)}
+        names = [*declared]
+        hints = {name: with_constraints_of(declared[name], hints.get(name, Any)) for name in names}
     elif hasattr(cls, "__attrs_attrs__"):
         names = [field.name for field in cls.__attrs_attrs__]
     else:
         names = list(getattr(cls, "__struct_fields__", getattr(cls, "_fields", hints)))
     bound = dict(zip(getattr(cls, "__parameters__", ()), typing.get_args(kind), strict=False))
+    keys = getattr(cls, "__struct_encode_fields__", names)
+    defaults = _defaults_of(cls)
+    aliases = {name: field.aliases for name, field in pydantic_fields_of(cls).items()}
     return {
-        name: Field(name, key, _substitute(_without_qualifier(hints.get(name, Any)), bound))
-        for name, key in zip(names, getattr(cls, "__struct_encode_fields__", names), strict=True)
+        name: Field(
+            name=name,
+            key=key,
+            saved_key=key,
+            kind=_substitute(_without_qualifier(hints.get(name, Any)), bound),
+            default=defaults.get(name, Default()),
+            aliases=aliases.get(name, ()),
+        )
+        for name, key in zip(names, keys, strict=True)
     }
+
+
+@cached
+def pydantic_fields_of(cls: Any) -> dict[str, Field]:
+    """Returns the fields as pydantic reads them. Only its models and dataclasses have any."""
+    by_alias = is_pydantic_model(cls) and cls.model_config.get("serialize_by_alias")
+    fields = {}
+    for name, info in getattr(cls, "__pydantic_fields__", {}).items():
+        saved_key = info.serialization_alias or name
+        fields[name] = Field(
+            name=name,
+            key=saved_key if by_alias else name,
+            saved_key=saved_key,
+            kind=info.annotation,
+            default=_pydantic_default(info, is_wrapped=False),
+            aliases=_aliases(info.validation_alias),
+            rules=tuple(info.metadata),
+        )
+    return fields
+
+
+def _aliases(alias: Any) -> tuple[str | JsonPath, ...]:
+    if alias is None:
+        return ()
+    choices = getattr(alias, "choices", [alias])
+    return tuple(each if isinstance(each, str) else tuple(each.path) for each in choices)
+
+
+def _pydantic_default(info: Any, *, is_wrapped: bool) -> Default:
+    if info.is_required() or info.default_factory is not None:
+        return Default(factory=info.default_factory, is_wrapped=is_wrapped)
+    return Default(info.default, is_wrapped=is_wrapped)
+
+
+def default_of(declared: Any, factory: Any = None) -> Default:
+    """Describes what stands after the `=` of a field or parameter."""
+    if is_pydantic_field(declared):
+        return _pydantic_default(declared, is_wrapped=True)
+    if callable(factory):
+        return Default(factory=factory)
+    if declared is msgspec.NODEFAULT or declared is inspect.Parameter.empty:
+        return Default()
+    return Default(declared)
+
+
+def _defaults_of(cls: Any) -> dict[str, Default]:
+    fields: abc.Sequence[Any] = ()
+    if dataclasses.is_dataclass(cls):
+        fields = dataclasses.fields(cls)
+    elif hasattr(cls, "__attrs_attrs__"):
+        return _attrs_defaults(cls)
+    elif hasattr(cls, "__struct_fields__"):
+        with suppress(NameError, TypeError):  # An annotation cannot be resolved.
+            fields = msgspec.structs.fields(cls)
+    return {each.name: default_of(each.default, each.default_factory) for each in fields}
+
+
+def _attrs_defaults(cls: Any) -> dict[str, Default]:
+    parameters = header_of(cls).parameters
+    defaults = {name: default_of(each.default) for name, each in parameters.items()}
+    for field in cls.__attrs_attrs__:
+        if callable(factory := getattr(field.default, "factory", None)):
+            defaults[field.name] = Default(factory=factory, is_wrapped=True)
+    return defaults
 
 
 def _without_qualifier(kind: Any) -> Any:
@@ -164,12 +300,9 @@ def member_for(kind: Any, value: Any) -> Any:
 
 
 @cached
-def has_record(kind: Any, seen: tuple[Any, ...] = ()) -> bool:
+def has_record(kind: Any) -> bool:
     """Returns whether the annotation names a record at any depth."""
-    return kind not in seen and any(
-        is_record(member) or any(has_record(part, (*seen, kind)) for part in parts_of(member))
-        for member in members_of(kind)
-    )
+    return any(map(is_record, types_in([kind])))
 
 
 def parts_of(kind: Any) -> list[Any]:
@@ -181,14 +314,44 @@ def parts_of(kind: Any) -> list[Any]:
     return []
 
 
+class Seen:
+    """The annotations that a search has reached. Not all of them can be hashed."""
+
+    def __init__(self) -> None:
+        self._hashable: set[Any] = set()
+        self._others: list[Any] = []
+
+    def add(self, kind: Any) -> bool:
+        """Returns whether the annotation is new."""
+        try:
+            is_new = kind not in self._hashable
+            self._hashable.add(kind)
+        except TypeError:
+            is_new = kind not in self._others
+            if is_new:
+                self._others.append(kind)
+        return is_new
+
+
+def types_in(kinds: abc.Iterable[Any]) -> abc.Iterator[Any]:
+    """Yields the members of these annotations, and their parts at any depth."""
+    seen = Seen()
+    pending = [*kinds]
+    while pending:
+        for member in filter(seen.add, members_of(pending.pop())):
+            yield member
+            pending += parts_of(member)
+
+
 @cached
 def contents_of(kind: Any) -> tuple[Any, ...]:
     """Returns every type and every metadata of `Annotated` in an annotation, at any depth. It does
     not look into pydantic models."""
     found: list[Any] = []
+    seen = Seen()
     pending = [kind]
     while pending:
-        if (part := pending.pop()) in found:
+        if not seen.add(part := pending.pop()):
             continue
         found.append(part)
         origin, arguments = typing.get_origin(part), typing.get_args(part)

@@ -91,8 +91,8 @@ class InputMarker:
         record = types.member_for(kind, value)
         if types.is_record(record) and types.is_record(type(value)) and not has_model:
             fields = markers.split_object(raw)
-            for name, key, _ in types.fields_of(record).values():
-                if key in fields:
+            for name, field in types.fields_of(record).items():
+                if (key := field.key) in fields:
                     fields[key] = part(getattr(value, name, None), record, name, fields[key])
             return Raw(json.encode(fields))
         return raw
