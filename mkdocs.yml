@@ -165,6 +165,7 @@ nav:
       - reference/settings.md
       - reference/functions.md
       - reference/after-commit.md
+      - reference/shutdown.md
       - reference/limits.md
       - reference/metrics.md
       - reference/errors.md

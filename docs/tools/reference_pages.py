@@ -301,7 +301,7 @@ CONTEXT_MEMBERS = {
     "hurry_checkpoint", "job_id", "last_checkpoint", "log", "logger", "max_retries", "name",
     "nominal_at", "origin", "progress", "queue", "run_date", "schedule_id", "send",
     "shutdown_requested", "step", "stop_at", "stop_reason", "traceparent", "used", "wait_cancelled",
-    "worker_id", "public_id",
+    "worker_id", "public_id", "is_cut_short",
 }  # fmt: skip
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping
 from contextvars import ContextVar
 from datetime import UTC, date, datetime
 from typing import TYPE_CHECKING, Any, Literal, Protocol, cast
@@ -20,6 +20,7 @@ from ..wire.compatibility import LAST_TIMEOUTS, LEFT_PROCESSES, Mode, plain_mode
 from ..wire.parsing.size_limits import PROGRESS_CHARS_MAX
 from ..wire.parsing.trace_ids import traceparent
 from .attempts.attempt_log_buffer import LOG_BYTES_MAX, BoundedLog, JobLogger
+from .attempts.seen_stop import COMPLETED_NOTICE, SeenStop
 from .durable.context_methods import DurableMethods
 from .durable.task_scope import TaskScope
 
@@ -117,10 +118,13 @@ class Context(DurableMethods):
         "_feeds_job",
         "_function",
         "_has_read_public_id",
+        "_is_after_return",
         "_log",
         "_logger",
         "_port",
         "_scope",
+        "_seen",
+        "_stop_reason",
         "_store",
         "_unsaved_arguments",
         "_waiters",
@@ -142,7 +146,6 @@ class Context(DurableMethods):
         "queue",
         "shields",
         "stop_at",
-        "stop_reason",
         "threads",
         "told_progress",
         "unawaited",
@@ -175,9 +178,9 @@ class Context(DurableMethods):
         self._port: Port = port or _NoPort()
         self._feeds_job = False  # Another job receives the result.
         self._cancelled = False
-        # Why `cancelled` is true: "timeout", "cancelled", "shutdown" (the job is handed back),
-        # "lost" (another worker has it by now) or "waiting" (it resumes when its wait is over).
-        self.stop_reason: StopReason | None = None
+        self._stop_reason: StopReason | None = None
+        self._seen: SeenStop | None = None
+        self._is_after_return = False  # What hooks read from now on cannot cut the work short.
         # The job was cancelled, but its function keeps the attempt to run its clean-up steps.
         self.is_cleaning_up = False
         self._has_read_public_id = False  # Later steps may use it as their idempotency key.
@@ -303,8 +306,61 @@ class Context(DurableMethods):
 
     @property
     def cancelled(self) -> bool:
-        """True once the job has to stop, because it was cancelled, timed out or handed back."""
-        return self._cancelled
+        """True once the job has to stop, because it was cancelled, timed out or handed back.
+
+        In a long loop, save a `checkpoint` after each item, and return once this is true. If the
+        worker is shutting down, the job then goes back to its queue without using a retry.
+        """
+        if not self._cancelled:
+            return False
+        self._see_stop()
+        return True
+
+    @property
+    def stop_reason(self) -> StopReason | None:
+        """Why `cancelled` is true: "timeout", "cancelled", "shutdown" (the job is handed back),
+        "lost" (another worker has it by now) or "waiting" (it resumes when its wait is over)."""
+        reason = self._stop_reason
+        if reason is not None:
+            self._see_stop()
+        return reason
+
+    @stop_reason.setter
+    def stop_reason(self, reason: StopReason | None) -> None:
+        self._stop_reason = reason
+
+    def _see_stop(self) -> None:
+        if not self._is_after_return:
+            self._seen_stop().note_stop()
+
+    def _seen_stop(self) -> SeenStop:
+        if self._seen is None:
+            self._seen = SeenStop()
+        return self._seen
+
+    def _has_seen_stop(self) -> bool:
+        return self._seen is not None and self._seen.has_seen_stop
+
+    def _note_submitted(self, tasks: Iterable[str]) -> None:
+        if self._has_seen_stop() and self.name in tasks:
+            self._seen_stop().has_continuation = True
+
+    @property
+    def is_cut_short(self) -> bool:
+        """Whether the task's code has seen the stop for a shutdown, so that a return does not
+        complete the job. Hooks and extensions can ask this after the function has returned."""
+        return self._is_cut_short()
+
+    def _is_cut_short(self, step: bytes | None = None) -> bool:
+        """Returns whether a shutdown may have made the function, or this step, return early."""
+        seen = self._seen
+        return seen is not None and self._stop_reason == "shutdown" and seen.is_unfinished(step)
+
+    def _log_return_in_shutdown(self) -> None:
+        """Explains a completion that the task's author may have meant as a hand-back."""
+        seen = self._seen
+        if seen is not None and seen.has_seen_shutdown_request and not seen.has_seen_stop:
+            self.log(COMPLETED_NOTICE)
 
     @property
     def is_stopped(self) -> bool:
@@ -314,7 +370,7 @@ class Context(DurableMethods):
     @property
     def will_resume(self) -> bool:
         """Whether the attempt was stopped and a later one continues the function."""
-        reason = self.stop_reason
+        reason = self._stop_reason
         if reason not in ("shutdown", "timeout"):
             return reason in ("lost", "waiting")
         repeats_of = getattr(self._port, "repeats_of", None)
@@ -330,7 +386,7 @@ class Context(DurableMethods):
     @property
     def outlasts_timeout(self) -> bool:
         """Whether the attempt has timed out with no retry left, and its progress lets it resume."""
-        is_last = self.stop_reason == "timeout" and self.failures >= self.max_retries
+        is_last = self._stop_reason == "timeout" and self.failures >= self.max_retries
         return is_last and self.has_saved_step and LAST_TIMEOUTS.applies_to(self._mode)
 
     @property
@@ -341,8 +397,12 @@ class Context(DurableMethods):
 
     @property
     def shutdown_requested(self) -> bool:
-        """True once the worker is shutting down. A long job can then save its work and return."""
-        return self._port.shutdown_requested
+        """True once the worker is shutting down. The job still has the grace period to finish,
+        so a return completes it. To hand unfinished work back, watch `cancelled` instead."""
+        is_requested = self._port.shutdown_requested
+        if is_requested and not self._is_after_return:
+            self._seen_stop().has_seen_shutdown_request = True
+        return is_requested
 
     @property
     def logger(self) -> JobLogger:
@@ -353,6 +413,10 @@ class Context(DurableMethods):
 
     async def wait_cancelled(self) -> None:
         """Returns once `cancelled` is True. Call it on the worker's event loop only."""
+        await self._wait_cancelled()
+        self._see_stop()
+
+    async def _wait_cancelled(self) -> None:
         if self._cancelled:
             return
         waiter = asyncio.get_running_loop().create_future()
@@ -420,7 +484,7 @@ class Context(DurableMethods):
 
     def step(self, name: str) -> Step:
         """Returns a named part of the job whose progress survives retries. See `Step`."""
-        return self._checkpoints().step(name)
+        return self._checkpoints().step(name, self._has_seen_stop)
 
     def function(self) -> Function:
         """Returns this attempt's `Function`, which runs and replays its durable steps and waits. It
@@ -630,7 +694,7 @@ class Context(DurableMethods):
 
     def mark_stopped(self, reason: StopReason) -> None:
         """Sets `cancelled` and `stop_reason`, and wakes nothing. It is safe in a signal handler."""
-        self.stop_reason = reason if self.is_cleaning_up else self.stop_reason or reason
+        self._stop_reason = reason if self.is_cleaning_up else self._stop_reason or reason
         self.is_cleaning_up = False
         self._cancelled = True
 
@@ -640,7 +704,7 @@ class Context(DurableMethods):
         Only the worker calls it, on its event loop.
         """
         self.mark_stopped(reason)
-        for child_jobs in [*self.offspring.values()] if self.stop_reason == "cancelled" else ():
+        for child_jobs in [*self.offspring.values()] if self._stop_reason == "cancelled" else ():
             child_jobs.end()
         waiting = [waiter for waiter in self._waiters or () if not waiter.done()]
         for waiter in waiting:

@@ -136,7 +136,7 @@ def _is_between_steps(context: Context, error: BaseException) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return all(_is_between_steps(context, each) for each in error.exceptions)
     if isinstance(error, asyncio.CancelledError | ThreadStopped):
-        is_stopped = function.is_refused or context.cancelled
+        is_stopped = function.is_refused or context._cancelled
         return function.waits.has_left or (is_stopped and not function.has_cut_off_step)
     if is_retry_later(error):
         return not function.has_raised(error)

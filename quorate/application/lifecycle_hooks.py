@@ -159,12 +159,15 @@ class Hooks:
         hooks and the coroutine run on the event loop.
         """
         function = task.function
-        if _is_async(function):
-            return with_watchers(task, self._surround(function, self._before, self._after))
         has_hooks = self._before or self._after or self._around
+        if _is_async(function):
+            if has_hooks or WATCHERS:
+                function = _marking_return(function)
+            return with_watchers(task, self._surround(function, self._before, self._after))
         if not (has_hooks or WATCHERS or django_connections.is_django_in_use()):
             return function
 
+        @_marking_return
         async def await_result(work: Coroutine[Any, Any, Any]) -> Any:
             return await work
 
@@ -175,6 +178,7 @@ class Hooks:
         def call_and_wait(**arguments: Any) -> Any:
             value = function(**arguments)
             if not inspect.iscoroutine(value):
+                current()._is_after_return = True
                 return value
             with closing(value):  # A hook may fail before the coroutine has started.
                 return WAIT_FOR_RESULT.get()(with_async_hooks(work=value))
@@ -243,6 +247,17 @@ class Hooks:
                         logger.exception("the lifecycle hook %s failed", _name(after_hook))
 
         return run_async if is_async else run
+
+
+def _marking_return(function: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
+    """Wraps a task's function, so that hooks can read the stop afterwards. See `seen_stop`."""
+
+    async def run(**arguments: Any) -> Any:
+        value = await function(**arguments)
+        current()._is_after_return = True
+        return value
+
+    return run
 
 
 def _is_async(hook: Callable[..., Any]) -> bool:

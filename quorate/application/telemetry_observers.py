@@ -111,13 +111,13 @@ def _watch_attempt(task: Task[Any]) -> Iterator[None]:
 def outcome_of(context: Context, error: BaseException | None, task: Task[Any]) -> Outcome:
     """Returns the outcome of an attempt whose function has returned, or has raised `error`."""
     if error is None:
-        return "completed"
-    if context.stop_reason not in (None, "timeout"):
+        return "stopped" if context._is_cut_short() else "completed"
+    if context._stop_reason not in (None, "timeout"):
         return "stopped"
     if isinstance(error, RetryLater):
         return "postponed"
     is_final = isinstance(error, (NonRetryable, *task.non_retryable))
-    is_final_timeout = context.stop_reason == "timeout" and "timeout" not in task.repeats
+    is_final_timeout = context._stop_reason == "timeout" and "timeout" not in task.repeats
     return _failure_outcome(context, is_final=is_final or is_final_timeout)
 
 

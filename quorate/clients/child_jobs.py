@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from ..errors import ClientClosed, QuorateError
 from .connection.sync_async_bridge import RUNNER
-from .current_job import CURRENT, RunningJob
+from .current_job import CURRENT, RunningJob, note_submitted
 from .job_request_builder import JobRequest
 from .job_tenant import outside_tenant
 from .submission_batching import is_new, submit_all
@@ -114,6 +114,9 @@ async def register_child_jobs(
     job is a retry, jobs that were found by key and had failed are submitted again."""
     if CURRENT.get(None) is None:
         return ids
+    own_id = CURRENT.get()().job_id  # A submission with the job's own key creates no job.
+    submitted = zip(requests, ids, strict=True)
+    note_submitted(request.name for request, job_id in submitted if job_id != own_id)
     existing_positions: dict[str, int] = {
         job_id: position
         for position, job_id in enumerate(ids)

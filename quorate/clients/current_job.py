@@ -6,7 +6,7 @@ waits, and reports waits for deadlock detection. `Context` implements `RunningJo
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, Protocol
@@ -38,6 +38,8 @@ class RunningJob(Protocol):
 
     def _require_known_meaning(self, difference: str) -> None: ...
 
+    def _note_submitted(self, tasks: Iterable[str]) -> None: ...
+
 
 # Holds a function, because a job's Context is only created when some code asks for it.
 CURRENT: ContextVar[Callable[[], RunningJob]] = ContextVar("quorate_current")
@@ -63,6 +65,12 @@ def require_known_meaning(difference: str) -> None:
     Call it before code that behaves otherwise than that release did."""
     if (get_context := CURRENT.get(None)) is not None:
         get_context()._require_known_meaning(difference)
+
+
+def note_submitted(tasks: Iterable[str]) -> None:
+    """Tells the current job, if any, which tasks it has submitted. One may be its continuation."""
+    if (get_context := CURRENT.get(None)) is not None:
+        get_context()._note_submitted(tasks)
 
 
 def comes_first() -> bool:

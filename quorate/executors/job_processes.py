@@ -182,7 +182,7 @@ class JobProcesses:
             self._orphans.update(_with_descendants({child.pid}, {}))
 
     def _is_stopped(self) -> bool:
-        return self._is_abandoned or self._context.stop_reason not in (None, "waiting")
+        return self._is_abandoned or self._context._stop_reason not in (None, "waiting")
 
     def _is_interruption(self, error: BaseException | None) -> bool:
         """Returns whether this exception unwinds the function because its job was stopped."""
@@ -218,7 +218,7 @@ class JobProcesses:
             return False
         if isinstance(start.child, BareChild):
             return self._is_stopped() and not self._context.has_returned
-        if start.pipes is not None and self._context.stop_reason == "waiting":
+        if start.pipes is not None and self._context._stop_reason == "waiting":
             return self._is_abandoned or not start.pipes.takes_input(start.child)
         return True
 
@@ -296,7 +296,7 @@ class JobProcesses:
     async def _end(self) -> None:
         loop = asyncio.get_running_loop()
         # A worker that exits must still have the time to report the function's result.
-        is_hurried = self._context.has_returned and self._context.stop_reason == "shutdown"
+        is_hurried = self._context.has_returned and self._context._stop_reason == "shutdown"
         kill_at = loop.time() + (TERM_SECONDS / 2 if is_hurried else TERM_SECONDS)
         self._interrupt_starters()
         self._wake_pool_waiters()
@@ -385,7 +385,7 @@ class JobProcesses:
         loop, context = asyncio.get_running_loop(), self._context
         notice_at: float | None = loop.time() + NOTICE_SECONDS
         with suppress(asyncio.CancelledError):
-            while (pids := self._running()) and not context.cancelled:
+            while (pids := self._running()) and not context._cancelled:
                 if notice_at is not None and loop.time() >= notice_at:
                     notice_at = None
                     context.log(f"The job waits for the processes {sorted(pids)}. {OPT_OUT}.")

@@ -324,7 +324,7 @@ class Process:
             if context.is_cleaning_up:
                 return None
             output = None if value is None else task._encode_result(value, context._feeds_job)
-            is_result_final = not (context.cancelled or task._children_must_finish)
+            is_result_final = not (context._cancelled or task._children_must_finish)
             if context.processes is not None and is_result_final:
                 self._port.send(wire.Returned(output))
             return output
@@ -340,7 +340,12 @@ def _call_and_finish(function: Callable[[], Any], context: Context) -> Any:
     try:
         value = ThreadCall(function)()
         # A decorator may have wrapped an `async def`.
-        return wait_for_result(value) if inspect.iscoroutine(value) else value
+        if inspect.iscoroutine(value):
+            value = wait_for_result(value)
+        context._log_return_in_shutdown()
+        if context._is_cut_short():
+            raise ThreadStopped
+        return value
     finally:
         exit_if_forked(sys.exception())
         _stop_alarm()

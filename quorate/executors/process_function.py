@@ -118,7 +118,7 @@ class ProcessFunction(Executor):
             kill_with_descendants(awaited)
         pool.release(process)
         if isinstance(outcome, wire.Halted):
-            if not context.cancelled:  # Only the function knew that its job is cancelled.
+            if not context._cancelled:  # Only the function knew that its job is cancelled.
                 context.begin_clean_up()
             raise asyncio.CancelledError from (
                 Stopped(timeout_stacks[0]) if timeout_stacks else None
@@ -184,8 +184,8 @@ class ProcessFunction(Executor):
             steps.close()
 
     async def _forward_stop(self, process: PoolProcess, context: Context) -> None:
-        await context.wait_cancelled()
-        process.send(wire.Stop(context.stop_reason or "cancelled", context.has_saved_step))
+        await context._wait_cancelled()
+        process.send(wire.Stop(context._stop_reason or "cancelled", context.has_saved_step))
 
 
 def _result_of(outcome: wire.Done | wire.Restarted | wire.Failed) -> msgspec.Raw | None:

@@ -189,6 +189,10 @@ class JobPort:
         """Waits for the steps that the function has left running. Returns the attempt's error."""
         context = run.context()
         error = context.refusal or error
+        if error is None and context._seen is not None:
+            context._log_return_in_shutdown()
+            if context._is_cut_short():
+                error = asyncio.CancelledError()
         if not context.has_steps:
             task = None if error is None else run.definition.executor.task
             if task is None or task.on_error != "stop":

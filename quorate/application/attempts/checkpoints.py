@@ -64,9 +64,11 @@ class AttemptCheckpoint:
         """Saves the state. If it raises CheckpointTooLarge, the previous state is kept."""
         self._write(SavedCheckpoint(state, self._saved.steps))
 
-    def step(self, name: str) -> Step:
+    def step(self, name: str, has_seen_stop: Callable[[], bool]) -> Step:
         """Returns the step with this name, with its saved progress."""
-        return Step(name, self._saved.steps.get(name, SavedStepState()), self._save_step)
+        return Step(
+            name, self._saved.steps.get(name, SavedStepState()), self._save_step, has_seen_stop
+        )
 
     def _save_step(self, name: str, saved: SavedStepState) -> None:
         self._write(SavedCheckpoint(self._saved.state, {**self._saved.steps, name: saved}))
@@ -93,12 +95,17 @@ class Step:
     """
 
     def __init__(
-        self, name: str, saved: SavedStepState, keep: Callable[[str, SavedStepState], None]
+        self,
+        name: str,
+        saved: SavedStepState,
+        keep: Callable[[str, SavedStepState], None],
+        has_seen_stop: Callable[[], bool] = lambda: False,
     ) -> None:
         self.name = name
         self.result: Any = saved.result
         self._saved = saved
         self._save = keep
+        self._has_seen_stop = has_seen_stop
 
     @property
     def is_done(self) -> bool:
@@ -135,5 +142,6 @@ class Step:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        if error is None and not self.is_done:
+        # Code that has seen `ctx.cancelled` may have left the block early.
+        if error is None and not self.is_done and not self._has_seen_stop():
             self._put(SavedStepState(None, True, self.result))

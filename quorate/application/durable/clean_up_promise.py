@@ -113,7 +113,7 @@ class CleanUpPromise:
     @property
     def _may_change(self) -> bool:
         function, journal = self._function, self._journal
-        is_over = journal.cancellation or function.context.cancelled or function.is_lost
+        is_over = journal.cancellation or function.context._cancelled or function.is_lost
         return journal.promised is not journal.has_clean_up and not is_over
 
     def _send(self) -> asyncio.Task[None] | None:

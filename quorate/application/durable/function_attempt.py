@@ -208,19 +208,19 @@ class Function:
 
     @property
     def is_lost(self) -> bool:
-        return self.waits.has_left or self.context.stop_reason == "lost"
+        return self.waits.has_left or self.context._stop_reason == "lost"
 
     @property
     def is_interrupted(self) -> bool:
         """Whether a later attempt continues the function. `finally` must not run its steps then,
         because that attempt continues inside the `try`."""
-        return self.waits.has_left or (self.context.cancelled and self.context.will_resume)
+        return self.waits.has_left or (self.context._cancelled and self.context.will_resume)
 
     @property
     def is_refused(self) -> bool:
         if self.is_finishing or self.halted is not None or self.waits.has_left:
             return True
-        return self.context.stop_reason is not None and self.is_interrupted
+        return self.context._stop_reason is not None and self.is_interrupted
 
     async def refuse(self) -> NoReturn:
         if not self.is_finishing:
@@ -579,7 +579,7 @@ class Function:
         """Frees the call's name, and records the cancellation if the function's code caused it."""
         key = call.key
         self.used.discard(key)
-        if self.is_refused or self.context.cancelled:
+        if self.is_refused or self.context._cancelled:
             is_cut_off = call.kind == "step" and call.state == "running" and call.result is None
             self.has_cut_off_step |= is_cut_off
         if call.result is not None and call.kind != "sleep":
@@ -612,7 +612,7 @@ class Function:
         the refusal is permanent. If the move saves the result of `call`, this returns at its
         turn."""
         while True:
-            if self.waits.has_left or self.context.stop_reason == "lost":
+            if self.waits.has_left or self.context._stop_reason == "lost":
                 await self.refuse()
             try:
                 if len(self.open) > 1 or len(self.scope.branches) > 1:
@@ -666,7 +666,7 @@ class Function:
             finally:
                 self.context.waits(-1)
         elif answer.code in JOB_LOST_CODES:
-            await self.context.wait_cancelled()  # The worker will learn that it has lost the job.
+            await self.context._wait_cancelled()  # The worker will learn that it has lost the job.
             raise asyncio.CancelledError(answer.detail)
         elif answer.code != "again":  # "again": another move in the same request was refused.
             raise StepRefused(
@@ -925,7 +925,7 @@ class Function:
         context = self.context
         error = _restart_in(error) or error
         try:
-            if self.is_replayed and not (self.is_refused or context.cancelled):
+            if self.is_replayed and not (self.is_refused or context._cancelled):
                 await self._check_end(error)
             if self._deferred_closes and self.halted is None:
                 self.send_deferred_closes()
@@ -938,7 +938,7 @@ class Function:
             if self.is_interrupted and self.calls:
                 is_kept = isinstance(error, asyncio.CancelledError)
                 return error if is_kept else asyncio.CancelledError()
-            if self.halted is None and not context.cancelled and (problem := self.rule.bug(error)):
+            if self.halted is None and not context._cancelled and (problem := self.rule.bug(error)):
                 error = await self._stop_for_bug(problem, error)
             if isinstance(self.halted, ReplayDiverged):
                 await self.rule.repeat_failed_additions()
@@ -948,7 +948,7 @@ class Function:
             error, self.halted = self.halted or error, None
             if error is None or isinstance(error, BeginAgain) or context.is_cleaning_up:
                 await self.cancelled_waits.give_back(begins_again=isinstance(error, BeginAgain))
-            is_skipped = context.stop_reason == "cancelled" and context.is_stopped
+            is_skipped = context._stop_reason == "cancelled" and context.is_stopped
             may_undo = error is not None or context.is_cleaning_up or self.journal.undoing
             if may_undo and not is_skipped:
                 error = await self._compensate(error)

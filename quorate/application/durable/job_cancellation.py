@@ -40,7 +40,7 @@ class JobCancellation:
         if not self._journal.cancellation or not self._function.calls:
             return False
         function = self._function
-        return not (self._context.cancelled or function.is_refused or function.undos.is_running)
+        return not (self._context._cancelled or function.is_refused or function.undos.is_running)
 
     @property
     def place(self) -> float:
@@ -106,7 +106,7 @@ class JobCancellation:
         else:
             awaiting = (each for each in call.branch.lineage() if each.call in (None, call))
             is_clean_up = any(map(_is_cleaning_up, awaiting))
-        if not is_clean_up or self._context.cancelled:
+        if not is_clean_up or self._context._cancelled:
             return is_clean_up
         meaning = self._function.meaning
         cause = self._journal.cancelled_by

@@ -77,7 +77,7 @@ class StepRetries(msgspec.Struct):
         """Returns the move that records a failed try. Returns None if the try was being cancelled,
         whatever it raised, and then the step runs again later."""
         if _cancellations() > self._cancellations:
-            if self._context.cancelled:
+            if self._context._cancelled:
                 raise asyncio.CancelledError from error
             return None
         is_counted = not is_retry_later(error)

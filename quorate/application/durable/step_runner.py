@@ -74,6 +74,8 @@ class StepRunner:
                         STEP.reset(token)
                         if threads.is_discarded:
                             raise asyncio.CancelledError
+                    if self._context._cancelled and self._context._is_cut_short(key):
+                        raise asyncio.CancelledError
                 except Exception as error:
                     if (move := tries.failed(error, began)) is None:
                         raise
@@ -94,7 +96,7 @@ class StepRunner:
                     if self._context.has_sent and (chunks := self._context.sending) is not None:
                         await chunks.taken()  # A replay of the step sends no chunks.
                     if function.decisions.are_unsaved and not (
-                        self._context.cancelled or function.is_refused
+                        self._context._cancelled or function.is_refused
                     ):
                         # A replay must not deliver the result first.
                         await function.decisions.save()
@@ -219,7 +221,7 @@ class StepRunner:
     async def wait_for_capacity(self, call: OpenCall | None) -> None:
         """Waits until the cluster has room to save another step. Like any wait, this takes no slot,
         and the function may be suspended. Clean-up after a cancellation is not held back."""
-        while (pause := self._journal.room_pause_seconds) and not self._context.cancelled:
+        while (pause := self._journal.room_pause_seconds) and not self._context._cancelled:
             since = self._store.time()
             await self._function.waits.until(call, since + pause)
             async with self._capacity_check_lock:  # One request serves all parallel steps.
@@ -267,7 +269,7 @@ class StepRunner:
         finally:
             self._threads.discard(threads)
         if text is None:
-            if (returned := threads.result()) is None:
+            if (returned := threads.result()) is None or self._context._is_cut_short(key):
                 return
             text = encode_step_result(returned[0], step.key, step.codec)
         await stream_chunks.wait_for_acks(self._context)
@@ -298,7 +300,7 @@ class StepRunner:
         interrupt_at, is_stopped = math.inf, False
         while (function.open or function.background) and not gives_up():
             now = loop.time()
-            if context.cancelled and not is_stopped:
+            if context._cancelled and not is_stopped:
                 is_stopped, interrupt_at = True, now + STOP_SECONDS
             for call in function.open:
                 is_idle = call.kind in WAITS or call.state == "waiting" or call.is_cut_off_again
@@ -318,7 +320,7 @@ class StepRunner:
             with suppress(asyncio.CancelledError):
                 await asyncio.wait(ends, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
                 continue
-            if not (is_stopped or context.cancelled):  # The event loop is shutting down.
+            if not (is_stopped or context._cancelled):  # The event loop is shutting down.
                 return
 
 

@@ -293,7 +293,7 @@ class Undos:
 
     @property
     def _has_timed_out(self) -> bool:
-        return self._function.context.stop_reason == "timeout"
+        return self._function.context._stop_reason == "timeout"
 
     def postpone_if_timed_out(self, key: bytes, seconds: float) -> None:
         """Leaves the next try of an undo to a later attempt, if this one cannot wait for it."""

@@ -120,7 +120,7 @@ class ChunkBuffer:
 
     def wait_room(self, context: Context) -> None:
         """Blocks the thread until there is room, or until the job has to stop."""
-        while not (self.has_room or context.cancelled):
+        while not (self.has_room or context._cancelled):
             self._room.clear()
             if not self.has_room:
                 self._room.wait(POLL_SECONDS)

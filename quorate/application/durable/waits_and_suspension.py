@@ -118,7 +118,7 @@ class OpenWaits:
     def _should_suspend_soon(self) -> bool:
         """Whether the function should leave soon, as others need its resources or the worker
         stops."""
-        return self.holds or self._context.shutdown_requested or self._context.is_full
+        return self.holds or self._context._port.shutdown_requested or self._context.is_full
 
     def _schedule_idle_check(self, pause: float = 0.0) -> None:
         """Schedules the next idle check, at least `pause` seconds from now."""
@@ -141,7 +141,7 @@ class OpenWaits:
             return
         if self._function.sequencer.is_settling or self._away_seconds() is None:
             stay_seconds, held_seconds, _ = self._store.suspend_timeouts
-            max_pause = 0.0 if self._context.shutdown_requested else stay_seconds * PAUSES_MAX
+            max_pause = 0.0 if self._context._port.shutdown_requested else stay_seconds * PAUSES_MAX
             self._schedule_idle_check(min(max(paused * 2, held_seconds), max_pause))
             return
         self._is_suspending = True
@@ -159,7 +159,7 @@ class OpenWaits:
         seconds = min(
             max(min(self._due_times.values()) - self._store.time(), 0.0), SUSPEND_SECONDS_MAX
         )
-        must_leave = context.shutdown_requested or time.monotonic() >= self._leave_by
+        must_leave = context._port.shutdown_requested or time.monotonic() >= self._leave_by
         if seconds < self._store.suspend_timeouts.away_seconds_min and not must_leave:
             return None
         if scope.root is None:
@@ -208,7 +208,7 @@ class OpenWaits:
         """Returns how long a function stays away that has to leave before it is known to be idle.
         The longer nothing has happened, the longer that is."""
         scope, quiet_seconds = self._function.scope, self._store.time() - self._waiting_since
-        if self._context.shutdown_requested or quiet_seconds < self._half_timeout:
+        if self._context._port.shutdown_requested or quiet_seconds < self._half_timeout:
             return 0.0
         seconds = [max(timer.when() - scope.loop.time(), 0.0) for timer in scope.timers]
         return min(quiet_seconds * PAUSES_MAX, RECHECK_SECONDS_MAX, *seconds)

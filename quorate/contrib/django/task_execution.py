@@ -89,6 +89,7 @@ class Attempt:
         if task.takes_context:
             self.arguments.insert(0, TaskContext(task_result=self.result))
         self._non_retryable: tuple[type[BaseException], ...] = (NonRetryable, *non_retryable)
+        self._context = ctx
         self._is_last_attempt = ctx.failures >= ctx.max_retries
 
     def send_signal(self, name: str) -> None:
@@ -97,6 +98,8 @@ class Attempt:
         signal(name).send_robust(type(backend), task_result=self.result)
 
     def has_returned(self, value: Any) -> None:
+        if self._context.is_cut_short:
+            return  # As after an interruption, the task has not finished.
         object.__setattr__(self.result, "_return_value", value)
         self._end(TaskResultStatus.SUCCESSFUL)
         self.send_signal("task_finished")

@@ -1,0 +1,40 @@
+"""Records what a task's own code has learned about the stop of its attempt.
+
+A function that returns after it has seen the stop may have left its loop early, so its return is
+no success. The public members of `Context` record what they reveal. Quorate's own code reads the
+private members instead.
+"""
+
+from __future__ import annotations
+
+from ...clients.current_job import CURRENT
+from ..durable.step_threads import STEP
+
+COMPLETED_NOTICE = (
+    "The function returned after it saw ctx.shutdown_requested, so the job is completed. To hand "
+    "unfinished work back, save a checkpoint and return once ctx.cancelled is true."
+)
+
+
+class SeenStop:
+    """The record of one attempt."""
+
+    def __init__(self) -> None:
+        self.has_seen_stop = False
+        self.has_seen_shutdown_request = False
+        self.has_continuation = False  # After it saw the stop, the job submitted its own task.
+        self._steps: set[bytes] = set()  # the durable steps that have seen the stop
+        self._is_step_unknown = False
+
+    def note_stop(self) -> None:
+        self.has_seen_stop = True
+        if (step := STEP.get()) is not None:
+            self._steps.add(step.key)
+        elif CURRENT.get(None) is None:  # Any running step may have started this thread.
+            self._is_step_unknown = True
+
+    def is_unfinished(self, step: bytes | None = None) -> bool:
+        """Returns whether the function, or this step, may have returned with work left."""
+        if not self.has_seen_stop or self.has_continuation:
+            return False
+        return step is None or step in self._steps or self._is_step_unknown

@@ -1,0 +1,289 @@
+"""Tests what becomes of a job whose function returns while its worker shuts down."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+from observed_nodes import ObservedCluster, ObservedNode, StartProcess, ended, simulation
+
+import quorate
+from quorate import Batch, Context, Handle, SyncContext, current
+
+MAILS = [*range(20)]
+LOOKS: dict[str, Callable[[Context], object]] = {
+    "cancelled": lambda ctx: ctx.cancelled,
+    "stop_reason": lambda ctx: ctx.stop_reason,
+}
+
+
+async def restart(
+    cluster: ObservedCluster, job: Handle[Any], sent: list[int], **options: Any
+) -> dict[str, Any]:
+    """Replaces the worker after the first effect, and returns the job once all work has ended."""
+    worker = await cluster.start_worker(grace=0.25, **options)
+    await cluster.until(lambda: sent)
+    worker.stop()
+    await worker.task
+    await cluster.start_worker()
+    await cluster.until(lambda: not cluster.leader.raft.state.tables.jobs)
+    return cluster.job(job.id)
+
+
+def outcome(job: dict[str, Any]) -> tuple[str, int, int]:
+    return job["status"], job["attempt"], job["failures"]
+
+
+def send_rest(sent: list[int], must_stop: Callable[[], object]) -> int:
+    for mail in MAILS[len(sent) :]:
+        if must_stop():
+            break
+        sent.append(mail)
+        time.sleep(0.1)
+    return len(sent)
+
+
+@pytest.mark.parametrize(("look", "protocol"), [("cancelled", "stream"), ("stop_reason", "poll")])
+@simulation()
+async def test_a_job_that_sees_the_stop_continues_from_its_checkpoint(
+    cluster: ObservedCluster, look: str, protocol: str
+) -> None:
+    sent: list[int] = []
+
+    @cluster.app.task(max_retries=0)
+    def newsletter(ctx: Context) -> None:
+        for mail in MAILS[ctx.last_checkpoint or 0 :]:
+            if LOOKS[look](ctx):
+                return
+            sent.append(mail)
+            time.sleep(0.1)
+            ctx.checkpoint(mail + 1)
+
+    job = await restart(cluster, await newsletter.submit(), sent, protocol=protocol)
+    assert (outcome(job), sent) == (("completed", 2, 0), MAILS)
+
+
+@pytest.mark.parametrize("look", ["wait_cancelled", "after the interruption", "never"])
+@simulation()
+async def test_an_async_job_returns_to_its_queue_only_if_it_has_looked(
+    cluster: ObservedCluster, look: str
+) -> None:
+    starts: list[int] = []
+
+    @cluster.app.task()
+    async def listen(ctx: Context) -> None:
+        starts.append(ctx.attempt)
+        if ctx.attempt > 1:
+            return
+        try:
+            await (ctx.wait_cancelled() if look == "wait_cancelled" else asyncio.sleep(60))
+        except asyncio.CancelledError:
+            assert look == "never" or ctx.cancelled
+
+    job = await restart(cluster, await listen.submit(), starts)
+    assert outcome(job) == ("completed", 1 if look == "never" else 2, 0)
+
+
+@simulation()
+async def test_an_early_look_and_the_looks_of_hooks_do_not_count(cluster: ObservedCluster) -> None:
+    sent: list[int] = []
+    reasons: list[str | None] = []
+
+    @cluster.app.hooks.after_job
+    def record(ctx: Context, error: BaseException | None) -> None:
+        reasons.append(ctx.stop_reason)
+
+    @cluster.app.task()
+    def newsletter(ctx: Context) -> None:
+        assert not ctx.cancelled
+        send_rest(sent, lambda: ctx.send("sent") and False)
+
+    job = await restart(cluster, await newsletter.submit(), sent)
+    assert (outcome(job), sent, reasons) == (("completed", 1, 0), MAILS, ["shutdown"])
+    assert not job["log"]
+
+
+@pytest.mark.parametrize(
+    ("submits", "attempts"), [("itself", 1), ("its own key", 2), ("another task", 2)]
+)
+@simulation()
+async def test_a_job_that_submits_its_continuation_completes(
+    cluster: ObservedCluster, submits: str, attempts: int
+) -> None:
+    sent: list[int] = []
+
+    @cluster.app.task()
+    async def notify() -> None: ...
+
+    @cluster.app.task()
+    def newsletter(ctx: Context) -> None:
+        if send_rest(sent, lambda: ctx.cancelled) == len(MAILS):
+            return
+        if submits == "another task":
+            notify.submit_sync()
+        else:
+            newsletter.submit_sync(key="may" if submits == "its own key" else "rest")
+
+    job = await restart(cluster, await newsletter.submit(key="may"), sent)
+    assert (outcome(job), sent) == (("completed", attempts, 0), MAILS)
+
+
+@simulation()
+async def test_a_submission_before_the_stop_is_no_continuation(cluster: ObservedCluster) -> None:
+    sent: list[int] = []
+
+    @cluster.app.task()
+    def crawl(depth: int, ctx: Context) -> None:
+        if depth == 0:
+            crawl.submit_sync(1)
+            send_rest(sent, lambda: ctx.cancelled)
+
+    job = await restart(cluster, await crawl.submit(0), sent)
+    assert (outcome(job), sent) == (("completed", 2, 0), MAILS)
+
+
+@simulation()
+async def test_a_return_after_shutdown_requested_completes(cluster: ObservedCluster) -> None:
+    sent: list[int] = []
+
+    @cluster.app.task()
+    def newsletter(ctx: Context) -> None:
+        send_rest(sent, lambda: ctx.shutdown_requested)
+
+    job = await restart(cluster, await newsletter.submit(), sent)
+    assert outcome(job) == ("completed", 1, 0)
+    assert "returned after it saw ctx.shutdown_requested" in job["log"]
+
+
+@pytest.mark.parametrize("timeout", [1.05, 60])
+@simulation()
+async def test_a_block_that_sees_the_stop_is_not_done(
+    cluster: ObservedCluster, timeout: float
+) -> None:
+    sent: list[int] = []
+
+    @cluster.app.task(timeout=timeout)
+    def newsletter(ctx: Context) -> None:
+        with ctx.step("send") as step:
+            for mail in step.rest(MAILS):
+                if ctx.cancelled:
+                    return
+                sent.append(mail)
+                time.sleep(0.1)
+
+    job = await restart(cluster, await newsletter.submit(), sent)
+    assert (job["status"], sent) == ("completed", MAILS)
+
+
+@pytest.mark.parametrize("look", ["in the step", "in its own thread", "never"])
+@pytest.mark.parametrize("kind", ["plain", "async"])
+@simulation()
+async def test_a_step_runs_again_only_if_it_has_seen_the_stop(
+    cluster: ObservedCluster, kind: str, look: str
+) -> None:
+    sent: list[int] = []
+    tries: list[int] = []
+
+    def send(ctx: Context) -> int:
+        tries.append(ctx.attempt)
+        if look == "in its own thread":
+            with ThreadPoolExecutor() as pool:
+                return pool.submit(send_rest, sent, lambda: ctx.cancelled).result()
+        return send_rest(sent, lambda: look != "never" and ctx.cancelled)
+
+    @cluster.app.task("plain")
+    def plain(ctx: SyncContext) -> int:
+        return ctx.run("send", send, ctx)
+
+    @cluster.app.task("async")
+    async def coroutine(ctx: Context) -> int:
+        try:
+            return await ctx.run("send", send, ctx)
+        finally:
+            ctx.log(ctx.stop_reason)  # This look is not the step's.
+
+    job = await restart(cluster, await cluster.app.submit(kind), sent)
+    assert (job["output"], job["failures"], sent) == (len(MAILS), 0, MAILS)
+    assert tries == ([1] if look == "never" else [1, 2])
+
+
+@pytest.mark.parametrize("kind", ["plain", "async"])
+@simulation()
+async def test_all_jobs_of_a_batch_return_to_their_queue(
+    cluster: ObservedCluster, kind: str
+) -> None:
+    sent: list[int] = []
+
+    @cluster.app.task("plain", batch=Batch(size=3, wait=1))
+    def plain(items: list[int]) -> None:
+        send_rest(sent, lambda: current().cancelled)
+
+    @cluster.app.task("async", batch=Batch(size=3, wait=1))
+    async def coroutine(items: list[int]) -> None:
+        sent.extend(items)
+        if current().attempt == 1:
+            await current().wait_cancelled()
+
+    jobs = await cluster.app.tasks[kind].submit_many([1, 2, 3])
+    await restart(cluster, jobs[0], sent)
+    assert [outcome(cluster.job(job.id)) for job in jobs] == [("completed", 2, 0)] * 3
+
+
+PROCESS_APP = """
+import time
+from pathlib import Path
+from quorate import Scheduler, SyncContext
+
+app = Scheduler(name="shop")
+
+def until(condition, path):
+    Path(path).touch()
+    while not condition():
+        time.sleep(0.01)
+
+@app.task(kind="process")
+def work(ctx: SyncContext, how: str, path: str) -> None:
+    if how == "step":
+        ctx.run("wait", until, lambda: ctx.cancelled, path)
+    elif how == "never":
+        until(lambda: ctx._cancelled, path)
+    else:
+        until(lambda: ctx.shutdown_requested if how == "requested" else ctx.cancelled, path)
+    if how == "continues":
+        work.submit_sync(how, path)
+"""
+
+
+@pytest.mark.real
+@pytest.mark.counts_work
+@pytest.mark.usefixtures("forked")
+async def test_the_same_holds_in_a_process(
+    observed: ObservedNode, start_process: StartProcess, tmp_path: Path
+) -> None:
+    expected = dict.fromkeys(("looks", "step"), "pending")
+    expected |= dict.fromkeys(("never", "requested", "continues"), "completed")
+    worker = await start_process(PROCESS_APP, "--grace-seconds", "0.1")
+    jobs = {
+        how: await observed.add("work", {"how": how, "path": str(tmp_path / how)})
+        for how in expected
+    }
+    await observed.until(lambda: all((tmp_path / how).exists() for how in jobs))
+    worker.terminate()
+    await ended(worker)
+    assert {how: observed.status(job) for how, job in jobs.items()} == expected
+    assert "ctx.shutdown_requested" in observed.job(jobs["requested"])["log"]
+    assert "'completed'" not in str(await observed.api.get(f"/v1/jobs/{jobs['step']}/steps"))
+
+
+def test_quorate_reads_the_stop_without_seeing_it() -> None:
+    look = re.compile(r"context(\(\))?\.(cancelled|stop_reason|shutdown_requested|wait_cancelled)")
+    root = Path(quorate.__file__).parent
+    packages = ("application", "clients", "executors", "worker")
+    files = [path for name in packages for path in (root / name).rglob("*.py")]
+    assert [path.name for path in files if look.search(path.read_text())] == []
