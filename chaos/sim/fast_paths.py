@@ -157,6 +157,9 @@ class Twin:
         IN_TWIN.reset(token)
         if self._state.digest != state.digest or outcome(own) != outcome(effects):
             self._fail(f"entry {index} has another outcome on the fast paths than on the plain")
+        # Pruning soon hides a difference, and only some digests count this table.
+        if [*self._state.tables.starts.rows()] != [*state.tables.starts.rows()]:
+            self._fail(f"entry {index} leaves other rate limiters on the fast paths")
 
     def compare(self, state: State) -> None:
         invariants.check_invariants(self._state)

@@ -14,14 +14,15 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from chaos.sim.checkers import Checker
-from chaos.sim.client import REQUEST_TTL_MS, SimClient, Unanswered
+from chaos.sim.client import REQUEST_TTL_MS, RETRY, TIMEOUT_MS, SimClient, Unanswered
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.machine.command_results import Result, Submitted
-from cluster.machine.commands import SubmitJobs
+from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.effects import Effects
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.limits.circuit_breakers import SetBreaker
-from cluster.machine.limits.table import Limit, LimitSubject, SetLimit, rate_of
+from cluster.machine.limits.table import NO_RATE, Limit, LimitSubject, SetLimit, rate_of
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workers.job_requirements import (
@@ -36,6 +37,9 @@ if TYPE_CHECKING:
     from chaos.sim.world import World
 
 CUSTOMERS = ("c1", "c2", "c3")
+# The first two start one job at a time. The others start several jobs of a block in one entry.
+RATES = [rate_of(count, 1_000, burst) for count, burst in ((10, 0), (30, 0), (100, 0), (10, 8))]
+BURST_JOBS = 20
 GPUS = 2
 LABELS = {RESOURCE_PREFIX + "gpu": str(GPUS)}  # of every worker
 WANTS = (None, None, *(Wants((("gpu", amount * AMOUNT_SCALE),)) for amount in (1, GPUS)))
@@ -45,7 +49,7 @@ class KeyedClient(SimClient):
     """Submits jobs with a random customer as their limit key, or without a key."""
 
     async def _submit(self) -> None:
-        world, rng = self.world, self.world.rng
+        rng = self.world.rng
         self._requests += 1
         key, count = f"{self.name}-{self._requests}", rng.randint(1, 12)
         command = SubmitJobs([self._group(key, count)], key, self._requests, REQUEST_TTL_MS)
@@ -54,18 +58,48 @@ class KeyedClient(SimClient):
             for name in CUSTOMERS
         ]
         keyed = KeyJobs(sets, [rng.randint(0, len(sets)) for _ in range(count)])
-        world.requested(key, count)
+        await self._send(key, command, keyed)
+
+    async def _send(self, key: str, command: SubmitJobs, keyed: KeyJobs) -> None:
+        world = self.world
+        world.requested(key, len(command.groups[0].payloads))
         result = None
         while result is None:
             node = self._leader()
             try:
                 result = await self._call(node, partial(_submit, node, command, keyed))
             except (NotLeader, OutcomeUnknown, Overloaded, Unanswered):
-                await asyncio.sleep(rng.uniform(0.02, 0.3))
+                await asyncio.sleep(world.rng.uniform(0.02, 0.3))
         assert isinstance(result, Submitted), result
         ids = result.ids or list(range(result.first, result.first + result.count))
         world.acknowledged(key, ids)
         self._jobs = (self._jobs + ids)[-60:]
+
+
+class BurstClient(KeyedClient):
+    """Submits urgent batches under a rate with a burst. Each job also has a rate limiter of its
+    own, because every start prunes the limiters of other subjects."""
+
+    async def _work(self) -> None:
+        while not self.stopped:
+            await self.insist(SetLimit("key", "visitor", rate=RATES[0]))
+            await self.insist(SetLimit("task", "work", rate=rate_of(100, 1_000, BURST_JOBS)))
+            await self._submit()
+            await asyncio.sleep(self.world.rng.uniform(2, 5))
+            # Without rates, admission takes other paths.
+            await self.insist(SetLimit("key", "visitor", rate=NO_RATE))
+            await self.insist(SetLimit("task", "work", rate=NO_RATE))
+            await asyncio.sleep(self.world.rng.uniform(1, 5))
+
+    async def _submit(self) -> None:
+        self._requests += 1
+        key = f"{self.name}-{self._requests}"
+        names = [f"{key}/{position}" for position in range(BURST_JOBS)]
+        spec = JobSpec("work", "default", 1, 2, RETRY, TIMEOUT_MS)
+        group = JobGroup(spec, [name.encode() for name in names])
+        command = SubmitJobs([group], key, self._requests, REQUEST_TTL_MS)
+        sets = [KeySet((JobKey("visitor", name, 1),)) for name in names]
+        await self._send(key, command, KeyJobs(sets, [*range(1, BURST_JOBS + 1)]))
 
 
 async def _submit(node: SimNode, command: SubmitJobs, keyed: KeyJobs) -> Result:
@@ -78,7 +112,8 @@ class LimitOperator(SimClient):
     async def _work(self) -> None:
         rng = self.world.rng
         while not self.stopped:
-            most, rate = rng.choice((0, 1, 2, 5)), rate_of(rng.choice((10, 30)), 1_000, 0)
+            most = rng.choice((0, 1, 2, 5))
+            rate = rng.choice(RATES)
             subject = rng.choice(
                 [("key", "customer", ""), ("key", "customer", "c1"), ("queue", "mail", ""),
                  ("task", "send", "")]
@@ -157,7 +192,7 @@ class LimitsKept(Checker):
             state.now_ms for job in effects.jobs_assigned if subject in _subjects(state, job)
         ]
         self._starts[subject] = starts
-        if not is_new and len(starts) > limit.rate.count:
+        if not is_new and len(starts) > limit.rate.count + limit.rate.burst:
             self._world.fail(f"{len(starts)} of {subject} started within {limit.rate}")
 
     def at_end(self) -> None:

@@ -35,7 +35,7 @@ from chaos.sim.checkers import (
 from chaos.sim.client import SimClient
 from chaos.sim.fast_paths import BothWays, low_thresholds
 from chaos.sim.harness import Simulation, run_simulation, shut_down, simulated_cluster
-from chaos.sim.limits import LABELS, KeyedClient, LimitOperator, LimitsKept
+from chaos.sim.limits import LABELS, BurstClient, KeyedClient, LimitOperator, LimitsKept
 from chaos.sim.mutual_exclusion import MutualExclusion, SlowWorker
 from chaos.sim.nemesis import WRONG_MS_MAX, Nemesis
 from chaos.sim.occurrences import Occurrences
@@ -358,6 +358,7 @@ class World(Simulation):
             self.checkers.append(LimitsKept(self))
             return [
                 LimitOperator(self, "warden"),
+                BurstClient(self, "burst"),
                 *(KeyedClient(self, f"k{n}") for n in range(clients)),
             ]
         if self.batches is not None:

@@ -14,10 +14,13 @@ from machine_scripts import EXAMPLES, hunt, scripts
 from chaos.sim.fast_paths import contents, counting, low_thresholds, outcome
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
+from cluster.machine.base.feature_levels import LEVEL_15
 from cluster.machine.command_results import AssignedIds
 from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Record, Save
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_12
+from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.jobs.links.commands import AssignNext
+from cluster.machine.limits.table import Rate, SetLimit, rate_of
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.undo.log import BeginUndo, Undo
@@ -109,3 +112,44 @@ def test_the_blocks_of_a_snapshot_become_rows() -> None:
     assert not pair.plain.tables.jobs.blocks
     pair.apply(c.Batch(1, 50, [c.AssignJobs(1, [*range(1, 21)])]))
     assert len(pair.plain.tables.workers[1].running) == 20
+
+
+def for_customers(count: int) -> KeyJobs:
+    sets = [KeySet((JobKey("customer", str(number), 1),)) for number in range(count)]
+    return KeyJobs(sets, [*range(1, count + 1)])
+
+
+def with_idle_rate_limiters(pair: Pair) -> Pair:
+    """Starts the jobs 1 to 40 for as many customers, and lets their rate limiters run out."""
+    pair.tell(SetLimit("key", "customer", rate=rate_of(10, 1_000, 0)))
+    pair.tell(submit(40, "keyed"), for_customers(40))
+    pair.tell(c.AssignJobs(1, [*range(1, 41)]))
+    pair.apply(c.Batch(1, 5_000, []))
+    assert len(pair.fast.tables.starts) == 40
+    return pair
+
+
+@pytest.mark.parametrize("has_keys", [False, True])
+@pytest.mark.parametrize("concurrency", [0, 5])
+@pytest.mark.parametrize("rate", [rate_of(100, 1_000, 0), rate_of(30, 1_000, 0), rate_of(9, 90, 9)])
+def test_a_block_starts_under_a_rate_as_rows_do(
+    rate: Rate, concurrency: int, has_keys: bool
+) -> None:
+    pair = with_idle_rate_limiters(Pair())
+    pair.tell(SetLimit("queue", "default", "", concurrency, rate))
+    keys = [for_customers(30)] if has_keys else []
+    pair.tell(submit(30), *keys)
+    assert pair.fast.tables.jobs.blocks
+    for now_ms in (6_000, 6_120, 6_240):  # Late starts let a low rate catch up.
+        pair.apply(c.Batch(1, now_ms, [c.AssignJobs(1, [*range(41, 71)])]))
+    assert pair.fast.tables.queues["default"].running >= 5
+
+
+def test_at_level_15_each_setting_prunes_rate_limiters_as_release_0_5_does() -> None:
+    pair = with_idle_rate_limiters(Pair(LEVEL_15))
+    pair.tell(SetLimit("queue", "default", rate=rate_of(100, 1_000, 10)), submit(10))
+    entry = c.encode_batch(c.Batch(1, 6_000, [c.AssignJobs(1, [*range(41, 51)])]))
+    book(pair.fast, entry)
+    book(pair.plain, entry)
+    assert len(pair.fast.tables.starts) == 39
+    assert len(pair.plain.tables.starts) == 21

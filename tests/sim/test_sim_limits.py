@@ -24,3 +24,9 @@ def test_the_checker_detects_an_exceeded_limit(monkeypatch: pytest.MonkeyPatch) 
     report = run_seed(5, 0.5, limits=True)
     noticed = ("run at", "started within", "begins: ")  # in the state, or at the workers
     assert any(text in report.failures[0] for text in noticed)
+
+
+@pytest.mark.slow
+def test_the_twin_detects_a_burst_that_is_recorded_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cluster.machine.jobs.assignment_limit_checks.LEVEL_16", COUNT_MAX)
+    assert "fast paths" in run_seed(1, 0.5, limits=True).failures[0]

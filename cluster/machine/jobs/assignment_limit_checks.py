@@ -11,6 +11,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from cluster.machine.access.tenant_task_names import tenant_task_name
+from cluster.machine.base.feature_levels import LEVEL_16
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.feature_level_support import LEVEL_6, LEVEL_10
 from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage, SubjectCosts
@@ -122,6 +123,7 @@ class _Admission:
         self._now_ns = state.now_ms * MS_NS
         self._can_stop_all = state.level >= LEVEL_6
         self._skips_zero_cost = state.level >= LEVEL_10
+        self._records_each_start = state.level >= LEVEL_16
         self._has_pauses = tables.controls.has_pauses
         self._key_rows = tables.job_keys.jobs
         limits = tables.limits
@@ -175,6 +177,8 @@ class _Admission:
         ):
             return ()
         limit_demands = limit_checks(tables, spec_row.lane) if self._has_lane_limits else []
+        if len(ids) > 1 and self._records_each_start and self.has_rate_limit(spec_row.lane):
+            return self._admit_one_by_one(limit_demands, ids, worker_ids)
         if limit_demands and self._is_resuming(ids):
             limit_demands = [demand.without_rate_cost() for demand in limit_demands]
         admitted, headroom = ids, len(ids)
@@ -186,6 +190,21 @@ class _Admission:
             admitted = ids[:headroom]
         if admitted and limit_demands:
             self._record_starts(limit_demands, admitted)
+        return admitted
+
+    def _admit_one_by_one(
+        self, checks: list[LimitCheck], ids: Sequence[int], worker_ids: Sequence[int]
+    ) -> list[int]:
+        """Admit the jobs of a block, and leave the rate limiters exactly as rows would."""
+        admitted: list[int] = []
+        for job_id, worker_id in zip(ids, worker_ids, strict=True):
+            if not all(check.headroom(self._tables, self._now_ns) for check in checks):
+                break
+            if job_id in self._key_rows and not self._admit_by_keys((job_id,), (worker_id,), 1):
+                continue
+            self._record_starts(checks, (job_id,))
+            admitted.append(job_id)
+            checks = [LimitCheck(each.limit, each.subject, each.running + 1) for each in checks]
         return admitted
 
     def _is_resuming(self, ids: Sequence[int]) -> bool:
