@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-from cluster.machine.base.feature_levels import LEVEL_15
+from cluster.machine.base.feature_levels import LEVEL_15, LEVEL_16
 from cluster.machine.durable.steps_kept_on_retry import has_begun
 from cluster.machine.effects import Effects
 from cluster.machine.jobs.dead_letters import (
@@ -72,6 +72,17 @@ def take_out(state: State, flow: Workflow, functions: Sequence[FailedFunction]) 
     for each in functions:
         state.tables.workflows.unwatch_jobs(flow, each.old_index)
         flow.steps[each.old_index] = Step(owed_payload=each.step.owed_payload)
+
+
+def steps_to_reset(
+    state: State, cleared: list[int], functions: Sequence[FailedFunction]
+) -> list[int]:
+    """Leave out the continued steps. A reset withdraws a step's events, and the function would not
+    send them again."""
+    if state.level < LEVEL_16:
+        return cleared
+    continued = {each.old_index for each in functions}
+    return [index for index in cleared if index not in continued]
 
 
 def put_back_and_retry(

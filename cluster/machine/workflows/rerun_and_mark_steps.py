@@ -46,6 +46,7 @@ from cluster.machine.workflows.failed_functions import (
     failed_functions,
     needs_choice,
     put_back_and_retry,
+    steps_to_reset,
     take_out,
 )
 from cluster.machine.workflows.graph_replacement import (
@@ -244,7 +245,8 @@ def rerun_steps(state: State, command: RerunSteps, effects: Effects) -> Yielding
     for flow, step_indexes in work:
         note_owed_teardowns(state, flow, {*step_indexes})
         take_out(state, flow, functions[flow.id])
-        yield from _clear(state, flow, step_indexes, effects)
+        to_reset = steps_to_reset(state, step_indexes, functions[flow.id])
+        yield from _clear(state, flow, to_reset, effects)
         if change := changes[flow.id]:
             replace_graph(state, flow, *change)
         else:

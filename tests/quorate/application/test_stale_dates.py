@@ -713,3 +713,36 @@ async def test_the_original_graph_does_not_feed_a_function_with_other_inputs() -
         await schedules.rerun("sales", DAY_1, DAY_1, "load")
         await world.run("5m")
         assert loaded == [100, 100]
+
+
+@pytest.mark.parametrize("name", ["shop", None])
+@pytest.mark.parametrize("graph", ["original", "current"])
+async def test_a_function_that_a_rerun_continues_keeps_its_events(
+    name: str | None, graph: str
+) -> None:
+    shop = Shop(name)
+    producer = shop.app.workflow("producer")
+    consumer = shop.app.workflow("consumer")
+
+    @producer.task(max_retries=0)
+    async def produce(ctx: Context) -> None:
+        async def announce() -> None:
+            shop.log.append("sent")
+            await shop.app.client.events.send(f"sales:{ctx.run_date}")
+
+        await ctx.run("announce", announce)
+        await shop.work("produce", ctx)
+
+    @consumer.task(after=consumer.wait("sales", event="sales:{{ quorate.run_date }}"))
+    async def consume(ctx: Context) -> None:
+        await shop.work("consume", ctx)
+
+    shop.app.cron("0 0 * * *")(producer)
+    shop.app.cron("0 3 * * *")(consumer)
+    shop.broken = {"produce 04 00"}
+    async with shop.running() as world:
+        await world.run("2h")
+        shop.broken = set()
+        await shop.schedules.rerun("producer", DAY_1, DAY_1, only_failed=True, graph=graph)
+        await world.run("3h")
+        assert shop.log == ["sent", "produce 04 00", "consume 04 03"]
