@@ -20,7 +20,7 @@ from cell_rig import ADMIN, Cells, running_cells, until
 
 from cluster.cells import tenant_inventory
 from cluster.machine.splitting.tenant_removal import REMOVAL_STEPS
-from quorate import BatchRefused, Client, QuorateError, Scheduler
+from quorate import BatchRefused, Client, QuorateError, Scheduler, Worker
 from quorate.cli.cell_scopes import SCOPES, command_name
 from quorate.cli.command_line import COMMANDS, build_parser, run
 from quorate.clients import strict_mode, wait_for_many
@@ -382,3 +382,36 @@ async def test_a_pin_covers_the_cells_that_have_the_application(
     code, _, errors = await quorate("apps pin shop 1")
     assert code == 1 and "home: " in errors
     assert [bool(app["pinned"]) for app in (await quorate("apps pin shop"))[1]] == [True, True]
+
+
+@pytest.mark.slow
+async def test_a_schedule_that_stops_outside_its_cell_asks_for_a_worker_there(
+    cells: Cells, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await cells.tenant("red", "c2")
+    app = Scheduler(cells.url("c2"), name="shop", key=f"{ADMIN}@c2")
+
+    @app.cron("0 3 * * *", id="nightly")
+    @app.task()
+    async def ship() -> None: ...
+
+    async with app.client:
+        with monkeypatch.context() as patch:  # Release 0.4.0 stored the schedule in every cell.
+            for module in ("switch", "deploying"):
+                name = f"cluster.api.applications.{module}.runs_in_this_cell"
+                patch.setattr(name, lambda *_: True)
+            async with Worker(app):
+                await asyncio.sleep(2)
+        async with Worker(app):
+            await asyncio.sleep(5)
+            (problem,) = await problems_about(app, "nightly")
+            assert problem.kind == "schedule_in_other_cell"
+            assert "the cell home, which needs a worker of shop" in problem.text
+            assert "cell" in (await app.client.schedules.get("nightly")).note
+            await app.client.schedules.delete("nightly")
+            await asyncio.sleep(10)
+            assert not await problems_about(app, "nightly")
+
+
+async def problems_about(app: Scheduler, subject: str) -> list[Any]:
+    return [each for each in await app.client.problems.list() if subject in each.text]

@@ -63,6 +63,7 @@ from quorate.wire.template_digest import content_digest
 from quorate.wire.templates import DECLARED, TemplateContent, kind_of
 
 STOPPED_NOTE = "it is no longer in the code of its application"
+OTHER_CELL_NOTE = "it runs only in the cell of its queue, which needs a worker of its application"
 REASON = "deploy"
 # The values of these fields are shown in a plan. Other fields may hold payloads.
 SHOWN_FIELDS = frozenset({
@@ -92,6 +93,7 @@ class Switch:
         self._private: tuple[str, ...] = ()
         self._pools: Sequence[Pool] = ()
         self._source = version  # whose declarations are being compared
+        self._for_other_cells: set[str] = set()  # names of schedules
         self.pool_problems: list[str] = []
         self.described: list[PlannedChangeView] = []
         self.timings: dict[str, tuple[str, TimingPlan]] = {}
@@ -280,6 +282,7 @@ class Switch:
         if not re.match(SCHEDULE_ID, name):
             raise ProblemError("validation", f"its id is not valid: write {SCHEDULE_ID_RULE}")
         if await self._is_for_another_cell(request):
+            self._for_other_cells.add(name)
             self.warnings.append(
                 f"the schedule {name} does not run in this cell, but in its queue's cell"
             )
@@ -303,7 +306,8 @@ class Switch:
             self._changes.append(put)
         earlier = self._earlier.get(("schedule", name))
         resumes = earlier is not None and earlier.was_running and not request.paused
-        if resumes and before is not None and before.paused and before.note == STOPPED_NOTE:
+        own_notes = STOPPED_NOTE, OTHER_CELL_NOTE
+        if resumes and before is not None and before.paused and before.note in own_notes:
             self._changes.append(await self._resumption(before, put))
         assert put.plan is not None
         self.timings[name] = stored_as, put.plan
@@ -403,7 +407,8 @@ class Switch:
             schedule = state.tables.schedules[stored_as]
             require_queue_access(schedule.spec.queue)
             if was_running := not schedule.paused:
-                self._changes.append(PauseSchedule(stored_as, STOPPED_NOTE))
+                note = OTHER_CELL_NOTE if owned.name in self._for_other_cells else STOPPED_NOTE
+                self._changes.append(PauseSchedule(stored_as, note))
         now_ms = max(self._services.clock.now_ms(), 1)
         self._owned[kind, stored_as] = replace(owned, stopped_ms=now_ms, was_running=was_running)
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from cluster.actors.applications.live_versions import active_workers
 from cluster.actors.services_for_api import Services
+from cluster.api.applications.switch import OTHER_CELL_NOTE
 from cluster.api.problems.finding import Finding, Findings, stored
+from cluster.machine import cells
 from cluster.machine.applications.tables import Application, Owned
 from cluster.machine.state import State
 
@@ -17,7 +19,7 @@ def application_problems(services: Services) -> Findings:
             yield Finding("version_refused", (row.name,), stored(row.name), facts, owner=row.name)
         if row.pinned:
             yield _held_back_release(state, row)
-        elif not row.releases:  # Otherwise an operator has chosen the version, and not a worker.
+        if not row.releases:  # `apps deploy` shows what stops, and covers all cells.
             yield from _stopped_definitions(state, row)
         yield None
 
@@ -39,17 +41,39 @@ def _stopped_definitions(state: State, row: Application) -> Findings:
     if (current := state.tables.versions.find(row.current)) is None:
         return
     for owned in row.owned:
-        if owned.stopped_ms and _is_still_stopped(state, owned):
-            name = stored(owned.stored_as)
-            yield Finding(
-                f"{owned.kind}_stopped",
-                (owned.stored_as,),
-                name,
-                {"app": stored(row.name), "release": current.release_name},
-                link={"schedule": name} if owned.kind == "schedule" else {},
-                since_ms=owned.stopped_ms,
-                owner=row.name,
-            )
+        if not owned.stopped_ms or not _is_still_stopped(state, owned):
+            continue
+        kind = f"{owned.kind}_stopped"
+        facts = {"app": stored(row.name), "release": current.release_name}
+        if there := _other_cell(state, row, owned):
+            kind = "schedule_in_other_cell"
+            facts |= {"here": cells.own_cell(state), "there": there}
+        elif row.pinned:
+            continue  # An operator has chosen the version, and not a worker.
+        name = stored(owned.stored_as)
+        yield Finding(
+            kind,
+            (owned.stored_as,),
+            name,
+            facts,
+            link={"schedule": name} if owned.kind == "schedule" else {},
+            since_ms=owned.stopped_ms,
+            owner=row.name,
+        )
+
+
+def _other_cell(state: State, row: Application, owned: Owned) -> str:
+    """Describes the cell of a stopped schedule that the code still declares, or returns ""."""
+    if owned.kind != "schedule" or cells.identity(state) is None:
+        return ""
+    versions = filter(None, map(state.tables.versions.find, (row.current, *row.pools)))
+    if not any(owned.name in each.outline.schedules for each in versions):
+        return ""
+    schedule = state.tables.schedules[owned.stored_as]
+    cell = cells.owner_of(state, schedule.spec.queue) or cells.HOME
+    if cell != cells.own_cell(state):
+        return f"the cell {cell}"
+    return "the cell of its new queue" if schedule.note == OTHER_CELL_NOTE else ""
 
 
 def _is_still_stopped(state: State, owned: Owned) -> bool:

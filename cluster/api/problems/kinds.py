@@ -109,6 +109,13 @@ KINDS = {
         "Start a release that declares it. If you removed it on purpose, run "
         "`quorate schedules delete {subject}`.",
     ),
+    "schedule_in_other_cell": Kind(
+        "warning", READ_TENANT, "schedules",
+        "schedule {subject} has stopped in the cell {here}, because it runs only in {there}, which "
+        "needs a worker of {app}",
+        "Start a worker of {app} in that cell. Then remove the stopped copy with "
+        "`quorate schedules delete {subject} --cell {here}`.",
+    ),
     "rule_stopped": Kind(
         "warning", READ_TENANT, "apps",
         "rule {subject} has stopped, because the workers of {app} {release} do not declare it",
