@@ -26,6 +26,7 @@ SELECTIONS = {
     "cca27a22": RELEASED,
     "93097543a": RELEASED,
     "e3faf8d12": "",
+    "d43703f3c": "",
 }
 TESTS_OF_EXAMPLES = (
     "tests/quorate/application/test_examples.py",
