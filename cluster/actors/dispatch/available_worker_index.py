@@ -10,6 +10,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple
 
+from cluster.actors.dispatch.failed_releases import FailedReleases
 from cluster.actors.dispatch.preemption_costs import PreemptionCosts
 from cluster.actors.dispatch.start_order import Viewpoint
 from cluster.actors.workers.session import Session
@@ -101,6 +102,7 @@ class DispatchPools(WorkerSets):
     def __init__(self, state: Callable[[], State] | None = None) -> None:
         self._state = state
         self.preemption_costs = PreemptionCosts(state)
+        self.failed_releases = FailedReleases()
         self._sessions: dict[int, Session] = {}  # By the position of their bits.
         self.clear()
 
@@ -157,6 +159,7 @@ class DispatchPools(WorkerSets):
         pool = session.pool
         if pool is None:
             return
+        self.failed_releases.remember(session.worker_id, pool.labels)
         self._exit(session.position, pool.labels)
         self._toggle_membership(session, pool)
         self.change_credit(session, session.credit, 0)
@@ -295,10 +298,16 @@ class DispatchPools(WorkerSets):
     # -- ranks -----------------------------------------------------------------------------------
 
     def preferred(
-        self, workers: Workers, wants: Wants | None = None, is_preemptible: bool | None = None
+        self,
+        workers: Workers,
+        wants: Wants | None = None,
+        is_preemptible: bool | None = None,
+        *,
+        last: Workers | None = None,
     ) -> Workers:
         """Return the best of these workers: by the number of preferred labels, then by health, then
-        by whether their code is current, and then by whether they are preemptible."""
+        by whether their code is current, and then by whether they are preemptible. If `last` is
+        given, those workers take the lower rank instead of the workers of earlier code."""
         if wants is not None and wants.prefers:
             at_least = [workers]  # By a number of preferences, the workers that meet that many.
             for label in wants.prefers:
@@ -308,12 +317,21 @@ class DispatchPools(WorkerSets):
             workers = next(filter(None, reversed(at_least)), 0)
         if self._deprioritised:
             workers = workers & ~self._deprioritised or workers
-        if self.superseded:
-            workers = workers & ~self.superseded or workers
+        if last is None:
+            last = self.superseded
+        if last:
+            workers = workers & ~last or workers
         if is_preemptible is not None:
             preemptible = workers & self.labelled(PREEMPTIBLE)
             workers = (preemptible if is_preemptible else workers ^ preemptible) or workers
         return workers
+
+    def has_choice_of_release(self, lane: LaneKey, wants: Wants | None) -> bool:
+        """Return whether both current and earlier code have a free worker for such a job."""
+        if not self.superseded:
+            return False
+        workers = self.serving(lane, wants) & self.free
+        return workers & self.superseded not in (0, workers)
 
     def most_credit(self, workers: Workers, among: Workers) -> Session:
         """Return the one of these free workers that has the most credit. Equal workers take turns,

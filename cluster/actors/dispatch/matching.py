@@ -61,6 +61,7 @@ class Matcher:
         self, raft: RaftState, registry: WorkerRegistry, ready: ReadyQueues, headroom: Headroom
     ) -> None:
         self._raft = raft
+        self._registry = registry
         self._pools = registry.capacity
         self._ready = ready
         self._headroom = headroom
@@ -222,12 +223,22 @@ class Matcher:
             workers = self.resources.allowed(line, head, workers)
         if not workers & (workers - 1):
             return workers
+        last = self._last_choice(head[2]) if workers & pools.superseded else None
         if self._ready.sticky and (value := self._sticky.value_of(line, head[2])):
-            return pools.homes.choose(value, pools.preferred(workers, wants))
+            return pools.homes.choose(value, pools.preferred(workers, wants, last=last))
         is_preemptible = None
         if pools.is_mixed and (job := self._raft.state.tables.jobs.get(head[2])) is not None:
             is_preemptible = pools.preemption_costs.prefer_waiting(job, wants)
-        return pools.preferred(workers, wants, is_preemptible)
+        return pools.preferred(workers, wants, is_preemptible, last=last)
+
+    def _last_choice(self, job_id: int) -> Workers:
+        """Return the workers that a job avoids while several releases run. After a failure on the
+        current release, that is only the worker of the failed attempt."""
+        worker_id = self._pools.failed_releases.failed_current_worker(self._raft.state, job_id)
+        if not worker_id:
+            return self._pools.superseded
+        session = self._registry.sessions.get(worker_id)
+        return 0 if session is None else session.bit
 
     def _choose_worker(self, line: Line, workers: Workers) -> tuple[Session, list[Order], Workers]:
         """Return one of these workers, its orders, and the workers that are as good. Workers that
@@ -486,7 +497,7 @@ class Matcher:
             return 1
         if wants is not None and wants.resources:
             count = self.resources.jobs_that_fit(session, wants)
-        if (
+        if self._pools.has_choice_of_release(line.key, wants) or (
             self._pools.is_mixed
             and self._pools.serving(line.key, line.wants) & self._pools.free != session.bit
         ):
@@ -501,6 +512,8 @@ class Matcher:
             return False
         if other.keyed is not line.keyed and other.wants != line.wants:
             return False
+        if pools.has_choice_of_release(other.key, other.wants):
+            return False  # A retry may choose another release than a new job.
         if not pools.is_mixed and pools.groups_serving(
             other.key, other.wants
         ) == pools.groups_serving(line.key, line.wants):
