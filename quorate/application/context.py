@@ -386,6 +386,8 @@ class Context(DurableMethods):
     @property
     def outlasts_timeout(self) -> bool:
         """Whether the attempt has timed out with no retry left, and its progress lets it resume."""
+        if not self.max_retries and self._fails_on_shutdown:
+            return False  # The job starts at most once.
         is_last = self._stop_reason == "timeout" and self.failures >= self.max_retries
         return is_last and self.has_saved_step and LAST_TIMEOUTS.applies_to(self._mode)
 
@@ -538,6 +540,11 @@ class Context(DurableMethods):
     def _mode(self) -> Mode:
         task = self._task
         return plain_mode() if task is None else task.app._mode
+
+    @property
+    def _fails_on_shutdown(self) -> bool:
+        task = self._task
+        return task is not None and task._fails_on_shutdown
 
     @property
     def _children_must_finish(self) -> bool:

@@ -20,7 +20,7 @@ from msgspec import UNSET
 
 from .. import extension_registry
 from ..clients import payloads
-from ..clients.current_job import require_known_meaning
+from ..clients.current_job import note_submitted, require_known_meaning
 from ..clients.handle import Handle, set_converter
 from ..clients.job_request_builder import (
     HomogeneousBatch,
@@ -35,6 +35,7 @@ from ..clients.sync import SyncHandle
 from ..clients.values.codec import StrictOnly, names_only_json
 from ..clients.values.comparison import SCALARS
 from ..errors import PayloadInvalid, QuorateError, TaskDefinitionError, ValidationError
+from ..utils.coroutine_marks import mark_function, mark_object
 from ..utils.lazy_annotations import header_of
 from ..wire.compatibility import ONE_KEY_FOR_MANY
 from ..wire.fork_safety import late_import
@@ -121,6 +122,7 @@ def must_be_awaited(
     def call(*args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]:
         return _MustAwaitCoroutine(function(*args, **kwargs), f"{function.__name__}() of {args[0]}")
 
+    mark_function(call)
     return call
 
 
@@ -165,6 +167,7 @@ class Task(Undoable, Generic[R]):
         self._finishes_calls = False
         self.on_error = "fail"  # With "stop", a bug stops a durable function.
         self.repeats: Collection[str] = INTERRUPTIONS
+        self._fails_on_shutdown = False
         self._children_must_finish = False
         self.fallback_timeout = 0.0  # In seconds, for jobs that have NO_TIMEOUT_SECONDS.
         self.framework_call: FrameworkCall | None = None
@@ -175,6 +178,8 @@ class Task(Undoable, Generic[R]):
         self.__doc__ = function.__doc__
         self.__name__ = getattr(function, "__name__", name)
         self.__wrapped__ = function
+        if inspect.iscoroutinefunction(function):
+            mark_object(self)
         if "sqlalchemy" in sys.modules or "django.db" in sys.modules:
             extension_registry.hook("after_commit.start_recording")()
 
@@ -269,6 +274,7 @@ class Task(Undoable, Generic[R]):
                 f'{self._title}: on_shutdown must be "requeue" or "fail", not {on_shutdown!r}'
             )
         if on_shutdown == "fail":
+            self._fails_on_shutdown = True
             self.repeats = INTERRUPTIONS - {"shutdown"}
         if children_must_finish is None:
             children_must_finish = self.app._children_must_finish
@@ -605,6 +611,7 @@ async def submit_to_outbox(requests: Sequence[JobRequest], connection: Any) -> l
     handles: list[Handle[Any]] = await extension_registry.hook("outbox.submit")(
         requests, connection
     )
+    note_submitted(request.name for request in requests)
     return handles
 
 
@@ -613,4 +620,5 @@ def submit_to_outbox_sync(requests: Sequence[JobRequest], connection: Any) -> li
     handles: list[SyncHandle[Any]] = extension_registry.hook("outbox.submit_sync")(
         requests, connection
     )
+    note_submitted(request.name for request in requests)
     return handles

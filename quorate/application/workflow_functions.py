@@ -18,6 +18,7 @@ A `Flow` is only a definition. The cluster holds the state of each run.
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
 from functools import cached_property
@@ -36,6 +37,7 @@ from ..clients.resources.workflows import Condition, Run
 from ..clients.response_types import EndedJob
 from ..clients.sync import SyncRun
 from ..errors import PayloadInvalid, TaskDefinitionError
+from ..utils.coroutine_marks import mark_object
 from ..utils.lazy_annotations import header_of
 from ..wire.compatibility import FAILURE_HANDLERS
 from ..wire.parsing.job_fields import TaskOptions
@@ -212,6 +214,9 @@ class TaskStep(FlowNode, Undoable):
         self.payload = payload
         self.undo_task = task.undo_task
         self.__doc__ = task.__doc__
+        if inspect.iscoroutinefunction(task):
+            self.__name__ = task.__name__
+            mark_object(self)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         return self.task(*args, **kwargs)
