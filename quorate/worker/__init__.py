@@ -385,7 +385,7 @@ class Worker:
         runner.costs = costs = CostReporter(self.nodes, self._credentials)
         runner.steps = steps = StepLink(self.nodes, self._credentials, outbox.steps, outputs.keep)
         self._transports = (secrets.transport, costs._transport, steps._transport)
-        labels = dict(self.labels)
+        labels = self.labels | worker_labels.once_labels(tasks)
         steps.release = self.labels.get(RELEASE_LABEL) or steps.release
         self._prepare_runner(runner, watchdog)
         self._parts = LinkParts(

@@ -54,6 +54,14 @@ def _has_cleaned_up(run: RunningAttempt, error: BaseException | None) -> bool:
     return is_cleaning_up and isinstance(error, asyncio.CancelledError)
 
 
+def _is_interruption(run: RunningAttempt, error: BaseException) -> bool:
+    """Returns whether a shutdown counts as the cause of this error. A library may turn the
+    interruption into its own error, which must not retry a task with `on_shutdown="fail"`."""
+    if isinstance(error, asyncio.CancelledError):
+        return True
+    return run.context()._fails_on_shutdown
+
+
 class OutcomeReporter:
     """Reports the outcomes of attempts to the report queue, the log and the watchers."""
 
@@ -88,7 +96,7 @@ class OutcomeReporter:
             if run.has_undo:
                 logger.warning(NOT_UNDONE, run.key[0], run.definition.name)
             self._reports.add_failure(run.key, "cancelled", message, False, run.log_text())
-        elif reason == RELEASED and isinstance(error, asyncio.CancelledError):
+        elif reason == RELEASED and _is_interruption(run, error):
             self.hand_back(run, error)
         elif problem := refusal_of(run, error):
             self._refuse(run, problem)
@@ -125,6 +133,8 @@ class OutcomeReporter:
             "the worker shut down before the job had ended, and the job is not retried "
             "because it must not run twice"
         )
+        if isinstance(error, Exception) and (trace := traceback_for_log(error)):
+            run.context().keep_log(trace)
         self._log(run, "worker_stopped", message, None, is_final=True)
         self._reports.add_failure(run.key, "worker_stopped", message, False, run.log_text())
 

@@ -6,13 +6,14 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from datetime import datetime, time
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from ..application.declaration_sync import tagged_path
 from ..clients.app_release import own_release, require_release
 from ..wire.applications import SCHEDULES_LABEL
+from ..wire.frames import ONCE_LABEL
 from ..wire.parsing.app_release_label import ANY, RELEASE_LABEL, SAME
 from ..wire.parsing.worker_price_label import (
     PREEMPTIBLE_LABEL,
@@ -24,6 +25,7 @@ from ..wire.parsing.worker_price_label import (
 
 if TYPE_CHECKING:
     from ..application.app import Scheduler
+    from ..application.tasks import Task
 
 RESOURCE = "resource."
 AMOUNT_MAX = 2_000_000
@@ -73,6 +75,12 @@ def schedule_labels(app: Scheduler | None) -> dict[str, str]:
     if app is None or not (path := tagged_path(app)):
         return {}
     return {SCHEDULES_LABEL: json.dumps([path, *(spec.id for spec in app.schedules)])}
+
+
+def once_labels(tasks: Iterable[Task[Any]]) -> dict[str, str]:
+    """Returns the label that tells the cluster which tasks must not start again for free."""
+    names = sorted(task.name for task in tasks if task._fails_on_shutdown)
+    return {ONCE_LABEL: json.dumps(names)} if names else {}
 
 
 def price_labels(

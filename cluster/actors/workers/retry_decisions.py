@@ -26,7 +26,7 @@ from cluster.machine.commands import (
 )
 from cluster.machine.durable.cleanup_on_cancel import has_clean_up
 from cluster.machine.feature_level_support import COMMAND_LEVELS, LEVEL_7, LEVEL_9
-from cluster.machine.jobs.ending.failed_attempts import DEADLINE_TEXT
+from cluster.machine.jobs.ending.failed_attempts import DEADLINE_TEXT, starts_only_once
 from cluster.machine.jobs.ending.worker_gone import (
     could_have_crashed_worker,
     was_lost_before,
@@ -155,13 +155,14 @@ class FailurePolicy:
         """Return the failures that the removal of the worker cannot decide by itself, or else all.
 
         Those are the attempts with live log text, the only job that could have crashed the worker,
-        and the jobs that have lost a worker before.
+        the jobs that have lost a worker before, and those that start only once.
         """
         state, level, is_shared = self._raft.state, self._raft.feature_level, loss.is_shared(jobs)
         suspects = (job.id for job in jobs if could_have_crashed_worker(job, loss.seen_ms))
         suspect_ids = [*islice(suspects, 2)] if loss.seen_ms else []
         lost_before = {job.id for job in jobs if was_lost_before(job)}
         listed = set(loss.held if lists_all else loss.log_texts)
+        listed.update(job.id for job in jobs if starts_only_once(state, job))
         if is_shared and len(suspect_ids) == 1:
             listed.add(suspect_ids[0])
         if level >= LEVEL_9 or (is_shared and level < LEVEL_7):

@@ -7,7 +7,7 @@ capability avoids the label of the workers that lack it.
 from __future__ import annotations
 
 from quorate.wire.applications import SCHEDULES_LABEL, VERSION_LABEL
-from quorate.wire.frames import ALL_REPORTS, AWAITED_LABEL, SECRETS, STORED, TURNS_LABEL
+from quorate.wire.frames import ALL_REPORTS, AWAITED_LABEL, ONCE_LABEL, SECRETS, STORED, TURNS_LABEL
 from quorate.wire.workflow_graphs import GRAPHS_LABEL
 
 PREFIX, VALUE = "quorate.lacks.", "true"
@@ -23,6 +23,7 @@ CELERY_LABEL = "quorate.celery"  # The worker has the capability `broker`.
 HIDDEN = (
     AWAITED_LABEL,
     CELERY_LABEL,
+    ONCE_LABEL,
     TURNS_LABEL,
     PREFIX,
     GRAPHS_LABEL,

@@ -14,6 +14,7 @@ import msgspec
 
 TURNS_LABEL = "quorate.turns"  # The queues of a worker with this label take turns.
 AWAITED_LABEL = "quorate.awaited"  # If such a worker is lost, its last attempts wait for it.
+ONCE_LABEL = "quorate.once"  # A JSON array of the worker's tasks that have `on_shutdown="fail"`.
 SUBPROTOCOL = "quorate.msgpack.v1"
 
 COLUMNS = "columns"  # Frames `like` and `completed`: jobs in columns, at half the cost.

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import re
+import sqlite3
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +17,7 @@ from observed_nodes import ObservedCluster, ObservedNode, StartProcess, ended, s
 
 import quorate
 from quorate import Batch, Context, Handle, SyncContext, current
+from quorate.outbox import table_sql
 
 MAILS = [*range(20)]
 LOOKS: dict[str, Callable[[Context], object]] = {
@@ -132,6 +135,21 @@ async def test_a_job_that_submits_its_continuation_completes(
 
     job = await restart(cluster, await newsletter.submit(key="may"), sent)
     assert (outcome(job), sent) == (("completed", attempts, 0), MAILS)
+
+
+@simulation()
+async def test_a_continuation_may_go_through_an_outbox(cluster: ObservedCluster) -> None:
+    sent: list[int] = []
+
+    @cluster.app.task()
+    def newsletter(ctx: Context) -> None:
+        send_rest(sent, lambda: ctx.cancelled)
+        with closing(sqlite3.connect(":memory:")) as database, database:
+            database.executescript(table_sql("sqlite"))
+            database.execute("BEGIN")
+            newsletter.submit_sync(outbox=database)
+
+    assert outcome(await restart(cluster, await newsletter.submit(), sent)) == ("completed", 1, 0)
 
 
 @simulation()

@@ -5,16 +5,18 @@ A report for any attempt other than the running one is refused.
 
 from __future__ import annotations
 
+import json
 from itertools import takewhile
 
 import msgspec
 
-from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14, LEVEL_15
+from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14, LEVEL_15, LEVEL_16
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import NONE_REFUSED, Result, Settled
 from cluster.machine.commands import FailByOutage, FailJobs, JobFailure, PostponeJobs, ReleaseJobs
 from cluster.machine.durable.step_journal import COMPLETED, ENDING_MARK, LASTING_MARK
+from cluster.machine.durable.steps_kept_on_retry import has_begun
 from cluster.machine.effects import Effects, Finished, note_returning
 from cluster.machine.feature_level_support import LEVEL_5, LEVEL_7, LEVEL_10
 from cluster.machine.jobs import lifecycle
@@ -31,6 +33,7 @@ from cluster.machine.tables import Job
 from cluster.machine.time.replicated_timers import EXPIRE
 from quorate.wire.contracts import ARGUMENTS_DO_NOT_FIT
 from quorate.wire.durable import REPLAY_DIVERGED
+from quorate.wire.frames import ONCE_LABEL
 
 ATTEMPTS_KEPT_MAX = 50
 LOG_CHARACTERS_KEPT_MAX = 65_536  # per job, over all attempts
@@ -72,7 +75,7 @@ def fail_by_outage(state: State, command: FailByOutage, effects: Effects) -> Yie
         job = _running_job(state, failure.job_id, failure.attempt, command.worker_id, refused)
         if job is None:
             continue
-        if not circuit_breakers.fail_by_outage(state, job):
+        if not circuit_breakers.fail_by_outage(state, job) or starts_only_once(state, job):
             fail_attempt(state, job, failure, effects)
             continue
         error = failure.error_type, failure.error_message, failure.log
@@ -108,7 +111,7 @@ def fail_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) 
     extra = record_attempt(
         state, job, failure.outcome, failure.error_type, failure.error_message, failure.log
     )
-    if is_excused:
+    if is_excused and not starts_only_once(state, job):
         _end_without_failure(state, job, state.now_ms, effects, keeps_place=True)
         return
     is_refusal = failure.outcome == "postponed" and failure.error_type == ARGUMENTS_DO_NOT_FIT
@@ -247,10 +250,24 @@ def _had_last_timeout(job: Job) -> bool:
     return has_timed_out and job.failures >= job.spec_row.spec.max_retries
 
 
+def starts_only_once(state: State, job: Job) -> bool:
+    """Return whether a running job has no retries, and `on_shutdown="fail"` on its worker. Nothing
+    excuses the failure of such an attempt, unless it only runs clean-up steps."""
+    spec = job.spec_row.spec
+    if spec.max_retries or state.level < LEVEL_16:
+        return False
+    worker = state.tables.workers.get(job.worker_id)
+    if worker is None or not (tasks := worker.spec.labels.get(ONCE_LABEL)):
+        return False
+    return json.dumps(spec.name) in tasks and cancellation_reason(state, job) is None
+
+
 def made_progress(state: State, job: Job) -> bool:
     """Return whether the attempt saved a new step or checkpoint. A lost worker then does not count
     as a failure, because a job that runs for hours may lose many workers."""
-    if state.tables.functions.was_advanced_by(job.id, job.attempt):
+    has_moved = state.tables.functions.was_advanced_by(job.id, job.attempt)
+    # Saved arguments are no progress: the next attempt would repeat all of the work.
+    if has_moved and (state.level < LEVEL_16 or has_begun(state, job.id)):
         return True  # this terminates, because the number of steps is limited
     return state.tables.checkpoints.was_advanced_by(job.id, job.attempt) and may_be_lost_again(job)
 

@@ -25,6 +25,7 @@ from cluster.machine.jobs.ending.failed_attempts import (
     made_progress,
     may_be_lost_again,
     release_attempt,
+    starts_only_once,
 )
 from cluster.machine.jobs.per_job_cost_totals import estimate_slotless_ms, record_slotless_time
 from cluster.machine.shared_value_types import Attempt
@@ -158,7 +159,9 @@ def worker_lost_failure(
     max_retries, error_type = job.spec_row.spec.max_retries, "worker_lost"
     is_final = job.failures >= max_retries
     message = f"worker w{job.worker_id} was lost: {reason}"
-    if made_progress(state, job):
+    if starts_only_once(state, job):
+        message += "; the job is not retried, because it must not run twice"
+    elif made_progress(state, job):
         is_final = False
         if state.tables.functions.was_advanced_by(job.id, job.attempt):
             error_type = INTERRUPTED

@@ -1,0 +1,225 @@
+"""Tests `on_shutdown="fail"`, and that with `max_retries=0` a job starts at most once."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections import Counter
+from dataclasses import dataclass, field
+from typing import Any
+from uuid import UUID, uuid4
+
+import pytest
+from observed_nodes import ObservedCluster, simulation
+
+from quorate import Batch, Context, Scheduler
+from quorate.errors import TaskDefinitionError
+from tests.nightly import first
+
+ONCE: dict[str, Any] = {"on_shutdown": "fail", "max_retries": 0}
+
+
+@dataclass
+class Upload:
+    """The worker saves the factory's value before the function starts."""
+
+    token: UUID = field(default_factory=uuid4)
+
+
+def declare(app: Scheduler, **options: Any) -> Counter[int]:
+    """Declares one task of each sort, which takes three seconds. Returns the starts by item."""
+    starts = Counter[int]()
+
+    async def load(item: int) -> None:
+        starts[item] += 1
+        await asyncio.sleep(3)
+
+    app.task(**options)(load)
+
+    @app.task(**options)
+    def with_checkpoints(item: int, ctx: Context) -> None:
+        starts[item] += 1
+        for row in range(6):
+            if ctx.cancelled:
+                return
+            ctx.checkpoint(row)
+            time.sleep(0.5)
+
+    @app.task(**options)
+    async def with_steps(item: int, ctx: Context) -> None:
+        await ctx.run("prepare", asyncio.sleep, 0)
+        await ctx.run("load", load, item)
+
+    @app.task(**options)
+    async def with_factory(item: int, upload: Upload) -> None:
+        await load(item)
+
+    @app.task(**options)
+    async def with_own_error(item: int) -> None:
+        try:
+            await load(item)
+        except asyncio.CancelledError:
+            raise OSError("the connection was closed") from None
+
+    @app.task(batch=Batch(size=2, wait=0.1), **options)
+    async def batched(items: list[int]) -> None:
+        await asyncio.gather(*map(load, items))
+
+    return starts
+
+
+async def submit_each(app: Scheduler, jobs: list[str]) -> None:
+    """Adds the id of one job of each task. A job's item is its position in the list."""
+    for name in app.tasks:
+        item = len(jobs)
+        payload = {"item": item, "upload": {}} if name == "with_factory" else item
+        jobs.append((await app.submit(name, payload)).id)
+
+
+@pytest.mark.parametrize(
+    ("fault", "max_retries", "error_type"),
+    [("deploy", 3, "worker_stopped"), ("kill", 0, "worker_lost")],
+)
+@simulation(worker_return_seconds=10)
+async def test_an_interrupted_job_fails_and_can_be_retried_by_hand(
+    cluster: ObservedCluster, fault: str, max_retries: int, error_type: str
+) -> None:
+    starts = declare(cluster.app, on_shutdown="fail", max_retries=max_retries)
+    worker = await cluster.start_worker(grace=0)
+    jobs: list[str] = []
+    await submit_each(cluster.app, jobs)
+    await asyncio.sleep(1.7)
+    if fault == "kill":
+        cluster.kill_worker(worker)
+    else:
+        worker.stop()
+    await cluster.start_worker()
+    ended = [await cluster.finished(job) for job in jobs]
+    errors = {job["name"]: job["error_type"] for job in ended}
+    assert errors == dict.fromkeys(cluster.app.tasks, error_type)
+    assert [*starts.values()] == [1] * len(jobs)
+    for job in jobs:
+        await cluster.app.client.jobs.retry(job)
+        assert (await cluster.finished(job))["status"] == "completed"
+
+
+@simulation(worker_return_seconds=10)
+async def test_without_the_option_only_progress_excuses_a_kill(cluster: ObservedCluster) -> None:
+    declare(cluster.app, max_retries=0)
+    worker = await cluster.start_worker()
+    jobs: list[str] = []
+    await submit_each(cluster.app, jobs)
+    await asyncio.sleep(1.7)
+    cluster.kill_worker(worker)
+    await cluster.start_worker()
+    ended = [await cluster.finished(job) for job in jobs]
+    repeated = {job["name"] for job in ended if job["attempt"] > 1}
+    assert repeated == {"with_checkpoints", "with_steps"}
+
+
+@pytest.mark.parametrize("fault", ["deploy", "kill", "timeout"])
+@simulation(worker_return_seconds=10)
+async def test_a_durable_function_undoes_its_steps(cluster: ObservedCluster, fault: str) -> None:
+    effects: list[str] = []
+
+    async def load() -> None:
+        effects.append("load")
+        await asyncio.sleep(3600)
+
+    @cluster.app.task(timeout=60, **ONCE)
+    async def migrate(ctx: Context) -> None:
+        await ctx.run("lock", effects.append, "lock")
+        try:
+            await ctx.run("load", load)
+        finally:
+            await ctx.run("unlock", effects.append, "unlock")
+
+    worker = await cluster.start_worker(grace=0)
+    job = await migrate.submit()
+    await cluster.until(lambda: "load" in effects)
+    if fault == "kill":
+        cluster.kill_worker(worker)
+    elif fault == "deploy":
+        worker.stop()
+    await cluster.start_worker()
+    assert (await cluster.finished(job.id))["status"] == "failed"
+    assert effects == ["lock", "load", "unlock"]
+
+
+@simulation()
+async def test_an_open_circuit_breaker_does_not_repeat_the_job(cluster: ObservedCluster) -> None:
+    @cluster.app.task(**ONCE)
+    async def load() -> None:
+        raise ConnectionError
+
+    await cluster.app.client.task_names.change("load", breaker=1)
+    await cluster.start_worker()
+    for _ in range(2):
+        job = await cluster.finished((await load.submit()).id)
+        assert (job["status"], job["attempt"]) == ("failed", 1)
+
+
+async def run_through_faults(cluster: ObservedCluster, seed: int) -> list[str]:
+    """Submits jobs between random faults, and returns their ids once they have ended."""
+    rng = random.Random(seed)
+    jobs: list[str] = []
+
+    def spawn() -> Any:
+        return cluster.spawn_worker(
+            grace=rng.choice([0, 1]), protocol=rng.choice(["stream", "poll"])
+        )
+
+    workers = [spawn(), spawn()]
+    for _ in range(8):
+        await submit_each(cluster.app, jobs)
+        await asyncio.sleep(rng.uniform(0, 3.5))
+        leader = cluster.urls.index(cluster.leader.raft.leader_http)
+        faults = rng.sample(["kill", "deploy", "leader", "stall"], rng.randint(1, 3))
+        for fault in faults:
+            if fault == "leader":
+                cluster.kill(leader)
+            elif fault == "stall":
+                cluster.stall_commits(rng.uniform(0, 6))
+            else:
+                worker = workers.pop(0)
+                workers.append(spawn())
+                if fault == "kill":
+                    cluster.kill_worker(worker)
+                else:
+                    worker.stop()
+            await asyncio.sleep(rng.choice([0, 0.002, 1]))
+        await asyncio.sleep(8)
+        if "leader" in faults:
+            cluster.restart(leader)
+    await cluster.until(lambda: not cluster.leader.raft.state.tables.jobs)
+    return jobs
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", first(2, range(40)))
+@simulation(nodes=3, worker_return_seconds=10)
+async def test_no_job_starts_twice_through_faults(cluster: ObservedCluster, seed: int) -> None:
+    starts = declare(cluster.app, **ONCE)
+    jobs = await run_through_faults(cluster, seed)
+    assert max(starts.values()) == 1
+    views = [await cluster.app.client.jobs.get(job) for job in jobs]
+    assert {view.status for view in views} == {"completed", "failed"}
+    for item, view in enumerate(views):
+        if view.error_type != "worker_lost":  # A lost worker may never have received the job.
+            assert view.error_type in (None, "worker_stopped")
+            assert starts[item] == 1 or view.name == "with_steps"
+
+
+@pytest.mark.slow
+@simulation(nodes=3, worker_return_seconds=10)
+async def test_those_faults_repeat_jobs_without_the_option(cluster: ObservedCluster) -> None:
+    starts = declare(cluster.app, max_retries=0)
+    await run_through_faults(cluster, seed=0)
+    assert max(starts.values()) > 1
+
+
+@pytest.mark.parametrize("option", ["on_shutdown", "children_must_finish"])
+def test_an_invalid_option_is_refused(option: str) -> None:
+    with pytest.raises(TaskDefinitionError, match=f"task load: {option} must be .*, not 'no'"):
+        declare(Scheduler(name="shop"), **{option: "no"})
