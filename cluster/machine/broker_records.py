@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from sortedcontainers import SortedList
 
 from cluster.machine.base.cold_values import ColdBytes, WarmRows
-from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_15
+from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_15, LEVEL_16
 from cluster.machine.base.named_resources import tenant_row_deleter
 from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import ResourceType
@@ -65,6 +65,8 @@ class PutRecord(Struct, array_like=True, frozen=True, gc=False, tag=340):
     is_pinned: bool
     memory_max: Count
     payloads_max: Count
+    # If set, the record must have this version, or be missing if it is 0. It keeps its expiry.
+    replaces: Id | None = None
 
 
 class DeleteRecords(Struct, array_like=True, frozen=True, gc=False, tag=341):
@@ -209,14 +211,20 @@ def put_record(state: State, command: PutRecord, effects: Effects) -> Yielding[R
     table = records_of(state)
     old = table.find(command.name, state.now_ms)
     if old is not None and old.is_final:
-        return DONE
+        return DONE if command.replaces is None else Rejected.CONFLICT
+    version = 0 if old is None else old.version
+    if command.replaces not in (None, version):
+        return Rejected.STALE_VERSION
+    expires_ms = command.ttl_ms and state.now_ms + command.ttl_ms
+    if old is not None and command.replaces:
+        expires_ms = old.expires_ms
     if command.is_pinned and not _has_room_to_pin(state, command, old):
         return Rejected.FULL
     row = BrokerRecord(
         command.name,
         command.payload,
-        command.ttl_ms and state.now_ms + command.ttl_ms,
-        1 if old is None else old.version + 1,
+        expires_ms,
+        version + 1,
         command.is_final,
         command.is_pinned,
     )
@@ -291,15 +299,16 @@ RESOURCE_TYPE = ResourceType(
     counts_as="celery_results",
     tables=(BrokerRecords,),
     commands=(PutRecord, DeleteRecords),
-    later={LEVEL_15: ("DeleteRecords.after_ms",)},
+    later={LEVEL_15: ("DeleteRecords.after_ms",), LEVEL_16: ("PutRecord.replaces",)},
     sealed={PutRecord: ("payload",)},
     forget=tenant_row_deleter(BrokerRecords),
     refusals={
+        Rejected.CONFLICT: ("conflict", "The record is final. Delete it first."),
         Rejected.FULL: (
             "conflict",
             "The cluster has no room for more results of unfinished chords, and this tenant has "
             "used its guaranteed share. Nothing was stored. Use smaller chords or results, or give "
             "the nodes more memory and disk.",
-        )
+        ),
     },
 )

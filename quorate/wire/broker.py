@@ -62,6 +62,15 @@ class RecordChanges(Request):
     delete_after_seconds: Annotated[float, Meta(gt=0, le=10 * YEAR_SECONDS)] | None = None
 
 
+class RecordReplacement(Request):
+    """Stores a value only if the record still has this `version`, which is 0 for a missing record.
+    The record keeps its expiry, and is not pinned."""
+
+    name: Name
+    payload: Value
+    version: Annotated[int, Meta(ge=0, le=1 << 53)] = 0
+
+
 class RecordQuery(Request):
     """`versions` names the records to read, each with the version that the caller has, or 0.
     `prefix` lists the pinned records whose names start with it and follow `after`. `count` counts

@@ -21,6 +21,7 @@ BODIES: dict[str, Any] = {
     "POST /v1/broker/messages": {"name": "t"},
     "POST /v1/broker/revocations": {"task_ids": ["t"]},
     "POST /v1/broker/records": {"put": {"name": "r", "payload": 1}},
+    "POST /v1/broker/records/replace": {"name": "counter", "payload": 1},
     "POST /v1/broker/records/read": {"versions": {"r": 0}},
     "POST /v1/broker/broadcasts": {"items": [{"topic": "t", "payload": 1}]},
     "POST /v1/broker/broadcasts/read": {"topics": {"t": ""}, "cursor": ""},

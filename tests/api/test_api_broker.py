@@ -136,3 +136,22 @@ async def test_a_broadcast_wakes_the_listeners_of_its_routing_key(
     buffer.add("default.", "t", "reply-to-me", b"1")
     assert waiter.done()
     assert len((await reading)["items"]) == 1
+
+
+async def test_a_replacement_needs_the_current_version_and_keeps_the_expiry(api: Api) -> None:
+    async def replace(name: str, version: int) -> str:
+        body = {"name": name, "payload": version + 1, "version": version}
+        response = await api("POST", f"{RECORDS}/replace", body)
+        return "stored" if response.status == 204 else response.json["code"]
+
+    await put(api, "old", ttl_seconds=10)
+    await put(api, "final", final=True)
+    assert await replace("final", 1) == "conflict"
+    for name, version in (("old", 1), ("new", 0)):
+        assert await replace(name, version + 1) == "version_mismatch"
+        assert await replace(name, version) == "stored"
+        assert await replace(name, version) == "version_mismatch"
+    assert await values(api, "old", "new", "final") == {"old": 2, "new": 1, "final": 1}
+    api.node.wall.advance(11_000)
+    assert await values(api, "old", "new") == {"new": 1}
+    assert await replace("old", 0) == "stored"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import signal
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -119,3 +120,17 @@ def test_a_due_countdown_starts_before_the_tasks_that_are_fetched_with_it(either
     either.worker("solo", worker_prefetch_multiplier=20)
     until(lambda: len(either.runs()) == 20)
     assert either.runs() == ["countdown", "later"] * 10
+
+
+def test_a_key_of_the_backend_counts(either: Project) -> None:
+    backend = either.app.backend
+    with ThreadPoolExecutor(8) as threads:
+        assert sorted(threads.map(backend.incr, ["runs"] * 40)) == [*range(1, 41)]
+    assert backend.get("runs") == b"40"
+    backend.set("runs", "-7")
+    assert backend.incr(b"runs") == -6
+    backend.delete("runs")
+    assert backend.incr("runs") == 1
+    backend.set("runs", "many")
+    with pytest.raises(Exception, match="not an integer"):
+        backend.incr("runs")

@@ -386,6 +386,7 @@ EXAMPLES: dict[str, Example] = {
     ),
     "POST /v1/broker/messages": Example(body=JOB),
     "POST /v1/broker/revocations": Example(body={"task_ids": ["t"]}),
+    "POST /v1/broker/records/replace": Example(body={"name": "{name}", "payload": "p"}),
     "POST /v1/broker/records": Example(body={"put": {"name": "{name}", "payload": "p"}}),
     "POST /v1/broker/broadcasts": Example(body={"items": [{"topic": "t", "payload": "p"}]}),
     "POST /v1/cluster/history/read": Example(body={"read": "gA=="}),

@@ -551,6 +551,8 @@ def _record(state: State, m: Move) -> c.Command:
     name = f"{('red', 'default')[m.a % 2]}.{m.b % 4}"
     if m.c % 5 == 0:
         return DeleteRecords([name], ["red."] * (m.d % 2))
+    if state.level >= 16 and m.c % 7 == 1:
+        return PutRecord(name, b"8", 0, False, False, 1_100, 100, replaces=m.d % 3)
     return PutRecord(name, b"7" * m.d, m.d % 3 * 40_000, m.c % 2 == 0, m.c % 3 == 0, 1_100, 100)
 
 

@@ -14,7 +14,7 @@ from cluster.api.broker import common
 from cluster.api.broker.broadcasts import buffer_of
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import problem_from_rejection, require_level
-from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_15
+from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_15, LEVEL_16
 from cluster.machine.broker_records import BrokerRecord, DeleteRecords, PutRecord, records_of
 from cluster.machine.command_results import Rejected
 from quorate.wire import broker as wire
@@ -71,6 +71,34 @@ async def change_records(call: ApiRequest[wire.RecordChanges, Query]) -> None:
         if new.announce:
             buffer_of(call).add(owner, wire.ANNOUNCEMENTS, new.name, payload)
         call.singleton(common.LongPolls).wake(owner + new.name)
+
+
+@routes.add(
+    "POST",
+    "/v1/broker/records/replace",
+    "Store a record unless it has changed",
+    need=SUBMIT_QUEUE,
+    needs_idempotency=True,
+    problems=("conflict", "feature_level", "version_mismatch"),
+)
+async def replace_record(call: ApiRequest[wire.RecordReplacement, Query]) -> None:
+    services = call.services
+    require_level(services.raft.feature_level, LEVEL_16, "counters of Celery's backend need")
+    common.require_access([call.body.name])
+    memory_max, payloads_max = _limits(services)
+    command = PutRecord(
+        name=common.name_prefix() + call.body.name,
+        payload=common.checked_payload(call.body.payload, services.settings, "/payload"),
+        ttl_ms=0,
+        is_final=False,
+        is_pinned=False,
+        memory_max=memory_max,
+        payloads_max=payloads_max,
+        replaces=call.body.version,
+    )
+    if isinstance(result := await services.proposer.propose(command), Rejected):
+        raise problem_from_rejection(result, about=command)
+    call.singleton(common.LongPolls).wake(command.name)
 
 
 @routes.add(

@@ -99,5 +99,6 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     "an application records its deployed releases, its pools and its crashes; "
     "an application lists its workers' private queues once, instead of with each task",
     LEVEL_16: "a job records that its child processes were killed; "
+    "counters in Celery's result backend; "
     "the digest leaves out the number of rate limiters",
 }

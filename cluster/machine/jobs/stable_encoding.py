@@ -16,7 +16,7 @@ from cluster.machine.alerts.table import DescribeIncident, Incident, MoveInciden
 from cluster.machine.applications.resource_type import StoreVersion, SwitchVersion
 from cluster.machine.applications.tables import Owned, TaskCode, Version
 from cluster.machine.base.cold_values import encode_with_values
-from cluster.machine.broker_records import DeleteRecords
+from cluster.machine.broker_records import DeleteRecords, PutRecord
 from cluster.machine.durable import step_journal
 from cluster.machine.durable.child_call_table import Called
 from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
@@ -89,6 +89,7 @@ ALWAYS_ENCODED: dict[type[Struct], str] = {
     Owned: "kind name stored_as stopped_ms was_running",
     Version: "name release manifest outline served allowed created_by rank created_ms completed "
     "failed",
+    PutRecord: "name payload ttl_ms is_final is_pinned memory_max payloads_max",
     DeleteRecords: "names prefixes",
     RemoveWorker: "worker_id lost reason is_shared",
     TaskCode: "queue parameters options",

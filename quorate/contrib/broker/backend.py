@@ -8,6 +8,7 @@ make room, the backend reads the result from the job's history instead.
 from __future__ import annotations
 
 import logging
+import random
 import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator
@@ -50,6 +51,8 @@ Meta = dict[str, Any]
 BARE_URL = "quorate://"
 WAIT_SECONDS = 1.0  # between two calls of `on_interval`, as with Redis
 LOOKUPS_MAX = 20  # unsuccessful searches of the history between two waits
+INCREMENT_TRIES_MAX = 200
+INCREMENT_PAUSE_SECONDS = 0.005  # The longest pause grows by this with each lost race.
 PART_CHARACTERS = 200_000
 CHILD_RECORDS = "quorate_child_records"  # The key of a state whose children have their own records.
 FORGOTTEN = Raw(b'""')  # Unlike a missing record, this does not lead to the history.
@@ -136,6 +139,39 @@ class Backend(KeyValueStoreBackend):
 
     def delete(self, key: bytes | str) -> None:
         self.cluster.write(delete=[self.name_of(key)])
+
+    def incr(self, key: bytes | str) -> int:
+        """Adds 1 to a key atomically, and returns the sum. A missing key counts as 0."""
+        for tries in range(INCREMENT_TRIES_MAX):
+            try:
+                return self._increment_unless_changed(key)
+            except Refused as error:
+                if error.code in ("feature_level", "not_found"):  # Older nodes lack the route.
+                    raise NotImplementedError(
+                        "incr needs feature level 16: upgrade all nodes, and run "
+                        "`quorate cluster upgrade`"
+                    ) from error
+                if error.code != "version_mismatch":
+                    raise exceptions.BackendStoreError(str(error)) from error
+            time.sleep(random.uniform(0, tries * INCREMENT_PAUSE_SECONDS))
+        raise exceptions.BackendStoreError(
+            f"{key!r} was not incremented, because too many callers change it. Use several keys."
+        )
+
+    def _increment_unless_changed(self, key: bytes | str) -> int:
+        """The client adds, because the state machine cannot read an encrypted record."""
+        name = self.name_of(key)
+        items = self.cluster.read(wire.RecordQuery({name: 0})).items
+        old = items[0] if items else wire.RecordView(name, payload=self.to_payload("0"))
+        try:
+            count = int(extract(old.payload)) + 1
+        except ValueError:
+            raise exceptions.BackendStoreError(
+                f"The value of {key!r} is not an integer. Use another key for the counter."
+            ) from None
+        new = wire.RecordReplacement(name, self.to_payload(str(count)), old.version)
+        self.cluster.request("POST", "/v1/broker/records/replace", new)
+        return count
 
     def expire(self, key: bytes | str, value: float | timedelta) -> bool:
         """Lets a key expire after `value` seconds. Returns whether that took effect."""
