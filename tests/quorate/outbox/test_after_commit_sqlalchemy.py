@@ -23,7 +23,7 @@ from sqlalchemy.orm import DeclarativeBase, Session, sessionmaker
 
 from quorate import Scheduler
 from quorate.errors import AccessDenied, BatchRefused, Unavailable
-from quorate.testing import SubmittedJobs, submitted
+from quorate.testing import SubmittedJobs, eager, submitted
 
 app = Scheduler("http://127.0.0.1:1", name="shop")
 INSERT = text("INSERT INTO orders VALUES (1)")
@@ -649,3 +649,29 @@ def test_in_the_test_kit_a_failed_outer_transaction_submits_no_job(
             session.execute(INSERT)
         session.commit()
     assert (jobs, len(errors(caplog))) == ([], 1)
+
+
+@pytest.mark.slow
+def test_eager_jobs_of_a_flask_factory_see_the_committed_rows_of_each_site(tmp_path: Path) -> None:
+    flask = pytest.importorskip("flask")
+    db = pytest.importorskip("flask_sqlalchemy").SQLAlchemy()
+    scheduler = Scheduler("http://127.0.0.1:1", name="site")
+    scheduler.hooks.job_scope(lambda: site.app_context())  # noqa: PLW0108 - `site` changes
+
+    @scheduler.task()
+    def count() -> int:
+        return count_orders(db.session)
+
+    for name in ("first", "second"):
+        site = flask.Flask(name)
+        site.config["SQLALCHEMY_DATABASE_URI"] = f"sqlite:///{tmp_path}/{name}.db"
+        db.init_app(site)
+        with eager(scheduler, raises=True) as jobs, site.app_context():
+            Base.metadata.create_all(db.engine)
+            db.session.add(Order(id=1))
+            db.session.flush()
+            count.submit_sync()
+            count.after_commit(db.session).submit_sync()
+            db.session.commit()
+            db.engine.dispose()
+        assert [job.output for job in jobs] == [0, 1]
