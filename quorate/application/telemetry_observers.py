@@ -37,6 +37,13 @@ class Watcher(SubmissionWatcher):
     """The base class of telemetry integrations (watchers), which observe submissions and jobs. An
     exception in one of its methods is logged and affects no job."""
 
+    async def prepare_attempt(self, context: Context, task: Task[Any]) -> None:
+        """Loads what `running` needs for an attempt of an async task. It is not called for a
+        `ContextStub` whose job no cluster knows."""
+
+    def prepare_attempt_sync(self, context: Context, task: Task[Any]) -> None:
+        """Does the same for a plain task, in its thread or process."""
+
     def running(self, context: Context, task: Task[Any]) -> AbstractContextManager[Any]:
         """Returns a context manager that is entered around the task's function, in its thread or
         process."""
@@ -83,6 +90,9 @@ def with_watchers(task: Task[Any], function: Callable[..., Any]) -> Callable[...
 
         @wraps(function)
         async def run_async(**arguments: Any) -> Any:
+            for watcher in _preparing_watchers():
+                with log_watcher_errors():
+                    await watcher.prepare_attempt(current(), task)
             with _watch_attempt(task):
                 return await function(**arguments)
 
@@ -90,10 +100,17 @@ def with_watchers(task: Task[Any], function: Callable[..., Any]) -> Callable[...
 
     @wraps(function)
     def run(**arguments: Any) -> Any:
+        for watcher in _preparing_watchers():
+            with log_watcher_errors():
+                watcher.prepare_attempt_sync(current(), task)
         with _watch_attempt(task):
             return function(**arguments)
 
     return run
+
+
+def _preparing_watchers() -> list[Watcher]:
+    return [] if getattr(current(), "_has_no_job", False) else WATCHERS
 
 
 @contextmanager

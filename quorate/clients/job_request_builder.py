@@ -17,12 +17,13 @@ from ..errors import PayloadInvalid, ValidationError
 from ..wire.bulk_operations import COMMON_BYTES_MAX, COMPACT_BATCH_BYTES_MAX, COMPACT_BATCH_PREFIX
 from ..wire.fork_safety import late_import
 from ..wire.parsing.app_release_label import ANY, RELEASE_LABEL, SAME
+from ..wire.parsing.job_fields import METADATA_MAX
 from . import payloads, secret_reference
 from .app_release import resolve_release
 from .current_job import CURRENT, comes_first, escape_placeholders, inherited_time
 from .custom_codecs import to_plain
 from .durations import Duration, to_rfc3339, to_seconds
-from .submission_telemetry_hooks import WATCHERS, current_traceparent
+from .submission_telemetry_hooks import WATCHERS, current_traceparent, watchers_metadata
 
 Priority = int | Literal["critical", "high", "normal", "low"]
 MOST_URGENT = 1  # the most urgent
@@ -303,7 +304,14 @@ def _with_caller_defaults(requests: Iterable[JobRequest]) -> Iterable[JobRequest
             each if each.traceparent else replace(each, traceparent=traceparent)
             for each in requests
         ]
+    if WATCHERS and (metadata := watchers_metadata()):
+        requests = [_with_metadata(each, metadata) for each in requests]
     return requests
+
+
+def _with_metadata(request: JobRequest, metadata: dict[str, str]) -> JobRequest:
+    merged = {**metadata, **(request.metadata or {})}
+    return request if len(merged) > METADATA_MAX else replace(request, metadata=merged)
 
 
 # A follow-up job: a task, `task.job(payload)`, or a task name.

@@ -23,6 +23,10 @@ class SubmissionWatcher:
         """Returns the current span as a W3C `traceparent`, or an empty string if there is none."""
         return ""
 
+    def job_metadata(self) -> dict[str, str]:
+        """Returns metadata for the jobs that are being submitted. A job's own entries go first."""
+        return {}
+
     def submitting(self, requests: Sequence[JobRequest]) -> AbstractContextManager[Any]:
         """Returns a context manager that wraps a submission. `traceparent` is called inside it."""
         return nullcontext()
@@ -40,6 +44,14 @@ def current_traceparent() -> str:
             if traceparent := watcher.traceparent():
                 return str(traceparent)
     return ""
+
+
+def watchers_metadata() -> dict[str, str]:
+    metadata: dict[str, str] = {}
+    for watcher in WATCHERS:
+        with log_watcher_errors():
+            metadata |= watcher.job_metadata()
+    return metadata
 
 
 def submission_telemetry(requests: Sequence[JobRequest]) -> AbstractContextManager[Any]:

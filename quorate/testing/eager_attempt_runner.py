@@ -248,6 +248,7 @@ class Run:
             after=self._context,
         )
         context.logical_time = job.logical
+        context._has_no_job = False
         context.public_ids = self._public_id_secret or context.public_ids
         context.recorder.running_task = self._task
         context.recorder.non_retryable = self._task.non_retryable

@@ -156,7 +156,7 @@ class ContextStub(Context):
     begins at `interval_start`, by default a day earlier.
     """
 
-    __slots__ = ("recorder",)
+    __slots__ = ("_has_no_job", "recorder")
 
     def __init__(
         self,
@@ -172,6 +172,7 @@ class ContextStub(Context):
         nominal_at: datetime | None = None,
         interval_start: datetime | None = None,
     ) -> None:
+        self._has_no_job = True  # No cluster knows this job, unless `eager` runs it.
         self.recorder = RecordingPort(worker_id)
         earlier_checkpoints = [after.left, *after.checkpoints] if after is not None else []
         if after is not None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import traceback
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
 from opentelemetry import metrics, trace
@@ -19,6 +20,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 from ... import __version__
 from ...application.context import Context
 from ...extend import Outcome, Watcher, mask_secrets, watch
+from . import opentelemetry_baggage
 
 if TYPE_CHECKING:
     from ...application.tasks import Task
@@ -27,16 +29,23 @@ if TYPE_CHECKING:
 NAME = "quorate"
 BAD: tuple[Outcome, ...] = ("failed", "retried")
 _propagator = TraceContextTextMapPropagator()
+_BAGGAGE_HEADER: ContextVar[str] = ContextVar("quorate_baggage", default="")
 
 
-def instrument(*, tracer_provider: Any = None, meter_provider: Any = None) -> None:
+def instrument(
+    *, tracer_provider: Any = None, meter_provider: Any = None, baggage: Sequence[str] = ()
+) -> None:
     """Enables tracing and metrics for this process.
 
     Args:
         tracer_provider: The provider of spans. The default is the global one, even if set later.
         meter_provider: The provider of metrics, with the same default.
+        baggage: The names of the baggage entries that jobs get from their submitter. The cluster
+            stores and shows their values as the job's metadata.
     """
-    watch(_OpenTelemetry(tracer_provider, meter_provider), is_first=True)
+    if isinstance(baggage, str | bool) or not all(isinstance(name, str) for name in baggage):
+        raise TypeError('baggage takes the names of the entries: write baggage=["tenant"]')
+    watch(_OpenTelemetry(tracer_provider, meter_provider, tuple(baggage)), is_first=True)
 
 
 def _parent(traceparent: str) -> Parent:
@@ -45,7 +54,8 @@ def _parent(traceparent: str) -> Parent:
 
 
 class _OpenTelemetry(Watcher):
-    def __init__(self, tracer_provider: Any, meter_provider: Any) -> None:
+    def __init__(self, tracer_provider: Any, meter_provider: Any, baggage: Sequence[str]) -> None:
+        self._baggage = baggage
         self._tracer = trace.get_tracer(NAME, __version__, tracer_provider)
         self._duration = metrics.get_meter(NAME, __version__, meter_provider).create_histogram(
             "messaging.process.duration",
@@ -60,6 +70,26 @@ class _OpenTelemetry(Watcher):
         carrier: dict[str, str] = {}
         _propagator.inject(carrier)
         return carrier.get("traceparent", "")
+
+    def job_metadata(self) -> dict[str, str]:
+        return opentelemetry_baggage.as_metadata(self._baggage) if self._baggage else {}
+
+    async def prepare_attempt(self, context: Context, task: Task[Any]) -> None:
+        if self._reads_baggage(task):
+            _BAGGAGE_HEADER.set("")  # The read may fail.
+            reading = opentelemetry_baggage.read_header(task.app.client, context.job_id)
+            _BAGGAGE_HEADER.set(await reading)
+
+    def prepare_attempt_sync(self, context: Context, task: Task[Any]) -> None:
+        if self._reads_baggage(task):
+            _BAGGAGE_HEADER.set("")
+            client, thread = task.app.sync_parts()
+            reading = opentelemetry_baggage.read_header(client, context.job_id)
+            _BAGGAGE_HEADER.set(thread.run(reading))
+
+    def _reads_baggage(self, task: Task[Any]) -> bool:
+        """A batch has many submitters, so it gets no baggage."""
+        return bool(self._baggage) and task.batch is None
 
     @contextmanager
     def submitting(self, requests: Sequence[JobRequest]) -> Iterator[None]:
@@ -96,15 +126,20 @@ class _OpenTelemetry(Watcher):
                 _parent(context.traceparent)
             ).get_span_context()
             links.append(Link(cluster_span_context))
-        with self._tracer.start_as_current_span(
-            f"process {context.name}",
-            _parent(context.origin or context.traceparent),
-            SpanKind.CONSUMER,
-            attributes,
-            links,
-            record_exception=False,
-            set_status_on_exception=False,
-        ) as span:
+        submitter = _parent(context.origin or context.traceparent)
+        header = _BAGGAGE_HEADER.get() if self._reads_baggage(task) else ""
+        with (
+            opentelemetry_baggage.restored(self._baggage, header, submitter) as parent,
+            self._tracer.start_as_current_span(
+                f"process {context.name}",
+                parent,
+                SpanKind.CONSUMER,
+                attributes,
+                links,
+                record_exception=False,
+                set_status_on_exception=False,
+            ) as span,
+        ):
             try:
                 yield
             except BaseException as error:

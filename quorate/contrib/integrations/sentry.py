@@ -6,17 +6,21 @@ records each attempt as a span in the trace of the request that submitted the jo
 
 from __future__ import annotations
 
+import inspect
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from functools import partial, wraps
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import sentry_sdk
+from sentry_sdk.crons import capture_checkin
 from sentry_sdk.integrations import DidNotEnable, Integration
 from sentry_sdk.scope import add_global_event_processor
 from sentry_sdk.utils import event_from_exception
 
-from ...application.context import Context
+from ...application.context import Context, current
+from ...errors import RetryLater
 from ...extend import Outcome, Watcher, mask_secrets, watch
 
 if TYPE_CHECKING:
@@ -24,6 +28,7 @@ if TYPE_CHECKING:
     from ...clients.job_request_builder import JobRequest
     from ...wire.jobs import JobView
 
+F = TypeVar("F", bound=Callable[..., Any])
 ORIGIN = "auto.queue.quorate"
 RELEASE = tuple(int(part) for part in sentry_sdk.VERSION.split(".")[:2])
 # Trace flags for each sampling decision of Sentry. The last leaves the decision to the worker.
@@ -49,6 +54,52 @@ class QuorateIntegration(Integration):
             raise DidNotEnable("QuorateIntegration needs sentry-sdk 2.35 or newer")
         add_global_event_processor(_without_logged_failure)
         watch(_Sentry())
+
+
+def monitor(monitor_slug: str, monitor_config: Any = None) -> Callable[[F], F]:
+    """Reports a task's runs to a cron monitor of Sentry. Put it below `@app.task()`.
+
+    It takes the arguments of `sentry_sdk.monitor`. Unlike that decorator, it keeps one check-in
+    open while the job sleeps, is postponed or moves to another worker.
+    """
+    if not isinstance(monitor_slug, str):
+        raise TypeError('monitor takes the slug of a Sentry monitor: write @monitor("nightly")')
+
+    def decorate(function: F) -> F:
+        @wraps(function)
+        async def run_async(*args: Any, **kwargs: Any) -> Any:
+            with _check_in(monitor_slug, monitor_config):
+                return await function(*args, **kwargs)
+
+        @wraps(function)
+        def run(*args: Any, **kwargs: Any) -> Any:
+            with _check_in(monitor_slug, monitor_config):
+                return function(*args, **kwargs)
+
+        return cast("F", run_async if inspect.iscoroutinefunction(function) else run)
+
+    return decorate
+
+
+@contextmanager
+def _check_in(slug: str, config: Any) -> Iterator[None]:
+    try:
+        context = current()
+    except LookupError:  # The task is called as a plain function.
+        context = Context(0, 1, slug)
+    # All attempts up to the next failure derive the same id, so they update one check-in.
+    run = f"{slug} {context.find_public_id() or context.job_id} {context.failures}"
+    check_in_id = uuid.uuid5(uuid.NAMESPACE_OID, run).hex
+    report = partial(capture_checkin, slug, check_in_id, monitor_config=config)
+    report(status="in_progress")
+    try:
+        yield
+    except BaseException as error:
+        is_interrupted = context.will_resume and context.stop_reason != "timeout"
+        if not (is_interrupted or isinstance(error, RetryLater)):
+            report(status="error")
+        raise
+    report(status="ok")
 
 
 def _integration() -> QuorateIntegration | None:

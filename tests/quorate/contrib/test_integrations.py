@@ -280,3 +280,14 @@ def test_workers_that_do_not_ask_get_payloads_as_they_were_given() -> None:
     row = Assignment(3, 1, "t", "q", told)
     (plain,), (alone,) = frame_codec.without_trace_context([group], [row])
     assert (plain.payloads, alone.payload) == ([b"null", b"7"], b"null")
+
+
+@pytest.mark.extended
+@pytest.mark.slow
+@pytest.mark.real
+def test_baggage_and_check_ins_work_on_a_real_worker(told: dict[str, list[dict[str, Any]]]) -> None:
+    seen = {(each["task"], each.get("tenant")) for each in told["baggage"]}
+    assert seen == {("in_loop", "red"), ("in_thread", "red"), ("in_process", "red")}
+    statuses = Counter(each["status"] for each in told["checkin"])
+    assert (statuses["ok"], statuses["error"]) == (3, 3)
+    assert len({each["check_in_id"] for each in told["checkin"]}) == 7  # One process crashes.

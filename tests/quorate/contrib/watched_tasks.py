@@ -11,14 +11,15 @@ from pathlib import Path
 from typing import Any
 
 import sentry_sdk
-from opentelemetry import trace
+from opentelemetry import baggage, trace
+from opentelemetry.context import attach
 from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor, SpanExporter, SpanExportResult
 from sentry_sdk.transport import Transport
 
 from quorate import Context, Handle, Retry, RetryLater, Scheduler, Worker
 from quorate.integrations import opentelemetry
-from quorate.integrations.sentry import QuorateIntegration
+from quorate.integrations.sentry import QuorateIntegration, monitor
 from quorate.testing import local_node
 
 log = logging.getLogger("shop")
@@ -41,6 +42,8 @@ class ToFile(Transport):
         for item in envelope.items:
             if (event := item.get_event()) is not None:
                 tell("event", event)
+            elif item.type == "check_in":
+                tell("checkin", item.payload.json)
             elif item.type == "span":
                 for span in item.payload.json["items"]:
                     tell("sentry", span)
@@ -62,7 +65,7 @@ sentry_sdk.init(
 )
 provider = TracerProvider()
 provider.add_span_processor(SimpleSpanProcessor(SpansToFile()))
-opentelemetry.instrument(tracer_provider=provider)
+opentelemetry.instrument(tracer_provider=provider, baggage=["tenant"])
 tracer = trace.get_tracer("shop", tracer_provider=provider)
 
 app = Scheduler(name="shop")
@@ -70,6 +73,7 @@ SOON = Retry(base_seconds=0.01)
 
 
 def _work(how: str, context: Context) -> str:
+    tell("baggage", {"task": context.name, **baggage.get_all()})
     log.info("works %s", how)
     with tracer.start_as_current_span("inner"):
         if how == "fails" or (how == "recovers" and context.attempt == 1):
@@ -90,6 +94,7 @@ def in_thread(how: str, ctx: Context) -> str:
 
 
 @app.task(queue="mail", max_retries=1, retry=SOON, kind="process")
+@monitor("process")
 def in_process(how: str, ctx: Context) -> str:
     if how == "crashes":
         os._exit(3)
@@ -111,6 +116,7 @@ async def play() -> None:
     async with local_node() as url:
         app.use_nodes(url)
         async with Worker(app):
+            attach(baggage.set_baggage("tenant", "red"))
             with tracer.start_as_current_span("request"):
                 for task in (in_loop, in_thread, in_process):
                     for how in ("works", "recovers", "waits", "fails"):

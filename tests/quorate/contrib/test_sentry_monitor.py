@@ -1,0 +1,94 @@
+"""Tests that a run is one check-in of Sentry, however often its job waits."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+pytest.importorskip("sentry_sdk")
+
+import sentry_sdk
+from sentry_sdk.transport import Transport
+
+from quorate import Context, RetryLater, Scheduler, SyncContext
+from quorate.integrations.sentry import monitor
+from quorate.testing import simulated
+
+pytestmark = pytest.mark.slow
+app = Scheduler("http://127.0.0.1:1", name="shop")
+
+
+@app.task(max_retries=1, timeout=30)
+@monitor("nightly", {"max_runtime": 90})
+async def nightly(how: str, ctx: Context) -> None:
+    if how == "sleeps":
+        await ctx.sleep("pause", 600)
+    if ctx.attempt > 1:
+        return
+    if how == "postpones":
+        raise RetryLater(60)
+    if how == "hangs":
+        await asyncio.sleep(60)
+    raise ValueError(how)
+
+
+@app.task()
+@monitor("blocking")
+def blocking(how: str, ctx: SyncContext) -> None:
+    ctx.sleep("pause", 600)
+
+
+@pytest.fixture
+def statuses() -> Iterator[dict[str, list[str]]]:
+    """The statuses that Sentry receives for each check-in."""
+    received: dict[str, list[str]] = {}
+
+    class Recorder(Transport):
+        def capture_envelope(self, envelope: Any) -> None:
+            for item in envelope.items:
+                event = item.payload.json
+                received.setdefault(event["check_in_id"], []).append(event["status"])
+
+    client = sentry_sdk.Client(
+        "http://key@127.0.0.1/1",
+        transport=Recorder,
+        release="1",
+        default_integrations=False,
+        enable_backpressure_handling=False,
+    )
+    sentry_sdk.get_global_scope().set_client(client)
+    yield received
+    sentry_sdk.get_global_scope().set_client(None)
+    client.close()
+
+
+WAITED = [["in_progress", "in_progress", "ok"]]
+RETRIED = [["in_progress", "error"], ["in_progress", "ok"]]
+
+
+@pytest.mark.parametrize(
+    ("task", "how", "expected"),
+    [
+        (nightly, "sleeps", WAITED),
+        (blocking, "sleeps", WAITED),
+        (nightly, "postpones", WAITED),
+        (nightly, "fails", RETRIED),
+        (nightly, "hangs", RETRIED),
+    ],
+)
+async def test_only_a_failure_is_an_error(
+    statuses: dict[str, list[str]], task: Any, how: str, expected: list[list[str]]
+) -> None:
+    async with simulated(app):
+        for _ in range(2):
+            await (await task.submit(how)).result()
+    assert [*statuses.values()] == expected * 2
+
+
+def test_each_call_outside_a_job_is_a_check_in(statuses: dict[str, list[str]]) -> None:
+    double = monitor("plain")(lambda number: 2 * number)
+    assert [double(1), double(2)] == [2, 4]
+    assert [*statuses.values()] == [["in_progress", "ok"]] * 2
