@@ -298,7 +298,9 @@ ROWS: Rows = {
         Body("a long text", {"put": {"name": "r", "payload": TEXT_MIB}}),
         Body("many deletions", {"delete": [text(n, 1_000) for n in range(500)]}),
     ),
-    "POST /v1/broker/records/replace": _bodies(Body("a long text", {"name": "r", "payload": text(0, 100_000)})),
+    "POST /v1/broker/records/replace": _bodies(
+        Body("a long text", {"name": "r", "payload": text(0, 100_000)})
+    ),
     "POST /v1/broker/records/read": _bodies(
         Body("many names", {"versions": {text(n, 1_000): 0 for n in range(500)}})
     ),

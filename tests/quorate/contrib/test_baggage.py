@@ -13,10 +13,10 @@ pytest.importorskip("opentelemetry.sdk")
 from opentelemetry import baggage
 from opentelemetry.context import attach, detach
 
-from quorate import Context, Scheduler
+from quorate import Context, Scheduler, Worker
 from quorate.application.telemetry_observers import WATCHERS
 from quorate.integrations.opentelemetry import instrument
-from quorate.testing import eager, run_task, simulated
+from quorate.testing import eager, local_node, run_task
 
 app = Scheduler("http://127.0.0.1:1", name="shop")
 
@@ -69,11 +69,13 @@ def test_a_job_gets_only_the_named_entries_of_its_own_submitter(task: Any) -> No
 
 @pytest.mark.slow
 async def test_a_function_keeps_its_baggage_through_a_sleep_and_passes_it_on() -> None:
-    async with simulated(app):
-        instrument(baggage=["tenant"])  # A simulation starts without integrations.
-        with request_of("red"):
-            job = await durable.submit(1)
-        assert await job.result() == [{"tenant": "red"}] * 2
+    async with local_node() as url:
+        app.use_nodes(url)
+        async with Worker(app):
+            with request_of("red"):
+                job = await durable.submit(1)
+            assert await job.result() == [{"tenant": "red"}] * 2
+        await app.close()
 
 
 def test_nothing_is_passed_on_by_default() -> None:
