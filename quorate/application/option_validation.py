@@ -240,7 +240,9 @@ def check_payload(task: Any, schedule_id: str, payload: Any) -> None:
     except PayloadInvalid as error:
         if payload is not msgspec.UNSET and SECRET_MARK in payloads.encode_payload(payload):
             return  # Only the worker knows the value of a secret.
-        message = f"schedule {schedule_id}: {error}; pass the task's arguments as payload="
+        message = f"schedule {schedule_id}: {error}"
+        if not task.signature().unwrapping_advice(payload):
+            message += "; pass the task's arguments as payload="
         raise PayloadInvalid(message) from None
     except TaskDefinitionError:
         return  # The annotations have forward references. Workers check them later.

@@ -355,14 +355,17 @@ class Task(Undoable, Generic[R]):
         except PayloadInvalid as error:
             if OUTPUT_MARK in raw and not has_computed:  # The worker resolves the reference.
                 return request
-            raise PayloadInvalid(
-                f"the arguments of task {self.name} are invalid: {error}"
-            ) from None
+            message = f"the arguments of task {self.name} are invalid: {error}"
+            if advice := signature.unwrapping_advice(payload):
+                message = f"{message}. {advice}"
+            raise PayloadInvalid(message) from None
         if lost is not None:
             what = f"the argument of {self._title}"
             signature.arguments.report(payload, raw, lost, what, mode=self.app._mode)
         if raw[:1] == b"{":
             request.payload = msgspec.Raw(signature.marked(raw))
+            if signature.untyped_default is not None:
+                signature.warn_of_wrapped_argument(payload, self.name)
         if has_computed:
             defaults = missing_defaults(signature.parameters, arguments, self.app._mode)
             computed_options = compute_with_defaults(
@@ -379,6 +382,8 @@ class Task(Undoable, Generic[R]):
     ) -> JobRequest:
         signature = self.signature()
         payload, options = signature.split(args, kwargs, self.name)
+        if payload is None and not args and (named := signature.named_none(kwargs)):
+            return self._validated_request(named, options, msgspec.json.decode)
         try:
             return self._validated_request(payload, options, check or signature.check)
         except PayloadInvalid as error:
@@ -570,7 +575,8 @@ class Task(Undoable, Generic[R]):
         return text
 
     def _encode_result(self, value: Any, feeds_job: bool = False) -> bytes:
-        return self._checked_result(value, payloads.encode_result(value), feeds_job)
+        text = payloads.encode_result(value, is_of_task=True)
+        return self._checked_result(value, text, feeds_job)
 
     @cached_property
     def _result_difference(self) -> str:

@@ -101,14 +101,20 @@ def encode_round_trip(value: Any) -> bytes:
     return msgspec.json.encode(value, enc_hook=partial(to_plain, round_trip=True))
 
 
-def encode_result(value: Any) -> bytes:
-    """Encodes a task's result as JSON. Lone surrogates are escaped instead of rejected, because the
-    task has already done its work."""
+def encode_result(value: Any, *, is_of_task: bool = False) -> bytes:
+    """Encodes a result as JSON. Lone surrogates are escaped instead of rejected, because the
+    task has already done its work. The result `is_of_task` if the task's function returned it."""
     try:
         text = encode_payload(value)
     except PayloadInvalid as error:
         if not isinstance(error.__cause__, UnicodeEncodeError):
-            raise
+            if not is_of_task:
+                raise
+            raise PayloadInvalid(
+                "the task's function has finished, but its result cannot be converted to JSON: "
+                f"{error.__cause__ or error}. Return None, or plain data such as an id. A retry "
+                "would repeat the finished work"
+            ) from error.__cause__
         text = encode_payload(escape_surrogates_deep(msgspec.to_builtins(value, enc_hook=to_plain)))
     if is_too_deep(text):
         raise PayloadInvalid(f"the result is nested too deeply: {NESTED_MAX} levels are allowed")
@@ -197,9 +203,11 @@ def plain_decoder_for(annotation: Any, owner: str) -> Decoder:
 
 
 def is_decodable(annotation: Any) -> bool:
-    """Returns whether values of that type can be read from JSON."""
-    with suppress(TaskDefinitionError):
-        return plain_decoder_for(annotation, "") is not None
+    """Returns whether results of that type are decoded. Callers get other results as plain JSON."""
+    with suppress(TypeError):
+        return (
+            markers.decoder(Any if annotation is None else annotation, is_result=True) is not None
+        )
     return False
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
-from datetime import datetime, time
+from datetime import UTC, datetime, time, tzinfo
 from typing import Any, Literal
 
 from .durations import Duration, to_rfc3339, to_seconds
@@ -37,7 +37,7 @@ class TimingOptions(NeedsOptions, total=False):
     """
 
     except_: Sequence[Trigger]
-    timezone: str
+    timezone: str | tzinfo
     dst: Mapping[str, str]
     calendars: Sequence[str]
     on_holiday: Literal["run", "skip", "previous", "next"]
@@ -183,6 +183,19 @@ def _range_of_text(text: str) -> dict[str, Any]:
     return {**window, "weekdays": days.split(",")} if days else window
 
 
+def _zone_name(zone: str | tzinfo) -> str:
+    if not isinstance(zone, tzinfo):
+        return zone
+    if zone == UTC:
+        return "UTC"
+    name = getattr(zone, "key", None) or getattr(zone, "zone", None)  # of zoneinfo, or of pytz
+    if not isinstance(name, str):
+        raise ValueError(
+            f'the time zone {zone!r} has no IANA name: write one, as in timezone="Europe/Berlin"'
+        )
+    return name
+
+
 def _calendar_names(values: Sequence[str]) -> list[str]:
     if isinstance(values, str):
         raise TypeError(f"calendars takes a list of names, not one string: write [{values!r}]")
@@ -197,6 +210,7 @@ _FIELD_NAMES = {
 }
 _CONVERTERS: dict[str, Callable[[Any], Any]] = {
     "every": to_seconds,
+    "timezone": _zone_name,
     "anchor": to_rfc3339,
     "at": _timestamps,
     "any_of": _triggers,
@@ -211,7 +225,7 @@ _CONVERTERS: dict[str, Callable[[Any], Any]] = {
 }
 _SCHEDULE_OPTIONS = {
     *_CONVERTERS,
-    *("name", "id", "schedule", "every_seconds", "timezone", "dst", "on_holiday", "outside_window"),
+    *("name", "id", "schedule", "every_seconds", "dst", "on_holiday", "outside_window"),
     *("max_executions", "overlap", "catchup", "catchup_max_runs", "paused", "note", "payload"),
     *("workflow", "template", "template_version", "parameters", "keep_runs", "depends_on_past"),
     "max_active_runs",

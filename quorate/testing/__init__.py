@@ -150,7 +150,7 @@ def _event_pairs(events: Events) -> list[tuple[str, Any]]:
 
 def _read(task: Task[R], value: Any) -> R:
     decode = payloads.decoder_for(task.signature().returns, f"the result of {task.name}")
-    result: R = decode(task._checked_result(value, payloads.encode_payload(value)))
+    result: R = decode(task._encode_result(value))
     return result
 
 

@@ -176,7 +176,7 @@ class AttemptTasks(JobPort):
             if run.created_context is not None and run.created_context.unawaited is not None:
                 run.created_context.unawaited.check()
             if value is not None:
-                text = payloads.encode_result(value)
+                text = payloads.encode_result(value, is_of_task=True)
                 executor = definition.executor
                 if type(value) not in executor._safe_result_types and executor.task is not None:
                     text = executor.task._checked_result(value, text, definition.feeds_job)

@@ -21,6 +21,7 @@ from msgspec import UNSET
 
 from ...clients import payloads
 from ...clients.job_request_builder import SubmitOptions
+from ...clients.strict_mode import warn_once
 from ...clients.values.codec import Codec, StrictOnly, warn_of_constraints
 from ...clients.values.markers import (
     INPUT,
@@ -82,6 +83,7 @@ class Signature(msgspec.Struct, frozen=True):
         streams: For each `Results` parameter, the decoder of one result.
         extra: The `**` parameter, or "". It is not among `names`.
         parameters: The declarations of `names`.
+        untyped_default: The default of a lone parameter without an annotation, or None.
     """
 
     context: str | None
@@ -104,6 +106,7 @@ class Signature(msgspec.Struct, frozen=True):
     streams: dict[str, payloads.Decoder] = {}
     extra: str = ""
     parameters: tuple[Parameter, ...] = ()
+    untyped_default: Any = None
 
     def marked(self, payload: bytes) -> bytes:
         """Marks the payload as one argument or as named arguments, for workers of other
@@ -148,8 +151,6 @@ class Signature(msgspec.Struct, frozen=True):
                 )
         if not self.is_named:
             return arguments[self.names[0]], options
-        if self.is_ambiguous_alone and self.might_be_all(args):
-            _warn_of_ambiguous_mapping(owner, self.names[0])
         return arguments, options
 
     def _extra_keywords(self, given: Mapping[str, Any], owner: str) -> list[str]:
@@ -193,6 +194,35 @@ class Signature(msgspec.Struct, frozen=True):
             and all(name in self.names for name in value)
         )
 
+    def named_none(self, kwargs: Mapping[str, Any]) -> msgspec.Raw | None:
+        """Returns the payload for a call such as `submit(limit=None)`, if null would select the
+        default of an unannotated parameter. Workers of every release read an argument by name."""
+        if self.untyped_default is None or "payload" in kwargs or self.names[0] not in kwargs:
+            return None
+        text = payloads.encode_payload({self.names[0]: None})
+        return msgspec.Raw(with_argument_mark(text, NAMED_ARGUMENTS))
+
+    def unwrapping_advice(self, payload: Any) -> str:
+        """If the payload is a dict around a lone argument, says what to write instead."""
+        is_lone = len(self.names) == 1 and not self.is_named
+        if not (is_lone and type(payload) is dict and payload.keys() == {*self.names}):
+            return ""
+        (name,) = self.names
+        value = payload[name]
+        # Other values may be large or confidential.
+        shown = repr(value) if type(value) in (bool, int, float) else f"<the value of {name}>"
+        return (
+            f"The only parameter, `{name}`, gets the whole payload, so leave out the dict: "
+            f"write `payload={shown}`"
+        )
+
+    def warn_of_wrapped_argument(self, payload: Any, owner: str) -> None:
+        """Without an annotation, only a default such as True shows that a dict is a mistake."""
+        is_scalar = isinstance(self.untyped_default, int | float | str)
+        if is_scalar and (advice := self.unwrapping_advice(payload)):
+            message = f"task {owner} gets a dict as its argument. {advice}"
+            warn_once(message, once_per=("wrapped argument", owner))
+
     def given(self, payload: Any) -> Any:
         """Returns the payload for a request. A mapping is encoded and marked (see
         `with_argument_mark`)."""
@@ -224,18 +254,6 @@ def _warn_of_positional_payload(owner: str, name: str) -> None:
         "task %s: the submitted object is treated as the whole payload, so its fields become "
         "the task's arguments, because the type of the parameter %s does not accept an object. "
         "Pass it as payload=... to make that explicit, and validate untrusted input",
-        owner,
-        name,
-    )
-
-
-@cache
-def _warn_of_ambiguous_mapping(owner: str, name: str) -> None:
-    """Warns that a mapping is passed as one argument although it looks like the whole payload. It
-    warns once per task, because untrusted values could otherwise flood the log."""
-    logger.warning(
-        "task %s: the submitted mapping is passed as the argument %s, although it looks "
-        "like the whole payload. To pass all arguments as one mapping, use payload=...",
         owner,
         name,
     )
@@ -324,6 +342,7 @@ def read_signature(function: Callable[..., Any], name: str, mode: Mode) -> Signa
         streams=streams,
         arguments=Codec(payload, is_validated=True, validates_later=bool(later)),
         result=result,
+        untyped_default=None if is_named else _untyped_default(payload_parameters, hints),
     )
     if extra is None:
         return signature
@@ -350,10 +369,23 @@ def read_signature(function: Callable[..., Any], name: str, mode: Mode) -> Signa
     )
 
 
+def _untyped_default(parameters: Sequence[Parameter], hints: Mapping[str, Any]) -> Any:
+    for each in parameters:
+        if each.name not in hints and each.default is not each.empty:
+            return each.default
+    return None
+
+
 def _hints_of(function: Callable[..., Any], name: str) -> dict[str, Any]:
     try:
         return typing.get_type_hints(function)
-    except (NameError, TypeError) as error:
+    except NameError as error:
+        raise TaskDefinitionError(
+            f"task {name}: cannot resolve its annotations: {error}. Quorate reads them at run time "
+            f"to convert the arguments, so import or define `{error.name}` at the top level of "
+            "the task's module, outside `if TYPE_CHECKING:`"
+        ) from None
+    except TypeError as error:
         raise TaskDefinitionError(f"task {name}: cannot resolve its annotations: {error}") from None
 
 

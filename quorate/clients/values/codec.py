@@ -219,8 +219,7 @@ class Codec:
 
     def checked_result(self, value: Any, text: bytes, what: str, mode: Mode) -> bytes:
         """Like `checked`, for a result that feeds no other job. Its work is done, so a part without
-        a type arrives as its JSON, with one warning. Only a named application learns of consumers.
-        """
+        a type arrives as its JSON. Only a named application learns of consumers."""
         text, lost = self.preserve(value, text, mode)
         if lost is None:
             return text
@@ -228,7 +227,6 @@ class Codec:
             is_untyped = self.kind is Any
             typed_loss = None if is_untyped else self.difference(value, text, _IGNORING_UNTYPED)
             if typed_loss is None:
-                warn_once(_message(what, lost, lost.fix), once_per=(what, lost.fix))
                 return text
         self.report(value, text, lost, what, mode=mode)
         return text

@@ -9,10 +9,13 @@ from __future__ import annotations
 import gc
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping
-from datetime import datetime
+from datetime import date, datetime, time
+from decimal import Decimal
 from enum import Enum
+from pathlib import PurePath
 from types import NoneType
 from typing import Any, NamedTuple
+from uuid import UUID
 
 from msgspec import UNSET, Raw, to_builtins
 
@@ -119,12 +122,7 @@ class Comparison:
             if is_enum_value and _names(kind, type(sent)) and not _names(kind, type(got)):
                 return Difference(problem, _ENUM_VALUE_FIX)
             is_named = len(members_of(kind)) > 1 and _names(kind, type(sent))
-            return Difference(
-                problem,
-                _OVERLAP_FIX
-                if is_named
-                else f"Name {name} in the type annotation, or convert the value before you send it",
-            )
+            return Difference(problem, _OVERLAP_FIX if is_named else _conversion_fix(sent))
         if is_record(type(sent)):
             return self._of_records(sent, got, member)
         if isinstance(sent, Mapping):
@@ -218,6 +216,23 @@ _ENUM_VALUE_FIX = (
     "validate_default=True on the model, or use the member's .value"
 )
 _OVERLAP_FIX = "Members of its union have the same JSON. Remove one, or wrap each in its own class"
+_TO_JSON_TYPE: dict[str, tuple[type, ...]] = {
+    "value.value": (Enum,),
+    "list(value)": _COLLECTIONS,
+    "dict(value)": (Mapping,),
+    "value.isoformat()": (date, time),
+    "str(value)": (Decimal, UUID, PurePath),
+}
+
+
+def _conversion_fix(sent: Any) -> str:
+    annotate = f"Name {type(sent).__name__} in the type annotation"
+    for conversion, classes in _TO_JSON_TYPE.items():
+        if isinstance(sent, classes):
+            return (
+                f"Send {conversion} in its place. {annotate} only if the receiver needs that type"
+            )
+    return f"{annotate}, or convert the value before you send it"
 
 
 def _names(kind: Any, cls: type) -> bool:

@@ -188,9 +188,9 @@ def _has_text_choice(kind: Any) -> bool:
     return any(map(text_members, unions))
 
 
-def decoder(kind: Any) -> Decoder:
+def decoder(kind: Any, *, is_result: bool = False) -> Decoder:
     """Returns a decoder that understands markers. Raises TypeError for an unsupported type."""
-    reader = _Reader(validates=without_validation(kind) is not kind)
+    reader = _Reader(validates=without_validation(kind) is not kind, is_result=is_result)
     try:
         decode = library_decoder(kind)
     except TypeError:
@@ -230,6 +230,15 @@ def records_in(kind: Any) -> list[Any]:
 
 
 @cached
+def _has_dict_choice(kind: Any) -> bool:
+    """Returns whether the objects of a union are TypedDicts, perhaps beside a dict."""
+    objects = by_json_type(kind)[0]
+    return any(map(types.is_typed_dict, objects)) and all(
+        types.is_mapping(each) and types.key_type(each) in (str, Any) for each in objects
+    )
+
+
+@cached
 def root_model_in(kind: Any) -> Any:
     """Returns the pydantic RootModel that is the annotation's only container, or else None."""
     objects, arrays, _ = by_json_type(kind)
@@ -258,9 +267,14 @@ def name_of(member: Any) -> str:
 
 
 class _Reader(msgspec.Struct, frozen=True):
-    """Decodes JSON with markers. With `validates`, it applies pydantic's rules: see `validated`."""
+    """Decodes JSON with markers. With `validates`, it applies pydantic's rules: see `validated`.
+
+    With `is_result`, it supports neither a `Literal` of enum members nor a union of TypedDicts,
+    because programs rely on getting such a result as plain JSON.
+    """
 
     validates: bool
+    is_result: bool = False
 
     def _decoder(self, kind: Any) -> Decoder | None:
         return _cached_decoder(validated(kind) if self.validates else kind)
@@ -273,11 +287,14 @@ class _Reader(msgspec.Struct, frozen=True):
             if rules:
                 return find_spec("pydantic") is not None and self.supports(inner)
         members = types.members_of(kind)
+        if all(each is NoneType or types.is_enum_literal(each) for each in members):
+            return not self.is_result
         if len(members) == 1:
             parts = types.parts_of(members[0]) if members[0] == kind else [members[0]]
         else:
             objects, arrays, scalars = by_json_type(kind)
-            if len(arrays) > 1 or (len(objects) > 1 and not records_in(kind)):
+            can_choose = records_in(kind) or (_has_dict_choice(kind) and not self.is_result)
+            if len(arrays) > 1 or (len(objects) > 1 and not can_choose):
                 return False
             if scalars and not text_members(kind) and self._decoder(_union(scalars)) is None:
                 return False
@@ -312,6 +329,8 @@ class _Reader(msgspec.Struct, frozen=True):
             return self._read_array(kind, raw)
         if decode is not None:
             return decode(raw)
+        if types.is_enum_literal(kind):
+            return _read_literal(kind, raw)
         return self.read(list if types.origin_of(kind) in types.ARRAYS else dict, raw)  # It raises.
 
     def _read_input(self, kind: Any, fields: dict[str, Raw]) -> Any:
@@ -349,6 +368,8 @@ class _Reader(msgspec.Struct, frozen=True):
             return self.read(_as_written(kind, containers[0]), raw)
         if decode is not None:
             return decode(raw)
+        if raw[:1] == b"{" and _has_dict_choice(kind):
+            return self._read_dict_member(objects, raw)
         errors = []
         for member in text_members(kind) or scalars or objects or arrays:
             try:
@@ -356,6 +377,21 @@ class _Reader(msgspec.Struct, frozen=True):
             except (ValidationError, ModelError) as error:
                 errors.append(error)
         raise errors[0]
+
+    def _read_dict_member(self, members: list[Any], raw: bytes) -> Any:
+        """Reads a dict as the fitting member that declares most of its keys, and keeps its other
+        keys. Among equals, a member that converts nothing wins."""
+        sent = msgspec.json.decode(raw)
+        readings = []
+        errors = []
+        for member in members:
+            try:
+                readings.append(self.read(member, raw))
+            except (ValidationError, ModelError) as error:
+                errors.append(f"{name_of(member)}: {error}")
+        if not readings:
+            raise ValidationError(f"the object fits no member of its union ({'; '.join(errors)})")
+        return sent | max(readings, key=lambda each: (len(each), is_plain(each)))
 
     def _read_array(self, kind: Any, raw: bytes) -> Any:
         items, origin, arguments = split_array(raw), types.origin_of(kind), typing.get_args(kind)
@@ -367,7 +403,7 @@ class _Reader(msgspec.Struct, frozen=True):
     def _read_mapping(self, kind: Any, raw: bytes) -> dict[Any, Any]:
         items = split_object(raw)
         if types.is_typed_dict(kind):
-            if missing := types.origin_of(kind).__required_keys__ - items.keys():
+            if missing := types.required_keys(kind) - items.keys():
                 raise ValidationError(f"Object missing required field `{min(missing)}`")
             items = {key: item for key, item in items.items() if key in types.fields_of(kind)}
         return {
@@ -439,6 +475,17 @@ class _Reader(msgspec.Struct, frozen=True):
 
 
 _READER = _Reader(validates=False)
+
+
+def _read_literal(kind: Any, raw: bytes) -> Any:
+    by_json = {_join(each): each for each in typing.get_args(kind)}
+    sent = msgspec.json.decode(raw)
+    if (text := _join(sent)) in by_json:
+        return by_json[text]
+    expected = f"Expected one of {b', '.join(by_json).decode()}"
+    if isinstance(sent, dict):
+        raise ValidationError(f"{expected}, got `object`")  # See `payloads.takes_object`.
+    raise ValidationError(expected)
 
 
 @cached

@@ -10,6 +10,7 @@ import inspect
 import typing
 from collections import abc
 from contextlib import suppress
+from enum import Enum
 from functools import lru_cache
 from types import UnionType
 from typing import Any
@@ -136,6 +137,11 @@ def is_mapping(kind: Any) -> bool:
     return origin_of(kind) in MAPPINGS or is_typed_dict(kind)
 
 
+def is_enum_literal(kind: Any) -> bool:
+    is_literal = typing.get_origin(kind) is typing.Literal
+    return is_literal and any(isinstance(each, Enum) for each in typing.get_args(kind))
+
+
 def is_root_model(kind: Any) -> bool:
     return getattr(kind, "__pydantic_root_model__", False)
 
@@ -237,6 +243,18 @@ def _attrs_defaults(cls: Any) -> dict[str, Default]:
         if callable(factory := getattr(field.default, "factory", None)):
             defaults[field.name] = Default(factory=factory, is_wrapped=True)
     return defaults
+
+
+@cached
+def required_keys(typed_dict: Any) -> set[str]:
+    """The class itself overlooks a `NotRequired` in an annotation that is a string."""
+    cls = origin_of(typed_dict)
+    hints = {}
+    with suppress(NameError, TypeError):
+        hints = typing.get_type_hints(cls, include_extras=True)
+    return {
+        key for key in cls.__required_keys__ if origin_of(hints.get(key)) is not typing.NotRequired
+    }
 
 
 def _without_qualifier(kind: Any) -> Any:
