@@ -654,21 +654,24 @@ def warn_inside_loop(work: Coroutine[Any, Any, object]) -> None:
     """Logs a warning if the caller is about to block a running event loop to wait for `work`."""
     if _warned or asyncio._get_running_loop() is None:
         return
-    file, line = _caller()
+    name, file, line = _caller()
+    if name in ("call", "run"):  # These only pass the coroutine of the user's method on.
+        name = getattr(work, "__name__", "_")
     _warned.add(file)
     logger.warning(
-        "%s() blocks the event loop until the cluster responds (%s, line %d). In an "
+        "%s blocks the event loop until the cluster responds (%s, line %d). In an "
         "`async def`, write `await task.submit(...)` and `await job.result()`, or call "
         "it through `await asyncio.to_thread(...)`",
-        getattr(work, "__name__", "this call"),
+        "this call" if name.startswith("_") or name == "iterate" else f"{name}()",
         file,
         line,
     )
 
 
-def _caller() -> tuple[str, int]:
-    """Returns the file and line of the innermost frame outside `quorate`."""
-    frame = sys._getframe(1)
+def _caller() -> tuple[str, str, int]:
+    """Returns the function that code outside `quorate` has called, and the call's file and line."""
+    frame = called = sys._getframe(1)
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("quorate."):
+        called = frame
         frame = frame.f_back
-    return frame.f_code.co_filename, frame.f_lineno
+    return called.f_code.co_name, frame.f_code.co_filename, frame.f_lineno

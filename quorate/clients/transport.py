@@ -173,7 +173,7 @@ class Transport:
         self._node = self.nodes[0]
         self._compares = follow_members and len(self.nodes) > 1
         self._compared_node = ""  # This node is known to belong to the cluster in use.
-        self._connections_by_loop = LoopLocal(self._connect, LoopConnections.hang_up)
+        self._connections_by_loop = LoopLocal(self._connect_loop, LoopConnections.hang_up)
         self._sockets = SocketPool(self.credentials)
         self._discovery_thread: DiscoveryThread | None = None
         self._first_call = threading.Lock()  # The first blocking call takes it for good.
@@ -207,6 +207,11 @@ class Transport:
         ):
             self._discovery_thread = DiscoveryThread(self, self.credentials, self._addresses)
         return self._sockets
+
+    def _connect_loop(self) -> LoopConnections:
+        connections = self._connect()
+        connections.close_with_loop(forget=self._connections_by_loop.discard)
+        return connections
 
     def _connect(self, *, discovers: bool = True) -> LoopConnections:
         connector = RotatingConnector(self._sockets.rotation)

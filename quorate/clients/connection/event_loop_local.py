@@ -37,6 +37,11 @@ class LoopLocal(Generic[T]):
                 self._retire(item)
         return value
 
+    def discard(self) -> None:
+        """Removes the running loop's value, if it has one."""
+        with self._lock():
+            self._by_loop.pop(asyncio.get_running_loop(), None)
+
     def take_all(self) -> list[tuple[asyncio.AbstractEventLoop, T]]:
         """Removes and returns all (loop, value) pairs."""
         with self._lock():

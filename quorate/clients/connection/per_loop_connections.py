@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+import weakref
+from collections.abc import AsyncGenerator, Callable, Mapping
+from contextlib import suppress
 
 import aiohttp
 
@@ -16,6 +18,7 @@ from .member_discovery import DiscoveryTask
 from .silence import SilenceListener, report_silence
 
 SUBMIT_PATH = "/v1/jobs/batch"
+LAST_CLOSE_SECONDS = 1.0  # A node that does not read must not keep a program from exiting.
 
 _closing: set[asyncio.Task[None]] = set()  # The event loop holds only weak references to tasks.
 
@@ -35,6 +38,16 @@ class LoopConnections:
         self.session = session
         self._fast_pool = FastConnectionPool(credentials, rotation)
         self._discovery = following
+        self._loop_watch: AsyncGenerator[None, None] | None = None
+        self._forget: Callable[[], None] = lambda: None
+
+    def close_with_loop(self, forget: Callable[[], None]) -> None:
+        """Calls `forget` and closes the connections when `asyncio.run` ends, so that a script need
+        not close its client. A loop has no hook for that, but it closes its async generators."""
+        self._forget = forget
+        self._loop_watch = _watch_loop(weakref.ref(self))
+        with suppress(StopIteration):
+            self._loop_watch.asend(None).send(None)
 
     async def ask(
         self,
@@ -70,6 +83,9 @@ class LoopConnections:
         return response
 
     async def close(self) -> None:
+        if (watch := self._loop_watch) is not None:
+            self._loop_watch = None
+            await watch.aclose()
         if self._discovery is not None:
             await self._discovery.close()
         self._fast_pool.close()
@@ -81,6 +97,18 @@ class LoopConnections:
         task = asyncio.get_running_loop().create_task(self.close())
         _closing.add(task)
         task.add_done_callback(_closing.discard)
+
+
+async def _watch_loop(reference: weakref.ref[LoopConnections]) -> AsyncGenerator[None, None]:
+    try:
+        yield
+    finally:
+        connections = reference()
+        if connections is not None and connections._loop_watch is not None:
+            connections._loop_watch = None
+            connections._forget()
+            closing = asyncio.ensure_future(connections.close())
+            await asyncio.wait((closing,), timeout=LAST_CLOSE_SECONDS)
 
 
 async def same_method_middleware(

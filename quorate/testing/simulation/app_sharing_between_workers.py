@@ -15,6 +15,7 @@ import aiohttp
 from aiohttp.connector import Connection
 
 from ...clients.connection.event_loop_local import LoopLocal
+from ...clients.connection.per_loop_connections import LoopConnections
 from .bypass_aiohttp_mocks import bypass_mocks_for_nodes
 from .monkeypatching import patch_attribute
 from .process_task_tracking import PROCESS, SimulatedProcess
@@ -80,6 +81,8 @@ def track_aiohttp_sessions(stack: ExitStack) -> None:
             process.on_kill[partial(record_orphan, self)] = None
 
     patch_attribute(stack, aiohttp.ClientSession, "__init__", init)
+    # The loop outlives the simulation, and cannot close the connections of a killed process.
+    patch_attribute(stack, LoopConnections, "close_with_loop", lambda self, forget: None)
     _close_connections_on_kill(stack)
 
 

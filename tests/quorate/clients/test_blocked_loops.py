@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import sys
 
 import pytest
 
-from quorate import Scheduler
+from quorate import Scheduler, Unavailable
 from quorate.clients import sync
 
 
@@ -34,3 +35,22 @@ def test_without_a_loop_nothing_is_said(
     app.sync_parts()[1].run(asyncio.sleep(0))
     app.sync_parts()[1].stop()
     assert caplog.records == []
+
+
+@pytest.mark.real
+async def test_the_warning_names_the_call_that_the_user_has_written(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sync, "_warned", set())
+    with socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        url = f"http://127.0.0.1:{refusing.getsockname()[1]}"
+        app = Scheduler(url, name="shop", retry_seconds=0)
+
+        @app.task()
+        def ship() -> None: ...
+
+        with pytest.raises(Unavailable):
+            ship.submit_sync()
+        await app.close()
+    assert caplog.messages[0].startswith("submit_sync() blocks the event loop")
