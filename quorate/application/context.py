@@ -542,6 +542,10 @@ class Context(DurableMethods):
         return plain_mode() if task is None else task.app._mode
 
     @property
+    def _captures_logs(self) -> bool:
+        return getattr(self._port, "log_capture", True)
+
+    @property
     def _fails_on_shutdown(self) -> bool:
         task = self._task
         return task is not None and task._fails_on_shutdown

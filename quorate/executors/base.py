@@ -103,6 +103,7 @@ class Tools:
         # Wraps the call of a function inside its thread.
         self.run_in_thread: Callable[[Callable[[], Any]], Any] = lambda function: function()
         self.log_prints = False
+        self._log_capture = True
         self.measures = False  # whether to measure the resource usage of jobs
         self.nodes: list[str] = []  # the nodes to which jobs in pool processes submit
         self.limits = JobLimits()

@@ -74,6 +74,7 @@ class PoolProcess:
         )
         begin.is_forked, begin.mark = forked is not None, tools.mark
         begin.sandbox = None if self._sandbox_resources is None else self._sandbox_resources.policy
+        begin.log_capture = tools._log_capture
         self.send(begin)
         try:
             async with asyncio.timeout(START_SECONDS):

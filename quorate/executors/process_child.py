@@ -76,6 +76,7 @@ class Port:
         self.worker_id = self.trace_seed = ""
         self.trace_below = 0
         self.shutdown_requested = False
+        self.log_capture = True
         self.task: Task[Any] | None = None
         self.non_retryable: tuple[type[BaseException], ...] = ()  # of the running task
         self.repeats: Collection[str] = ()
@@ -180,6 +181,7 @@ class Process:
         if not isinstance(begin, wire.Initialize):
             return
         self._measures = begin.measures
+        self._port.log_capture = begin.log_capture
         self._cpu_seconds = begin.limits.pop("cpu_seconds", 0)  # Each job sets this limit.
         around_job: Callable[[], AbstractContextManager[None]] = nullcontext
         try:

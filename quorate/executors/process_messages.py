@@ -35,6 +35,7 @@ class Initialize(msgspec.Struct, array_like=True, tag="begin"):
     is_forked: bool = False  # the process is a copy of the worker, with the application loaded
     mark: str = ""  # NAME=VALUE, by which the watchdog finds the programs that tasks start
     sandbox: Any = None  # the `Policy` of the sandbox, if there is one
+    log_capture: bool = True
 
 
 class Run(msgspec.Struct, array_like=True, tag="run"):

@@ -142,7 +142,8 @@ class Worker:
         processes: Runs plain functions without a `kind` in a pool of this many processes.
         process_jobs_max: Replaces a process after this many jobs. 0 means never.
         process_memory_max: Replaces a process that holds more bytes after a job. 0 means never.
-        log_prints: Copies what jobs print to their logs. `logging` output is always copied.
+        log_prints: Copies what jobs print to their logs.
+        log_capture: Copies what jobs write through `logging` to their logs.
         limits: Resource limits for each command and each function in a pool process.
         sandbox: Isolates those jobs from the network, other processes and most files. Pass a
             `quorate.executors.Sandbox` to set its options.
@@ -198,6 +199,7 @@ class Worker:
         process_jobs_max: int = RecycleLimits().jobs_max,
         process_memory_max: int = 0,
         log_prints: bool = False,
+        log_capture: bool = True,
         limits: JobLimits | None = None,
         sandbox: bool | Sandbox = False,
         without: Sequence[str] = (),
@@ -265,6 +267,7 @@ class Worker:
         self.slots = slots
         self.processes = processes
         self.log_prints = log_prints
+        self._log_capture = log_capture
         self.recycling = RecycleLimits(process_jobs_max, process_memory_max)
         self.queues = list(queues) if queues else default_queues(app)
         self.name = name or f"{socket.gethostname()}-{os.getpid()}"
@@ -300,6 +303,7 @@ class Worker:
         companion = Worker(
             nodes=self.nodes,
             slots=self.slots,
+            log_capture=self._log_capture,
             limits=self.limits,
             sandbox=self.sandbox,
             without=[name for name in BUILT_IN if name != task],
@@ -488,6 +492,7 @@ class Worker:
         tools._mode = self._mode
         tools.recycling, tools.measures = self.recycling, PRICE_LABEL in self.labels
         tools.log_prints, tools.http_to = self.log_prints, self._http_to
+        tools._log_capture = self._log_capture
         tools._command_env = self._command_env
         tools.limits, tools.sandbox = self.limits, self._sandbox
         tools.fork_server = self.fork_server
@@ -684,6 +689,7 @@ class Worker:
         runner.variables = self._job_variables()
         if self.app is not None:
             runner.copy_settings = self._start_variables.settings_copier()
+        runner.log_capture = self._log_capture
         runner.on_hung = self._on_hung
         if self.restarts:
             watchdog.on_turn = partial(self._check_descriptors, FdLeakDetector(), runner)

@@ -65,6 +65,7 @@ class JobPort:
         self.worker_id = self.trace_seed = ""
         self.trace_below = 0
         self.shutdown_requested = False
+        self.log_capture = True
         self.costs: CostReporter | None = None
         self._reports = reports
         self.event_loop = self._loop = asyncio.get_running_loop()

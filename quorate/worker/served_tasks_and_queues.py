@@ -165,7 +165,18 @@ def log_tasks(worker: Worker) -> None:
     if names:
         more = f" and {len(names) - LOGGED_NAMES_MAX} more" if len(names) > LOGGED_NAMES_MAX else ""
         tasks = ", ".join(names[:LOGGED_NAMES_MAX]) + more
-        logger.info("this worker's tasks: %s; its queues: %s", tasks, ", ".join(worker.queues))
+        workers = (worker, *worker.beside)
+        offered = [
+            name
+            for name in BUILT_IN_TASK_RISKS
+            if any(each.runs_built_in(name) for each in workers)
+        ]
+        logger.info(
+            "this worker's tasks: %s; its queues: %s%s",
+            tasks,
+            ", ".join(worker.queues),
+            f"; built-in tasks: {', '.join(offered)}" if offered else "",
+        )
         return
     logger.warning(
         "%s has no tasks, so this worker runs %s: import the modules that declare them where the "

@@ -49,6 +49,35 @@ class BoundedLog:
         return f"{TRUNCATION_NOTICE}\n{tail[start:]}"
 
 
+def apply_filters(logger: logging.Filterer, record: logging.LogRecord) -> logging.LogRecord | None:
+    """Returns the record as the logger's filters have left it, or None if they drop it."""
+    verdict: object = logging.Filterer.filter(logger, record)
+    if isinstance(verdict, logging.LogRecord):  # From Python 3.12 on, a filter may replace it.
+        return verdict
+    return record if verdict else None
+
+
+class _FilteredLogger(logging.Logger):
+    """Passes records of any level through another logger's filters, and then to the job's log and
+    that logger's handlers. Each filter runs once, because it may count or sample records."""
+
+    def __init__(self, logger: logging.Logger, context: Context) -> None:
+        super().__init__(logger.name)
+        self._logger = logger
+        self._context = context
+
+    def isEnabledFor(self, level: int) -> bool:
+        return True
+
+    def handle(self, record: logging.LogRecord) -> None:
+        if (passed := apply_filters(self._logger, record)) is None:
+            return
+        text = format_log_message(passed.getMessage, passed.msg, passed.args)
+        self._context.log(f"{passed.levelname} {text}")
+        if self._logger.isEnabledFor(record.levelno):
+            self._logger.callHandlers(passed)
+
+
 class JobLogger(logging.LoggerAdapter[logging.Logger]):
     """A standard logger whose records also land in the job's own log."""
 
@@ -66,6 +95,10 @@ class JobLogger(logging.LoggerAdapter[logging.Logger]):
 
     def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
         """Logs at `level`; the job's log gets the line whatever the logger's level is."""
+        if self.logger.filters:
+            msg, options = self.process(msg, kwargs)
+            _FilteredLogger(self.logger, self._context).log(level, msg, *args, **options)
+            return
         text = format_log_message(lambda: str(msg) % args if args else str(msg), msg, args)
         self._context.log(f"{logging.getLevelName(level)} {text}")
         if self.isEnabledFor(level):

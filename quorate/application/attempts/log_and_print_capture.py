@@ -1,7 +1,9 @@
 """Copies what a job writes with `logging` or `print` to the job's log.
 
-A record factory captures the records. A handler would not do: a later configuration of `logging`
-would remove it, and a root handler changes how unconfigured `logging` behaves.
+`Logger.filter` is replaced to capture the records that a logger's filters let through. A handler
+would not do: a later configuration of `logging` would remove it, and a root handler changes how
+unconfigured `logging` behaves. A wrapper of `Logger.callHandlers` would mislead handlers that
+search the stack for their caller. A record factory masks secrets before any filter sees them.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from ...clients.texts.log_masking import (
     record_traceback,
 )
 from ..context import CURRENT, Context
+from .attempt_log_buffer import apply_filters
 
 # Loggers that are not copied: those that write to the job's log themselves or describe the worker,
 # and asyncio's, which reports unrelated jobs' objects during garbage collection.
@@ -29,22 +32,32 @@ OPEN_LINES_MAX = 1000
 
 def capture_logs() -> None:
     """Starts copying the log records of jobs in this process to their job logs."""
+    logging.Logger.filter = _filter_and_capture  # type: ignore[method-assign]
     previous_factory = logging.getLogRecordFactory()
-    if getattr(previous_factory, "keeps_records", False):
+    if getattr(previous_factory, "masks_records", False):
         return
 
-    def capturing_factory(*args: Any, **kwargs: Any) -> logging.LogRecord:
+    def masking_factory(*args: Any, **kwargs: Any) -> logging.LogRecord:
         record = previous_factory(*args, **kwargs)
         if record.name is None:  # `logging.makeLogRecord` fills in the record later.
             return record
         mask_log_record(record)
-        get_context = CURRENT.get(None)
-        if get_context is not None and not record.name.startswith(NOT_KEPT):
-            get_context().log(_format_record(record))
         return record
 
-    capturing_factory.keeps_records = True  # type: ignore[attr-defined]
-    logging.setLogRecordFactory(capturing_factory)
+    masking_factory.masks_records = True  # type: ignore[attr-defined]
+    logging.setLogRecordFactory(masking_factory)
+
+
+def _filter_and_capture(self: logging.Filterer, record: logging.LogRecord) -> Any:
+    passed = apply_filters(self, record)
+    if passed is None:
+        return False
+    get_context = CURRENT.get(None)
+    if get_context is not None and not str(passed.name).startswith(NOT_KEPT):
+        context = get_context()
+        if context._captures_logs:
+            context.log(_format_record(passed))
+    return passed
 
 
 def text_of_event(event: Mapping[str, Any]) -> str:
@@ -58,14 +71,15 @@ def text_of_event(event: Mapping[str, Any]) -> str:
 def log_event(context: Context, level: str, event: Mapping[str, Any]) -> None:
     """Writes an event that a logging library prints itself to the job's log, unless the worker
     already copies everything that is printed. The message is under the key "event"."""
-    if not isinstance(sys.stdout, StdoutTee):
+    if context._captures_logs and not isinstance(sys.stdout, StdoutTee):
         context.log(f"{level.upper()} {text_of_event(event)}")
 
 
 def _format_record(record: logging.LogRecord) -> str:
     is_event = isinstance(record.msg, dict) and "event" in record.msg
     message = text_of_event(record.msg) if is_event else record_message(record)  # type: ignore
-    text, trace = f"{record.levelname} {message}", record_traceback(record)
+    text = f"{record.levelname} {message}"
+    trace = record.exc_text or record_traceback(record)  # A filter may have masked the text.
     return f"{text}\n{trace}" if trace else text
 
 

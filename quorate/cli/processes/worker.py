@@ -344,6 +344,7 @@ def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
                 else settings.process_jobs_max,
                 process_memory_max=settings.process_memory_max or 0,
                 log_prints=args.log_prints,
+                log_capture=not args.no_log_capture,
                 limits=JobLimits(
                     args.job_memory_max,
                     math.ceil(args.job_cpu_max),
@@ -376,7 +377,8 @@ def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
         worker.restarts, worker.fork_server = True, fork_server
         worker.on_hurry = partial(_start_exit_timer, worker)
         for warning in built_in_task_warnings([worker, *worker.beside]):
-            logger.info("%s", warning)
+            # The worker of an application already lists these tasks beside its own.
+            (logger.info if worker.app is None else logger.debug)("%s", warning)
         if worker.sandbox and (unconfined_tasks := unsandboxed_tasks(worker)):
             logger.warning(
                 "the sandbox does not apply to %s: these tasks do not run in their own processes",
@@ -732,6 +734,12 @@ def _engine_settings(args: argparse.Namespace) -> Engines:
 
 
 def _add_log_options(parser: argparse.ArgumentParser) -> None:
+    option(
+        parser,
+        "--no-log-capture",
+        action="store_true",
+        help="do not copy what jobs write through `logging` to each job's log",
+    )
     option(
         parser,
         "--log-prints",
