@@ -137,7 +137,8 @@ async def test_an_empty_batch_does_nothing(api, node):
         (b'{"jobs":[],"more":1}', 422, "validation"),
         (b'{"jbos":[]}', 422, "validation"),
         (b'["\xff"]', 400, "invalid_json"),
-        (b'[{"name":"t","payload":' + b"[" * 100_000, 422, "validation"),
+        # From Python 3.14 on, only the size of the stack limits the decoder's depth.
+        (b'[{"name":"t","payload":' + b"[" * 1_000_000, 422, "validation"),
         (b"[" + b",".join([b'{"name":"t"}'] * 10_001) + b"]", 422, "validation"),
     ],
 )
