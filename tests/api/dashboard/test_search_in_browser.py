@@ -46,3 +46,16 @@ async def test_a_value_may_be_quoted() -> None:
         await box.fill('args:city="New York')
         await box.press("Enter")
         await at.sees('a closing " is missing')
+
+
+async def test_a_word_that_names_no_task_is_offered_as_an_argument() -> None:
+    async with local_node() as url, Client([url]) as client, browsing(url) as at:
+        await client.submit("mail", {"to": "ann@example.com"})
+        await client.submit("mail", {"to": "bob@example.com"})
+        await at.open("#jobs")
+        box = at.page.locator("[data-filter]")
+        await box.fill("queue:default ann@example.com")
+        await box.press("Enter")
+        await at.click("Search arguments for “ann@example.com”")
+        await at.sees("Found 1 in all 2 jobs.")
+        await expect(box).to_have_value("queue:default args:ann@example.com")

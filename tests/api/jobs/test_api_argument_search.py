@@ -15,6 +15,7 @@ from api_fakes import Api, serving
 
 from cluster.api.jobs.many import argument_search
 from quorate import Client, QuorateError, Scheduler, Worker
+from quorate.application.arguments.contracts import FrameworkCall
 from quorate.testing import local_node
 
 CELERY = {"envelope": {"headers": {"retries": 3}}, "body": [[7], {"order": 42}, {"chord": None}]}
@@ -163,3 +164,24 @@ async def test_a_key_searches_only_the_payloads_that_it_may_read() -> None:
         async with Client(url, key=viewer.key) as client:
             with pytest.raises(QuorateError, match="payloads"):
                 await found_by(client, "order=42")
+
+
+async def test_positional_arguments_of_django_and_celery_tasks_are_found(api: Api) -> None:
+    def ship(order: int) -> None: ...
+
+    def bill(order: int, cents: int, *notes: int) -> None: ...
+
+    async def enqueue(function: Any, *args: int, **kwargs: int) -> str:
+        contract = FrameworkCall(function).contract_for(args, kwargs)
+        return await api.submit(payload={"args": args, "kwargs": kwargs}, contract=contract)
+
+    wanted = [
+        await enqueue(ship, 42),
+        await enqueue(ship, order=42),
+        await enqueue(bill, 42, cents=1),
+        await enqueue(bill, 42, 1, 7),
+    ]
+    await enqueue(bill, 1, 42, 42)
+    assert [job["id"] for job in (await search(api, "order=42"))["items"]] == wanted[::-1]
+    assert len((await search(api, "order=42", "cents=1"))["items"]) == 2
+    assert len((await search(api, "args=7"))["items"]) == 1

@@ -126,6 +126,13 @@ function Actions({ chosen, items, fields, status, clear, onChanged }) {
   </div>`;
 }
 
+/** A bare word filters by task name. If that finds nothing, the word may be an argument. */
+function NoMatch({ fields: { name, ...others } }) {
+  if (!name || isByError(others)) return "No job matches.";
+  const filter = write({ ...others, args: [...(others.args || []), name] });
+  return html`No job matches. <button onClick=${() => go({ filter, from: "" })}>Search arguments for “${name}”</button>`;
+}
+
 export function Jobs({ fields: address, live }) {
   const { fields, error } = useMemo(() => read(address.filter), [address.filter]);
   const status = isByError(fields) ? "failed" : address.status || "";
@@ -135,7 +142,7 @@ export function Jobs({ fields: address, live }) {
   const list = usePoll(chosen.size ? "" : pathOf(fields, status, address.from, error), 2000);
   const search = useSearch(searchPathOf(fields, status));
   const poll = fields.args ? search : list;
-  const noMatch = search.data?.next_cursor ? "No match so far." : "No job matches.";
+  const noMatch = search.data?.next_cursor ? "No match so far." : html`<${NoMatch} fields=${fields} />`;
   const queues = usePoll("/v1/queues?limit=200", 30_000).data?.items || [];
   const clear = () => setChosen(new Set());
   useEffect(clear, [address.filter, status, address.from]);

@@ -99,6 +99,15 @@ def _arguments_of(payload: Any, contract: str, parameters: Path) -> Any:
             raise ValueError("the message is not JSON")
         return body[:2] if isinstance(body, list) else body  # The third part is the canvas.
     names = Contract.parse(contract).names
+    named = _with_names(payload, names, parameters)
+    if isinstance(payload, dict) and isinstance(payload.get("args"), list):
+        # Django's tasks and `quorate.celery` wrap their arguments. A contract does not say so, and
+        # an ordinary argument may have such a field too, so both readings are searched.
+        return [dict(zip(names, payload["args"], strict=False)), named]
+    return named
+
+
+def _with_names(payload: Any, names: Path, parameters: Path) -> Any:
     if len(names) == 1:
         return {names[0]: payload}
     if isinstance(payload, list) and len(payload) <= len(names):
