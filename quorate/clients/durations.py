@@ -49,6 +49,11 @@ def to_rfc3339(value: datetime | str) -> str:
     """Formats a timestamp as RFC 3339 in UTC. Raises ValueError for a naive datetime."""
     if isinstance(value, str):
         value = parse_timestamp(value)
+    if not hasattr(value, "astimezone"):
+        raise TypeError(
+            f"{value!r} is not a point in time: pass a datetime with a zone, such as "
+            "datetime.now(UTC) + timedelta(minutes=5)"
+        )
     if value.tzinfo is None:
         raise ValueError("a time needs a zone, e.g. datetime.now(UTC) or '2030-01-01T09:00:00Z'")
     return value.astimezone(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")

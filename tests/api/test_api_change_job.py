@@ -45,7 +45,7 @@ async def test_a_change_with_a_stale_etag_is_refused(api: Api) -> None:
     [
         {"priority": 11},
         {"delay_seconds": 1, "run_at": "2999-01-01T00:00:00Z"},
-        {"run_at": "1999-01-01T00:00:00Z"},
+        {"run_at": "1970-01-01T01:00:00Z"},
         {"costs": {"a": 1}},
         {"name": "other"},
     ],

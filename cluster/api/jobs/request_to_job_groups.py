@@ -65,7 +65,7 @@ from quorate.wire.schedule_logical_time import LogicalTime
 ADVICE_USE_STORE = "set QUORATE_LARGE_OUTPUTS"
 ADVICE_SEND_ADDRESS = "store the data elsewhere and put its address in the payload"
 INSTANT_MS_END = 253_076_227_200_000  # 9989-09-01; earlier times are valid in every time zone
-PAST_SLACK_MS = 1_000  # allows for the transit time of a run_at of "now"
+MISREAD_DURATION_MS = 365 * 86_400_000  # A time this close to the epoch was meant as a duration.
 ON_CONFLICT = {
     "return": ON_CONFLICT_RETURN,
     "reject": ON_CONFLICT_REJECT,
@@ -134,10 +134,11 @@ def due_ms(request: JobRequest, now_ms: int) -> int:
     if request.run_at is None:
         return now_ms + to_ms(request.delay_seconds) if request.delay_seconds else 0
     run_at_ms = to_epoch_ms(request.run_at, "/run_at")
-    if run_at_ms < now_ms - PAST_SLACK_MS:
+    if 0 < abs(run_at_ms) < MISREAD_DURATION_MS < now_ms:
         raise validation_error(
             "/run_at",
-            "the time in run_at has passed; give a future time, or omit run_at to start now",
+            "run_at is around 1970, so it is probably a duration or has the wrong unit; give a "
+            "full timestamp, or pass the duration as delay_seconds (delay= in Python)",
         )
     return run_at_ms if run_at_ms > now_ms else 0
 

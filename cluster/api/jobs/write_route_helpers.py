@@ -336,7 +336,7 @@ def _split_by_priority(groups: list[JobGroup]) -> list[JobGroup]:
 async def earlier_result(services: Services, key: IdempotencyKey) -> Submitted | None:
     """Returns the earlier result for this idempotency key, or None.
 
-    A repeated request must get its first response even if its run_at has passed or the queue has
+    A repeated request must get its first response even if its expiry has passed or the queue has
     filled up. The lookup is an empty submission with a TTL of 0, so a new key is not retained.
     """
     if not key.key:

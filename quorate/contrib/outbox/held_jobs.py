@@ -174,7 +174,7 @@ def _is_refusal(error: BaseException) -> bool:
 
 
 def _send_even_if_late(send: Send, requests: Sequence[JobRequest]) -> None:
-    """Sends the jobs. A node refuses a `run_at` in the past, so such a job is sent without one."""
+    """Sends the jobs. Nodes up to 0.5.0 refuse a `run_at` in the past, so it is left out."""
     now = time()
     if any(_is_due(each, now) for each in requests):
         requests = [replace(each, run_at=None) if _is_due(each, now) else each for each in requests]

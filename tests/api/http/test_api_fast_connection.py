@@ -159,7 +159,7 @@ ELSEWHERE = {
     "no JSON": (post(b"{"), 400),
     "no UTF-8": (post(b'{"name":"t","payload":"\xff"}'), 400),
     "an unknown field": (post(b'{"name":"t","colour":1}'), 422),
-    "a past moment": (post(b'{"name":"t","run_at":"2020-01-01T00:00:00Z"}'), 422),
+    "a misread duration": (post(b'{"name":"t","run_at":"1970-01-01T01:00:00Z"}'), 422),
     "a schedule": (post(b'{"name":"t","schedule":"* * * * *"}'), 201),
     "an empty body": (post(b""), 400),
     "a batch with a bad job": (post(b'[{"name":"t"},{"name":1}]', path="/v1/jobs/batch"), 207),

@@ -49,8 +49,9 @@ async def test_a_repeated_batch_gets_the_same_ids(api, node):
     assert (minimal.json["first"], minimal.json["last"]) == ("1", "2")
 
 
-async def test_a_request_is_replayed_although_its_run_at_has_passed(api, node):
-    body = {**T, "run_at": "2026-11-18T11:06:50Z"}
+@pytest.mark.parametrize("field", ["run_at", "expires_at"])
+async def test_a_request_is_replayed_although_its_time_has_passed(api, node, field):
+    body = {**T, field: "2026-11-18T11:06:50Z"}
     first = await api("POST", "/v1/jobs", body, Idempotency_Key="k1")
     batch = await api("POST", "/v1/jobs/batch", [body, T, body], Idempotency_Key="k2")
     alone = await api("POST", "/v1/jobs/batch", [body], Idempotency_Key="k3")
@@ -62,7 +63,10 @@ async def test_a_request_is_replayed_although_its_run_at_has_passed(api, node):
     again = await api("POST", "/v1/jobs/batch", [body], Idempotency_Key="k3")
     assert again.json["ids"] == alone.json["ids"]
     fresh = await api("POST", "/v1/jobs", body, Idempotency_Key="k4")
-    assert (fresh.status, fresh.code, fresh.pointer) == (422, "validation", "/run_at")
+    if field == "run_at":
+        assert fresh.status == 201
+    else:
+        assert (fresh.status, fresh.code, fresh.pointer) == (422, "validation", "/expires_at")
 
 
 async def test_a_request_is_replayed_although_the_queue_is_full(tmp_path):

@@ -52,7 +52,7 @@ WRONG = [
     ({**T, "timeout_seconds": "60"}, "/timeout_seconds", "str"),
     ({**T, "timeout_seconds": 1e18}, "/timeout_seconds", "<="),
     ({**T, "delay_seconds": -1}, "/delay_seconds", ">= 0"),
-    ({**T, "run_at": "2026-11-18T11:06:38.5Z"}, "/run_at", "passed"),
+    ({**T, "run_at": "1970-01-01T01:00:00Z"}, "/run_at", "duration"),
     ({**T, "run_at": "2030-01-01T00:00:00"}, "/run_at", "timezone"),
     ({**T, "run_at": "tomorrow"}, "/run_at", "RFC3339"),
     ({**T, "run_at": "2030-01-01T00:00:00Z", "delay_seconds": 1}, "/run_at", "not both"),

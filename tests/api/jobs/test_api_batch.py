@@ -38,7 +38,7 @@ BAD = [
     {"name": "t"},
     {"name": "t", "colour": 1},
     {"name": "t", "payload": 2},
-    {"name": "t", "run_at": "2020-01-01T00:00:00Z"},
+    {"name": "t", "run_at": "1970-01-01T01:00:00Z"},
     5,
     {"name": "t", "schedule": "* * * * *"},
     {"name": "u"},

@@ -182,4 +182,5 @@ def test_jobs_with_cached_options_keep_their_own_payloads_and_times() -> None:
     assert due == [NOW_MS + 5_000, NOW_MS + 5_100]
     moment = b'[{"name": "mail", "payload": 1, "run_at": "2023-11-14T22:13:20Z"}]'  # NOW_MS
     assert grouped(moment).groups[0].run_at_ms == 0
-    assert grouped(moment, NOW_MS + 60_000).errors  # it has passed
+    assert grouped(moment, NOW_MS + 60_000).groups[0].run_at_ms == 0
+    assert grouped(moment, NOW_MS - 60_000).groups[0].run_at_ms == NOW_MS

@@ -506,7 +506,7 @@ async def test_declared_options_apply_to_a_job_that_is_submitted_over_http(on: B
 @pytest.mark.slow
 async def test_bad_input_is_refused_and_creates_no_job(on: Backend) -> None:
     refusals: list[tuple[Any, dict[str, Any], type[Exception]]] = [
-        (1, {"run_at": datetime(2020, 1, 1, tzinfo=UTC)}, ValidationError),
+        (1, {"run_at": datetime(1970, 1, 2, tzinfo=UTC)}, ValidationError),
         (1, {"depends_on": ["999"]}, ValidationError),
         (1, {"priority": 99}, ValidationError),
         (1, {"key_ttl": 5}, ValidationError),
