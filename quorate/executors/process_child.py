@@ -32,6 +32,7 @@ from ..application.attempts.exception_reports import (
     type_name,
 )
 from ..application.attempts.forked_child_exit import exit_if_forked
+from ..application.attempts.http_outages import is_http_outage
 from ..application.attempts.log_and_print_capture import (
     capture_logs,
     capture_prints,
@@ -389,6 +390,7 @@ def _failure_message(
         not is_final,
         escape_surrogates(traceback_for_log(error)),
         retry_after_ms(error),
+        is_outage=is_http_outage(error),
     )
 
 

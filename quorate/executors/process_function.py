@@ -44,6 +44,7 @@ class RemoteError(ReportedRemoteError):
         self.error_type = failed.error_type
         self.traceback_text = failed.traceback
         self.postpones = failed.postpones
+        self.is_outage = failed.is_outage
         if failed.retry_after_ms is not None:
             self.retry_after_seconds = failed.retry_after_ms / 1000
 

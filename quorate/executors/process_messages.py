@@ -184,6 +184,7 @@ class Failed(msgspec.Struct, array_like=True, tag="failed"):
     traceback: str
     retry_after_ms: int | None
     postpones: bool = False
+    is_outage: bool = False
 
 
 class Halted(msgspec.Struct, array_like=True, tag="halted"):

@@ -132,6 +132,7 @@ class FailedAttempt(NamedTuple):
     log: str | None
     retry_after_ms: int | None = None
     postpones: bool = False
+    is_outage: bool = False
 
 
 EagerOutcome = CompletedAttempt | FailedAttempt | None  # None: the attempt was stopped

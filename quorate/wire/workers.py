@@ -318,6 +318,9 @@ class FailRequest(EndRequest):
             description="Runs the job again after `retry_after_seconds`, without using up a retry."
         ),
     ] = False
+    is_outage: Annotated[
+        bool, Meta(description="Circuit breakers count this failure, whatever its `error_type`.")
+    ] = False
 
 
 class CheckpointRequest(Request):

@@ -22,6 +22,7 @@ from ..application.attempts.exception_reports import (
     traceback_for_log,
     type_name,
 )
+from ..application.attempts.http_outages import is_http_outage
 from ..application.durable.unawaited_calls import cause_of
 from ..application.telemetry_observers import WATCHERS, Outcome, notify_ended, notify_failed
 from ..errors import BeginAgain, NonRetryable
@@ -166,7 +167,13 @@ class OutcomeReporter:
         message = exception_message(error) or error_type
         self._log(run, error_type, message, error, is_final=not retryable)
         self._reports.add_failure(
-            run.key, error_type, message, retryable, run.log_text(), retry_after_ms(error)
+            run.key,
+            error_type,
+            message,
+            retryable,
+            run.log_text(),
+            retry_after_ms(error),
+            is_outage=is_http_outage(error),
         )
 
     def _report_divergence(self, run: RunningAttempt, error: BaseException) -> None:

@@ -30,6 +30,7 @@ from ..errors import (
 )
 from ..wire.frames import ALL_REPORTS, SECRETS, STORED
 from ..wire.frames.from_node import Assignment
+from ..wire.frames.from_worker import FailedItem
 from ..wire.parsing.encoded_attributes import mark_explicit_null, with_traceparent
 from ..wire.schedule_logical_time import LogicalTime
 from ..wire.workers import (
@@ -507,14 +508,17 @@ def _report_of(result: Result, worker_id: str | None) -> Ending:
     if result.kind == "done":
         output = UNSET if item[2] is None else msgspec.Raw(item[2])
         return CompleteRequest(attempt, output=output, worker_id=worker_id, log=item[3] or None)
+    failure = FailedItem(*item)
+    after_ms = failure.retry_after_ms
     return FailRequest(
-        item[3],
+        failure.error_message,
         attempt=attempt,
-        error_type=item[2],
-        retryable=item[4],
-        log=item[5] or None,
-        retry_after_seconds=item[6] / 1000 if len(item) > 6 else None,
-        postpones=len(item) > 7,
+        error_type=failure.error_type,
+        retryable=failure.retryable,
+        log=failure.log or None,
+        retry_after_seconds=None if after_ms is None else after_ms / 1000,
+        postpones=failure.postpones,
+        is_outage=failure.is_outage,
     )
 
 
@@ -522,6 +526,8 @@ def _for_older_node(report: Ending) -> Ending:
     """Returns the report without its newest fields, which an older node refuses."""
     if report.killed_children:
         return replace(report, killed_children=False)
+    if isinstance(report, FailRequest) and report.is_outage:
+        return replace(report, is_outage=False)
     newer_fields = "cpu_seconds", "memory_bytes", "slotless_seconds", "took_seconds"
     report = replace(report, **dict.fromkeys(newer_fields))
     if isinstance(report, CompleteRequest):

@@ -149,9 +149,10 @@ class ReportQueue:
         retry_after_ms: int | None = None,
         *,
         postpones: bool = False,
+        is_outage: bool = False,
     ) -> None:
         """Queues a failure. `retry_after_ms` is the requested retry delay. With `postpones`, the
-        job is deferred and no failure is counted."""
+        job is deferred and no failure is counted. With `is_outage`, circuit breakers count it."""
         log = None if log is None else escape_surrogates(self.mask(log))
         item: Item = (
             *key,
@@ -162,6 +163,8 @@ class ReportQueue:
         )
         if postpones:
             item = (*item, retry_after_ms, True)
+        elif is_outage:
+            item = (*item, retry_after_ms, False, True)
         elif retry_after_ms is not None:
             item = (*item, retry_after_ms)
         self._add("failed", item, key)

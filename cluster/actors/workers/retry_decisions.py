@@ -103,7 +103,7 @@ class FailurePolicy:
                 failures.append(replace(failure, retry_at_ms=run_at_ms, outcome="postponed"))
             elif error.postpones and may_postpone and not self._is_excused_timeout(error):
                 postponements.append(_postponement(error, now_ms))
-            elif has_breakers and error.retryable and is_outage_error(error.error_type):
+            elif has_breakers and error.retryable and _is_outage(error):
                 outages.append(self._failure(error, now_ms))
             else:
                 failures.append(self._failure(error, now_ms))
@@ -252,6 +252,10 @@ def _ends_at_deadline(job: Job) -> bool:
     deadline_ms = job.extra.deadline_ms if job.extra is not None else 0
     timeout_ms = job.spec_row.spec.timeout_ms
     return deadline_ms > 0 and (not timeout_ms or job.started_ms + timeout_ms >= deadline_ms)
+
+
+def _is_outage(error: AttemptError) -> bool:
+    return error.is_outage or is_outage_error(error.error_type)
 
 
 def _postponement(error: AttemptError, now_ms: int) -> JobPostponement:

@@ -145,6 +145,7 @@ def to_attempt_error(item: FailedItem) -> AttemptError:
         truncate_log(item.log),
         item.retry_after_ms,
         item.postpones,
+        item.is_outage,
     )
 
 

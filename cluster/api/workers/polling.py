@@ -323,6 +323,7 @@ async def fail(call: ApiRequest[FailRequest, Query]) -> None:
         truncate_log(request.log),
         None if request.retry_after_seconds is None else to_ms(request.retry_after_seconds),
         request.postpones,
+        request.is_outage,
     )
     await _reclaim(services, worker_id, job_id, attempt)
     propose_final_measurement(services, worker_id, job_id, attempt, request)

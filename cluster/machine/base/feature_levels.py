@@ -100,5 +100,6 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     "an application lists its workers' private queues once, instead of with each task",
     LEVEL_16: "a job records that its child processes were killed; "
     "counters in Celery's result backend; "
-    "the digest leaves out the number of rate limiters",
+    "rate limiters record the jobs of a block one by one; "
+    "a durable function that a rerun continues keeps its events",
 }

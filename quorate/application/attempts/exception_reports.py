@@ -45,6 +45,7 @@ class ReportedRemoteError(Exception):
     error_type = ""
     traceback_text = ""
     postpones = False
+    is_outage = False
 
 
 class UndoPostponed(RetryLater):

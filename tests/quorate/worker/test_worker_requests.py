@@ -156,6 +156,17 @@ async def test_a_heartbeat_leaves_out_what_an_older_node_refuses(
     ]
 
 
+async def test_an_older_node_gets_an_outage_as_an_ordinary_failure(
+    canned: CannedNode, parts: Parts
+) -> None:
+    canned.on(FAIL, INVALID, NO_CONTENT)
+    parts.reports.add_failure(KEY, "HTTPError", "503", True, "its log", 2_000, is_outage=True)
+    await parts.run(PollLink(parts), 1)
+    first, second = canned.bodies(FAIL)
+    assert "is_outage" not in second
+    assert first == second | {"is_outage": True}
+
+
 async def test_a_lost_worker_offers_its_attempts_until_a_node_accepts_it(
     canned: CannedNode, parts: Parts
 ) -> None:
