@@ -60,12 +60,13 @@ def welcome(user_id: int, ctx: Context) -> str:
 
 @app.task(timeout="10m")
 def newsletter(seconds: float, ctx: Context) -> int:
-    """Something that takes its time, and looks whether it is still wanted."""
-    for percent in range(100):
+    """A long job. If its worker is replaced, the next worker continues at the checkpoint."""
+    for percent in range(ctx.last_checkpoint or 0, 100):
         if ctx.cancelled:
-            break
+            return 0  # The result of a job that has seen its stop is discarded.
         ctx.progress(percent / 100, f"mail {percent}")
         ctx.log(f"mail {percent} sent")
+        ctx.checkpoint(percent + 1)
         time.sleep(seconds / 100)
     return User.objects.count()
 

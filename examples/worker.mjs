@@ -5,7 +5,8 @@
 //
 // The default address is that of `make up`. With access control, set QUORATE_KEY to a worker's key.
 // A task gets the payload and the job: {signal, progress(fraction, message), ...fields of the poll}.
-// JavaScript cannot interrupt a task, so a task must end when `signal` is aborted.
+// JavaScript cannot interrupt a task, so a task must end when `signal` is aborted. End it with
+// `signal.throwIfAborted()`, because a task that returns during a shutdown completes its job.
 import { setTimeout as sleep } from "node:timers/promises";
 import { inspect } from "node:util";
 

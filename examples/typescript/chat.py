@@ -37,9 +37,12 @@ async def think(word: str) -> str:
 
 @app.task(keys={"customer": Argument("question.customer")})
 async def answer(question: Question, ctx: Context) -> Usage:
-    words = question.text.split()
-    for word in words:
+    async def say(word: str) -> None:
         await ctx.send(await think(word))
+
+    words = question.text.split()
+    for index, word in enumerate(words):
+        await ctx.run(("word", index), say, word)  # The next worker skips the saved steps.
     return Usage(len(words))
 
 

@@ -99,6 +99,7 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     "an application records its deployed releases, its pools and its crashes; "
     "an application lists its workers' private queues once, instead of with each task",
     LEVEL_16: "a job records that its child processes were killed; "
+    "a task can start at most once, and saved arguments do not excuse a lost worker; "
     "counters in Celery's result backend; "
     "rate limiters record the jobs of a block one by one; "
     "a durable function that a rerun continues keeps its events",

@@ -152,6 +152,28 @@ async def test_a_continuation_may_go_through_an_outbox(cluster: ObservedCluster)
     assert outcome(await restart(cluster, await newsletter.submit(), sent)) == ("completed", 1, 0)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("end", "attempts"), [("commit", 1), ("rollback", 2)])
+@simulation()
+async def test_a_continuation_after_a_commit_needs_the_commit(
+    cluster: ObservedCluster, end: str, attempts: int
+) -> None:
+    from sqlalchemy.orm import Session
+
+    sent: list[int] = []
+
+    @cluster.app.task()
+    def newsletter(ctx: Context) -> None:
+        if send_rest(sent, lambda: ctx.cancelled) < len(MAILS):
+            session = Session()
+            session.begin()
+            newsletter.after_commit(session).submit_sync()
+            getattr(session, end)()
+
+    job = await restart(cluster, await newsletter.submit(), sent)
+    assert (outcome(job), sent) == (("completed", attempts, 0), MAILS)
+
+
 @simulation()
 async def test_a_submission_before_the_stop_is_no_continuation(cluster: ObservedCluster) -> None:
     sent: list[int] = []

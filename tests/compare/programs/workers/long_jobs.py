@@ -1,0 +1,111 @@
+"""Long jobs meet the end of their worker, and each reacts in its own way."""
+
+import asyncio
+import logging
+import time
+from dataclasses import dataclass, field
+from uuid import UUID, uuid4
+
+from quorate import Context, SyncContext
+from tests.compare.program import application, effect, effects, scenario
+from tests.compare.stage import Stage
+
+app = application()
+MAILS = 4
+
+
+def send(mail: int) -> None:
+    effect("mails", mail)
+    time.sleep(0.7)
+
+
+@app.hooks.after_job
+def note_reason(ctx: Context, error: BaseException | None) -> None:
+    print(ctx.stop_reason)
+
+
+@app.task()
+def returns(ctx: Context) -> None:
+    for mail in range(ctx.last_checkpoint or 0, MAILS):
+        if ctx.cancelled:
+            return
+        send(mail)
+        ctx.checkpoint(mail + 1)
+
+
+@app.task()
+def returns_from_step(ctx: SyncContext) -> None:
+    ctx.run("send", returns, ctx)
+
+
+@app.task()
+def never_looks() -> None:
+    for mail in range(MAILS):
+        send(mail)
+
+
+@app.task()
+def continues(ctx: Context, first: int = 0) -> None:
+    send(first)
+    if first == 0:
+        while not ctx.cancelled:
+            time.sleep(0.05)
+        continues.submit_sync(1)
+
+
+@app.task()
+def ends_early(ctx: Context) -> None:
+    while not ctx.shutdown_requested:
+        send(0)
+
+
+@scenario(task=["returns", "returns_from_step", "never_looks", "ends_early"])
+async def restart(stage: Stage, task: str) -> None:
+    await stage.start_worker()
+    await app.submit(task)
+    await stage.until(lambda: "mails" in effects())
+    await stage.replace_workers()
+    await stage.settle()
+
+
+@scenario(real=True, mode=["named"])
+async def continuation(stage: Stage) -> None:
+    await restart.play(stage, "continues")
+
+
+@dataclass
+class Upload:
+    name: str
+    token: UUID = field(default_factory=uuid4)
+
+
+@app.task(max_retries=0)
+async def import_rows(upload: Upload) -> None:
+    effect("imports", upload.name)
+    await asyncio.sleep(5)
+
+
+@scenario()
+async def kill(stage: Stage) -> None:
+    await stage.start_worker()
+    await stage.client.submit("import_rows", {"name": "users.csv"})
+    await stage.until(lambda: "imports" in effects())
+    await stage.stop_workers(kill=True)
+    await stage.start_worker()
+    await stage.settle(300)
+
+
+@app.task()
+def log_in() -> None:
+    log = logging.getLogger("accounts")
+    log.addFilter(lambda record: "password" not in record.getMessage())
+    log.warning("password 123")
+    log.warning("welcome")
+
+
+@scenario(mode=["named"])
+async def filtered_log(stage: Stage) -> None:
+    await stage.start_worker()
+    job = await log_in.submit()
+    await stage.settle()
+    effect("log", *(each.text for each in await stage.client.jobs.logs(job.id)))
