@@ -54,14 +54,18 @@ def start_recording() -> None:
 @cache
 def _record_in_sqlalchemy() -> None:
     from sqlalchemy import event
-    from sqlalchemy.engine import Engine
+    from sqlalchemy.orm import Session
 
-    event.listen(Engine, "begin", _on_begin)
-    event.listen(Engine, "before_cursor_execute", _on_statement)
+    def on_begin(session: Session, transaction: Any, connection: Any) -> None:
+        has_binds = getattr(session, "binds", True)  # SQLAlchemy 2.0 does not tell.
+        is_routing = has_binds or type(session).get_bind is not Session.get_bind
+        if connection.engine is session.bind and not is_routing:
+            return  # The statements of a session with one database pay nothing.
+        if transaction.parent is None:
+            reading_connections.add(connection)
+            event.listen(connection, "before_cursor_execute", _on_statement)
 
-
-def _on_begin(connection: Any) -> None:
-    reading_connections.add(connection)
+    event.listen(Session, "after_begin", on_begin, insert=True)
 
 
 def _on_statement(connection: Any, cursor: object, statement: str, *_: object) -> None:
