@@ -147,8 +147,9 @@ async def dlq_merge(job: Job) -> None:
 @_incident
 async def undone_cancel(job: Job) -> None:
     await job.fail_once_and_stop()
-    await job.stage.command("jobs cancel --queue default")
-    await job.stage.command("undo")
+    cancellation = await job.stage.command("jobs cancel --queue default")
+    if operation := json.loads(cancellation.output.splitlines()[0]).get("undo"):
+        await job.stage.command("undo", operation)
     await job.stage.start_worker(release="v1")
 
 
