@@ -13,7 +13,7 @@ SEEDS_MAX = 40
 MINUTES = 1.0
 # The seed at which each search begins, chosen so that it finds the mutant early in its first run.
 BEGIN = {
-    "fire_without_compare": 30,
+    "fire_without_compare": 31,
     "forget_due_schedules": 2,
     "forget_the_last_leaders_workers": 2,
     "forget_what_is_late": 7,
@@ -21,10 +21,10 @@ BEGIN = {
     "ignore_lost_answers": 44,
     "ignore_request_keys": 3,
     "keep_missing_assignments": 18,
-    "keep_the_credit": 55,
+    "keep_the_credit": 68,
     "launch_the_oldest_only": 6,
     "lose_half_a_backfill": 3,
-    "no_attempt_fence": 4,
+    "no_attempt_fence": 7,
     "push_what_was_cancelled": 26,
     "queue_up_again": 24,
     "restore_without_ready_queues": 60,
