@@ -35,7 +35,7 @@ from ..clients.sync import SyncHandle
 from ..clients.values.codec import StrictOnly, names_only_json
 from ..clients.values.comparison import SCALARS
 from ..errors import PayloadInvalid, QuorateError, TaskDefinitionError, ValidationError
-from ..utils.coroutine_marks import mark_function, mark_object
+from ..utils.coroutine_marks import MaybeAsync, mark_function
 from ..utils.lazy_annotations import header_of
 from ..wire.compatibility import ONE_KEY_FOR_MANY
 from ..wire.fork_safety import late_import
@@ -132,7 +132,7 @@ class AfterCommit(NamedTuple):
     transaction: Any
 
 
-class Task(Undoable, Generic[R]):
+class Task(Undoable, MaybeAsync, Generic[R]):
     """A task of an application. R is what the function returns (once awaited)."""
 
     def __init__(
@@ -179,7 +179,7 @@ class Task(Undoable, Generic[R]):
         self.__name__ = getattr(function, "__name__", name)
         self.__wrapped__ = function
         if inspect.iscoroutinefunction(function):
-            mark_object(self)
+            self._mark_as_async()
         if "sqlalchemy" in sys.modules or "django.db" in sys.modules:
             extension_registry.hook("after_commit.start_recording")()
 

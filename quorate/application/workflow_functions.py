@@ -37,7 +37,7 @@ from ..clients.resources.workflows import Condition, Run
 from ..clients.response_types import EndedJob
 from ..clients.sync import SyncRun
 from ..errors import PayloadInvalid, TaskDefinitionError
-from ..utils.coroutine_marks import mark_object
+from ..utils.coroutine_marks import MaybeAsync
 from ..utils.lazy_annotations import header_of
 from ..wire.compatibility import FAILURE_HANDLERS
 from ..wire.parsing.job_fields import TaskOptions
@@ -202,7 +202,7 @@ class BuiltInStep(FlowNode):
         self.options: dict[str, Any] = {}
 
 
-class TaskStep(FlowNode, Undoable):
+class TaskStep(FlowNode, Undoable, MaybeAsync):
     """A step that runs a task. Calling the step calls the task's function directly."""
 
     def __init__(
@@ -216,7 +216,7 @@ class TaskStep(FlowNode, Undoable):
         self.__doc__ = task.__doc__
         if inspect.iscoroutinefunction(task):
             self.__name__ = task.__name__
-            mark_object(self)
+            self._mark_as_async()
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         return self.task(*args, **kwargs)

@@ -19,6 +19,7 @@ from ...clients.payloads import is_decodable
 from ...clients.values.codec import StrictOnly, Unusable
 from ...clients.values.markers import needs_markers
 from ...errors import NonRetryable
+from ...utils.coroutine_marks import MaybeAsync
 from ...utils.lazy_annotations import return_type_of
 from . import step_names as names
 from .calls_from_sync_functions import ThreadWait, WrongCall, blocks_in_threads, in_thread
@@ -526,7 +527,8 @@ def _step_signature(function: Callable[..., Any]) -> tuple[bool, Any]:
     is_async = inspect.iscoroutinefunction(function)
     is_async = is_async or inspect.iscoroutinefunction(_call_method_of(function))
     target = getattr(function, "func", getattr(function, "function", function))  # partial, Task
-    target = getattr(target, "__func__", target)  # a method
+    if not isinstance(target, MaybeAsync):
+        target = getattr(target, "__func__", target)  # a method
     if not isinstance(target, FunctionType):
         target = _call_method_of(target)
     is_wrapped = type(target) is FunctionType and target is not function

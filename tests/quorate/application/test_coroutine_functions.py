@@ -47,8 +47,20 @@ async def test_a_mock_can_be_awaited(welcome: Any, autospec: bool | None) -> Non
         with mock.patch.object(owner, "submit", autospec=autospec) as submit:
             await welcome.submit(1)
         submit.assert_awaited_once()
+
+
+def test_the_plain_mock_of_a_task_keeps_the_blocking_methods(welcome: Any) -> None:
+    step = welcome.app.workflow("signup").task()(welcome.__wrapped__)
+    for original in (welcome, step):
+        views = SimpleNamespace(welcome=original)
+        with mock.patch.object(views, "welcome") as task:
+            task.with_options.return_value.submit_sync.return_value.id = "7"
+            assert views.welcome.with_options(delay=1).submit_sync(1).id == "7"
+
+
+async def test_the_mock_of_a_task_can_be_awaited_if_it_has_a_spec(welcome: Any) -> None:
     views = SimpleNamespace(welcome=welcome)
-    with mock.patch.object(views, "welcome", autospec=autospec) as task:
+    with mock.patch.object(views, "welcome", autospec=True) as task:
         await views.welcome(1)
         await views.welcome.submit(2)
     task.assert_awaited_once_with(1)
