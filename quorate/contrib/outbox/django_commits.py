@@ -172,6 +172,7 @@ class ConnectionWatcher:
 
     def add(self, held: HeldJobs) -> None:
         held.hold()
+        held.has_known_write |= not self._has_only_read
         self._waiting.append(held)
         self._connection.on_commit(partial(self._hook, held))
 
@@ -215,12 +216,20 @@ class ConnectionWatcher:
 
     def _mark_undone(self) -> None:
         for held in self._waiting:
-            if not (held.has_several_databases and self._has_only_read):
+            if not self._can_fail_harmlessly(held):
                 self._undone.add(held)
 
+    def _can_fail_harmlessly(self, held: HeldJobs) -> bool:
+        """If no write is known, the default database may have had one that looks like a read."""
+        if not (held.has_several_databases and self._has_only_read):
+            return False
+        return held.has_known_write or self._connection.alias != DEFAULT_DB_ALIAS
+
     def _execute(self, execute: Callable[..., Any], sql: object, *args: Any) -> Any:
-        if self._has_only_read and self._connection.in_atomic_block:
-            self._has_only_read = is_read(sql)
+        if self._has_only_read and self._connection.in_atomic_block and not is_read(sql):
+            self._has_only_read = False
+            for held in self._waiting:
+                held.has_known_write = True
         try:
             return execute(sql, *args)
         except DatabaseError as error:

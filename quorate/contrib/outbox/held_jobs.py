@@ -65,6 +65,7 @@ class HeldJobs:
         self.on_accepted = on_accepted
         self.commits_missing = 0
         self.has_several_databases = False
+        self.has_known_write = False  # in any of those databases
         count = "a job" if len(requests) == 1 else f"{len(requests)} jobs"
         self._subject = f"{count} of task {requests[0].name} from {_submitting_line()}"
         self._unsettled: weakref.finalize[..., HeldJobs] | None = None

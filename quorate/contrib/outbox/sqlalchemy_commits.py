@@ -104,9 +104,13 @@ def _binds_of(session: Session) -> list[Any]:
 
 
 def _can_fail_harmlessly(session: Session, connection: Connection) -> bool:
-    """Whether the connection has only read, and the session has another database."""
-    has_other = any(bind.engine is not connection.engine for bind in _binds_of(session))
-    return has_other and connection in reading_connections
+    """Whether the connection has only read, and the session's changes are in another database.
+    If no write is known, the main database may have had one that looks like a read."""
+    if connection not in reading_connections:
+        return False
+    if session.bind is not None and session.bind.engine is not connection.engine:
+        return True
+    return any(other not in reading_connections for other in _connections_of(session))
 
 
 def _listen(session: Session, name: str, listener: Callable[..., None]) -> None:

@@ -95,6 +95,51 @@ def test_a_timeout_on_the_second_database(
     assert done.stderr.count("the database rolled the transaction back") == 1
 
 
+# The main database gets `statement`, which may be a write that looks like a read, and then fails.
+FAILING_MAIN_DATABASE = {
+    "sqlalchemy": """
+class Routing(Session):
+    def get_bind(self, bind=None, **_):
+        return bind or primary
+
+def order(number, statement):
+    with Routing() as session:
+        confirm_later = confirm.after_commit(session)
+        session.execute(text("SELECT lo_create(0)" if statement == WRITE else READ))
+        confirm_later.submit_sync(number)
+        other = READ if statement == WRITE else WRITE
+        session.execute(text(other), bind_arguments={"bind": replica})
+        with suppress(DBAPIError):
+            session.execute(text("SELECT 1 / 0"))
+        session.commit()
+""",
+    "django": """
+def order(number, statement):
+    with transaction.atomic(), transaction.atomic("replica"):
+        main = connections["default"].cursor()
+        main.execute("SELECT lo_create(0)" if statement == WRITE else READ)
+        confirm.after_commit().submit_sync(number)
+        connections["replica"].cursor().execute(READ if statement == WRITE else WRITE)
+        with suppress(DatabaseError):
+            main.execute("SELECT 1 / 0")
+""",
+}
+
+
+@pytest.mark.real
+@pytest.mark.slow
+@pytest.mark.parametrize("framework", FAILING_MAIN_DATABASE)
+def test_an_error_on_the_main_database_counts_unless_another_has_written(
+    postgresql: Any, framework: str
+) -> None:
+    pytest.importorskip(framework)
+    setup = DJANGO if framework == "django" else SQLALCHEMY
+    program = PROGRAM.format(framework=setup + FAILING_MAIN_DATABASE[framework])
+    command = [sys.executable, "-c", program, postgresql.url, "write read", "default"]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.stdout.strip() == "[1]", done.stderr
+
+
 @pytest.mark.parametrize(
     "statement",
     [
