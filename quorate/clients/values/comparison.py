@@ -232,6 +232,8 @@ def _conversion_fix(sent: Any) -> str:
             return (
                 f"Send {conversion} in its place. {annotate} only if the receiver needs that type"
             )
+    if isinstance(sent, str) and type(sent) is not str:  # Its `__str__` may keep the class.
+        return "Send json.loads(json.dumps(value)) in its place, or do that for the whole argument"
     return f"{annotate}, or convert the value before you send it"
 
 
