@@ -108,6 +108,29 @@ async def test_a_job_in_line_knows_its_place(api: Api) -> None:
     assert (await why(api, urgent))["position"] == 0
 
 
+async def test_a_kept_place_is_named_with_its_job(api: Api) -> None:
+    worker = await api.worker(slots=8)
+    for key in ("api", "db"):
+        await api("PUT", f"/v1/limits/{key}", {"concurrency": 1})
+    await api.submit(keys={"api": "x", "db": "x"})
+    await worker.take()
+    urgent = await api.submit(keys={"api": "x", "db": "x"}, priority=1)
+    await api.submit()
+    await worker.take()
+    await api("PUT", "/v1/limits/api", {"concurrency": 2})
+    await api.submit(keys={"api": "x"})
+    await worker.take()
+    await api("PUT", "/v1/limits/db", {"concurrency": 2})
+    later = await api.submit(keys={"db": "x"})
+    await api.submit()
+    await worker.take()
+    text = (
+        "the last free place of db x is kept for {}, so that later jobs do not keep overtaking it"
+    )
+    assert (await causes(api, later))["kept_place"] == ("passes", text.format(f"job {urgent}"))
+    assert (await causes(api, urgent))["kept_place"] == ("passes", text.format("this job"))
+
+
 async def test_an_unknown_job_is_refused(api: Api) -> None:
     assert (await api("GET", "/v1/jobs/99/why")).code == "unknown_job"
 

@@ -66,6 +66,7 @@ class Dispatcher(Actor):
         ready.watch(raft.state, self._headroom)
         self._matcher = Matcher(raft, registry, ready, self._headroom)
         self._resources = self._matcher.resources
+        self._kept = self._matcher.kept
         self._quarantine = Quarantine(raft, registry, ready, self._resources)
         self._wake_timer: asyncio.TimerHandle | None = None  # The next timed wake-up.
         self._needs_rebuild = False  # Set when it is unknown whether taken jobs were assigned.
@@ -74,6 +75,9 @@ class Dispatcher(Actor):
         # Results not yet processed.
         self._queued_results: deque[tuple[list[WorkerShare], Result]] = deque()
         self._tasks: set[asyncio.Task[None]] = set()
+        # False in a pass that only continues the last one. If that pass decided on the kept slots
+        # again, they could use up its budget each time.
+        self._has_news = False
         self._is_throttled = False  # Passes wait, because too many assignments are in flight.
         self.delivery = AssignmentSender(raft, proposer, registry, self._spawn, self._wake_later)
         raft.on_effects(
@@ -101,12 +105,16 @@ class Dispatcher(Actor):
 
     def wake(self) -> None:
         if self._active:
+            self._has_news = True
             self.tell("wake")
 
     def _wake_later(self) -> None:
         asyncio.get_running_loop().call_later(RETRY_S, self.wake)
 
     def _on_entry(self, *_: object) -> None:
+        withheld = self._ready.withheld_credit
+        if withheld.slots and withheld.release(self._raft.state):
+            self.wake()
         if self._active:
             self._registry.capacity.check_deploys()
             if self._registry.capacity.has_new_restrictions:
@@ -121,6 +129,8 @@ class Dispatcher(Actor):
             or (effects.places_freed and self._may_have_ready_jobs)
             or (have_jobs_ended and self._waits_for_job_end)
         )
+        if self._ready.blocked.gates and self._ready.blocked.opens_ms:
+            self._kept.note_finished(effects.jobs_finished)
         if self._active and effects.workers_left:
             self._quarantine.note_lost_jobs(effects.jobs_ready)
         if self._active and (is_freed or _any_ready(effects.jobs_ready)):
@@ -149,6 +159,7 @@ class Dispatcher(Actor):
         self._registry.capacity.check_deploys()
         self._quarantine.forget()
         if self._needs_rebuild:
+            self._kept.release_slots()
             self._ready.rebuild(self._raft.state)
             self._needs_rebuild = False
             self._headroom.forget()
@@ -165,14 +176,15 @@ class Dispatcher(Actor):
         self._ready.held_from_priority = HELD_PRIORITY_MIN if is_overloaded else None
         try:
             self._ready.begin_pass(self._raft.now_ms)
-            held = self._matcher.held_slots
-            held.release()
+            if self._kept.slots and self._has_news:
+                self._kept.release_slots()
+            self._has_news = False
             has_more_work = self._run_pass()
             recheck_ms = self._raft.now_ms + RECHECK_MS if is_overloaded else 0
             wake_times = (
                 self._ready.opens_ms,
                 self._quarantine.opens_ms,
-                held.expires_ms,
+                self._kept.review_ms,
                 recheck_ms,
             )
             if pending_wake_times := [at for at in wake_times if at]:
@@ -183,7 +195,7 @@ class Dispatcher(Actor):
             self._needs_rebuild = True
             raise
         if has_more_work:
-            self.wake()
+            self.tell("wake")
             await asyncio.sleep(0)
 
     def _wake_at(self, opens_ms: int) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from cluster.actors.dispatch.order_index import Order, OrderIndex, share_value
+from cluster.actors.dispatch.order_index import Order, OrderIndex
 from cluster.actors.dispatch.queues.lanes import Line
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
@@ -14,24 +14,32 @@ from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey, ids_of
 from cluster.machine.tables import Job
 from cluster.policy.dispatch.fair_sharing import FairShares
 
+RIVALS_CHECKED_MAX = 64
+
 
 class RunTaker:
-    """Takes runs, and charges them. Tenants and weighted queues pay only while they compete, so the
-    use of workers that nobody else wants does not count against them."""
+    """Takes runs, and charges them. Tenants, queues and customers pay only while they compete, so
+    the use of workers that nobody else wants does not count against them."""
 
     def __init__(self, ready: ReadyQueues, headroom: Headroom) -> None:
         self._ready = ready
         self._headroom = headroom
 
     def take(
-        self, found: Found, orders: Sequence[Order], viewpoint: Viewpoint, count: int
+        self,
+        found: Found,
+        orders: Sequence[Order],
+        viewpoint: Viewpoint,
+        count: int,
+        payers: dict[Payer, None],
     ) -> Sequence[Job]:
-        """Take between one and `count` jobs from the line that is first in these orders."""
+        """Take between one and `count` jobs from the line that is first in these orders. The
+        `payers` are charged even if they have no rival there."""
         head, line = found
         ready, queue = self._ready, line.key[0]
         tenant = self._headroom.tenant_of(queue)
-        payers: dict[Payer, None] = {}
         bound: HeadKey | None = None
+        customer: Payer | None = None
         for order in orders:
             node: ByAge | None = order.root
             if self._headroom.tenants and isinstance(node, ByShare):
@@ -46,8 +54,7 @@ class RunTaker:
             if node is not None and (fair := order.fair_queues.get(queue)) is not None:
                 if node.rival_of(fair.by_age) is not None:
                     count = 1  # Each start may make another queue the oldest.
-                payer = self._key_value_payer(fair.shares, line, head[0])
-                payers[payer] = None
+                payer = customer = self._key_value_payer(fair.shares, line, head[0])
                 count = _burst(fair, payer, count, payers)
                 node = fair.children.get(payer[1][0])
             rival = node.rival_of(line) if node is not None else None
@@ -58,12 +65,37 @@ class RunTaker:
         if viewpoint.delay_ms is not None and (true_head := line.head()) is not None:
             bound = bound and (bound[0], bound[1] - head[1] + true_head[1], bound[2])
         jobs = ready.take(line, head, bound, count)
-        if payers:
-            ready.accounts.charge(payers, ids_of(jobs))
+        self._charge(found, jobs, payers, customer)
         return jobs
 
+    def _charge(
+        self, found: Found, jobs: Sequence[Job], payers: dict[Payer, None], customer: Payer | None
+    ) -> None:
+        if customer is not None and customer not in payers:
+            if self._competes_at_limit(found):
+                payers[customer] = None
+            else:
+                shares, participant, _ = customer
+                shares.note_free_starts(participant, len(jobs))
+        if payers:
+            self._ready.accounts.charge(payers, ids_of(jobs))
+
+    def _competes_at_limit(self, found: Found) -> bool:
+        """Return whether another customer of the queue may wait for one of the job's limits."""
+        head, line = found
+        for check in self._headroom.checks(line.key, head):
+            order = self._ready.blocked.limit_orders.by_subject.get(check.subject)
+            if order is None or check.subject[:2] == ("key", self._headroom.fair_by(line.queue)):
+                continue
+            if len(order.waiting.parties) > RIVALS_CHECKED_MAX:
+                return True
+            for other in order.waiting.parties:
+                if other.queue == line.queue and other.share_value != line.share_value and other:
+                    return True
+        return False
+
     def _key_value_payer(self, shares: FairShares, line: Line, priority: float) -> Payer:
-        value, name = share_value(line), self._headroom.fair_by(line.queue)
+        value, name = line.share_value, self._headroom.fair_by(line.queue)
         return shares, (value, priority), self._headroom.weight(name, value) if value else 1
 
 

@@ -15,15 +15,16 @@ from heapq import heappop, heapreplace
 from itertools import islice
 
 from cluster.actors.dispatch.available_worker_index import ANY_QUEUE, WorkerShare
-from cluster.actors.dispatch.held_slots import HeldSlots
 from cluster.actors.dispatch.job_runs import RunTaker, Turn
+from cluster.actors.dispatch.kept_places import KeptPlaces, Verdict
 from cluster.actors.dispatch.order_index import Order, OrderIndex, common_wants
+from cluster.actors.dispatch.queues.claims import Claim
 from cluster.actors.dispatch.queues.lanes import Line
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.limit_waitlists import LimitOrder
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.dispatch.shared_limits import SharedLimits
-from cluster.actors.dispatch.start_order import Found, Search, Viewpoint
+from cluster.actors.dispatch.start_order import Found, Search, Tenants, Viewpoint
 from cluster.actors.dispatch.sticky_routing import StickyRouter
 from cluster.actors.dispatch.worker_resources import WorkerResources
 from cluster.actors.workers.registry import WorkerRegistry
@@ -67,14 +68,17 @@ class Matcher:
         self._headroom = headroom
         self._index = OrderIndex(ready, self._pools, headroom)
         self._limits = SharedLimits(ready, self._pools, headroom, self._index)
-        self.held_slots = HeldSlots(raft, self._pools, self._limits)
         self._runs = RunTaker(ready, headroom)
         self._sticky = StickyRouter(self._pools, ready)
         self.resources = WorkerResources(raft, registry, ready)
+        self.kept = KeptPlaces(raft, registry, ready, headroom, self.resources)
+        self._claims = ready.claims
         self._passes_behind = 0
         # The following describe the current pass.
         self._budget = 0
         self._jobs_max = 0
+        self._tried: set[Claim] = set()  # The keepers that were tried since the last start.
+        self._starting: list[Claim] = []  # The nested calls of `_start_keeper`.
         self._served: Workers = 0  # The workers that have had their even share.
         self._runs_by_worker: dict[Session, list[Sequence[Job]]] = {}
         self._job_counts: dict[Session, int] = {}
@@ -82,7 +86,8 @@ class Matcher:
     def stop(self) -> None:
         """Stop following the lines and workers. The next pass starts from scratch."""
         self._index.clear()
-        self.held_slots.release()
+        self._starting.clear()
+        self.kept.release_slots()
         self.resources.stop()
         self._raft.state.tables.run_times_ms = None
 
@@ -111,6 +116,8 @@ class Matcher:
         self._budget = PASS_BUDGET
         self._jobs_max = jobs_max
         self._served = 0
+        if self._tried:
+            self._tried.clear()
         if self.resources.reserved:
             self._start_large_jobs()
         while index.awake and self._budget > 0:
@@ -135,7 +142,7 @@ class Matcher:
         for session, (line, _) in list(self.resources.reserved.items()):
             head = line.head() if self._pools.fitting(line.wants, session.bit) else None
             if head is not None and self._room((head, line)):
-                jobs = self._runs.take((head, line), self._orders_for(session), Viewpoint(), 1)
+                jobs = self._runs.take((head, line), self._orders_for(session), Viewpoint(), 1, {})
                 self._hand_over(session, line, jobs)
                 self._job_counts[session] = 1
                 session.credit -= 1
@@ -146,23 +153,31 @@ class Matcher:
         if session.pool is not None:
             if session.pool.resources:
                 self.resources.refresh(session)
-            for order in self._index.orders_of(session.pool):
-                self._index.wake(order)
+            if session.bit & self._pools.free:
+                for order in self._index.orders_of(session.pool):
+                    self._index.wake(order)
 
     def _step(self) -> None:
         """Serve the awake order with the most urgent job, or put it to sleep."""
         awake = self._index.awake
         rank, order = awake[0]
+        if not self._pools.free:
+            self._index.sleep_all()
+            return
         self._budget -= 1
+        if not rank and len(awake) > 1 and (earliest := order.earliest()):
+            heapreplace(awake, ((earliest[0], 0, earliest), order))
+            return
         is_open = order.gate is None or order.gate.is_open
         workers = self._pools.fitting(order.wants, order.group.members) if is_open else 0
         found = self._first([order], order.group.viewpoint, workers) if workers else None
         if found is None:
             heappop(awake)
             order.is_awake = False
-        elif len(awake) > 1 and (true_rank := self._index.rank_among_workers(found)) > rank:
+            return
+        if len(awake) > 1 and (true_rank := self._ready.rank(found)) > rank:
             heapreplace(awake, (true_rank, order))
-        elif self._room(found):
+        if awake[0][1] is order and self._room(found):
             self._place(found, [order], order.group.viewpoint)
 
     def _room(self, found: Found) -> int:
@@ -194,7 +209,8 @@ class Matcher:
         def fits(line: Line, head: HeadKey) -> Workers:
             self._budget -= 1
             refused.append(line.wants or Wants())
-            return self.resources.allowed(line, head, self._pools.fitting(line.wants, workers))
+            fitting = self._pools.fitting(line.wants, workers)
+            return fitting if unreserved else self.resources.allowed(line, head, fitting)
 
         def search_of(order: Order) -> Search | None:
             if unreserved and not order.is_mixed:
@@ -298,8 +314,6 @@ class Matcher:
             found = own
             orders = own_orders
             viewpoint = own_viewpoint
-        if self._limits.overtaken and self.held_slots.hold_from(found, session):
-            return
         if self._ready.blocked.limit_orders.by_subject and self._limits.contested(found):
             self._place_contested(session, found, orders, viewpoint, offered)
         elif own is None:
@@ -334,16 +348,15 @@ class Matcher:
                 return
             found = substitute
             limits = self._limits.contested(substitute)
-        if any(self._limits.yields_last_place(found, each) for each in limits):
+        if not self._fill(session, found, orders, viewpoint, 1):
             return
-        self._fill(session, found, orders, viewpoint, 1)
         if substitute is not None:  # It has used the other queue's turn on the worker.
             viewpoint.next_turns[own.tenant, own.priority] = self._index.number_of(own.queue) + 1
         else:
             for limit, rival in ahead:  # Its worker has used its turn for another job.
                 limit.waiting.end_turn(rival[1])
         for limit in limits:
-            self._limits.note_start(found, limit)
+            limit.waiting.end_turn(found[1])
 
     def _rival_at(self, limit: LimitOrder, found: Found) -> Found | None:
         """Return the job that is ahead at the limit. Pass over jobs that are plainly unable to
@@ -387,6 +400,55 @@ class Matcher:
             return None
         return job if self._best_workers(job) & session.bit else None
 
+    # -- kept places -----------------------------------------------------------------------------
+
+    def _yield_place(self, verdict: Verdict, session: Session, orders: list[Order]) -> None:
+        """Leave a place to the verdict's keeper, and start that job if it lacks nothing more."""
+        assert verdict.keeper is not None
+        self._budget -= CHOICE_COST
+        self.kept.withdraw(verdict)
+        if verdict.is_complete and self._start_keeper(verdict.keeper):
+            return
+        tenants = {
+            name for each in orders if isinstance(each.root, Tenants) for name in each.root.children
+        }
+        tenants.discard(verdict.keeper.party.tenant)
+        self.kept.keep(verdict, session, has_rival_tenant=bool(tenants))
+
+    def _start_keeper(self, keeper: Claim) -> bool:
+        """Start the job out of turn, or a more urgent job of its worker. Return False if no worker
+        can be asked now."""
+        head = keeper.head()
+        if head is None or len(self._starting) >= CHOICES_MAX:
+            return False
+        if keeper in self._tried:
+            return False  # Trying again could loop, whereas keeping the place always ends a step.
+        self._tried.add(keeper)
+        found = head, keeper.line
+        if not self._room(found):
+            return True
+        if not (workers := self._best_workers(found)):
+            return False
+        session, orders, _ = self._choose_worker(keeper.line, workers)
+        assert session.pool is not None
+        viewpoint = self._index.viewpoint_of(session.pool)
+        own = self._first(orders, viewpoint, session.bit)
+        self._starting.append(keeper)
+        if (
+            own is not None
+            and own[0][0] < head[0]
+            and self._limits.party_of(own).tenant == keeper.party.tenant
+        ):
+            if self._room(own):
+                self._place(own, orders, viewpoint)
+        elif orders:
+            limits = self._limits.contested(found)
+            if self._fill(session, found, orders, Viewpoint(), 1):
+                for limit in limits:
+                    limit.waiting.end_turn(keeper.line)
+        self._starting.pop()
+        return bool(orders)
+
     # -- how many jobs ---------------------------------------------------------------------------
 
     def _even_share(self, session: Session, found: Found, workers: Workers) -> int:
@@ -399,7 +461,7 @@ class Matcher:
         if limits is not None and line.keyed is not None:
             rows = {*filter(None, map(row_of, range(head[2], head[2] + min(known, KEYS_SAMPLED))))}
             if len(rows) < KEYS_SAMPLED // 2:  # The limits of so few keys bound what can start.
-                known = min(known, sum([limits.for_keys(row.asks)[0] for row in rows]) or 1)
+                known = min(known, sum([limits.for_row(row)[0] for row in rows]) or 1)
         share = -(-known // (workers & ~self._served | session.bit).bit_count())
         # How many jobs the other lines have is unknown, so shares grow while jobs remain.
         return min(max(share, self._job_counts.get(session, 0) // 2), session.credit)
@@ -407,21 +469,29 @@ class Matcher:
     def _fill(
         self, session: Session, found: Found, orders: list[Order], viewpoint: Viewpoint, share: int,
         equals: Workers = 0,
-    ) -> None:  # fmt: skip
+    ) -> bool:  # fmt: skip
         """Give the worker up to `share` jobs: this one, and the next ones that would choose the
-        same worker. Some of the workers `equals` may get as many."""
+        same worker. Some of the workers `equals` may get as many. Return whether the job starts."""
         first_line, wants = found[1], found[1].wants
         if wants is not None and wants.resources and self._yields_to_large_job(session, viewpoint):
-            return
+            return False
+        if first_line.key[0] in self._ready.sticky:
+            self._budget -= STICKY_COST
+            found = self._sticky.overtaker(found, session, orders, viewpoint)
+        verdict = None
+        if self._claims.limits or self._claims.pools:
+            verdict = self.kept.judge(found, session)
+            if verdict is not None and verdict.keeper is not None:
+                self._yield_place(verdict, session, orders)
+                return False
+            if self._claims.pools:
+                equals &= ~self.kept.claimed_workers()
         among, similar = self._turn_set(first_line), self._similar_jobs(session, found)
         shares = {session: min(share, similar, self._jobs_max - self._job_counts.get(session, 0))}
         if share < BULK_ASSIGN_MIN and similar == COUNT_MAX and equals & (equals - 1):
             shares |= self._peers(session, found, orders, share, equals)
-        if first_line.key[0] in self._ready.sticky:
-            self._budget -= STICKY_COST
-            found = self._sticky.overtaker(found, session, orders, viewpoint)
         recipients, left, counts = iter(shares.items()), 0, dict[Session, int]()
-        for line, run in self._take_runs(found, orders, viewpoint, shares):
+        for line, run in self._take_runs(found, orders, viewpoint, shares, verdict):
             jobs = run if len(shares) == 1 else [*run]
             while jobs:
                 if not left:
@@ -439,6 +509,7 @@ class Matcher:
         self._pools.end_turn(session, among)
         if self._ready.blocked.gates:
             self._drain_gates(orders, first_line)
+        return True
 
     def _peers(
         self, session: Session, found: Found, orders: list[Order], share: int, equals: Workers
@@ -462,7 +533,12 @@ class Matcher:
         return peers
 
     def _take_runs(
-        self, found: Found, orders: list[Order], viewpoint: Viewpoint, shares: dict[Session, int]
+        self,
+        found: Found,
+        orders: list[Order],
+        viewpoint: Viewpoint,
+        shares: dict[Session, int],
+        verdict: Verdict | None,
     ) -> Iterator[tuple[Line, Sequence[Job]]]:
         """Take the jobs for these workers, beginning with `found`."""
         session, first_line, left = next(iter(shares)), found[1], sum(shares.values())
@@ -471,8 +547,19 @@ class Matcher:
             together = left if len(shares) == 1 else 1
             turn = Turn(self._index, self._headroom, orders, viewpoint, together)
         while room := min(left, self._room(found)):
+            if verdict is None and (self._claims.limits or self._claims.pools):
+                verdict = self.kept.judge(found, session)
+                if verdict is not None and verdict.keeper is not None:
+                    self.kept.withdraw(verdict)
+                    break
+            payers = {}
+            if verdict is not None:
+                self.kept.note_start(verdict)
+                room = min(room, verdict.count)
+                payers = verdict.payers
+                verdict = None
             count = room if turn is None else turn.begin(found, room, is_limited=room < left)
-            jobs = self._runs.take(found, orders, viewpoint, count)
+            jobs = self._runs.take(found, orders, viewpoint, count, payers)
             assert jobs, "the line that is next gave no job"
             yield found[1], jobs
             left -= len(jobs)
@@ -523,6 +610,8 @@ class Matcher:
     def _hand_over(self, session: Session, line: Line, jobs: Sequence[Job]) -> None:
         self._budget -= 1 if line.keyed is None else KEYED_RUN_COST
         self._budget -= len(jobs) // JOBS_PER_UNIT
+        if self._tried:
+            self._tried.clear()
         self._runs_by_worker.setdefault(session, []).append(jobs)
         if line.keyed is not None and (wants := line.wants) is not None and wants.resources:
             self.resources.take(session, wants, ids_of(jobs))
@@ -540,6 +629,8 @@ class Matcher:
         Return whether there was such a job."""
         pools = self._pools
         if session in self.resources.reserved or session.pool is None:
+            return False
+        if not self.resources.may_search(session.pool):
             return False
 
         def is_starving(line: Line, head: HeadKey) -> bool:

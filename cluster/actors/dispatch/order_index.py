@@ -20,7 +20,7 @@ from cluster.actors.dispatch.available_worker_index import (
     WorkerGroup,
 )
 from cluster.actors.dispatch.queues.blocked_lines import BlockedLines, Gate
-from cluster.actors.dispatch.queues.keyed_lane import KeyLine, key_value
+from cluster.actors.dispatch.queues.keyed_lane import KeyLine
 from cluster.actors.dispatch.queues.lanes import Line, Ranked
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
@@ -65,6 +65,13 @@ class Order(Ranked):
         self.fair_queues: dict[str, KeyValues] = {}
         self.is_awake = False
 
+    def earliest(self) -> Rank:
+        """Return a sort key that is no later than any job's, or () if more than age counts."""
+        root = self.root
+        if type(root) is ByAge and root.entries and not self.fair_queues:
+            return root.entries[0][0]
+        return ()
+
     def of_tenant(self, tenant: str) -> ByAge | None:
         return self.root.children.get(tenant) if isinstance(self.root, Tenants) else self.root
 
@@ -74,7 +81,7 @@ class OrderIndex:
         self._ready = ready
         self._pools = pools
         self._headroom = headroom
-        # A heap of the orders that may have a job for a free worker, by `rank_among_workers`.
+        # A heap of the orders that may have a job for a free worker, by `ReadyQueues.rank`.
         self.awake: list[tuple[Rank, Order]] = []
         # Lines in reverse order, with the function that adds one of them and returns the cost.
         self._pending: deque[tuple[list[Line], Callable[[Line], int]]] = deque()
@@ -116,6 +123,7 @@ class OrderIndex:
     def clear(self) -> None:
         self._ready.is_indexed = False
         self._ready.blocked = BlockedLines(self._ready)
+        self._ready.claims.clear()
         self._headroom.take_freed()
         self._pending.clear()
         self.awake.clear()
@@ -225,7 +233,7 @@ class OrderIndex:
             fair = order.fair_queues.get(queue)
             if fair is None or fair.shares is not shares:
                 fair = order.fair_queues[queue] = KeyValues(queue, shares)
-            if not _add_below(fair, share_value(line), line, head):
+            if not _add_below(fair, line.share_value, line, head):
                 return
             child = fair.by_age
             child.stamp += 1
@@ -249,6 +257,11 @@ class OrderIndex:
         if not order.is_awake and order.group.members & self._pools.free:
             order.is_awake = True
             heappush(self.awake, ((), order))
+
+    def sleep_all(self) -> None:
+        for _, order in self.awake:
+            order.is_awake = False
+        self.awake.clear()
 
     def _list(self, order: Order) -> None:
         order.group.orders.setdefault(order.label, {})[order.key] = order
@@ -308,7 +321,9 @@ class OrderIndex:
     ) -> Found | None:
         """Return the line that comes first in all of these orders together."""
         best: Found | None = None
-        for order in orders:
+        for order in orders if search_of is None else sorted(orders, key=Order.earliest):
+            if best is not None and best[0] < order.earliest():
+                continue
             search = search_of(order) if search_of is not None else None
             root = order.root
             found = root.first(viewpoint) if search is None else root.search(viewpoint, search)
@@ -327,7 +342,7 @@ class OrderIndex:
             found = fair.first(viewpoint) if search is None else fair.search(viewpoint, search)
             if found is not None:
                 head, line = found
-                rank = head[0], fair.shares.virtual_time((share_value(line), head[0])), head
+                rank = head[0], fair.shares.virtual_time((line.share_value, head[0])), head
                 fairest = (rank, found) if fairest is None or rank < fairest[0] else fairest
         if fairest is None or fairest[1][1] is best[1]:
             return best
@@ -351,19 +366,6 @@ class OrderIndex:
             turn = viewpoint.turn_of(tenant, head[0], self.number_of(queue))
         used = accounts.of_fleet(group.fleet).virtual_time((tenant, 0))
         return used, tenant, head[0], turn, head
-
-    def rank_among_workers(self, found: Found) -> Rank:
-        """Return the job's place among jobs for other workers. Within a queue, this decides who
-        gets the room under a limit. Between queues, `SharedLimits` decides."""
-        head, line = found
-        fair = self._ready.accounts.key_values.get(line.key[0])
-        used = fair.virtual_time((share_value(line), head[0])) if fair is not None else 0
-        return head[0], used, head
-
-
-def share_value(line: Line) -> str:
-    """Return the key value that a fair queue charges for the line's jobs."""
-    return key_value(line.row, line.keyed.fair_by) if isinstance(line, KeyLine) else ""
 
 
 def _add_below(branch: Branch, name: str, child: Ranked, head: HeadKey) -> bool:

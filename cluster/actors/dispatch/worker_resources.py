@@ -12,6 +12,7 @@ from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import NamedTuple
 
+from cluster.actors.dispatch.available_worker_index import DispatchPool
 from cluster.actors.dispatch.queues.lanes import Line
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.workers.completion_merging import CompletionReport
@@ -27,6 +28,7 @@ RESERVE_AFTER_MS = 60_000
 WORKERS_COMPARED_MAX = 32
 WORKERS_PER_RESERVATION = 4
 RESERVATIONS_MAX = 16
+SEARCHES_PER_SECOND = 16
 
 
 class Reservation(NamedTuple):
@@ -48,6 +50,8 @@ class WorkerResources:
         # By worker id and job id, the attempts whose success is on its way into the log.
         self._completing: dict[int, dict[int, int]] = {}
         self.reserved: dict[Session, Reservation] = {}
+        self._searches = Counter[DispatchPool]()
+        self._search_second = 0
 
     @property
     def has_changes(self) -> bool:
@@ -134,6 +138,12 @@ class WorkerResources:
             if reservation.line.wants == wants:
                 self._release(other)
 
+    def keep(self, session: Session, wants: Wants | None, count: int) -> None:
+        """Count the resources of a kept slot as used, or with a `count` of -1 as free again."""
+        if wants is not None and wants.resources:
+            self._in_flight.reserve(session.worker_id, wants, count)
+            self.refresh(session)
+
     def clear_in_flight(self, job_ids: Iterable[int]) -> None:
         """Stop counting these jobs, because the state now shows whether they were assigned."""
         for job_id in job_ids if self._in_flight_jobs else ():
@@ -147,6 +157,15 @@ class WorkerResources:
     def reserved_workers(self) -> Workers:
         return sum([session.bit for session in self.reserved])
 
+    def may_search(self, pool: DispatchPool) -> bool:
+        """Count a search for a starving job, unless the pool has had enough in this second."""
+        second = self._ready.context.now_ms // 1_000
+        if second != self._search_second:
+            self._search_second = second
+            self._searches.clear()
+        self._searches[pool] += 1
+        return self._searches[pool] <= SEARCHES_PER_SECOND
+
     def _may_reserve(self, line: Line) -> bool:
         """In a long backlog every job is old, so only a part of the workers may be reserved."""
         suitable = self._pools.suitable(line.wants, self._pools.serving(line.key, line.wants))
@@ -156,7 +175,7 @@ class WorkerResources:
     def allowed(self, line: Line, head: HeadKey, workers: Workers) -> Workers:
         """Return those of the workers that no reservation keeps from the line's first job."""
         wants = line.wants
-        if wants is None or not wants.resources:
+        if wants is None or not wants.resources or not workers & self.reserved_workers:
             return workers
         job = self._raft.state.tables.jobs.find(head[2])
         ends_ms = self._raft.now_ms + (job.spec_row.spec.timeout_ms if job is not None else 0)

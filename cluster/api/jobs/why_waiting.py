@@ -366,6 +366,7 @@ def _queueing_obstacles(services: Services, view: JobView, position: int) -> Ite
     if services.registry.returning.held:
         text = "many workers are reconnecting, and get new jobs when most of them are back"
         yield Obstacle("workers_returning", text, "passes")
+    yield from _kept_places(services, view)
     worker_count, free_slots = services.registry.capacity.worker_counts(
         view.spec.queue, view.spec.name, view.wants
     )
@@ -376,6 +377,26 @@ def _queueing_obstacles(services: Services, view: JobView, position: int) -> Ite
             else "the only worker that can run it has"
         )
         yield Obstacle("no_slot", f"{who} no free slot", "passes")
+
+
+def _kept_places(services: Services, view: JobView) -> Iterator[Obstacle]:
+    """Names the free places that the job needs, and that are kept for it or for another job."""
+    state = services.raft.state
+    pools = services.registry.capacity
+    subjects = [each.subject for each in wait_reasons.limits_of(state, view)]
+    serving = pools.serving((view.spec.queue, view.spec.name), view.wants)
+    kept = services.ready.claims.kept_among(subjects, pools.suitable(view.wants, serving))
+    for need, queue, job_id in kept:
+        place = "a free slot"
+        if isinstance(need, LimitSubject):
+            place = f"the last free place of {_subject_label(need)}"
+        keeper = "another job"
+        if job_id == view.id:
+            keeper = "this job"
+        elif PRINCIPAL.get().sees(queue):
+            keeper = f"job {job_id}"
+        text = f"{place} is kept for {keeper}, so that later jobs do not keep overtaking it"
+        yield Obstacle("kept_place", text, "passes")
 
 
 # -- what became of it ---------------------------------------------------------------------------

@@ -565,14 +565,28 @@ class WorkerConnection:
     async def _on_results(self, frame: ResultFrame) -> None:
         """Queues results for commit, and stops reading while too many are waiting."""
         if frame.credit:
-            # Restore the credit now, because the worker's slots are free even if the commit fails.
-            self._registry.grant(self.worker_id, frame.credit)
+            # The worker's slots are free even if the commit fails.
+            withheld = 0 if self.services.ready.headroom is None else self._withhold_credit(frame)
+            self._registry.grant(self.worker_id, frame.credit - withheld)
         committer = self._committer
         assert committer is not None
         committer.add(frame)
         if committer.unacknowledged > RESULTS_WAITING_MAX:
             while committer.unacknowledged > RESULTS_WAITING_MAX // 2 and not committer.has_ended:
                 await committer.wait_for_progress()
+
+    def _withhold_credit(self, frame: ResultFrame) -> int:
+        """Returns how many of the frame's slots come free only together with their jobs' limits."""
+        session = self._registry.sessions.get(self.worker_id)
+        if session is None or session.sink is not self:
+            return 0
+        if isinstance(frame, from_worker.Completed):
+            attempts = frame.attempts
+        else:
+            attempts = [item.attempt for item in frame.items]
+        ended = zip(frame.ids, attempts, strict=True)
+        withheld = self.services.ready.withheld_credit
+        return withheld.withhold(self.services.raft.state, session, ended, frame.credit)
 
     def _on_commit_failed(self, error: Exception) -> None:
         """Closes the connection after a failed commit. The results were not acknowledged, so the

@@ -23,6 +23,7 @@ EWMA_WEIGHT = 0.2  # weight of the latest run time in the moving average
 PRUNE_THRESHOLD_MIN = 10_000
 REFUNDED_JOBS_MAX = 16  # Refunds let a participant start at most this many jobs in a row.
 ROUNDING_MS = 1e-4
+FREE_START_MS = 2**-10
 REFUNDS_KEPT = 10_000
 
 Participant = tuple[str, float]  # A name and a priority.
@@ -84,16 +85,32 @@ class FairShares:
 
     def charge(self, participant: Participant, job_ids: list[int], weight: int) -> None:
         """Charge a participant for the expected run time of jobs that start, until `ended`."""
-        account = self._accounts.get(participant)
-        if account is None:
-            if len(self._accounts) >= self._prune_threshold:
-                self._prune_idle()
-            account = self._accounts[participant] = Account(participant)
+        account = self._account_of(participant)
         charge = FairShareCharge(account, account.expected_ms, weight)
         self._charges.update(dict.fromkeys(job_ids, charge))
         exempt_count = min(account.exempt_starts, len(job_ids))
         for count in filter(None, (exempt_count, len(job_ids) - exempt_count)):
             self._advance(account, count, weight)
+
+    def _account_of(self, participant: Participant) -> Account:
+        account = self._accounts.get(participant)
+        if account is None:
+            if len(self._accounts) >= self._prune_threshold:
+                self._prune_idle()
+            account = self._accounts[participant] = Account(participant)
+        return account
+
+    def note_free_starts(self, participant: Participant, count: int) -> None:
+        """Put a participant that has had no rival behind newcomers, without any debt."""
+        account = self._account_of(participant)
+        now_ms = self._now_ms(account) + count * FREE_START_MS
+        self._clocks_ms[participant[1]] = now_ms
+        account.time_ms = max(account.time_ms, now_ms)
+
+    def charge_idle(self, participant: Participant, idle_ms: int, weight: int) -> None:
+        """Charge a participant for a slot that has stayed idle for its sake."""
+        account = self._account_of(participant)
+        account.time_ms = self._start_ms(account, weight) + idle_ms / weight
 
     def _advance(self, account: Account, count: int, weight: int) -> None:
         cost_ms, start_ms = account.expected_ms / weight, self._start_ms(account, weight)

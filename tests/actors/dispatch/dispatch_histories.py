@@ -8,7 +8,8 @@ from collections import Counter
 
 import pytest
 from actor_rig import Rig
-from reference_dispatcher import Job, ReferenceDispatcher, Worker
+from msgspec.structs import replace
+from reference_dispatcher import RESERVE_AFTER_MS, Job, ReferenceDispatcher, Worker
 
 from cluster.actors.dispatch import matching, order_index, start_order
 from cluster.actors.dispatch.queues import blocked_lines, keyed_lane
@@ -16,6 +17,7 @@ from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
 from cluster.machine.commands import CancelJobs, JobGroup, SetLimit, SubmitJobs
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.jobs.storage.waiting_job_ranges import ids_of
+from cluster.machine.limits.table import LimitSubject, rate_of
 from cluster.machine.queue_and_task_controls import SetControl
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.workers.job_requirements import AMOUNT_SCALE, Wants
@@ -49,13 +51,14 @@ SMALL_SIZES = (
 )
 
 
-def run_history(seed: int, *, has_fast_paths: bool, is_contended: bool = False) -> Counter[str]:
+def run_history(
+    seed: int, *, has_fast_paths: bool, kind: type[History] | None = None
+) -> Counter[str]:
     """Return how many starts each rule has allowed."""
     rng = random.Random(seed)
 
     async def run() -> Counter[str]:
-        kind = ContendedHistory if is_contended else History
-        return await kind(rng, has_fast_paths).run()
+        return await (kind or History)(rng, has_fast_paths).run()
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(matching, "CATCH_UP_PASSES_MAX", 10_000)
@@ -78,29 +81,34 @@ class Referee(ReferenceDispatcher):
     def may_start(self, job: Job) -> bool:
         return super().may_start(job) and not self.is_set_aside(job)
 
-    def judge_kept_place(self, job: Job, key: tuple[str, str]) -> None:
-        assert self.room(key) == 1, f"{job} would not take the last place"
-        assert any(
-            each.tenant == job.tenant and self.priority(each) <= self.priority(job)
-            for each in self.waiting
-            if (each.queue, self.priority(each)) != (job.queue, self.priority(job))
-            if key in each.subjects() and not self.blockers(each) and self.is_served(each)
-        ), f"no job comes before {job}"
-        self.kept_ms[key] = self.now_ms
-        self.verdicts["kept"] += 1
+    def judge_kept_place(self, job: Job, keeper: Job, subject: tuple[str, str] | None) -> None:
+        """Judge that a limit's place, or a slot, is kept from `job`."""
+        assert self.is_served(keeper), f"{keeper} has no worker"
+        assert not any(self.options[each]["paused"] for each in keeper.subjects())
+        if keeper.tenant == job.tenant:
+            assert self.priority(keeper) <= self.priority(job), f"{job} is ahead of {keeper}"
+        if subject is not None:
+            assert keeper.tenant == job.tenant
+            assert subject in self.last_places(job, None, keeper), f"{job} leaves a place"
+        self.overtaken.clear()
+        self.verdicts["kept slot" if subject is None else "kept"] += 1
 
-    def judge_held_slot(self, job: Job, worker: Worker) -> None:
-        assert any(
-            each.tenant == job.tenant and self.priority(each) < self.priority(job)
-            for each in self.waiting
-            if any(subject[0] in each.keys for subject in self.blockers(each))
-        ), f"no job that waits for a key is more urgent than {job}"
-        worker.credit -= 1
-        self.verdicts["held"] += 1
+    def judge_start_out_of_turn(self, job: Job, worker: Worker) -> None:
+        """Judge a job for which places were kept, or for which a worker was reserved."""
+        assert worker.fits(job), f"{job} does not fit {worker}"
+        assert not self.blockers(job), f"{job} exceeds a limit"
+        self.owed.clear()
+        self.last_turns.clear()
+        self.may_be_swapped = True
+        self.verdicts["out of turn"] += 1
 
     def _shares_turn(self, job: Job, worker: Worker, others: list[Job]) -> bool:
         """Return whether a limit's turns decide between this job and one of another queue."""
-        limits = {each for each in job.subjects() if self.options[each]["concurrency"]}
+        limits = {
+            each
+            for each in job.subjects()
+            if self.options[each]["concurrency"] or self.options[each]["token_ms"]
+        }
         if not worker.takes_turns or self.has_weights or not limits:
             return False
         queues = self.rival_queues(job, worker)
@@ -113,7 +121,7 @@ class Referee(ReferenceDispatcher):
     def judge(self, job: Job, worker: Worker) -> None:
         assert job in self.candidates(worker), f"{job} cannot start on {worker}"
         assert worker in self.best_workers(job), f"{job} prefers another worker to {worker}"
-        broken = sorted({*self.broken_limit_rules(job)})
+        broken = sorted({*self.broken_limit_rules(job), *self.broken_overtaking_rules(job, worker)})
         assert not broken, f"{broken}: {job} takes the place of another job"
         owner, left = self.turn
         if (
@@ -175,7 +183,14 @@ class Referee(ReferenceDispatcher):
             if (is_bound and has_rival_queue) or is_charged:
                 self._charge((fleet, job.tenant), ("queue", job.queue), job)
         if key := self.options["queue", job.queue]["fair_by"]:
-            self._charge(("queue", job.queue), (key, job.keys.get(key, "")), job)
+            rivals = [each for each in self.candidates(worker) if each.queue == job.queue]
+            values = {e.keys.get(key) for e in rivals if self.priority(e) == self.priority(job)}
+            is_charged = job.id in accounts.of_key_values(job.queue)._charges
+            if (is_bound and len(values) > 1) or is_charged:
+                self._charge(("queue", job.queue), (key, job.keys.get(key, "")), job)
+            else:
+                customer = job.keys.get(key, ""), self.priority(job)
+                self.used["queue", job.queue].note_free_starts(customer, 1)
 
     def _charge(self, shared, subject: tuple[str, str], job: Job) -> None:
         participant = subject[1], 0 if subject[0] == "tenant" else self.priority(job)
@@ -209,46 +224,73 @@ class History:
         matcher._hand_over = observed  # The log has the jobs by worker, and not in their order.
         rig.raft.on_effects(self.on_effects)
         self.referee.is_set_aside = self.is_set_aside
-        yields_last_place = matcher._limits.yields_last_place
+        self.follow_kept_places(matcher.kept)
 
-        def judged(found, order) -> bool:
-            if is_kept := yields_last_place(found, order):
-                self.referee.now_ms = rig.raft.now_ms
-                self.referee.judge_kept_place(self.jobs[found[0][2]], order.subject[1:])
-            return is_kept
-
-        matcher._limits.yields_last_place = judged
-        self.follow_held_slots(matcher.held_slots)
-
-    def follow_held_slots(self, slots) -> None:
-        hold_from, release = slots.hold_from, slots.release
+    def follow_kept_places(self, kept) -> None:
+        keep = kept.keep
+        release_slots = kept.release_slots
         holders = []
 
-        def judged(found, session) -> bool:
-            if is_held := hold_from(found, session):
+        def judged(verdict, session, *, has_rival_tenant) -> None:
+            job = self.jobs[verdict.found[0][2]]
+            keeper = self.jobs[verdict.keeper.head()[2]]
+            need = verdict.place.need
+            subject = None
+            if isinstance(need, LimitSubject):
+                subject = need[1:] if need.kind == "key" else need[:2]
+            self.follow_clock()
+            self.referee.judge_kept_place(job, keeper, subject)
+            if subject is None:
                 holders.append(self.workers[session.worker_id])
-                self.referee.now_ms = self.rig.raft.now_ms
-                self.referee.judge_held_slot(self.jobs[found[0][2]], holders[-1])
-            return is_held
+                holders[-1].credit -= 1
+                holders[-1].kept_gpus += keeper.gpus
+            keep(verdict, session, has_rival_tenant=False)  # The reference charges no idle time.
 
         def released() -> None:
-            release()
+            release_slots()
             while holders:
+                holders[-1].kept_gpus = 0
                 holders.pop().credit += 1
 
-        slots.hold_from = judged
-        slots.release = released
+        kept.keep = judged
+        kept.release_slots = released
+
+    def follow_clock(self) -> None:
+        self.referee.now_ms = self.rig.raft.now_ms
+
+    async def let_timers_pass(self) -> None:
+        """No pass may run while the referee knows of a change that is not yet committed."""
+        loop = asyncio.get_running_loop()
+        while timer := self.rig.dispatcher._wake_timer:
+            if timer.when() > loop.time() + 0.015:
+                break
+            await asyncio.sleep(0.02)
+        await asyncio.sleep(0.005)
+        self.follow_clock()
+
+    def is_out_of_turn(self, job: Job, worker: Worker) -> bool:
+        starting = self.rig.dispatcher._matcher._starting
+        is_keeper = bool(starting) and starting[-1].line.claim is not starting[-1]
+        return is_keeper or (worker.reservation is not None and worker.reservation[0] == job.wants)
 
     def is_set_aside(self, job: Job) -> bool:
-        if not self.rig.ready.blocked._kept:
-            return False
+        return bool(self.rig.ready.blocked._kept) and self._is_behind_gate(job, blocked_lines.KEPT)
+
+    def _is_behind_gate(self, job: Job, kind: str) -> bool:
         row = self.rig.raft.state.tables.job_keys.jobs.get(job.id)
         return any(
-            line.key == (job.queue, job.task) and line.row is row
+            line.key == (job.queue, job.task) and self._holds(line, row)
             for gate in self.rig.ready.blocked.gates.values()
-            if gate.closed_by[:1] == (blocked_lines.KEPT,)
+            if gate.closed_by[:1] == (kind,)
             for line in gate.lines
         )
+
+    def _holds(self, line, row) -> bool:
+        if isinstance(line, keyed_lane.KeyLine):
+            return line.row is row
+        if line.keyed is None or row is None:
+            return line.keyed is None and row is None
+        return line.wants == row.wants
 
     def on_effects(self, effects, index: int) -> None:
         for ended in effects.jobs_finished:
@@ -259,12 +301,16 @@ class History:
             if job_id not in self.started[worker_id]:
                 self.referee.verdicts["at submission"] += 1
                 self.on_start(job_id, worker_id)
+            self.jobs[job_id].started_ms = self.rig.raft.state.tables.jobs.get(job_id).started_ms
 
     def on_start(self, job_id: int, worker_id: int) -> None:
         referee, job, worker = self.referee, self.jobs[job_id], self.workers[worker_id]
-        referee.now_ms = self.rig.raft.now_ms
+        self.follow_clock()
         try:
-            referee.judge(job, worker)
+            if self.is_out_of_turn(job, worker):
+                referee.judge_start_out_of_turn(job, worker)
+            else:
+                referee.judge(job, worker)
         except AssertionError as error:  # The dispatcher's supervisor would swallow it.
             self.failures.append(error)
         referee.charge(job, worker, self.rig.ready.accounts)
@@ -287,6 +333,7 @@ class History:
             referee.begin_step()
             await step()
             await asyncio.sleep(self.rng.choice((0.03, 0.03, 0.4)))
+            await self.let_timers_pass()
             if self.failures:
                 raise self.failures[0]
             assert not rig.duties.restarts_total
@@ -307,6 +354,9 @@ class History:
     async def submit(self) -> None:
         rng, raft = self.rng, self.rig.raft
         spec = JobSpec(rng.choice(TASKS), rng.choice(self.queues), rng.choice((2, 5, 5, 5, 5, 8)))
+        cost = rng.randint(1, 4) if "costs" in self.features else 1
+        if "timeouts" in self.features:  # Only the first job of a task is tried for backfilling.
+            spec = replace(spec, timeout_ms=1_000 if spec.name == "mail" else 3_600_000)
         deadline_ms = rng.choice((0, raft.now_ms + rng.randint(100, 110) * 60_000))
         gpus = rng.choice((0, 0, 0, 0, 1, 2, 3)) if "gpus" in self.features else 0
         labels = [self.some_labels(each) for each in ("requires", "avoids", "prefers")]
@@ -319,10 +369,10 @@ class History:
             keys = {name: rng.choice(values[name]) for name in names}
             job = self.jobs[job_id] = Job(
                 job_id, spec.queue.rpartition(".")[0], spec.queue, spec.name, spec.priority,
-                raft.now_ms, deadline_ms, keys, gpus, *labels,
+                raft.now_ms, deadline_ms, keys, gpus, *labels, cost, spec.timeout_ms,
             )  # fmt: skip
             self.referee.waiting.append(job)
-            job_keys = tuple(JobKey(*each) for each in keys.items())
+            job_keys = tuple(JobKey(*each, job.cost_at(each)) for each in keys.items())
             sets.append(KeySet(job_keys, wants if wants != Wants() else None))
         keyed = KeyJobs(sets, [*range(1, count + 1)]) if names or wants != Wants() else None
         group = JobGroup(spec, [b"null"] * count, deadline_ms=deadline_ms)
@@ -381,6 +431,7 @@ class History:
     async def restore(self) -> None:
         """Rebuild the queues from the state, as a node does after loading a snapshot."""
         self.referee.used.clear()
+        self.referee.overtaken.clear()
         self.referee.waited.clear()
         self.referee.last_turns.clear()
         self.rig.ready.rebuild(self.rig.raft.state)
@@ -402,6 +453,7 @@ class History:
         if option == "weight":
             referee.owed.clear()
         if option in ("weight", "aging_ms", "by_deadline"):  # These may rebuild the lines' order.
+            referee.overtaken.clear()
             referee.waited.clear()
             referee.last_turns.clear()
         if option == "fair_by" and not value:
@@ -453,3 +505,68 @@ class ContendedHistory(History):
                 worker.running[:] = [job for job in worker.running if not job.keys]
                 await self.rig.registry.complete(worker_id, job_ids, [1], None, None)
                 return
+
+
+class RatedHistory(ContendedHistory):
+    """The key has a rate instead of a concurrency, and its jobs have different costs."""
+
+    def __init__(self, rng: random.Random, has_fast_paths: bool) -> None:
+        super().__init__(rng, has_fast_paths)
+        self.features = ["requires", "costs"]
+
+    async def configure(self) -> None:
+        options = self.referee.options["api", "shared"]
+        if options["token_ms"]:
+            self.withdraw_credit()
+            return
+        options.update(token_ms=200, burst=4)
+        await self.rig.proposer.propose(SetLimit("key", "api", "shared", rate=rate_of(5, 1_000, 4)))
+
+    complete = History.complete
+
+    def is_set_aside(self, job: Job) -> bool:
+        """A rate may stay closed for cheap jobs while the cost of another job does not fit."""
+        if super().is_set_aside(job):
+            return True
+        cost_max = max(each.cost for each in self.jobs.values())
+        is_saving = not self.referee.has_tokens(("api", "shared"), cost_max)
+        return is_saving and self._is_behind_gate(job, "key")
+
+
+class ReservingHistory(History):
+    """Jobs with resources wait for minutes, so that workers are reserved and backfilled."""
+
+    def __init__(self, rng: random.Random, has_fast_paths: bool) -> None:
+        super().__init__(rng, has_fast_paths)
+        self.features = ["gpus", "timeouts"]
+        self.queues = ["a"]
+        self.reservations = {}  # By session, the wants of the large job.
+        resources = self.rig.dispatcher._resources
+        reserve_for = resources.reserve_for
+
+        def judged(line, session) -> None:
+            job = self.jobs[line.head()[2]]
+            assert self.rig.raft.now_ms >= job.due_ms + RESERVE_AFTER_MS
+            reserve_for(line, session)
+            chosen = next(reversed(resources.reserved))
+            worker = self.workers[chosen.worker_id]
+            assert worker.gpus >= job.gpus
+            ends_ms = [each.started_ms + each.timeout_ms for each in worker.running if each.gpus]
+            assert resources.reserved[chosen].free_ms <= max([*ends_ms, self.rig.raft.now_ms])
+            self.reservations[chosen] = job.wants
+            self.referee.verdicts["reserved"] += 1
+
+        resources.reserve_for = judged
+
+    def follow_clock(self) -> None:
+        super().follow_clock()
+        for worker in self.workers.values():
+            worker.reservation = None
+        for session, (_, free_ms) in self.rig.dispatcher._resources.reserved.items():
+            left_ms = free_ms - self.referee.now_ms
+            self.workers[session.worker_id].reservation = self.reservations[session], left_ms
+
+    async def configure(self) -> None:
+        await asyncio.sleep(RESERVE_AFTER_MS / 1_000)
+
+    restore = configure

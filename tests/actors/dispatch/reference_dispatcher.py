@@ -6,11 +6,15 @@ the accounts (`FairShares`) with the real dispatcher.
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from dataclasses import dataclass, field, replace
 from math import inf
 
 from cluster.policy.dispatch.fair_sharing import FairShares
+
+SLOT = "slot", ""
+RESERVE_AFTER_MS = 60_000
+OVERTAKES_MAX = 2  # The leader may learn of a job only when the job is first overtaken.
 
 
 @dataclass(eq=False)
@@ -27,6 +31,16 @@ class Job:
     requires: frozenset
     avoids: frozenset
     prefers: frozenset
+    cost: int = 1  # Under the rate of the key `api`.
+    timeout_ms: int = 0
+    started_ms: int = 0
+
+    @property
+    def wants(self):
+        return self.gpus, self.requires, self.avoids, self.prefers
+
+    def cost_at(self, subject):
+        return self.cost if subject[0] == "api" else 1
 
     def subjects(self):
         own = [("tenant", self.tenant), ("queue", self.queue), ("task", self.task)]
@@ -43,6 +57,9 @@ class Worker:
     credit: int = 0
     fleet: str = ""  # Workers with queues in common keep their accounts together.
     running: list[Job] = field(default_factory=list)
+    kept_gpus: int = 0
+    # The wants of the large job for which it is reserved, and the time until it is surely free.
+    reservation: tuple[tuple, int] | None = None
 
     @property
     def pool(self):
@@ -55,8 +72,15 @@ class Worker:
             and (job.queue in self.queues or "*" in self.queues)
             and job.requires <= self.labels
             and not job.avoids & self.labels
-            and job.gpus + sum(each.gpus for each in self.running) <= self.gpus
+            and job.gpus + sum(each.gpus for each in self.running) <= self.gpus - self.kept_gpus
+            and not self._is_reserved_from(job)
         )
+
+    def _is_reserved_from(self, job):
+        if self.reservation is None or not job.gpus:
+            return False
+        wants, left_ms = self.reservation
+        return job.wants != wants and job.timeout_ms > left_ms
 
 
 def lowest(items, key):
@@ -74,8 +98,8 @@ class ReferenceDispatcher:
         # By pool, tenant and priority: for each queue, the queues that must start before it does.
         self.owed = defaultdict(dict)
         self.waited = defaultdict(set)  # By limit, the jobs that only it has kept from a free slot.
-        self.claims = set()  # Those of these jobs whose queue has not started a job since.
-        self.kept_ms = {}  # By key, when it last kept a place. A cooldown may follow.
+        self.overtaken = defaultdict(Counter)  # By job and need, since a place was last kept.
+        self.starts = defaultdict(list)  # By rate, the jobs that have started.
         self.last_turns = {}  # By limit, the queue of its last start, and the jobs passed over.
 
     def room(self, subject):
@@ -87,7 +111,55 @@ class ReferenceDispatcher:
         return concurrency - sum(subject in each.subjects() for each in running)
 
     def blockers(self, job):
-        return [subject for subject in job.subjects() if self.room(subject) <= 0]
+        return [subject for subject in job.subjects() if not self._admits(subject, job)]
+
+    def _admits(self, subject, job):
+        return self.room(subject) > 0 and self.has_tokens(subject, job.cost_at(subject))
+
+    def has_tokens(self, subject, cost, after=()):
+        """A rate is a bucket of `burst` tokens, which gains one every `token_ms`."""
+        if not (token_ms := self.options[subject]["token_ms"]):
+            return True
+        full_ms = 0
+        for job in (*self.starts[subject], *after):
+            full_ms = max(full_ms, job.started_ms) + job.cost_at(subject) * token_ms
+        return full_ms - self.now_ms <= max(self.options[subject]["burst"] - cost, 0) * token_ms
+
+    def lacks(self, job):
+        return self.blockers(job) + ([] if self.best_workers(job) else [SLOT])
+
+    def last_places(self, job, worker, other):
+        """Return the needs of `other` whose last place this start takes."""
+        shared = [each for each in job.subjects() if each in other.subjects()]
+        needs = [
+            each
+            for each in shared
+            if self.room(each) == 1
+            or not self.has_tokens(
+                each, other.cost_at(each), after=[replace(job, started_ms=self.now_ms)]
+            )
+        ]
+        is_only_worker = [each for each in self.workers if each.fits(other)] == [worker]
+        return needs + ([SLOT] if is_only_worker and worker.credit == 1 else [])
+
+    def most_urgent_before(self, job):
+        """Return the tenant's first job, if that is more urgent than this job, and could run."""
+        own = [each for each in self.waiting if each.tenant == job.tenant]
+        first = min(own, key=lambda each: (self.priority(each), self.age(each)))
+        is_paused = any(self.options[each]["paused"] for each in first.subjects())
+        if self.priority(first) < self.priority(job) and self.is_served(first) and not is_paused:
+            return first
+        return None
+
+    def broken_overtaking_rules(self, job, worker):
+        if (urgent := self.most_urgent_before(job)) is None or not (lacks := self.lacks(urgent)):
+            return
+        counts = self.overtaken[urgent]
+        for need in self.last_places(job, worker, urgent):
+            if lacks == [need] and counts[need]:
+                yield "a rate saves up for its first job"
+            elif all(counts[each] >= OVERTAKES_MAX for each in (need, *lacks)):
+                yield "overtaking is bounded"
 
     def may_start(self, job):
         return not self.blockers(job)
@@ -99,7 +171,6 @@ class ReferenceDispatcher:
             blockers = self.blockers(job) if self.best_workers(job) else []
             if len(blockers) == 1 and not self.options[blockers[0]]["paused"]:
                 self.waited[blockers[0]].add(job)
-                self.claims.add(job)
 
     def _forget_blocked(self):
         for subject, jobs in self.waited.items():
@@ -123,10 +194,6 @@ class ReferenceDispatcher:
                 if self.priority(rival) < self.priority(job):
                     if workers:
                         yield "priority"
-                    elif self.now_ms <= self.kept_ms.get(subject, -inf) + 11_000:
-                        continue
-                    elif subject[0] in job.keys and rival in self.claims and self.is_served(rival):
-                        yield "a key waits for a busy worker"
                 elif self.priority(rival) > self.priority(job) or not workers:
                     continue
                 elif rival.queue == job.queue:
@@ -137,7 +204,8 @@ class ReferenceDispatcher:
                     yield "queues take turns"
 
     def is_served(self, job):
-        return any(replace(each, credit=1, running=[]).fits(job) for each in self.workers)
+        idle = {"credit": 1, "running": [], "kept_gpus": 0, "reservation": None}
+        return any(replace(each, **idle).fits(job) for each in self.workers)
 
     def _use_of(self, job):
         value = job.keys.get(self.options["queue", job.queue]["fair_by"], "")
@@ -221,7 +289,11 @@ class ReferenceDispatcher:
             others = self.rivals_at(subject, job)
             passed_over = {each for each in others if self._may_take_turn(each, job)}
             self.last_turns[subject] = job.queue, passed_over
-        self.claims = {each for each in self.claims if each.queue != job.queue}
+        if (urgent := self.most_urgent_before(job)) is not None:
+            self.overtaken[urgent].update(self.last_places(job, worker, urgent))
+        job.started_ms = self.now_ms
+        for subject in job.subjects():
+            self.starts[subject].append(job)
         self.waiting.remove(job)
         worker.running.append(job)
         worker.credit -= 1

@@ -4,89 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from random import Random
 
 import pytest
-from actor_rig import FakeSink, Rig, virtual
+from actor_rig import virtual
+from busy_site import Site
 
 from cluster.actors.dispatch.queues.blocked_lines import BlockedLines
 from cluster.actors.dispatch.start_order import ByAge
 from cluster.actors.dispatch.worker_resources import WorkerResources
-from cluster.actors.time.timekeeper import Timekeeper
-from cluster.actors.workers.connection_types import AttemptError
-from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
-from cluster.machine.commands import JobGroup, SetLimit, SubmitJobs
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
+from cluster.machine.commands import SetLimit
 from cluster.machine.limits.table import rate_of
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
-from cluster.machine.workers.job_requirements import Wants
-from quorate.wire.frames import TURNS_LABEL
 
 pytestmark = pytest.mark.slow
-
-
-class Site:
-    """Each job belongs to a party, which is also its customer."""
-
-    def __init__(self, *settings: SetLimit, is_streaming: bool = False) -> None:
-        self.is_streaming = is_streaming
-        self.rig, self.rng, self.settings = Rig(), Random(1), settings
-        self.starts = Counter[str]()
-        self.jobs: dict[int, tuple[str, float]] = {}
-        self.running: list[asyncio.Task[None]] = []
-
-    async def __aenter__(self) -> Site:
-        rig = self.rig
-        await rig.lead([rig.dispatcher, Timekeeper(rig.raft, rig.proposer, rig.clock)])
-        await rig.proposer.propose(OpenAccess(Key("first", b"1" * 32, "admin"), b"node"))
-        keys = [AddKey(Key(n, b"2" * 32, "submitter", tenant=n)) for n in ("red", "blue", "green")]
-        await rig.proposer.propose_all([*keys, *self.settings])
-        return self
-
-    async def __aexit__(self, *error: object) -> None:
-        for task in self.running:
-            task.cancel()
-        assert not self.rig.duties.restarts_total
-        await self.rig.resign()
-
-    async def submit(
-        self, party: str, count: int, seconds: float = 1, gpu: int = 0, api: str = "", **spec
-    ) -> None:
-        first = self.rig.raft.state.next_job_id
-        self.jobs |= dict.fromkeys(range(first, first + count), (party, seconds))
-        shared = [JobKey("api", api)] if api else []
-        keys = KeySet((*shared, JobKey("customer", party)), Wants((("gpu", gpu),)) if gpu else None)
-        jobs = SubmitJobs([JobGroup(JobSpec(**{"name": "work", **spec}), [b"null"] * count)])
-        await self.rig.submissions.submit_command(jobs, KeyJobs([keys], [1] * count))
-
-    async def worker(self, slots: int, *queues: str, task: str = "work") -> int:
-        labels, sink = {TURNS_LABEL: "true", "resource.gpu": "4"}, FakeSink()
-        sink.send_jobs = lambda jobs: self.running.extend(
-            asyncio.create_task(self._run(worker_id, job.job_id, job.attempt))
-            for job in jobs.rows()
-        )
-        spec = WorkerSpec("w", slots, queues or ("default",), (task,), labels)
-        worker_id, _ = await self.rig.registry.register(spec, 0, [], sink)
-        self.rig.registry.grant(worker_id, slots)
-        return worker_id
-
-    async def _run(self, worker_id: int, job_id: int, attempt: int) -> None:
-        party, seconds = self.jobs[job_id]
-        self.starts[party] += 1
-        await asyncio.sleep(seconds * self.rng.uniform(0.8, 1.2))
-        if self.is_streaming:  # The credit arrives before the result is committed.
-            self.rig.registry.grant(worker_id, 1)
-        if party == "failing":
-            error = AttemptError(job_id, attempt, "ValueError", "", retry_after_ms=100)
-            await self.rig.registry.fail(worker_id, [error])
-        else:
-            await self.rig.registry.complete(worker_id, [job_id], [attempt], None, None)
-        if not self.is_streaming:
-            self.rig.registry.grant(worker_id, 1)
-
-    async def ratio(self, one: str, other: str, seconds: float):
-        await asyncio.sleep(seconds)
-        return pytest.approx(self.starts[one] / max(self.starts[other], 1), rel=0.25)
 
 
 FAIR = SetLimit("queue", "default", fair_by="customer")
@@ -158,8 +87,9 @@ async def test_a_key_stops_waiting_for_a_worker_that_stays_busy(limit, slots, gp
             await site.submit(f"urgent{number}", 1, gpu=gpu, api="x", priority=1)
         await site.worker(slots)
         await asyncio.sleep(10)
-        assert site.starts.keys() == {"parent", "child"}
-        assert site.starts["child"] > 80
+        assert site.starts.pop("parent") == 1
+        assert site.starts.pop("child") > 80
+        assert site.starts.total() <= ("rate" in limit) * 6  # A slot may wait for a token.
 
 
 @TEN_A_SECOND
@@ -176,18 +106,18 @@ async def test_urgent_jobs_on_a_busy_pool_use_a_key_fully(
         for _ in range(workers):
             await site.worker(4 // workers)
         for number in range(customers):
-            await site.submit(f"urgent{number}", 300 // customers, 0.08, api="x", priority=1)
+            await site.submit(f"urgent{number}", 600 // customers, 0.08, api="x", priority=1)
         await asyncio.sleep(10)
         site.starts.clear()
-        await asyncio.sleep(10)
+        await asyncio.sleep(20)
         assert site.starts["low"] == 0
-        assert site.starts.pop("bulk") >= 20 / bulk_s
-        assert site.starts.total() > 90
+        assert site.starts.pop("bulk") >= 40 / bulk_s
+        assert site.starts.total() > 180
 
 
 @pytest.mark.parametrize("slots", [1, 3, 4, 8])
 @virtual
-async def test_urgent_jobs_at_full_keys_leave_most_slots_to_other_jobs(slots) -> None:
+async def test_urgent_jobs_at_full_keys_soon_leave_all_slots_to_other_jobs(slots) -> None:
     async with Site(SetLimit("key", "api", concurrency=1), is_streaming=True) as site:
         await site.worker(8, "idle")
         for api in "uvwxyz":
@@ -197,9 +127,11 @@ async def test_urgent_jobs_at_full_keys_leave_most_slots_to_other_jobs(slots) ->
         await site.submit("first", slots, seconds=5)
         await site.submit("bulk", 1_000, seconds=0.2)
         await site.worker(slots)
-        await asyncio.sleep(15)
+        await asyncio.sleep(13)  # One slot is kept for as long as the urgent jobs had waited.
+        del site.starts["bulk"]
+        await asyncio.sleep(10)
         assert "urgent" not in site.starts
-        assert site.starts["bulk"] > 44 * (slots - slots // 4)
+        assert site.starts["bulk"] > 48 * slots
 
 
 @pytest.mark.parametrize("keys", ["x", "xy", "uvwxyz"])
@@ -216,7 +148,9 @@ async def test_the_last_slot_works_while_long_jobs_have_the_keys(keys) -> None:
         await site.submit("first", 1, seconds=4)
         await site.submit("child", 300, seconds=0.1)
         await site.worker(4, "default", "urgent")
-        await asyncio.sleep(20)
+        await asyncio.sleep(10)  # The slot is kept for as long as the urgent jobs had waited.
+        del site.starts["child"]
+        await asyncio.sleep(14)
         assert "urgent" not in site.starts
         assert site.starts["child"] >= 130
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 import pytest
-from dispatch_histories import run_history
+from dispatch_histories import ContendedHistory, RatedHistory, ReservingHistory, run_history
 
 pytestmark = pytest.mark.parametrize("has_fast_paths", [True, False])
 
@@ -33,7 +33,19 @@ def test_jobs_start_in_an_order_that_the_reference_allows(first: int, has_fast_p
 @pytest.mark.parametrize("first", range(0, 20, 4))
 def test_jobs_get_a_shared_limit_in_the_reference_order(first: int, has_fast_paths: bool) -> None:
     for seed in range(first, first + 4):
-        assert run_history(seed, has_fast_paths=has_fast_paths, is_contended=True)
+        assert run_history(seed, has_fast_paths=has_fast_paths, kind=ContendedHistory)
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("kind", "event"), [(RatedHistory, "kept"), (ReservingHistory, "reserved")]
+)
+def test_rates_costs_and_reservations_agree_with_the_reference(kind, event, has_fast_paths) -> None:
+    verdicts = Counter[str]()
+    for seed in range(30):
+        verdicts += run_history(seed, has_fast_paths=has_fast_paths, kind=kind)
+    assert verdicts[event]
 
 
 def test_a_blocked_job_does_not_make_its_fair_queue_older(has_fast_paths: bool) -> None:

@@ -309,6 +309,7 @@ def reordered_lane(lane: Lane, order: QueueOrdering, context: LaneContext) -> La
     for entry in entries:
         new.add(entry)
     new.keyed = lane.keyed
+    new.wants = lane.wants
     new.news = lane.news
     lane.clear()
     return new

@@ -56,7 +56,8 @@ class BlockedLines:
         self._ready = ready
         self.gates: dict[frozenset[Cause], Gate] = {}
         self.limit_orders = LimitOrders()
-        self._kept: dict[Cause, dict[Cause, None]] = {}  # The closed KEPT causes, by subject.
+        # By subject, the closed KEPT causes, each with the cause at whose gates its lines wait.
+        self._kept: dict[Cause, dict[Cause, Cause]] = {}
         self._closed: dict[Cause, dict[Gate, None]] = {}
         self._reopen_times_ms: dict[Cause, int] = {}  # The latest entries of `_reopen_heap`.
         self.opened: list[Gate] = []  # The `OrderIndex` empties this list.
@@ -81,14 +82,19 @@ class BlockedLines:
         is_entered = head[0] % 1 > 0
         room, subject, opens_ms = limits.for_lane(line.key, is_entered=is_entered)
         if subject is not None:
-            cause = (RESUMING, *subject) if is_entered else subject
+            cause: Cause = (RESUMING, *subject) if is_entered else subject
             self._lane_limits[cause] = line.key, subject, is_entered
             limits.track_freed()
             self._tracker = limits
             self._wait_for(subject, line, head, limits)
             return self._block(line, cause, opens_ms)
         if isinstance(line, KeyLine):
-            return min(room, self.room_for_keys(line, head))
+            room = min(room, self.room_for_keys(line, head))
+            if room and self._kept and (cause := self._kept_cause(line, head, limits)):
+                self._wait_for(LimitSubject._make(cause[3:]), line, head, limits)
+                self._block_as_kept(line, cause, self._kept[cause[3:]][cause])
+                return 0
+            return room
         moved = line.keyed.set_aside(limits) if line.keyed is not None else 0
         self.moved_jobs += moved
         return 0 if moved else room
@@ -98,7 +104,7 @@ class BlockedLines:
         limits = self._ready.headroom
         if limits is None or line.row is None:
             return COUNT_MAX
-        room, subject, opens_ms = limits.for_keys(line.row.asks)
+        room, subject, opens_ms = limits.for_row(line.row)
         if subject is None:
             return room
         for usage in line.row.places:
@@ -107,37 +113,105 @@ class BlockedLines:
         return self._block(line, subject, opens_ms)
 
     def _wait_for(self, subject: LimitSubject, line: Line, head: HeadKey, limits: Headroom) -> None:
-        line.was_blocked = True
-        queue = line.key[0]
-        self.limit_orders.add(subject, line, Party(limits.tenant_of(queue), head[0], queue))
+        party = Party(limits.tenant_of(line.key[0]), head[0], line.key[0])
+        self.limit_orders.add(subject, line, party)
+        self._ready.claims.note_blocked(subject, line, head, party)
+
+    def note_start(self, line: Line) -> None:
+        """Note that a line at an open gate has started a job."""
+        if not line:
+            self.leave(line)
+        elif line.gate is not None:
+            self._claim(line, line.gate.causes)
+
+    def _claim(self, line: Line, causes: frozenset[Cause]) -> None:
+        """List a line at these limits. A gate can close without checking each of its lines."""
+        limits = self._ready.headroom
+        if limits is None or (head := line.head()) is None:
+            return
+        party = Party(limits.tenant_of(line.key[0]), head[0], line.key[0])
+        for cause in sorted(causes):
+            if isinstance(cause, LimitSubject):
+                self._ready.claims.note_blocked(cause, line, head, party)
 
     def keep_place_from(
-        self, line: KeyLine, party: Party, subject: LimitSubject, until_ms: int
+        self,
+        found: tuple[HeadKey, Line],
+        subject: LimitSubject,
+        until_ms: int,
+        *,
+        is_from_all: bool,
     ) -> None:
-        """Set the line aside, because a key's last place is kept for another job. The line returns
-        early if the use of the key changes."""
-        cause = (KEPT, party.queue, str(party.priority), *subject)
-        for usage in line.row.places if line.row is not None else ():
-            usage.is_awaited = True
-        self._block(line, cause, until_ms)
-        self._kept.setdefault(subject, {})[cause] = None
+        """Set the job aside, because a limit's last place is kept for another job. The job returns
+        early if the use of the limit changes. With `is_from_all`, the limit's own gate closes, so
+        that its other lines need not move."""
+        head, line = found
+        limits = self._ready.headroom
+        assert limits is not None
+        if subject.kind != "key":
+            limits.track_freed()
+            self._tracker = limits
+        elif isinstance(line, KeyLine):
+            for usage in line.row.places if line.row is not None else ():
+                usage.is_awaited = True
+        elif line.keyed is not None:
+            line.keyed.set_first_aside(head)  # The jobs behind it may have other keys.
+            return
+        cause = (KEPT, line.queue, str(head[0]), *subject)
+        self._wait_for(subject, line, head, limits)
+        self._block_as_kept(line, cause, subject if is_from_all else cause)
+        if cause in self._closed:
+            self._check_at(cause, until_ms)
+
+    def _block_as_kept(self, line: Line, cause: Cause, gate_cause: Cause) -> None:
+        gate = self._join(line, gate_cause)
+        if not gate.closed_by:
+            self._close(gate, cause)
+            self._kept.setdefault(cause[3:], {})[cause] = gate_cause
+
+    def _kept_cause(self, line: Line, head: HeadKey, limits: Headroom) -> Cause:
+        """Return the cause under which a limit already keeps its place from similar lines."""
+        if line.claim is None or not line.claim.has_kept:
+            for check in limits.checks(line.key, head):
+                cause = (KEPT, line.queue, str(head[0]), *check.subject)
+                if cause in self._closed and check.cost:
+                    return cause
+        return ()
+
+    def kept_from(self, line: Line) -> LimitSubject | None:
+        """Return the limit that keeps its place from this line."""
+        if line.gate is not None and line.gate.closed_by[:1] == (KEPT,):
+            return LimitSubject._make(line.gate.closed_by[3:])
+        return None
+
+    def exempt(self, line: Line, subject: LimitSubject) -> None:
+        """Take a line from its gate if that would close when this limit keeps a place for it."""
+        gate = line.gate
+        if gate is not None and gate.is_open and any(each[-3:] == subject for each in gate.causes):
+            self.leave(line)
+            self._ready.context.changed.append(line)
 
     def _block(self, line: Line, cause: Cause, opens_ms: int = 0) -> int:
+        gate = self._join(line, cause)
+        if gate.closed_by != cause:
+            self._close(gate, cause)
+        self._check_at(cause, opens_ms)
+        if len(self.gates) >= self._sweep_threshold:
+            self._sweep()
+        return 0
+
+    def _join(self, line: Line, cause: Cause) -> Gate:
+        """Move the line to the gate of its earlier causes and this one."""
         causes = frozenset([cause, *(line.gate.causes if line.gate is not None else ())])
         gate = self.gates.get(causes)
         if gate is None:
             gate = self.gates[causes] = Gate(causes)
-        if gate.closed_by != cause:
-            self._close(gate, cause)
         if line.gate is not gate:
             self.leave(line)
             line.gate = gate
             line.stamp += 1
             gate.lines[line] = gate.unordered[line] = None
-        self._check_at(cause, opens_ms)
-        if len(self.gates) >= self._sweep_threshold:
-            self._sweep()
-        return 0
+        return gate
 
     def _close(self, gate: Gate, cause: Cause) -> None:
         self._stop_waiting(gate)
@@ -197,6 +271,7 @@ class BlockedLines:
         for gate in list(self._closed[cause]):
             if full := [each for each in gate.causes - {cause} if self._is_full(each)]:
                 self._close(gate, min(full))
+                self._claim(next(iter(gate.lines)), gate.causes)
                 continue
             self._stop_waiting(gate)
             if len(gate.lines) <= FEW_LINES:
@@ -216,7 +291,7 @@ class BlockedLines:
     @property
     def waits_for_job_end(self) -> bool:
         """Whether the end of any job may open a gate, although it frees no key."""
-        return bool(self._lane_limits)
+        return bool(self._lane_limits or self._kept)
 
     @property
     def has_changes(self) -> bool:
@@ -253,9 +328,10 @@ class BlockedLines:
             if subject.kind != "key":
                 causes = filter(self._closed.__contains__, (subject, (RESUMING, *subject)))
                 self._to_check.update(dict.fromkeys(causes))
+                self._to_check.update(dict.fromkeys(self._kept.get(subject, ())))
             elif subject in self._closed or subject in self._kept:
                 self._to_check[subject] = None
-                self._to_check.update(self._kept.get(subject, {}))
+                self._to_check.update(dict.fromkeys(self._kept.get(subject, ())))
             elif isinstance(usage, KeyUsage):
                 usage.is_awaited = False
 
@@ -263,7 +339,7 @@ class BlockedLines:
         """Open the gates that no longer block their lines."""
         if self._tracker is not None:
             self.note_freed(self._tracker.take_freed())
-            if self._lane_limits:
+            if self.waits_for_job_end:
                 self._tracker.track_freed()
             else:
                 self._tracker = None

@@ -18,6 +18,7 @@ from cluster.actors.dispatch.queues.aging_and_deadline_lanes import (
     new_lane,
     reordered_lane,
 )
+from cluster.actors.dispatch.queues.claims import Claims
 from cluster.actors.dispatch.queues.lane_context import LaneContext
 from cluster.actors.dispatch.queues.lanes import READY, Lane, Line
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
@@ -53,6 +54,7 @@ class KeyLine(Line):
     def __init__(self, keyed: KeyedLane, row: KeyRow | None) -> None:
         super().__init__(keyed.key, keyed)
         self.row = row
+        self.share_value = key_value(row, keyed.fair_by) if keyed.fair_by else ""
         self._jobs: Lane | tuple[QueueEntry, ...] = ()
 
     def as_lane(self) -> Lane:
@@ -138,6 +140,7 @@ class KeyedLane:
         self.fair_by = context.fair_by(queue)
         self.fifo = new_lane(queue, name, self.order, context)  # Its keys are not checked yet.
         self.fifo.keyed = self
+        self.fifo.wants = wants
         self.fifo.news = context.changed
         self._lines: dict[KeyRow | None, KeyLine] = {}
         self._stale = 0
@@ -149,6 +152,8 @@ class KeyedLane:
         if (order, fair_by) == (self.order, self.fair_by):
             return
         self.fair_by = fair_by
+        for line in self._lines.values():
+            line.share_value = key_value(line.row, fair_by)
         if order != self.order:
             self.order = order
             self.fifo = reordered_lane(self.fifo, order, self.context)
@@ -198,6 +203,11 @@ class KeyedLane:
             moved += end - first
         return moved
 
+    def set_first_aside(self, head: HeadKey) -> None:
+        """Move the first job of the FIFO to the line of its keys."""
+        line = self._line(self.context.keys_by_job.get(head[2]))
+        line.add(self.fifo.move_first(head[0], head[2] + 1))
+
     def single_out(
         self, priority: float, is_wanted: Callable[[int], bool], count: int
     ) -> tuple[HeadKey, Line] | None:
@@ -240,7 +250,13 @@ class KeyedLane:
         self.context.changed += by_line
 
     def take(
-        self, line: Line, head: HeadKey, bound: HeadKey | None, count: int, limits: Headroom | None
+        self,
+        line: Line,
+        head: HeadKey,
+        bound: HeadKey | None,
+        count: int,
+        limits: Headroom | None,
+        claims: Claims,
     ) -> Sequence[Job]:
         """Remove up to `count` jobs from one of the lane's lines, like `Lane.take`, and reserve
         capacity under their limits."""
@@ -253,12 +269,12 @@ class KeyedLane:
         elif limits is None:
             jobs = line.take(head[0], bound, count)
         else:
-            jobs = self._take_admitted(head[0], bound, count, limits)
+            jobs = self._take_admitted(head[0], bound, count, limits, claims)
         self._stale -= len(jobs)  # `trim` will count these, but they leave no stale entries.
         return jobs
 
     def _take_admitted(
-        self, priority: float, bound: HeadKey | None, count: int, limits: Headroom
+        self, priority: float, bound: HeadKey | None, count: int, limits: Headroom, claims: Claims
     ) -> list[Job]:
         """Take jobs from the FIFO, up to the first one that must wait for one of its keys."""
         fifo, taken = self.fifo, list[Job]()
@@ -266,6 +282,8 @@ class KeyedLane:
             if head[0] != priority or (bound is not None and head >= bound):
                 break
             job_ids = fifo.next_ids(head, bound, count - len(taken))
+            if claims.limits:  # Only the first job has been checked against the claims.
+                job_ids = job_ids[: max(claims.unclaimed_count(job_ids), not taken)]
             admitted = limits.admit(self.key, job_ids, self._lines)
             if not admitted:
                 break

@@ -31,6 +31,7 @@ from cluster.machine.workers.job_requirements import Wants
 
 if TYPE_CHECKING:
     from cluster.actors.dispatch.queues.blocked_lines import Gate
+    from cluster.actors.dispatch.queues.claims import Claim
     from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
 
 READY = lifecycle.READY
@@ -63,14 +64,16 @@ class Ranked:
 class Line(Ranked):
     """Ready jobs that fit the same workers, and start one after the other."""
 
-    __slots__ = ("gate", "key", "keyed", "was_blocked")
+    __slots__ = ("claim", "gate", "key", "keyed", "share_value", "wants")
 
     def __init__(self, key: tuple[str, str], keyed: KeyedLane | None) -> None:
         self.stamp = 0
         self.key = key
         self.keyed = keyed  # The lane that this line is a part of.
+        self.wants: Wants | None = keyed.wants if keyed is not None else None
+        self.share_value = ""  # The key value that a fair queue charges for the line's jobs.
         self.gate: Gate | None = None  # What has blocked the line last.
-        self.was_blocked = False  # Whether a limit has blocked it since its last start.
+        self.claim: Claim | None = None  # Set if it has had to wait since its last start.
 
     @property
     def queue(self) -> str:
@@ -79,10 +82,6 @@ class Line(Ranked):
     @property
     def name(self) -> str:
         return self.key[1]
-
-    @property
-    def wants(self) -> Wants | None:
-        return self.keyed.wants if self.keyed is not None else None
 
     def head(self) -> HeadKey | None:
         raise NotImplementedError

@@ -16,7 +16,7 @@ from cluster.machine.access.tenant_records import tenant_names
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.jobs.assignment_limit_checks import LimitCheck, key_limit_checks, limit_checks
 from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage, KeyUsages, SubjectCosts
-from cluster.machine.jobs.storage.waiting_job_ranges import ids_of
+from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey, ids_of
 from cluster.machine.limits.table import MS_NS, LimitSubject
 from cluster.machine.state import State
 from cluster.machine.tables import Job
@@ -70,6 +70,14 @@ class Headroom:
         checks = limit_checks(tables, lane) + key_limit_checks(tables, asks)
         return [each.subject for each in checks]
 
+    def checks(self, lane: LaneKey, head: HeadKey) -> list[LimitCheck]:
+        """Return the limits on the job `head` of this lane."""
+        tables = self._state().tables
+        checks = self._lane_demands(lane, head[0] % 1 > 0) if self.restricts(lane) else []
+        if (row := tables.job_keys.jobs.get(head[2])) is not None:
+            checks += key_limit_checks(tables, row.asks)
+        return checks
+
     def room_for_new(self, lane: LaneKey) -> int:
         """Return how many new jobs of this lane the limits let start now. Always 0 if the queue
         uses a fair-share key or sticky routing."""
@@ -78,13 +86,25 @@ class Headroom:
         if limit is not None and (limit.sticky_by or limit.fair_by):
             return 0
         for demand in limit_checks(tables, lane):
-            room = min(room, self._for_demand(demand)[0])
+            room = min(room, self.room_under(demand)[0])
         return room
 
     def for_lane(self, lane: LaneKey, *, is_entered: bool = False) -> Room:
         """Return the room under the limits of the lane's queue, task and tenant. Pass `is_entered`
         for resuming durable functions, which rate limits do not count."""
+        if not self.restricts(lane):
+            return COUNT_MAX, None, 0
         return self._for_all(self._lane_demands(lane, is_entered))
+
+    def restricts(self, lane: LaneKey) -> bool:
+        """Return False if surely no limit of a queue, task or tenant can block the lane. A queue's
+        row among the limits often holds only its order."""
+        tables = self._state().tables
+        limits = tables.limits
+        if limits.tasks or limits.tenants or limits.tenant_tasks or tables.breakers.open:
+            return True
+        limit = limits.queues.get(lane[0])
+        return limit is not None and bool(limit.concurrency or limit.rate.count or limit.paused_ms)
 
     def lane_reopens_ms(self, lane: LaneKey, subject: LimitSubject, is_entered: bool) -> int | None:
         """Do what `reopens_ms` does, for one of the lane's limits."""
@@ -110,16 +130,17 @@ class Headroom:
     def _for_all(self, demands: list[LimitCheck]) -> Room:
         room_min = COUNT_MAX
         for demand in demands:
-            room, opens_ms = self._for_demand(demand)
+            room, opens_ms = self.room_under(demand)
             if not room:
                 return 0, demand.subject, opens_ms
             room_min = min(room_min, room)
         return room_min, None, 0
 
-    def _for_demand(self, demand: LimitCheck) -> tuple[int, int]:
+    def room_under(self, demand: LimitCheck, after: LimitCheck | None = None) -> tuple[int, int]:
         """Return how many jobs one limit allows and, if none, when it reopens (0: when a job
-        ends)."""
+        ends). With `after`, assume that such a job has started."""
         limit, subject, running, cost = demand
+        running += after is not None
         if limit.paused_ms:
             return 0, 0
         if not limit.rate.count:  # Without a rate limit, skip the costly clock read.
@@ -132,6 +153,8 @@ class Headroom:
             running += usage.going if usage is not None else 0
             units = usage.going + usage.extra if usage is not None else 0
             free_ns += units * limit.rate.interval_ns
+        if after is not None:
+            free_ns += after.cost * limit.rate.interval_ns
         room = limit.headroom(running, free_ns, now_ns, cost)
         if room or (limit.concurrency and running >= limit.concurrency):
             return room, 0
@@ -145,6 +168,10 @@ class Headroom:
         tables = self._state().tables
         return not (tables.breakers.open or tables.limits.keys_with_rate_or_pause)
 
+    @property
+    def limited_keys(self) -> Container[str]:
+        return self._state().tables.limits.keys
+
     def may_start(self, row: KeyRow) -> bool:
         """Return whether a job with these keys can start now."""
         tables = self._state().tables
@@ -156,6 +183,22 @@ class Headroom:
         """Return the room for jobs with these keys."""
         return self._for_all(key_limit_checks(self._state().tables, asks))
 
+    def for_row(self, row: KeyRow) -> Room:
+        """Do what `for_keys` does. Most keys have one concurrency for all values, and no rate."""
+        tables = self._state().tables
+        if tables.breakers.open or tables.limits.keys_with_rate_or_pause:
+            return self.for_keys(row.asks)
+        room_min = COUNT_MAX
+        for usage in row.places:
+            concurrency = tables.limits.key_concurrency.get(usage.name, COUNT_MAX)
+            if not concurrency:
+                return self.for_keys(row.asks)
+            room = concurrency - usage.running - usage.going
+            if room <= 0:
+                return 0, usage.subject, 0
+            room_min = min(room_min, room)
+        return room_min, None, 0
+
     def reopens_ms(self, subject: LimitSubject) -> int | None:
         """Return when this key's limit reopens (0: when a job ends), or None if it is open."""
         tables = self._state().tables
@@ -163,7 +206,7 @@ class Headroom:
         if limit is None:
             return None
         running = tables.job_keys.runs(subject)
-        room, opens_ms = self._for_demand(LimitCheck(limit, subject, running))
+        room, opens_ms = self.room_under(LimitCheck(limit, subject, running))
         return None if room else opens_ms
 
     def running_fraction(self, lane: LaneKey, row: KeyRow) -> float:
@@ -263,7 +306,7 @@ class Headroom:
                 break
             if not is_fast_path:
                 job_demands = key_limit_checks(tables, row.asks) if row is not None else []
-                if not all(self._for_demand(demand)[0] for demand in job_demands):
+                if not all(self.room_under(demand)[0] for demand in job_demands):
                     break
                 self._reserve((job_id,), lane_demands + job_demands)
             elif type(row) is KeyUsage:

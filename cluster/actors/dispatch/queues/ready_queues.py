@@ -21,6 +21,7 @@ from cluster.actors.dispatch.queues.aging_and_deadline_lanes import (
     reordered_lane,
 )
 from cluster.actors.dispatch.queues.blocked_lines import BlockedLines
+from cluster.actors.dispatch.queues.claims import Claims, Rank
 from cluster.actors.dispatch.queues.keyed_lane import KeyedLane, KeyLine, oldest_by_queue
 from cluster.actors.dispatch.queues.lane_context import LaneContext
 from cluster.actors.dispatch.queues.lanes import STALE_ROWS_MIN, Lane, Line
@@ -32,6 +33,7 @@ from cluster.actors.dispatch.queues.newly_ready_buffer import (
 )
 from cluster.actors.dispatch.queues.queue_position import StartRates, jobs_before
 from cluster.actors.dispatch.queues.share_accounts import ShareAccounts
+from cluster.actors.dispatch.queues.withheld_credit import WithheldCredit
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.durable.table import Functions
 from cluster.machine.effects import Effects
@@ -179,6 +181,8 @@ class ReadyQueues:
         self._functions = Functions()  # The state's own table.
         self.context = LaneContext()
         self.blocked = BlockedLines(self)
+        self.claims = Claims(self)
+        self.withheld_credit = WithheldCredit()
         self.accounts = ShareAccounts()
         self._start_rates = StartRates()
         # The free capacity under limits, or None if none apply.
@@ -587,18 +591,26 @@ class ReadyQueues:
             return True
         return may_start(GateInputs(*self._controls.pauses(queue, name)))
 
+    def rank(self, found: tuple[HeadKey, Line]) -> Rank:
+        """Return the job's place among jobs for other workers. Within a queue, this decides who
+        gets the room under a limit. Between queues, `SharedLimits` decides."""
+        head, line = found
+        fair = self.accounts.key_values.get(line.key[0])
+        used = fair.virtual_time((line.share_value, head[0])) if fair is not None else 0
+        return head[0], used, head
+
     def take(self, line: Line, head: HeadKey, bound: HeadKey | None, count: int) -> Sequence[Job]:
         """Remove up to `count` jobs, from the line's first job `head` up to `bound`, and reserve
         capacity under their limits. `BlockedLines.room` must have allowed that many."""
-        line.was_blocked = False
+        line.claim = None
         if line.keyed is not None:
-            jobs = line.keyed.take(line, head, bound, count, self.headroom)
+            jobs = line.keyed.take(line, head, bound, count, self.headroom, self.claims)
         else:
             jobs = line.take(head[0], bound, count)
             if self.headroom is not None:
                 self.headroom.reserve(line.key, jobs, is_entered=head[0] % 1 > 0)
-        if line.gate is not None and not line:
-            self.blocked.leave(line)
+        if line.gate is not None:
+            self.blocked.note_start(line)
         return jobs
 
     def room_for_new(self, spec: JobSpec) -> int:
@@ -618,7 +630,12 @@ class ReadyQueues:
             or not self.may_start(*key)
         ):
             return 0
-        return COUNT_MAX if self.headroom is None else self.headroom.room_for_new(key)
+        if self.headroom is None:
+            return COUNT_MAX
+        room = self.headroom.room_for_new(key)
+        if room and self.claims.limits and self.claims.has_any(self.headroom.subjects(key, ())):
+            return 0
+        return room
 
     def are_keys_free(self, keys: Sequence[JobKey], ahead: int) -> bool:
         """Return whether the limits let a new job with these keys start after `ahead` others, and
@@ -629,7 +646,9 @@ class ReadyQueues:
         if not ahead and headroom.counts_only_running and not self._keys.is_in_use(keys):
             return True
         asks = subject_costs(keys)
-        return headroom.for_keys(asks)[0] > ahead and not self.blocked.waits_for(asks)
+        if headroom.for_keys(asks)[0] <= ahead or self.blocked.waits_for(asks):
+            return False
+        return not (self.claims.limits and self.claims.has_any([subject for subject, _ in asks]))
 
     def requeue(self, jobs: Sequence[Job]) -> None:
         """Return taken but unassigned jobs to their old positions. The order of calls does not

@@ -85,3 +85,47 @@ async def weighted_queues(stage: Stage) -> None:
     await add("reports", 200, 1, queue="reports")
     await stage.start_worker(queues=["mail", "reports"])
     await count_starts(stage, 30)
+
+
+@competition
+async def rate_on_a_full_and_an_idle_pool(stage: Stage) -> None:
+    await stage.command("limits set api mail --rate 2/s")
+    await add("urgent", 150, 0.1, priority=1, keys={"api": "mail"})
+    await add("other", 200, 3, priority=5)
+    await add("bulk", 150, 0.1, queue="idle", priority=8, keys={"api": "mail"})
+    await stage.start_worker()
+    await stage.start_worker(queues=["idle"])
+    await count_starts(stage, 60)
+
+
+@competition
+async def two_keys_with_a_backlog_on_each(stage: Stage) -> None:
+    await stage.command("limits set api --concurrency 1")
+    await stage.command("limits set db --concurrency 1")
+    await stage.start_worker()
+    await add("api", 100, 1.37, keys={"api": "x"})
+    await add("db", 100, 2.11, keys={"db": "x"})
+    await add("urgent", 10, 0.1, priority=1, keys={"api": "x", "db": "x"})
+    await count_starts(stage, 60)
+
+
+@app.task()
+async def parent() -> None:
+    await asyncio.sleep(1)
+    child = await work.submit("child", 1, keys={"db": "x"})
+    await child.result()
+
+
+@competition
+async def parents_whose_children_need_a_kept_place(stage: Stage) -> None:
+    await stage.command("limits set api --concurrency 1")
+    await stage.command("limits set db --concurrency 1")
+    await stage.start_worker()
+    await add("first", 1, 100, keys={"api": "x"})
+    await add("second", 1, 100.5, keys={"db": "x"})
+    await asyncio.sleep(1)
+    await add("urgent", 1, 1, priority=1, keys={"api": "x", "db": "x"})
+    KINDS.append("child")
+    for _ in range(5):
+        await parent.submit(keys={"api": "x"})
+    await count_starts(stage, 115)
