@@ -21,6 +21,7 @@ from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from quorate import Batch, Scheduler
+from quorate.clients.current_job import CURRENT
 from quorate.executors import Executor
 from quorate.executors.base import NeverStarted, Tools
 from quorate.executors.batched import Batched
@@ -99,6 +100,9 @@ class BatchWorker(SimWorker):
     async def _run(self, key: Key, job: Assignment) -> None:
         executor = self._executors[job.name]
         about = SimpleNamespace(job_number=job.job_id, key=key, admit=lambda: self._admit(key))
+        about.queue = job.queue
+        about.processes = None
+        CURRENT.set(lambda: about)  # type: ignore[arg-type,return-value]
         kind = "done"
         try:
             result = await executor.start(job.payload, lambda: about)  # type: ignore[arg-type,return-value]
