@@ -254,8 +254,10 @@ class KeptPlaces:
             return False
         session = verdict.session
         assert session.pool is not None
-        if claim.party.tenant != verdict.party.tenant or not self._has_let_enough_pass(claim):
+        if claim.party.tenant != verdict.party.tenant:
             return False
+        if claim.party.priority < verdict.party.priority:
+            return True
         takes_turns = session.pool.groups[0].takes_turns and not self._ready.has_weights
         return takes_turns or not self._needs.free_workers(claim) & session.bit
 

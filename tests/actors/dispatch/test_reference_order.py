@@ -48,6 +48,10 @@ def test_rates_costs_and_reservations_agree_with_the_reference(kind, event, has_
     assert verdicts[event]
 
 
+def test_an_urgent_job_that_missed_a_turn_at_a_limit_gets_the_next(has_fast_paths: bool) -> None:
+    assert run_history(606, has_fast_paths=has_fast_paths)
+
+
 def test_a_blocked_job_does_not_make_its_fair_queue_older(has_fast_paths: bool) -> None:
     assert run_history(1_449, has_fast_paths=has_fast_paths)
 
