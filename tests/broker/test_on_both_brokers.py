@@ -122,6 +122,17 @@ def test_a_due_countdown_starts_before_the_tasks_that_are_fetched_with_it(either
     assert either.runs() == ["countdown", "later"] * 10
 
 
+def test_the_backend_stores_a_number_as_its_digits(either: Project) -> None:
+    backend = either.app.backend
+    for number, stored in ((5, b"5"), (-2, b"-2"), (1.5, b"1.5"), (0, b"0")):
+        backend.set("runs", number)
+        assert backend.get("runs") == stored
+    assert backend.incr("runs") == 1
+    for value in (True, None, [1]):
+        with pytest.raises(Exception, match=type(value).__name__):
+            backend.set("runs", value)
+
+
 def test_a_key_of_the_backend_counts(either: Project) -> None:
     backend = either.app.backend
     with ThreadPoolExecutor(8) as threads:

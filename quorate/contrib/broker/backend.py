@@ -130,7 +130,15 @@ class Backend(KeyValueStoreBackend):
     def mget(self, keys: Iterable[bytes | str]) -> list[bytes | None]:
         return [*map(self.get, keys)]
 
-    def set(self, key: bytes | str, value: bytes | str, **flags: bool) -> None:
+    def set(self, key: bytes | str, value: bytes | str | float, **flags: bool) -> None:
+        """Stores a value. As on Redis, a number is stored as its digits."""
+        if isinstance(value, int | float) and not isinstance(value, bool):
+            value = repr(value)
+        if not isinstance(value, bytes | bytearray | memoryview | str):
+            raise exceptions.BackendStoreError(
+                f"The value of {key!r} is a {type(value).__name__}. Convert it to bytes, a string "
+                "or a number."
+            )
         record = wire.NewRecord(self.name_of(key), self.to_payload(value), self._ttl, **flags)
         try:
             self.cluster.write(record)
