@@ -341,6 +341,9 @@ class Context(DurableMethods):
     def _has_seen_stop(self) -> bool:
         return self._seen is not None and self._seen.has_seen_stop
 
+    def _has_saved_after_stop(self) -> bool:
+        return self._seen is not None and self._seen.has_saved_result
+
     def _note_submitted(self, tasks: Iterable[str]) -> None:
         if self._has_seen_stop() and self.name in tasks:
             self._seen_stop().has_continuation = True

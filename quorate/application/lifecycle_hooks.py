@@ -80,8 +80,8 @@ class Hooks:
     def after_job(self, hook: F) -> F:
         """Registers `hook(ctx, error)` to run after each job, where `before_job` hooks run.
 
-        `error` is None after a success. An exception in the hook is logged and does not affect the
-        job.
+        `error` is None if the function has returned, which is a success unless `ctx.is_cut_short`
+        is true. An exception in the hook is logged and does not affect the job.
         """
         self._after.append(hook)
         return hook

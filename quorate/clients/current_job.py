@@ -43,6 +43,14 @@ class RunningJob(Protocol):
 
 # Holds a function, because a job's Context is only created when some code asks for it.
 CURRENT: ContextVar[Callable[[], RunningJob]] = ContextVar("quorate_current")
+# In a thread pool, where `CURRENT` is not set: the job that has given the running call to the pool.
+POOL_CALLER: ContextVar[RunningJob | None] = ContextVar("quorate_pool_caller", default=None)
+
+
+def calling_job() -> RunningJob | None:
+    """Returns the job that runs this code, either directly or through a thread pool."""
+    get_context = CURRENT.get(None)
+    return POOL_CALLER.get() if get_context is None else get_context()
 
 
 @contextmanager
@@ -68,9 +76,9 @@ def require_known_meaning(difference: str) -> None:
 
 
 def note_submitted(tasks: Iterable[str]) -> None:
-    """Tells the current job, if any, which tasks it has submitted. One may be its continuation."""
-    if (get_context := CURRENT.get(None)) is not None:
-        get_context()._note_submitted(tasks)
+    """Tells the calling job, if any, which tasks it has submitted. One may be its continuation."""
+    if (job := calling_job()) is not None:
+        job._note_submitted(tasks)
 
 
 def comes_first() -> bool:

@@ -306,7 +306,7 @@ class Process:
                 return wire.Halted()
             return wire.Done(output)
         except ThreadStopped:
-            return wire.Halted()
+            return wire.Halted(context._has_saved_after_stop())
         except BaseException as error:  # sys.exit() in a task ends the job, not the process
             return _failure_message(error, task, context, self._mask)
         finally:

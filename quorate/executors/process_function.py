@@ -119,6 +119,8 @@ class ProcessFunction(Executor):
             kill_with_descendants(awaited)
         pool.release(process)
         if isinstance(outcome, wire.Halted):
+            if outcome.has_saved_after_stop:
+                context._seen_stop().has_saved_result = True
             if not context._cancelled:  # Only the function knew that its job is cancelled.
                 context.begin_clean_up()
             raise asyncio.CancelledError from (

@@ -3,6 +3,8 @@
 A thread has no context variables of the job, and may serve several jobs. In a named application,
 it works for a job while it runs a call that the job has given to a thread pool, or while the job
 joins it. Calls from other code pass through unchanged.
+
+In every application, a call in a thread pool knows its job, so that it can submit a continuation.
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ from weakref import WeakKeyDictionary
 from ..aliases import when_imported
 from ..application.context import CURRENT, Context
 from ..application.durable.interruptible_thread_call import RUNNING, ThreadCall
+from ..clients.current_job import POOL_CALLER, calling_job
 from ..wire.fork_safety import forking, without_forks
 from .child_pipes import ChildPipes
 from .command import SHELL
@@ -298,12 +301,14 @@ def report_forks(listener: Callable[[int], None]) -> None:
 # -- threads ---------------------------------------------------------------------------------------
 
 
-def _call_for(owner: Owner, function: Method, /, *args: Any, **options: Any) -> Any:
-    token = _submitter.set(owner)
+def _call_with(
+    variable: ContextVar[Any], value: object, function: Method, /, *args: Any, **options: Any
+) -> Any:
+    token = variable.set(value)
     try:
         return function(*args, **options)
     finally:
-        _submitter.reset(token)
+        variable.reset(token)
 
 
 def _submitting(method: Method) -> Method:
@@ -311,7 +316,9 @@ def _submitting(method: Method) -> Method:
         interpreters = sys.modules.get("concurrent.futures.interpreter")
         pickles = interpreters and isinstance(pool, interpreters.InterpreterPoolExecutor)
         if not pickles and (owner := _owner_of_threads()) is not None:
-            function = partial(_call_for, owner, function)
+            function = partial(_call_with, _submitter, owner, function)
+        if not pickles and (job := calling_job()) is not None:
+            function = partial(_call_with, POOL_CALLER, job, function)
         return method(pool, function, *args, **options)
 
     return submit

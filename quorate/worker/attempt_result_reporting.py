@@ -28,7 +28,7 @@ from ..application.telemetry_observers import WATCHERS, Outcome, notify_ended, n
 from ..errors import BeginAgain, NonRetryable
 from ..executors.base import NeverStarted, ProcessCrashed
 from ..wire.contracts import ARGUMENTS_DO_NOT_FIT
-from ..wire.durable import REPLAY_DIVERGED
+from ..wire.durable import HANDED_BACK, REPLAY_DIVERGED
 from .argument_checks import refusal_of
 from .frame_decoding import AttemptKey
 from .report_queue import ReportQueue
@@ -128,7 +128,7 @@ class OutcomeReporter:
         """Returns the job to its queue, or fails it if it may have begun and must not run twice."""
         has_started = run.started and not isinstance(error, NeverStarted)
         if not has_started or "shutdown" in run.definition.executor.repeats:
-            self._reports.released(run.key)
+            self._release(run)
             return
         message = (
             "the worker shut down before the job had ended, and the job is not retried "
@@ -138,6 +138,17 @@ class OutcomeReporter:
             run.context().keep_log(trace)
         self._log(run, "worker_stopped", message, None, is_final=True)
         self._reports.add_failure(run.key, "worker_stopped", message, False, run.log_text())
+
+    def _release(self, run: RunningAttempt) -> None:
+        """A release carries no log. If the log has the notice that a step's result may be partial,
+        the worker sends a postponement instead, which older nodes understand."""
+        if run.created_context is None or not run.created_context._has_saved_after_stop():
+            self._reports.released(run.key)
+            return
+        message = "the worker shut down"
+        self._reports.add_failure(
+            run.key, HANDED_BACK, message, True, run.log_text(), 0, postpones=True
+        )
 
     def _fail(self, run: RunningAttempt, error: BaseException) -> None:
         error = cause_of(run.created_context, error)

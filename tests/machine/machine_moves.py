@@ -249,7 +249,7 @@ def _fail(state: State, m: Move) -> c.Command:
 def _outage(state: State, m: Move) -> c.Command:
     failed = _fail(state, m)
     assert isinstance(failed, c.FailJobs)
-    return c.FailByOutage(failed.worker_id, failed.failures)
+    return c.FailByOutage(failed.worker_id, failed.failures, state.level >= 16 and m.d % 4 == 0)
 
 
 def _breaker(state: State, m: Move) -> c.Command:

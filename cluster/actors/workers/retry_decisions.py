@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.machine import views
-from cluster.machine.base.feature_levels import LEVEL_14, LEVEL_15
+from cluster.machine.base.feature_levels import LEVEL_14, LEVEL_15, LEVEL_16
 from cluster.machine.commands import (
     Command,
     FailByOutage,
@@ -38,7 +38,7 @@ from cluster.policy.outage_error_detection import is_outage_error
 from cluster.policy.retry_backoff import retry_delay_ms
 from cluster.raft_state import RaftState
 from quorate.wire.contracts import ARGUMENTS_DO_NOT_FIT
-from quorate.wire.durable import REPLAY_DIVERGED
+from quorate.wire.durable import HANDED_BACK, REPLAY_DIVERGED
 from quorate.wire.frames import AWAITED_LABEL
 
 POSTPONED_MIN_MS = 100  # A task that always postpones itself must not keep the cluster busy.
@@ -77,7 +77,7 @@ class FailurePolicy:
         may_postpone = self._raft.feature_level >= COMMAND_LEVELS[PostponeJobs]
         has_breakers = self._has_breakers()
         failures: list[JobFailure] = []
-        outages: list[JobFailure] = []
+        outages: list[AttemptError] = []
         postponements: list[JobPostponement] = []
         moves: list[Command] = []
         now_ms = self._now_ms()
@@ -101,18 +101,45 @@ class FailurePolicy:
                     run_at_ms = now_ms + POSTPONED_MIN_MS
                 failure = self._failure(error, now_ms)
                 failures.append(replace(failure, retry_at_ms=run_at_ms, outcome="postponed"))
+            elif error.postpones and self._is_release(error):
+                failures.append(replace(self._failure(error, now_ms), outcome="released"))
             elif error.postpones and may_postpone and not self._is_excused_timeout(error):
                 postponements.append(_postponement(error, now_ms))
             elif has_breakers and error.retryable and _is_outage(error):
-                outages.append(self._failure(error, now_ms))
+                outages.append(error)
             else:
                 failures.append(self._failure(error, now_ms))
         commands: list[Command] = [PostponeJobs(worker_id, postponements)] if postponements else []
         if outages:
-            commands.append(FailByOutage(worker_id, outages))
+            commands += self._outage_commands(worker_id, outages, now_ms)
         if failures or not commands:
             commands.append(FailJobs(worker_id, failures))
         return commands + moves
+
+    def _outage_commands(
+        self, worker_id: int, errors: Sequence[AttemptError], now_ms: int
+    ) -> list[Command]:
+        """Build the commands for failures that circuit breakers count. Below level 16, a breaker
+        cannot count a failure without repeating the job, so a final failure is an ordinary one."""
+        deferrable: list[JobFailure] = []
+        final: list[JobFailure] = []
+        for error in errors:
+            failures = final if self._is_final_outage(error) else deferrable
+            failures.append(self._failure(error, now_ms))
+        commands: list[Command] = [FailByOutage(worker_id, deferrable)] if deferrable else []
+        if final and self._raft.feature_level >= LEVEL_16:
+            commands.append(FailByOutage(worker_id, final, is_final=True))
+        elif final:
+            commands.append(FailJobs(worker_id, final))
+        return commands
+
+    def _is_final_outage(self, error: AttemptError) -> bool:
+        """Return whether only the worker calls this an outage, and the job allows no retries. The
+        request behind a 504 may have had its effect."""
+        job = self._raft.state.tables.jobs.get(error.job_id)
+        if job is None or job.spec_row.spec.max_retries:
+            return False
+        return not is_outage_error(error.error_type)
 
     def loss_commands(self, loss: Loss) -> list[Command]:
         """Build the commands that remove a lost worker and end its attempts."""
@@ -198,6 +225,10 @@ class FailurePolicy:
             return None
         job = self._raft.state.tables.jobs.get(error.job_id)
         return job if job is not None and job.attempt == error.attempt else None
+
+    def _is_release(self, error: AttemptError) -> bool:
+        """Return whether a postponement only hands the job back, so that it keeps its place."""
+        return error.error_type == HANDED_BACK and self._raft.feature_level >= LEVEL_16
 
     def _is_excused_timeout(self, error: AttemptError) -> bool:
         """A durable function that has made progress and has no retry left reports its timeout as a

@@ -100,6 +100,8 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     "an application lists its workers' private queues once, instead of with each task",
     LEVEL_16: "a job records that its child processes were killed; "
     "a task can start at most once, and saved arguments do not excuse a lost worker; "
+    "a circuit breaker can count a failure without repeating the job; "
+    "a released attempt can have a log; "
     "counters in Celery's result backend; "
     "rate limiters record the jobs of a block one by one; "
     "a durable function that a rerun continues keeps its events",

@@ -55,10 +55,11 @@ class FailJobs(Struct, array_like=True, frozen=True, gc=False, tag=4):
 
 class FailByOutage(Struct, array_like=True, frozen=True, gc=False, tag=55):
     """Like `FailJobs`, for failures that count towards a circuit breaker: see
-    `limits.circuit_breakers`."""
+    `limits.circuit_breakers`. With `is_final`, the jobs fail even if a breaker is open."""
 
     worker_id: int
     failures: list[JobFailure]
+    is_final: bool = False
 
 
 class ReleaseJobs(Struct, array_like=True, frozen=True, gc=False, tag=5):

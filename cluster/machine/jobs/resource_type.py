@@ -132,7 +132,7 @@ RESOURCE_TYPE = ResourceType(
             "JobSpec.contract",
             "JobChanges.keys",
         ),
-        LEVEL_16: ("MeasureJobs.killed_children", "Use.killed_children"),
+        LEVEL_16: ("MeasureJobs.killed_children", "Use.killed_children", "FailByOutage.is_final"),
     },
     counts_as="jobs",
     counted_apart={DeadLetters: "dead_letters", Relays: "keys"},

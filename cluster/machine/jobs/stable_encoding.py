@@ -20,6 +20,7 @@ from cluster.machine.broker_records import DeleteRecords, PutRecord
 from cluster.machine.durable import step_journal
 from cluster.machine.durable.child_call_table import Called
 from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
+from cluster.machine.jobs.commands import FailByOutage
 from cluster.machine.jobs.dead_letters import DeadColumns, RetryFunctions
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
 from cluster.machine.jobs.links.commands import Callback, Needs
@@ -97,6 +98,7 @@ ALWAYS_ENCODED: dict[type[Struct], str] = {
     MeasureJobs: "worker_id job_ids attempts cpu_us memory_bytes slotless_ms",
     Use: "attempt cpu_us memory_bytes slotless_ms",
     SwitchVersion: "name expected_version to served owned read changes",
+    FailByOutage: "worker_id failures",
 }
 # For each type, the defaults of its later fields, last field first.
 _LATER_DEFAULTS = {

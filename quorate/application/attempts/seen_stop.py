@@ -23,6 +23,7 @@ class SeenStop:
         self.has_seen_stop = False
         self.has_seen_shutdown_request = False
         self.has_continuation = False  # After it saw the stop, the job submitted its own task.
+        self.has_saved_result = False  # A step that has seen the stop was saved.
         self._steps: set[bytes] = set()  # the durable steps that have seen the stop
         self._is_step_unknown = False
 

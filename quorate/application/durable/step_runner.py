@@ -74,7 +74,7 @@ class StepRunner:
                         STEP.reset(token)
                         if threads.is_discarded:
                             raise asyncio.CancelledError
-                    if self._context._cancelled and self._context._is_cut_short(key):
+                    if self._context._cancelled and self._has_given_up(key, value):
                         raise asyncio.CancelledError
                 except Exception as error:
                     if (move := tries.failed(error, began)) is None:
@@ -89,6 +89,8 @@ class StepRunner:
                     continue
                 try:
                     text = encode_step_result(value, key, step.codec)
+                    if self._context._cancelled:
+                        self._log_saved_after_stop(key)
                     if step.has_undo:
                         function.undos.note_result(key, function.known + 1, text)
                         if deferred is not None:
@@ -128,6 +130,20 @@ class StepRunner:
                 raise
             assert text is not None  # `_save_refusal` raises.
             return text
+
+    def _has_given_up(self, key: bytes, value: Any) -> bool:
+        """Returns whether a step has seen a shutdown's stop and has returned nothing, not even a
+        cursor, with which the function could continue."""
+        return value is None and self._context._is_cut_short(key)
+
+    def _log_saved_after_stop(self, key: bytes) -> None:
+        """Call this before sending the result, because the stop cancels the wait for an answer."""
+        if self._context._is_cut_short(key):
+            self._context._seen_stop().has_saved_result = True
+            self._context.log(
+                f"The result of step {names.format_key(key)} was saved after the stop, so the step "
+                "does not run again."
+            )
 
     def _completion(
         self, step: OpenCall, threads: StepThreads, text: bytes, began: int, seconds: float
@@ -269,9 +285,10 @@ class StepRunner:
         finally:
             self._threads.discard(threads)
         if text is None:
-            if (returned := threads.result()) is None or self._context._is_cut_short(key):
+            if (returned := threads.result()) is None or self._has_given_up(key, returned[0]):
                 return
             text = encode_step_result(returned[0], step.key, step.codec)
+            self._log_saved_after_stop(key)
         await stream_chunks.wait_for_acks(self._context)
         self._function.undos.note_result(key, self._function.known + 1, text)
         await self._function.send_move(self._completion(step, threads, text, began, tries.seconds))

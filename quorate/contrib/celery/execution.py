@@ -87,6 +87,10 @@ class Outcome(msgspec.Struct):
     info: ExceptionInfo | None = None
 
 
+# A task has returned because its worker stops. Only `task_postrun` is sent, for clean-up.
+CUT_SHORT = Outcome(states.REJECTED)
+
+
 def execute(
     task: Task, request: Request, on_return: Callable[[Any], None] | None = None
 ) -> Outcome:
@@ -97,6 +101,8 @@ def execute(
         details = {"task_id": task_id, "task": task, "args": args, "kwargs": kwargs}
         signals.task_prerun.send(task, **details)
         outcome = _call(task, request)
+        if outcome.state == states.SUCCESS and _is_cut_short(request):
+            outcome = CUT_SHORT
         if on_return is not None and outcome.state == states.SUCCESS:
             try:
                 on_return(outcome.value)
@@ -110,6 +116,13 @@ def execute(
             )
         signals.task_postrun.send(task, **details, retval=value, state=outcome.state)
         return outcome
+
+
+def _is_cut_short(request: Request) -> bool:
+    """Returns whether the worker discards the result of a task that has just returned."""
+    if request.is_eager or request.requested_retries:  # A retry is a continuation.
+        return False
+    return current().is_cut_short
 
 
 def _call_hook(request: Request, hook: Callable[..., Any], *args: Any) -> None:
@@ -219,9 +232,9 @@ def work(task: Task, message: Message) -> Any:
         return internal_canvas_jobs.run(task.name, sender)
     raw_checkpoint = context.last_checkpoint
     checkpoint = (
-        RetryCheckpoint()
-        if raw_checkpoint is None
-        else decoders.convert(raw_checkpoint, RetryCheckpoint)
+        decoders.convert(raw_checkpoint, RetryCheckpoint)
+        if isinstance(raw_checkpoint, dict)
+        else RetryCheckpoint()  # The job has no checkpoint, or the task has saved its own.
     )
     if checkpoint.is_long and checkpoint.until - time.time() > SOON_SECONDS:
         checkpoint.attempt = context.attempt
@@ -274,6 +287,8 @@ def _run(task: Task, sender: WorkerSender, request: Request, checkpoint: RetryCh
                 sender.send_successors(request, value)
 
     outcome = execute(task, request, on_return)
+    if outcome is CUT_SHORT:
+        return None
     if request.requested_retries:
         outcome = _settle_retries(sender, request, outcome)
     value = outcome.value

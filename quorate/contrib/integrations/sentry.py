@@ -99,7 +99,10 @@ def _check_in(slug: str, config: Any) -> Iterator[None]:
         if not (is_interrupted or isinstance(error, RetryLater)):
             report(status="error")
         raise
-    report(status="ok")
+    if not context.is_cut_short:
+        report(status="ok")
+    elif not context.will_resume:
+        report(status="error")
 
 
 def _integration() -> QuorateIntegration | None:

@@ -595,6 +595,44 @@ async def test_only_retryable_outage_errors_count_towards_a_circuit_breaker() ->
 
 
 @pytest.mark.parametrize(
+    ("level", "error_type", "max_retries", "opens", "runs_again"),
+    [
+        (16, "HTTPError", 0, True, False),
+        (16, "HTTPError", 1, True, True),
+        (16, "RateLimitError", 0, True, True),
+        (15, "HTTPError", 0, False, False),
+        (15, "HTTPError", 1, True, True),
+        (15, "RateLimitError", 0, True, True),
+    ],
+)
+@virtual
+async def test_an_http_status_does_not_repeat_a_job_without_retries(
+    level: int, error_type: str, max_retries: int, opens: bool, runs_again: bool
+) -> None:
+    rig = Rig(level)
+    await rig.lead([rig.dispatcher])
+    await rig.proposer.propose(SetLimit("task", "work", breaker=1))
+    worker_id, _, job_id = await running(rig, spec=JobSpec("work", max_retries=max_retries))
+    await rig.registry.fail(worker_id, [AttemptError(job_id, 1, error_type, "", is_outage=True)])
+    tables = rig.raft.state.tables
+    assert bool(tables.breakers.open) == opens
+    assert (tables.jobs.get(job_id) is not None) == runs_again
+
+
+@pytest.mark.parametrize(("level", "outcome"), [(16, "released"), (15, "postponed")])
+@virtual
+async def test_a_job_can_be_handed_back_with_its_log(level: int, outcome: str) -> None:
+    rig = Rig(level)
+    await rig.lead([rig.dispatcher])
+    worker_id, _, job_id = await running(rig, spec=JobSpec("work", max_retries=0))
+    report = AttemptError(job_id, 1, "handed_back", "", log="saved", postpones=True)
+    await rig.registry.fail(worker_id, [report])
+    job = rig.raft.state.tables.jobs[job_id]
+    (attempt,) = job.extra.attempts
+    assert (job.failures, attempt.outcome, attempt.log) == (0, outcome, "saved")
+
+
+@pytest.mark.parametrize(
     ("apart_ms", "failures"), [(GRACE_MS // 2 - 10, 0), (GRACE_MS // 2 + 10, 1)]
 )
 @pytest.mark.parametrize("is_other_removed", [False, True])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -11,6 +12,7 @@ import pytest
 pytest.importorskip("sentry_sdk")
 
 import sentry_sdk
+from observed_nodes import ObservedCluster, simulation
 from sentry_sdk.transport import Transport
 
 from quorate import Context, RetryLater, Scheduler, SyncContext
@@ -92,3 +94,29 @@ def test_each_call_outside_a_job_is_a_check_in(statuses: dict[str, list[str]]) -
     double = monitor("plain")(lambda number: 2 * number)
     assert [double(1), double(2)] == [2, 4]
     assert [*statuses.values()] == [["in_progress", "ok"]] * 2
+
+
+@pytest.mark.parametrize(
+    ("on_shutdown", "expected"), [("requeue", WAITED), ("fail", [["in_progress", "error"]])]
+)
+@simulation()
+async def test_a_job_that_is_cut_short_is_not_ok(
+    cluster: ObservedCluster,
+    statuses: dict[str, list[str]],
+    on_shutdown: Any,
+    expected: list[list[str]],
+) -> None:
+    @cluster.app.task(on_shutdown=on_shutdown)
+    @monitor("export")
+    def export(ctx: Context) -> None:
+        while ctx.attempt == 1 and not ctx.cancelled:
+            time.sleep(0.1)
+
+    job = await export.submit()
+    worker = await cluster.start_worker(grace=0.25)
+    await cluster.until(lambda: statuses)
+    worker.stop()
+    await worker.task
+    await cluster.start_worker()
+    await job.wait(60)
+    assert [*statuses.values()] == expected

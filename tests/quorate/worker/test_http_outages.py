@@ -65,10 +65,8 @@ async def test_only_the_statuses_of_an_outage_open_the_breaker(service: Service,
         for status in OUTAGES:
             service.status = status
             job = await client.submit(task, service.url, max_retries=0)
-            while not await is_open(client, task):
-                assert (await client.jobs.get(job.id)).status != "failed"
-                await asyncio.sleep(0.01)
-            await job.cancel()
+            assert (await job.wait(20)).status == "failed"
+            assert await is_open(client, task)
             await client.task_names.close_breaker(task)
 
 

@@ -16,7 +16,7 @@ import pytest
 from observed_nodes import ObservedCluster, ObservedNode, StartProcess, ended, simulation
 
 import quorate
-from quorate import Batch, Context, Handle, SyncContext, current
+from quorate import Batch, Context, Handle, SyncContext, ThreadStopped, current
 from quorate.outbox import table_sql
 
 MAILS = [*range(20)]
@@ -224,33 +224,70 @@ async def test_a_block_that_sees_the_stop_is_not_done(
 @pytest.mark.parametrize("look", ["in the step", "in its own thread", "never"])
 @pytest.mark.parametrize("kind", ["plain", "async"])
 @simulation()
-async def test_a_step_runs_again_only_if_it_has_seen_the_stop(
+async def test_a_step_without_a_result_runs_again_if_it_has_seen_the_stop(
     cluster: ObservedCluster, kind: str, look: str
 ) -> None:
     sent: list[int] = []
     tries: list[int] = []
 
-    def send(ctx: Context) -> int:
+    def send(ctx: Context) -> None:
         tries.append(ctx.attempt)
         if look == "in its own thread":
             with ThreadPoolExecutor() as pool:
-                return pool.submit(send_rest, sent, lambda: ctx.cancelled).result()
-        return send_rest(sent, lambda: look != "never" and ctx.cancelled)
+                pool.submit(send_rest, sent, lambda: ctx.cancelled).result()
+        else:
+            send_rest(sent, lambda: look != "never" and ctx.cancelled)
 
     @cluster.app.task("plain")
-    def plain(ctx: SyncContext) -> int:
-        return ctx.run("send", send, ctx)
+    def plain(ctx: SyncContext) -> None:
+        ctx.run("send", send, ctx)
 
     @cluster.app.task("async")
-    async def coroutine(ctx: Context) -> int:
+    async def coroutine(ctx: Context) -> None:
         try:
-            return await ctx.run("send", send, ctx)
+            await ctx.run("send", send, ctx)
         finally:
             ctx.log(ctx.stop_reason)  # This look is not the step's.
 
     job = await restart(cluster, await cluster.app.submit(kind), sent)
-    assert (job["output"], job["failures"], sent) == (len(MAILS), 0, MAILS)
+    assert (job["status"], job["failures"], sent) == ("completed", 0, MAILS)
     assert tries == ([1] if look == "never" else [1, 2])
+
+
+@pytest.mark.parametrize("gives_up", [False, True])
+@pytest.mark.parametrize("kind", ["plain", "async"])
+@simulation()
+async def test_the_result_of_a_step_is_saved_after_the_stop(
+    cluster: ObservedCluster, kind: str, gives_up: bool
+) -> None:
+    sent: list[int] = []
+
+    def send(ctx: Context, first: int) -> int:
+        for mail in MAILS[first:]:
+            if ctx.cancelled:
+                if gives_up:
+                    raise ThreadStopped
+                return mail
+            sent.append(mail)
+            time.sleep(0.1)
+        return len(MAILS)
+
+    @cluster.app.task("plain", max_retries=0)
+    def plain(ctx: SyncContext) -> None:
+        cursor = ctx.run("send", send, ctx, 0)
+        ctx.run("rest", send, ctx, cursor)
+
+    @cluster.app.task("async", max_retries=0)
+    async def coroutine(ctx: Context) -> None:
+        cursor = await ctx.run("send", send, ctx, 0)
+        await ctx.run("rest", send, ctx, cursor)
+
+    handle = await cluster.app.submit(kind)
+    assert outcome(await restart(cluster, handle, sent)) == ("completed", 2, 0)
+    assert sent[-len(MAILS) :] == MAILS
+    assert sent.count(0) == (2 if gives_up else 1)
+    log = "".join(each.text for each in await cluster.app.client.jobs.logs(handle.id))
+    assert log.count("step send was saved after the stop") == (0 if gives_up else 1)
 
 
 @pytest.mark.parametrize("kind", ["plain", "async"])
@@ -291,6 +328,8 @@ def until(condition, path):
 def work(ctx: SyncContext, how: str, path: str) -> None:
     if how == "step":
         ctx.run("wait", until, lambda: ctx.cancelled, path)
+    elif how == "cursor":
+        ctx.run("wait", lambda: until(lambda: ctx.cancelled, path) or 0)
     elif how == "never":
         until(lambda: ctx._cancelled, path)
     else:
@@ -306,7 +345,7 @@ def work(ctx: SyncContext, how: str, path: str) -> None:
 async def test_the_same_holds_in_a_process(
     observed: ObservedNode, start_process: StartProcess, tmp_path: Path
 ) -> None:
-    expected = dict.fromkeys(("looks", "step"), "pending")
+    expected = dict.fromkeys(("looks", "step", "cursor"), "pending")
     expected |= dict.fromkeys(("never", "requested", "continues"), "completed")
     worker = await start_process(PROCESS_APP, "--grace-seconds", "0.1")
     jobs = {
@@ -319,6 +358,128 @@ async def test_the_same_holds_in_a_process(
     assert {how: observed.status(job) for how, job in jobs.items()} == expected
     assert "ctx.shutdown_requested" in observed.job(jobs["requested"])["log"]
     assert "'completed'" not in str(await observed.api.get(f"/v1/jobs/{jobs['step']}/steps"))
+    assert "saved after the stop" in str(await observed.api.get(f"/v1/jobs/{jobs['cursor']}/logs"))
+
+
+POOL_APP = """
+import asyncio, time
+from concurrent.futures import ThreadPoolExecutor
+from multiprocessing.pool import ThreadPool
+from pathlib import Path
+from quorate import Context, Scheduler
+
+app = Scheduler(name=NAME)
+shared = ThreadPoolExecutor(8)
+
+def hand_over(ctx, how):
+    Path(how).touch()
+    while not ctx.cancelled:
+        time.sleep(0.01)
+    if how != "returns":
+        app.submit_sync(ctx.name, how, key=how if how == "own key" else None)
+
+@app.task()
+def plain(how: str, ctx: Context) -> None:
+    if how == "multiprocessing":
+        with ThreadPool(1) as pool:
+            pool.apply(hand_over, (ctx, how))
+    elif how == "nested":
+        shared.submit(shared.submit, hand_over, ctx, how).result().result()
+    else:
+        shared.submit(hand_over, ctx, how).result()
+
+@app.task()
+async def coroutine(how: str, ctx: Context) -> None:
+    work = asyncio.get_running_loop().run_in_executor(None, hand_over, ctx, how)
+    try:
+        await asyncio.shield(work)
+    except asyncio.CancelledError:
+        await work
+"""
+
+
+@pytest.mark.real
+@pytest.mark.counts_work
+@pytest.mark.parametrize("name", ["shop", None])
+async def test_a_thread_pool_may_submit_the_continuation(
+    observed: ObservedNode, start_process: StartProcess, tmp_path: Path, name: str | None
+) -> None:
+    expected = dict.fromkeys(("returns", "own key"), "pending")
+    expected |= dict.fromkeys(("shared", "nested", "multiprocessing", "loop"), "completed")
+    source = POOL_APP.replace("NAME", repr(name))
+    worker = await start_process(source, "--grace-seconds", "0.1", "--slots", "8", cwd=tmp_path)
+    jobs = {
+        how: await observed.add("coroutine" if how == "loop" else "plain", how, unique_key=how)
+        for how in expected
+    }
+    await observed.until(lambda: all((tmp_path / how).exists() for how in jobs))
+    worker.terminate()
+    await ended(worker)
+    assert {how: observed.status(job) for how, job in jobs.items()} == expected
+
+
+CELERY_APP = """
+import time
+from pathlib import Path
+from quorate import current
+from quorate.celery import Celery, signals
+
+app = Celery("shop")
+
+def record(*words):
+    with open("events", "a") as events:
+        print(*words, file=events)
+
+@signals.task_success.connect
+def succeeded(sender, result, **_):
+    record("success", sender.name, result)
+
+@signals.task_postrun.connect
+def cleaned_up(sender, state, **_):
+    record("postrun", sender.name, state)
+
+@app.task(name="export", acks_late=True)
+def export():
+    ctx = current()
+    if ctx.last_checkpoint == 7:
+        return "all"
+    ctx.checkpoint(7)
+    Path("started").touch()
+    while not ctx.cancelled:
+        time.sleep(0.01)
+    return "part"
+
+@app.task(name="publish")
+def publish(rows):
+    return rows
+
+@app.task(name="begin")
+def begin():
+    (export.s() | publish.s()).delay()
+"""
+
+
+@pytest.mark.real
+@pytest.mark.counts_work
+async def test_a_celery_task_does_not_publish_its_discarded_result(
+    observed: ObservedNode, start_process: StartProcess, tmp_path: Path
+) -> None:
+    worker = await start_process(CELERY_APP, "--grace-seconds", "0.1", cwd=tmp_path)
+    await observed.add("begin", {})
+    await observed.until((tmp_path / "started").exists)
+    worker.terminate()
+    await ended(worker)
+    await start_process(CELERY_APP, cwd=tmp_path)
+    events = (tmp_path / "events").read_text
+    assert "part" not in events()
+    await observed.until(lambda: events().count("SUCCESS") == 3)
+    assert sorted(line for line in events().splitlines() if "begin" not in line) == [
+        "postrun export REJECTED",
+        "postrun export SUCCESS",
+        "postrun publish SUCCESS",
+        "success export all",
+        "success publish all",
+    ]
 
 
 def test_quorate_reads_the_stop_without_seeing_it() -> None:

@@ -75,7 +75,8 @@ def fail_by_outage(state: State, command: FailByOutage, effects: Effects) -> Yie
         job = _running_job(state, failure.job_id, failure.attempt, command.worker_id, refused)
         if job is None:
             continue
-        if not circuit_breakers.fail_by_outage(state, job) or starts_only_once(state, job):
+        is_open = circuit_breakers.fail_by_outage(state, job)
+        if not is_open or command.is_final or starts_only_once(state, job):
             fail_attempt(state, job, failure, effects)
             continue
         error = failure.error_type, failure.error_message, failure.log
@@ -105,6 +106,9 @@ def fail_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) 
     """Handle a failed attempt. The job is retried at the time that the leader chose. It becomes a
     dead letter if there is no such time or its deadline comes first. A job that was asked to stop
     is cancelled."""
+    if failure.outcome == "released" and state.level >= LEVEL_16:
+        release_attempt(state, job, effects, failure.log)
+        return
     is_excused = failure.outcome == "lost" and (
         made_progress(state, job) or (not failure.error_type and state.level >= LEVEL_7)
     )
@@ -434,9 +438,9 @@ def release_jobs(state: State, command: ReleaseJobs, effects: Effects) -> Yieldi
     return Settled(refused) if refused else NONE_REFUSED
 
 
-def release_attempt(state: State, job: Job, effects: Effects) -> None:
+def release_attempt(state: State, job: Job, effects: Effects, log: str = "") -> None:
     """Release a running job back to its queue without counting a failure."""
-    record_attempt(state, job, "released", "", "", "")
+    record_attempt(state, job, "released", "", "", log)
     _end_without_failure(state, job, state.now_ms, effects, keeps_place=not _is_refused(state, job))
 
 

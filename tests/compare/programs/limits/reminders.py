@@ -39,3 +39,26 @@ async def outage(stage: Stage, breaker: str) -> None:
     await stage.settle()
     effect("sent", len(await stage.jobs(status="completed")))
     effect("errors", sorted({str(job.error_type) for job in await stage.jobs(status="failed")}))
+
+
+@app.task(max_retries=0)
+async def pay_deposit(booking: int, error: str) -> None:
+    effect(f"deposit {booking}", "charged")
+    await asyncio.sleep(1)
+    if not flag("down"):
+        return
+    if error == "504":
+        raise HTTPError("/charges", 504, "Gateway Timeout", Message(), None)
+    raise ConnectionError
+
+
+@scenario(error=["504", "connection"])
+async def without_retries(stage: Stage, error: str) -> None:
+    await stage.start_worker()
+    await stage.command("tasks limit", "pay_deposit", "--breaker", "1")
+    set_flag("down")
+    await pay_deposit.submit(1, error)
+    await asyncio.sleep(10)
+    set_flag("down", False)
+    await pay_deposit.submit(2, error)
+    await stage.settle()

@@ -38,6 +38,20 @@ def returns_from_step(ctx: SyncContext) -> None:
     ctx.run("send", returns, ctx)
 
 
+def send_from(first: int, ctx: Context) -> int:
+    for mail in range(first, MAILS):
+        if ctx.cancelled:
+            return mail
+        send(mail)
+    return MAILS
+
+
+@app.task()
+async def keeps_cursor(ctx: Context) -> None:
+    cursor = await ctx.run("send", send_from, 0, ctx)
+    await ctx.run("send the rest", send_from, cursor, ctx)
+
+
 @app.task()
 def never_looks() -> None:
     for mail in range(MAILS):
@@ -59,7 +73,7 @@ def ends_early(ctx: Context) -> None:
         send(0)
 
 
-@scenario(task=["returns", "returns_from_step", "never_looks", "ends_early"])
+@scenario(task=["returns", "returns_from_step", "keeps_cursor", "never_looks", "ends_early"])
 async def restart(stage: Stage, task: str) -> None:
     await stage.start_worker()
     await app.submit(task)
