@@ -2,8 +2,13 @@
 
 Binding adds defaults to a payload, and validators may change its values. A job saves those
 *changes* beside its steps, but never the payload, which may be large or hold secrets. A durable
-function saves them before its first step. Until then, and in a job without steps, only the values
-that factories have made are saved, before the function starts.
+function saves them before its first step. If a factory has made a value, the worker saves them
+before the function starts, without the constant defaults that no validator assigns.
+
+A retry validates the payload, and then restores the changes. Only after the validators or the
+payload have changed does it *rebind*: it validates the payload with the saved values of factories
+filled in. That passes a validator its own output, so the worker first checks that rebinding
+reproduces a fresh binding.
 
 The worker passes a job's executor a `Fixed` in place of the payload, if they differ.
 """
@@ -13,11 +18,13 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from functools import cache, partial
+from copy import deepcopy
+from functools import cache, cached_property, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 from msgspec import Raw, Struct
+from msgspec.structs import replace
 
 from ...clients.custom_codecs import is_pydantic_field, is_pydantic_model
 from ...clients.payloads import PayloadWithSecrets
@@ -38,18 +45,20 @@ from ..current_in_code import names_current
 from .parameter_fields import declared_parameters, default_value
 from .restored_values import (
     DICT,
+    BoundField,
     Change,
     Path,
     TypeName,
     apply_change,
     as_json,
     changes_of,
-    defaults_in,
+    fields_in,
     restored,
     undeclared_types,
     with_types,
 )
 from .sent_fields import fill_in, part_at, with_saved_keys
+from .validator_code import ValidatorCode, validators_of
 
 if TYPE_CHECKING:
     from ..tasks import Task
@@ -60,17 +69,24 @@ FIXED = b"\0"  # The first byte of an encoded `Fixed`. No JSON begins with it.
 # It keeps the digits of numbers, which may be meant for a Decimal.
 _decode_exactly = msgspec.json.Decoder(float_hook=Raw).decode
 
-Defaults = dict[Path, types.Default]  # Of parameters and fields, by their place in the arguments.
+Fields = dict[Path, BoundField]  # Parameters and fields, by their place in the arguments.
 
 
 class SavedArguments(Struct, omit_defaults=True):
     """What a job saves. `whole` is the parameter that has got the whole payload, if any. Unless
-    it `is_complete`, `changes` has only defaults, and each attempt decodes the rest anew."""
+    it `is_complete`, `changes` has only defaults, and each attempt decodes the rest anew.
+
+    Release 0.5.0 ignores the last two fields. `verified_with` is the digest of the validators with
+    which rebinding has reproduced the arguments, if it has. `copies` has the paths of the changes
+    that only 0.5.0 needs; see `_with_copies`.
+    """
 
     changes: list[Change] = []
     whole: str = ""
     is_complete: bool = False
     type_names: list[TypeName] = []
+    verified_with: str = ""
+    copies: list[Path] = []
 
 
 class Past(NamedTuple):
@@ -124,7 +140,8 @@ class ArgumentFixer:
         defaults += [types.default_of(each.default) for each in declared.values()]
         self.has_factories = any(each.is_generated for each in defaults)
         has_defaults = any(each.default is not each.empty for each in self._parameters.values())
-        self._has_validators = any(map(_has_validators, kinds))
+        self._has_validators = any(map(validators_of, kinds))
+        self._kinds = kinds
         self.may_change = has_defaults or self._has_validators or any(map(types.is_record, kinds))
 
     # -- before the function starts --------------------------------------------------------------
@@ -135,29 +152,42 @@ class ArgumentFixer:
         whole = saved.whole if past.saved and past.is_resumed else self._whole_parameter(payload)
         values = self._with_defaults(self._signature.bind(payload)) if is_valid else {}
         arguments = self._sent(payload, whole, values)
-        is_complete = saved.is_complete and past.is_resumed
-        kept = _without_sent_values(saved, _by_name(payload, whole), arguments, is_complete)
-        defaults = self._defaults(values)
-        if not past.is_resumed:
-            kept = _lasting(kept, defaults, is_durable=past.is_durable)
+        fields = self._fields(values)
+        kept = _without_sent_values(saved, _by_name(payload, whole), arguments)
+        if past.has_new_payload:
+            kept = self._lasting(kept, fields, payload, is_durable=past.is_durable)
+        bound = None
+        if kept and self._is_outdated(saved, past) and self._can_rebind(payload, whole, values):
+            lasting = self._lasting(kept, fields, payload, is_durable=past.is_durable)
+            bound = self._rebound(replace(saved, changes=lasting, whole=whole), payload, values)
+            kept = kept if bound is None else lasting
+        is_new = bound is not None or past.saved is None or past.has_new_payload
         kept = [each for each in kept if apply_change(arguments, each)]
-        self._warn_of_changed_constants(kept, defaults, values)
-        if is_valid and not is_complete:
-            if self._has_validators and any(each.path[1:] for each in kept):
-                values = self._bound_with(kept, payload, whole, values)
-            bound = _overwritten(self._as_json(values), kept, saved.type_names)
-        else:
+        self._warn_of_changed_constants(kept, fields, values)
+        if not is_valid or (saved.is_complete and not is_new):
             values = self._bind_fixed(Fixed(payload, arguments, None, saved.type_names))
-            defaults = self._defaults(values)
+            fields = self._fields(values)
             bound = self._as_json(values)
+        elif bound is None:
+            bound = _overwritten(self._as_json(values), kept, saved.type_names)
         fixed = self._with_changes(Fixed(payload, arguments), bound, kept, whole)
+        if fixed.unsaved is not None and _generated(fixed.unsaved.changes, fields):
+            if not is_new:
+                fixed.unsaved.verified_with = saved.verified_with
+            elif is_valid and self._can_rebind(payload, whole, values):
+                fixed.unsaved.verified_with = self._code.digest
+            fixed.urgent = fixed.unsaved
+            if not past.is_durable:
+                fixed.urgent = self._without_constants(fixed.unsaved, kept, fields)
         if fixed.unsaved is None and saved.changes:  # A replay must not find the old record.
             fixed.unsaved = SavedArguments(whole=whole)
-        if fixed.unsaved == past.saved:
-            fixed.unsaved = None
-        if fixed.unsaved is not None:
-            fixed.urgent = _urgent(fixed.unsaved, past, defaults)
+        fixed.unsaved = self._to_save(fixed.unsaved, payload, bound, past)
+        fixed.urgent = self._to_save(fixed.urgent, payload, bound, past)
         return fixed
+
+    @cached_property
+    def _code(self) -> ValidatorCode:
+        return ValidatorCode(self._kinds)
 
     def _sent(self, payload: bytes, whole: str, values: dict[str, Any]) -> dict[str, Any]:
         """Returns the JSON of the payload's arguments, with the keys that saved arguments use."""
@@ -168,36 +198,106 @@ class ArgumentFixer:
                 arguments[name] = with_saved_keys(kind, arguments[name], value)
         return arguments
 
-    def _defaults(self, values: dict[str, Any]) -> Defaults:
-        defaults: Defaults = {}
+    def _fields(self, values: dict[str, Any]) -> Fields:
+        fields: Fields = {}
         for name, parameter in self._parameters.items():
-            defaults[name,] = types.default_of(parameter.default)
+            fields[name,] = BoundField(name, types.default_of(parameter.default), values.get(name))
             with suppress(RecursionError):  # A field that has no JSON may lead into a cycle.
-                defaults.update(defaults_in(values.get(name), (name,)))
-        return defaults
+                fields.update(fields_in(values.get(name), (name,)))
+        return fields
 
-    def _bound_with(
-        self, kept: list[Change], payload: bytes, whole: str, values: dict[str, Any]
-    ) -> dict[str, Any]:
-        """Binds the payload as if it had sent the saved defaults, because a validator may derive
-        other fields from them."""
-        sent = _by_name(payload, whole, _decode_exactly)
-        saved = {each.path: each.value for each in kept}
+    def _lasting(
+        self, changes: list[Change], fields: Fields, payload: bytes, *, is_durable: bool = False
+    ) -> list[Change]:
+        """Returns the changes that outlast a new payload or new validators: what factories have
+        made and, for a durable function, the defaults of parameters."""
+        paths = {each.path for each in _generated(changes, fields)}
+        if unclear := {path for path in paths if fields[path].may_have_another_key}:
+            # A value from the payload is the same in a second binding.
+            again = self._fields(self._signature.bind(payload))
+            for path in unclear & again.keys():
+                if as_json(again[path].value) == as_json(fields[path].value):
+                    paths.remove(path)
+        if is_durable:
+            paths |= {(name,) for name in self._parameters if fields[name,].default.exists}
+        return [each for each in changes if each.is_default and each.path in paths]
+
+    def _is_outdated(self, saved: SavedArguments, past: Past) -> bool:
+        """Whether validators should compute their fields again."""
+        if past.is_resumed:
+            return False
+        return past.has_new_payload or saved.verified_with not in ("", self._code.digest)
+
+    def _rebound(
+        self, saved: SavedArguments, payload: bytes, values: dict[str, Any]
+    ) -> _Bound | None:
+        """Binds the payload as if it had sent the saved defaults, so that validators derive other
+        fields from them. Returns None if a validator refuses or changes such a default."""
+        sent = _by_name(payload, saved.whole, _decode_exactly)
+        nested = {each.path: each.value for each in saved.changes if each.path[1:]}
         for name in sent.keys() & self._parameters.keys():
-            fill_in(self._kind(name), sent[name], values[name], saved, (name,))
+            fill_in(self._kind(name), sent[name], values[name], nested, (name,))
         text = with_argument_mark(msgspec.json.encode(sent), NAMED_ARGUMENTS)
-        with suppress(Exception):  # A validator may refuse a default that it has never seen.
-            return self._signature.bind(text)
-        return values
+        try:
+            bound = self._as_json(self._signature.bind(text))
+        except Exception:  # A user's validator may raise anything.
+            return None
+        if any(part_at(bound.json, path) != value for path, value in nested.items()):
+            return None
+        return _overwritten(bound, saved.changes, saved.type_names)
+
+    def _can_rebind(self, payload: bytes, whole: str, values: dict[str, Any]) -> bool:
+        """Whether rebinding reproduces the `values` that the payload alone has given."""
+        if not self._has_validators:
+            return True
+        bound = self._as_json(values)
+        changes = [*changes_of(self._sent(payload, whole, values), bound.json)]
+        lasting = self._lasting(changes, self._fields(values), payload)
+        again = self._rebound(SavedArguments(lasting, whole), payload, values)
+        return again is not None and again.json == bound.json
+
+    def _without_constants(
+        self, record: SavedArguments, kept: list[Change], fields: Fields
+    ) -> SavedArguments:
+        """Leaves out the defaults that a job without steps takes from the current code."""
+        paths = fields.keys() - {each.path for each in kept}
+        changes = [
+            each
+            for each in record.changes
+            if not (each.path in paths and self._is_constant(each, fields[each.path]))
+        ]
+        if changes == record.changes:
+            return record
+        return replace(record, changes=changes, type_names=_inside(changes, record.type_names))
+
+    def _is_constant(self, change: Change, field: BoundField) -> bool:
+        """A validator may have computed a value that equals the default by chance."""
+        if field.record is not None and (field.is_set or field.name in self._code.assigned):
+            return False
+        constant = field.default.value if self._has_validators else field.default.constant
+        return change.is_default and _are_alike(as_json(constant), change.value)
+
+    def _to_save(
+        self, record: SavedArguments | None, payload: bytes, bound: _Bound, past: Past
+    ) -> SavedArguments | None:
+        """Returns the record in its stored form, or None if the job has saved it already."""
+        if record is None:
+            return None
+        record = _with_copies(
+            record, payload, bound, partial(self._sent, payload, record.whole, {})
+        )
+        return None if record == past.saved and not past.has_new_payload else record
 
     def _warn_of_changed_constants(
-        self, kept: list[Change], defaults: Defaults, values: dict[str, Any]
+        self, kept: list[Change], fields: Fields, values: dict[str, Any]
     ) -> None:
         """The message has neither the values nor the keys of dicts, which may be confidential."""
         json_of = cache(lambda name: as_json(values.get(name)))
         for path, value, is_default in kept:
-            constant = as_json(defaults.get(path, types.Default()).constant)
-            if not is_default or constant is msgspec.UNSET or _are_alike(constant, value):
+            if not is_default or path not in fields:
+                continue
+            constant = as_json(fields[path].default.constant)
+            if constant is msgspec.UNSET or _are_alike(constant, value):
                 continue
             name = f"`{path[0]}`"
             if path[1:]:
@@ -279,9 +379,9 @@ class ArgumentFixer:
             except PayloadInvalid:  # A time in the future has passed meanwhile.
                 return None
         whole = self._whole_parameter(payload)
-        return self._with_changes(
-            Fixed(payload, self._sent(payload, whole, values)), bound_json, [], whole
-        ).unsaved
+        fixed = Fixed(payload, self._sent(payload, whole, values))
+        record = self._with_changes(fixed, bound_json, [], whole).unsaved
+        return self._to_save(record, payload, bound_json, Past())
 
     def _bind_fixed(self, fixed: Fixed) -> dict[str, Any]:
         sent = with_types(fixed.arguments, fixed.type_names)
@@ -353,42 +453,62 @@ def _by_name(
 
 
 def _without_sent_values(
-    saved: SavedArguments, as_sent: dict[str, Any], arguments: dict[str, Any], is_complete: bool
+    saved: SavedArguments, as_sent: dict[str, Any], arguments: dict[str, Any]
 ) -> list[Change]:
     """Release 0.5.0 has saved a field as a default if the payload spelled it differently. Reduces
-    such a change to what binding has added and, if the record `is_complete`, changed."""
+    such a change to what binding has added and changed. Drops a default that the payload sets."""
+    copies = {*saved.copies}
     changes: list[Change] = []
     for each in saved.changes:
-        if each.is_default and part_at(as_sent, each.path) is msgspec.UNSET:
-            parts = changes_of(part_at(arguments, each.path), each.value, each.path)
-            changes += [part for part in parts if part.is_default or is_complete]
-        else:
+        if not each.is_default:
             changes.append(each)
+        elif each.path not in copies and part_at(as_sent, each.path) is msgspec.UNSET:
+            changes += changes_of(part_at(arguments, each.path), each.value, each.path)
     return changes
 
 
-def _lasting(changes: list[Change], defaults: Defaults, *, is_durable: bool) -> list[Change]:
-    """Returns the changes that outlast a new payload: what factories have made and, for a durable
-    function, the defaults of parameters."""
-    paths = {path for path, default in defaults.items() if default.is_generated}
-    if is_durable:
-        paths |= {path for path, default in defaults.items() if default.exists and not path[1:]}
+def _with_copies(
+    record: SavedArguments,
+    payload: bytes,
+    bound: _Bound,
+    get_arguments: Callable[[], dict[str, Any]],
+) -> SavedArguments:
+    """A worker of 0.5.0 finds no place for a change inside a field that the payload spells
+    differently. Adds such a field as a whole, as that release saves it."""
+    parents = [each.path[:end] for each in record.changes for end in range(2, len(each.path))]
+    as_sent = _by_name(payload, record.whole) if parents else {}
+    missing = dict.fromkeys(path for path in parents if part_at(as_sent, path) is msgspec.UNSET)
+    if not missing:
+        return record
+    arguments = get_arguments()
+    paths = [
+        path
+        for path in missing
+        if path[:-1] not in missing and part_at(arguments, path) is not msgspec.UNSET
+    ]
+    for each in deepcopy(record.changes):
+        apply_change(arguments, each)
+    shown = _common_part(bound.json, arguments)
+    paths = [path for path in paths if part_at(shown, path) is not msgspec.UNSET]
+    copies = [Change(path, part_at(shown, path), is_default=True) for path in paths]
+    copies = _without_secrets(copies, payload)
+    larger = replace(record, changes=record.changes + copies, copies=[each.path for each in copies])
+    return larger if _fits(larger) else record
+
+
+def _common_part(bound: Any, other: Any) -> Any:
+    """Returns the JSON `bound`, which hides secrets, without the keys that `other` lacks."""
+    if isinstance(bound, dict) and isinstance(other, dict):
+        return {key: _common_part(part, other[key]) for key, part in bound.items() if key in other}
+    if isinstance(bound, list) and isinstance(other, list) and len(bound) == len(other):
+        return [*map(_common_part, bound, other)]
+    return bound
+
+
+def _generated(changes: list[Change], fields: Fields) -> list[Change]:
+    """Returns the values that factories have made."""
+    paths = {path for path, field in fields.items() if field.default.is_generated}
     return [each for each in changes if each.is_default and each.path in paths]
-
-
-def _urgent(unsaved: SavedArguments, past: Past, defaults: Defaults) -> SavedArguments | None:
-    """Returns the record without which another attempt of this code would get other arguments."""
-    generated = _lasting(unsaved.changes, defaults, is_durable=False)
-    if not generated:
-        return None
-    if past.is_durable:
-        return unsaved
-    if past.saved is not None and generated == past.saved.changes:
-        return None
-    if generated == unsaved.changes:
-        return unsaved  # A first step then has nothing to add.
-    type_names = _inside(generated, unsaved.type_names)
-    return SavedArguments(generated, unsaved.whole, type_names=type_names)
 
 
 def _overwritten(bound: _Bound, kept: list[Change], type_names: list[TypeName]) -> _Bound:
@@ -424,18 +544,26 @@ def _savable(
     """What a validator makes of a secret may be secret too. And in a large payload, most changes
     only write a value in another form."""
     secrets = payload.secrets if isinstance(payload, PayloadWithSecrets) else ()
-    texts = [msgspec.json.encode(each)[1:-1] for each in secrets]
-    defaults = [
-        each
-        for each in changes
-        if each.is_default and not any(text in msgspec.json.encode(each.value) for text in texts)
-    ]
+    defaults = _without_secrets([each for each in changes if each.is_default], payload)
     options = (
         [] if secrets else [SavedArguments(changes, whole, is_complete=True, type_names=type_names)]
     )
     options.append(SavedArguments(defaults, whole, type_names=_inside(defaults, type_names)))
-    fitting = (each for each in options if len(msgspec.json.encode(each)) < STEP_BYTES_MAX // 2)
-    return next(fitting, None)
+    return next(filter(_fits, options), None)
+
+
+def _without_secrets(changes: list[Change], payload: bytes) -> list[Change]:
+    secrets = payload.secrets if isinstance(payload, PayloadWithSecrets) else ()
+    texts = [msgspec.json.encode(each)[1:-1] for each in secrets]
+    return [
+        each
+        for each in changes
+        if not any(text in msgspec.json.encode(each.value) for text in texts)
+    ]
+
+
+def _fits(record: SavedArguments) -> bool:
+    return len(msgspec.json.encode(record)) < STEP_BYTES_MAX // 2
 
 
 # -- annotations -----------------------------------------------------------------------------------
@@ -449,16 +577,6 @@ def _nested_types(kinds: list[Any]) -> Iterator[Any]:
             yield part
             if is_pydantic_model(part):
                 kinds += [field.kind_with_rules for field in types.fields_of(part).values()]
-
-
-def _has_validators(kind: Any) -> bool:
-    """Whether decoding runs code of the user, which may change the value."""
-    decorators = getattr(kind, "__pydantic_decorators__", None)
-    if decorators is not None and (decorators.field_validators or decorators.model_validators):
-        return True
-    hooks = ("__post_init__", "__attrs_post_init__", "__pydantic_post_init__")
-    is_validator = type(kind).__module__ == "pydantic.functional_validators"
-    return is_validator or any(getattr(kind, each, None) for each in hooks)
 
 
 def _json_keys(kind: Any) -> set[str] | None:

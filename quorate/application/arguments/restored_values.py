@@ -213,31 +213,45 @@ def _parts(kind: Any, value: Any) -> Iterator[tuple[str | int, Any, Any]]:
             yield field.saved_key, field.kind, getattr(value, field.name, None)
 
 
-def defaults_in(value: Any, path: Path) -> Iterator[tuple[Path, types.Default]]:
-    """Yields the declared default of each field of each record in a value that has a JSON form."""
+class BoundField(NamedTuple):
+    """A field of a decoded record, or a parameter, which has no `record`."""
+
+    name: str
+    default: types.Default
+    value: Any
+    record: Any = None
+
+    @property
+    def is_set(self) -> bool:
+        """Whether pydantic has got the field's value from the payload or from a validator."""
+        return is_pydantic_model(type(self.record)) and self.name in self.record.model_fields_set
+
+    @property
+    def may_have_another_key(self) -> bool:
+        """A validator that sees the whole input may take the field from any key."""
+        if not self.is_set:
+            return False
+        validators = self.record.__pydantic_decorators__.model_validators.values()
+        return any(each.info.mode != "after" for each in validators)
+
+
+def fields_in(value: Any, path: Path) -> Iterator[tuple[Path, BoundField]]:
+    """Yields each field of each record in a value that has a JSON form."""
     cls: Any = type(value)
     if types.is_root_model(cls):
-        yield from defaults_in(value.root, path)
+        yield from fields_in(value.root, path)
     elif types.is_record(cls):
         for field in types.fields_of(cls).values():
-            if not _is_supplied_by_validator(value, field):
-                yield (*path, field.saved_key), field.default
-            yield from defaults_in(getattr(value, field.name, None), (*path, field.saved_key))
+            part = getattr(value, field.name, None)
+            yield (*path, field.saved_key), BoundField(field.name, field.default, part, value)
+            yield from fields_in(part, (*path, field.saved_key))
     elif isinstance(value, dict):
         for key, part in value.items():
             json_key = key if type(key) is str else str(as_json(key))
-            yield from defaults_in(part, (*path, json_key))
+            yield from fields_in(part, (*path, json_key))
     elif isinstance(value, list | tuple | set | frozenset):
         for index, part in enumerate(value):
-            yield from defaults_in(part, (*path, index))
-
-
-def _is_supplied_by_validator(value: Any, field: types.Field) -> bool:
-    """A validator that sees the whole input may take the field from another key."""
-    if not (is_pydantic_model(type(value)) and field.name in value.model_fields_set):
-        return False
-    validators = value.__pydantic_decorators__.model_validators.values()
-    return any(each.info.mode != "after" for each in validators)
+            yield from fields_in(part, (*path, index))
 
 
 def _has_name(kind: Any, name: str | None) -> bool:

@@ -18,6 +18,7 @@ from pydantic import (
     ConfigDict,
     Field,
     RootModel,
+    SecretStr,
     field_validator,
     model_validator,
 )
@@ -25,11 +26,12 @@ from pydantic.alias_generators import to_camel
 from shop_releases import Shop, open_shop
 
 from quorate import Context, RetryLater, Scheduler, SyncContext, TaskDefinitionError
-from quorate.application.arguments.fixed_arguments import Past, SavedArguments, encode_fixed
-from quorate.application.arguments.restored_values import Change
+from quorate.application.arguments.fixed_arguments import Fixed, Past, SavedArguments, encode_fixed
+from quorate.application.arguments.restored_values import Change, apply_change
 from quorate.cli import main
 from quorate.clients import strict_mode
 from quorate.testing import survives_interruptions
+from tests.compare.programs.arguments.validated_defaults import PAYLOADS, Document, Voucher
 
 pytestmark = pytest.mark.slow
 
@@ -110,7 +112,8 @@ async def test_a_corrected_field_wins_in_any_spelling(
     seen: list[Any] = []
     order = failing(kind, seen, RetryLater(60) if is_patched else None)
     await begin(shop, order, json.loads(payload.replace("DAY", "2001-03-01")))
-    assert "2001-03-01" not in await journal(shop)
+    # A job saves what a validator has supplied, and for 0.5.0 a field that has defaults inside.
+    assert ("2001-03-01" in await journal(shop)) == (kind in (Migrated, Payroll))
     corrected = json.loads(payload.replace("DAY", "2001-04-15"))
     if is_patched:
         await shop.jobs.change(shop.job.id, payload=corrected)
@@ -177,7 +180,8 @@ async def test_a_job_without_steps_gets_the_corrected_validator(shop: Shop, libr
     first, second = seen
     assert (first.cents, second.cents) == (9, 900)
     assert (first.reference, first.label) == (second.reference, second.label)
-    assert "cents" not in await journal(shop)
+    await shop.retry()
+    assert seen[2] == second
 
 
 @pytest.mark.parametrize("has_parameter", [False, True])
@@ -201,6 +205,109 @@ async def test_a_job_with_steps_keeps_what_its_validator_computed(
     assert "save_defaults" not in caplog.text
 
 
+@pytest.mark.parametrize("kind", PAYLOADS)
+async def test_retries_get_the_arguments_of_the_first_attempt(shop: Shop, kind: Any) -> None:
+    seen: list[Any] = []
+    await begin(shop, failing(kind, seen), PAYLOADS[kind])
+    saved = await journal(shop)
+    await shop.retry()
+    await shop.retry()
+    assert [*map(repr, seen)] == [repr(seen[0])] * 3
+    assert await journal(shop) == saved
+
+
+async def test_a_retry_keeps_what_a_validator_has_read_from_the_clock(shop: Shop) -> None:
+    clock = asyncio.get_running_loop().time
+    start = clock()
+
+    @dataclass
+    class Booking:
+        reference: UUID = field(default_factory=uuid4)
+        minute: int = 0  # The first attempt computes the same value.
+
+        def __post_init__(self) -> None:
+            self.minute = int(clock() - start) // 60
+
+    seen: list[Booking] = []
+    await begin(shop, failing(Booking, seen), {})
+    await asyncio.sleep(60)
+    await shop.deploy(failing(Booking, seen))
+    await shop.retry()
+    assert seen[0] == seen[1]
+
+
+@pytest.mark.parametrize("kind", [Document, Voucher])
+async def test_a_new_payload_keeps_an_id_and_its_derived_fields(shop: Shop, kind: Any) -> None:
+    class Form(kind):
+        amount: int
+
+    seen: list[Form] = []
+    await begin(shop, failing(Form, seen), {"amount": 1})
+    await shop.retry(payload={"amount": 2})
+    await shop.retry()
+    assert [*map(dict, seen[1:])] == [dict(seen[0]) | {"amount": 2}] * 2
+
+
+async def test_a_new_validator_that_changes_a_saved_id_has_no_effect(shop: Shop) -> None:
+    class Prefixed(Document):
+        @field_validator("id")
+        @classmethod
+        def prefixed(cls, text: str) -> str:
+            return f"doc-{text}"
+
+    seen: list[Document] = []
+    await begin(shop, failing(Document, seen), {})
+    await shop.deploy(failing(Prefixed, seen))
+    await shop.retry()
+    assert dict(seen[0]) == dict(seen[1])
+
+
+async def test_a_changed_constant_reaches_the_fields_derived_from_it(shop: Shop) -> None:
+    def upload_class(secret: str) -> Any:
+        class Upload(Document):
+            token: str = secret
+
+            def model_post_init(self, context: Any) -> None:
+                self.path = f"{self.token[:3]}/{self.id}"
+
+        return Upload
+
+    seen: list[Any] = []
+    await begin(shop, failing(upload_class("old-token"), seen), {})
+    await shop.deploy(failing(upload_class("new-token"), seen))
+    await shop.retry()
+    assert (seen[1].token, seen[1].path) == ("new-token", f"new/{seen[0].id}")
+    assert "-token" not in await journal(shop)
+
+
+@pytest.mark.parametrize("kind", PAYLOADS)
+def test_a_record_is_complete_for_a_worker_of_0_5_0(kind: Any) -> None:
+    """Such a worker applies the changes to the payload as it was sent."""
+    task = Scheduler(name="shop").task()(failing(kind, []))
+    bind = task.signature().bind
+    payload = json.dumps(PAYLOADS[kind]).encode()
+    fixed = task._fixer.fix(payload, Past(), is_valid=True)
+    arguments = {"payment": json.loads(payload)}
+    for change in fixed.urgent.changes:
+        apply_change(arguments, change)
+    assert repr(bind(encode_fixed(Fixed(payload, arguments)))) == repr(bind(encode_fixed(fixed)))
+
+
+async def test_an_aliased_field_is_saved_without_secrets_and_constants(shop: Shop) -> None:
+    class Account(Transfer):
+        password: SecretStr
+        token: str = "hidden token"
+
+    class Login(Camel):
+        bank_account: Account
+
+    seen: list[Login] = []
+    await begin(shop, failing(Login, seen), {"bank_account": {"password": "hidden password"}})
+    await shop.retry()
+    assert seen[0] == seen[1]
+    assert "hidden" not in await journal(shop)
+
+
 class Line(Camel):
     unit_price: int
     line_id: UUID = Field(default_factory=uuid4)
@@ -217,7 +324,7 @@ class Basket(Camel):
 
 @pytest.mark.parametrize(
     ("is_durable", "has_new_payload", "price"),
-    [(True, False, 900), (True, True, 18), (False, False, 18)],
+    [(True, False, 900), (True, True, 18), (False, False, 900), (False, True, 18)],
 )
 def test_a_record_of_0_5_0_that_took_a_sent_field_for_a_default(
     is_durable: bool, has_new_payload: bool, price: int
@@ -232,6 +339,14 @@ def test_a_record_of_0_5_0_that_took_a_sent_field_for_a_default(
         line = bind(encode_fixed(fixed))["payment"].first_line
         assert (line.unit_price, line.line_id) == (price, line_id)
         past = Past(fixed.urgent, is_durable)
+
+
+def test_a_new_payload_derives_fields_from_an_id_that_0_5_0_has_saved() -> None:
+    saved = SavedArguments([Change(("payment", "id"), "first", True)], "payment", is_complete=True)
+    task = Scheduler(name="shop").task()(failing(Document, []))
+    bind = task.signature().bind
+    fixed = task._fixer.fix(b'{"position": 2}', Past(saved, has_new_payload=True), is_valid=True)
+    assert bind(encode_fixed(fixed))["payment"].path == "first.pdf"
 
 
 def with_token(form: str, secret: str) -> Any:
