@@ -4,7 +4,6 @@
 * contracts.py describes the parameters to the cluster. argument_fit.py decides whether a payload
   that was written for one contract fits other code.
 * fixed_arguments.py gives every attempt the same defaults. saved_arguments.py stores them.
-  validator_code.py tells whether a deploy has changed the validators.
 
 Invariants:
 

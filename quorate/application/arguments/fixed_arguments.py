@@ -3,12 +3,12 @@
 Binding adds defaults to a payload, and validators may change its values. A job saves those
 *changes* beside its steps, but never the payload, which may be large or hold secrets. A durable
 function saves them before its first step. If a factory has made a value, the worker saves them
-before the function starts, without the constant defaults that no validator assigns.
+before the function starts, without the constant defaults.
 
-A retry validates the payload, and then restores the changes. Only after the validators or the
-payload have changed does it *rebind*: it validates the payload with the saved values of factories
-filled in. That passes a validator its own output, so the worker first checks that rebinding
-reproduces a fresh binding.
+A resumed function validates the payload, and then restores the changes. Any other retry *rebinds*:
+it validates the payload with the saved values of factories filled in, so that the current
+validators compute the other fields. That passes a validator its own output, so the retry restores
+the changes instead unless rebinding reproduces both the first binding and a fresh one.
 
 The worker passes a job's executor a `Fixed` in place of the payload, if they differ.
 """
@@ -19,7 +19,7 @@ import inspect
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from copy import deepcopy
-from functools import cache, cached_property, partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
@@ -58,13 +58,13 @@ from .restored_values import (
     with_types,
 )
 from .sent_fields import fill_in, part_at, with_saved_keys
-from .validator_code import ValidatorCode, validators_of
 
 if TYPE_CHECKING:
     from ..tasks import Task
     from .function_signatures import Signature
 
 FIXED = b"\0"  # The first byte of an encoded `Fixed`. No JSON begins with it.
+POST_INIT_HOOKS = ("__post_init__", "__attrs_post_init__", "model_post_init")
 
 # It keeps the digits of numbers, which may be meant for a Decimal.
 _decode_exactly = msgspec.json.Decoder(float_hook=Raw).decode
@@ -76,16 +76,15 @@ class SavedArguments(Struct, omit_defaults=True):
     """What a job saves. `whole` is the parameter that has got the whole payload, if any. Unless
     it `is_complete`, `changes` has only defaults, and each attempt decodes the rest anew.
 
-    Release 0.5.0 ignores the last two fields. `verified_with` is the digest of the validators with
-    which rebinding has reproduced the arguments, if it has. `copies` has the paths of the changes
-    that only 0.5.0 needs; see `_with_copies`.
+    Release 0.5.0 ignores the last two fields. `may_rebind` says that rebinding has reproduced the
+    arguments. `copies` has the paths of the changes that only 0.5.0 needs; see `_with_copies`.
     """
 
     changes: list[Change] = []
     whole: str = ""
     is_complete: bool = False
     type_names: list[TypeName] = []
-    verified_with: str = ""
+    may_rebind: bool = False
     copies: list[Path] = []
 
 
@@ -140,8 +139,7 @@ class ArgumentFixer:
         defaults += [types.default_of(each.default) for each in declared.values()]
         self.has_factories = any(each.is_generated for each in defaults)
         has_defaults = any(each.default is not each.empty for each in self._parameters.values())
-        self._has_validators = any(map(validators_of, kinds))
-        self._kinds = kinds
+        self._has_validators = any(map(_runs_validators, kinds))
         self.may_change = has_defaults or self._has_validators or any(map(types.is_record, kinds))
 
     # -- before the function starts --------------------------------------------------------------
@@ -157,10 +155,12 @@ class ArgumentFixer:
         if past.has_new_payload:
             kept = self._lasting(kept, fields, payload, is_durable=past.is_durable)
         bound = None
-        if kept and self._is_outdated(saved, past) and self._can_rebind(payload, whole, values):
+        may_rebind = not past.is_resumed and (past.has_new_payload or saved.may_rebind)
+        if kept and may_rebind and self._can_rebind(payload, whole, values):
             lasting = self._lasting(kept, fields, payload, is_durable=past.is_durable)
             bound = self._rebound(replace(saved, changes=lasting, whole=whole), payload, values)
             kept = kept if bound is None else lasting
+        is_recomputed = bound is not None and not past.has_new_payload
         is_new = bound is not None or past.saved is None or past.has_new_payload
         kept = [each for each in kept if apply_change(arguments, each)]
         self._warn_of_changed_constants(kept, fields, values)
@@ -173,21 +173,19 @@ class ArgumentFixer:
         fixed = self._with_changes(Fixed(payload, arguments), bound, kept, whole)
         if fixed.unsaved is not None and _generated(fixed.unsaved.changes, fields):
             if not is_new:
-                fixed.unsaved.verified_with = saved.verified_with
+                fixed.unsaved.may_rebind = saved.may_rebind
             elif is_valid and self._can_rebind(payload, whole, values):
-                fixed.unsaved.verified_with = self._code.digest
+                fixed.unsaved.may_rebind = True
             fixed.urgent = fixed.unsaved
             if not past.is_durable:
                 fixed.urgent = self._without_constants(fixed.unsaved, kept, fields)
+            if is_recomputed and len(_generated(fixed.unsaved.changes, fields)) == len(kept):
+                fixed.urgent = None  # No factory has made a further value.
         if fixed.unsaved is None and saved.changes:  # A replay must not find the old record.
             fixed.unsaved = SavedArguments(whole=whole)
         fixed.unsaved = self._to_save(fixed.unsaved, payload, bound, past)
         fixed.urgent = self._to_save(fixed.urgent, payload, bound, past)
         return fixed
-
-    @cached_property
-    def _code(self) -> ValidatorCode:
-        return ValidatorCode(self._kinds)
 
     def _sent(self, payload: bytes, whole: str, values: dict[str, Any]) -> dict[str, Any]:
         """Returns the JSON of the payload's arguments, with the keys that saved arguments use."""
@@ -221,12 +219,6 @@ class ArgumentFixer:
         if is_durable:
             paths |= {(name,) for name in self._parameters if fields[name,].default.exists}
         return [each for each in changes if each.is_default and each.path in paths]
-
-    def _is_outdated(self, saved: SavedArguments, past: Past) -> bool:
-        """Whether validators should compute their fields again."""
-        if past.is_resumed:
-            return False
-        return past.has_new_payload or saved.verified_with not in ("", self._code.digest)
 
     def _rebound(
         self, saved: SavedArguments, payload: bytes, values: dict[str, Any]
@@ -272,7 +264,7 @@ class ArgumentFixer:
 
     def _is_constant(self, change: Change, field: BoundField) -> bool:
         """A validator may have computed a value that equals the default by chance."""
-        if field.record is not None and (field.is_set or field.name in self._code.assigned):
+        if field.record is not None and field.is_set:
             return False
         constant = field.default.value if self._has_validators else field.default.constant
         return change.is_default and _are_alike(as_json(constant), change.value)
@@ -577,6 +569,17 @@ def _nested_types(kinds: list[Any]) -> Iterator[Any]:
             yield part
             if is_pydantic_model(part):
                 kinds += [field.kind_with_rules for field in types.fields_of(part).values()]
+
+
+def _runs_validators(kind: Any) -> bool:
+    """Whether decoding runs functions of the user, which may change the value."""
+    if type(kind).__module__ == "pydantic.functional_validators":
+        return True
+    decorators = getattr(kind, "__pydantic_decorators__", None)
+    if decorators and (decorators.field_validators or decorators.model_validators):
+        return True
+    hooks = filter(None, (getattr(kind, name, None) for name in POST_INIT_HOOKS))
+    return any(getattr(each, "__module__", "") != "pydantic.main" for each in hooks)
 
 
 def _json_keys(kind: Any) -> set[str] | None:

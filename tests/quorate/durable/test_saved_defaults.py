@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from datetime import date
 from decimal import Decimal
+from types import SimpleNamespace
 from typing import Any
 from uuid import UUID, uuid4
 
@@ -216,24 +217,23 @@ async def test_retries_get_the_arguments_of_the_first_attempt(shop: Shop, kind: 
     assert await journal(shop) == saved
 
 
-async def test_a_retry_keeps_what_a_validator_has_read_from_the_clock(shop: Shop) -> None:
-    clock = asyncio.get_running_loop().time
-    start = clock()
+async def test_a_retry_computes_fields_with_the_current_settings(shop: Shop) -> None:
+    settings = SimpleNamespace(bucket="wrong")
 
     @dataclass
-    class Booking:
+    class Upload:
         reference: UUID = field(default_factory=uuid4)
-        minute: int = 0  # The first attempt computes the same value.
+        path: str = ""
 
         def __post_init__(self) -> None:
-            self.minute = int(clock() - start) // 60
+            self.path = f"{settings.bucket}/{self.reference}"
 
-    seen: list[Booking] = []
-    await begin(shop, failing(Booking, seen), {})
-    await asyncio.sleep(60)
-    await shop.deploy(failing(Booking, seen))
+    seen: list[Upload] = []
+    await begin(shop, failing(Upload, seen), {})
+    settings.bucket = "right"
     await shop.retry()
-    assert seen[0] == seen[1]
+    assert "right/" not in await journal(shop)  # A job that often waits must not grow.
+    assert seen[1].path == f"right/{seen[0].reference}"
 
 
 @pytest.mark.parametrize("kind", [Document, Voucher])
