@@ -50,7 +50,9 @@ class Verdict:
     __slots__ = (
         "count",
         "found",
+        "idle_max_ms",
         "is_complete",
+        "is_start_foreseeable",
         "keeper",
         "overtaken",
         "party",
@@ -69,6 +71,8 @@ class Verdict:
         self.keeper: Claim | None = None
         self.place: Place | None = None
         self.is_complete = False  # Whether the keeper lacks nothing.
+        self.is_start_foreseeable = False  # Whether it lacks at most the tokens of rates.
+        self.idle_max_ms = IDLE_MAX_MS
         self.payers: dict[Payer, None] = {}
         self.taken: list[Place] = []
         self.tolerant: list[tuple[Place, Claim]] = []  # See `_lets_pass`.
@@ -167,6 +171,9 @@ class KeptPlaces:
                 continue
             is_same_tenant = claim.party.tenant == verdict.party.tenant
             if self._weigh(verdict, place, claim, may_keep=is_same_tenant):
+                is_token = check.limit.concurrency != check.running + 1
+                if check.limit.rate.count and is_token and not verdict.is_start_foreseeable:
+                    verdict.idle_max_ms = REVIEW_MS  # A kept token closes the whole rate.
                 return
 
     def _judge_slot(self, verdict: Verdict, place: Place, session: Session) -> None:
@@ -293,6 +300,7 @@ class KeptPlaces:
         verdict.keeper = claim
         verdict.place = place
         verdict.is_complete = not lacks
+        verdict.is_start_foreseeable = all(lacks.values())
         return True
 
     def _awaits_token(
@@ -362,6 +370,7 @@ class KeptPlaces:
             place.kept_ms = now_ms
             waited_ms = max(self._needs.waited_ms(claim), REVIEW_MS)
             place.expires_ms = now_ms + min(waited_ms, IDLE_MAX_MS)
+        place.expires_ms = min(place.expires_ms, now_ms + verdict.idle_max_ms)
         place.keeper = claim
         claim.has_kept = True
         for need in self._needs.all_of(claim):

@@ -211,3 +211,19 @@ async def test_the_slots_that_a_tenant_keeps_count_towards_its_share(weight) -> 
         assert starts["blue"] >= 0.95 * 300 * weight / (weight + 1)
         assert starts["green"] >= 57
         assert starts["red"] >= 10
+
+
+@pytest.mark.parametrize("concurrency", [0, 10])
+@virtual
+async def test_a_job_that_waits_for_its_key_hardly_delays_a_shared_rate(concurrency) -> None:
+    rate = SetLimit("key", "db", concurrency=concurrency, rate=rate_of(5, 1_000, 0))
+    async with streaming(API, rate) as site:
+        await site.worker(8)
+        await site.worker(1, "urgent")
+        await site.submit("busy", 2, 200, queue="urgent")
+        await site.submit("first", 1, 100, api="x")
+        await site.submit("long", 1, HOUR_S, api="x")
+        await site.submit("urgent", 1, api="x", db="x", queue="urgent", priority=1)
+        await asyncio.sleep(300)
+        await site.submit("short", 100, 0.1, db="x")
+        assert (await starts_in(site, 10))["short"] >= 40
