@@ -188,6 +188,10 @@ class KeptPlaces:
                 continue
             may_keep = can_keep and self._is_within_share(claim, verdict, session)
             if self._weigh(verdict, place, claim, may_keep=may_keep):
+                is_equal = claim.party.priority >= verdict.party.priority
+                is_open_ended = is_equal and not verdict.is_start_foreseeable
+                if is_open_ended and self._needs.has_one_slot(claim):
+                    verdict.idle_max_ms = REVIEW_MS  # The kept slot stops the whole pool.
                 return
 
     def _is_within_share(self, claim: Claim, verdict: Verdict, session: Session) -> bool:

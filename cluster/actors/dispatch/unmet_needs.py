@@ -39,6 +39,12 @@ class UnmetNeeds:
         workers = self._pools.suitable(wants, self._pools.serving(line.key, wants))
         return Pool(workers, wants is not None and bool(wants.resources))
 
+    def has_one_slot(self, claim: Claim) -> bool:
+        """Return whether the job's workers have a single slot between them."""
+        sessions = islice(self._pools.sessions(self.pool_of(claim.line).workers), 2)
+        rows = (self._raft.state.tables.workers.get(each.worker_id) for each in sessions)
+        return sum(row.spec.slots for row in rows if row is not None) == 1
+
     def all_of(self, claim: Claim) -> list[Need]:
         return [self.pool_of(claim.line), *[each.subject for each in self._checks(claim)]]
 

@@ -227,3 +227,18 @@ async def test_a_job_that_waits_for_its_key_hardly_delays_a_shared_rate(concurre
         await asyncio.sleep(300)
         await site.submit("short", 100, 0.1, db="x")
         assert (await starts_in(site, 10))["short"] >= 40
+
+
+@virtual
+async def test_the_only_slot_of_a_pool_hardly_waits_for_a_job_of_equal_priority() -> None:
+    async with streaming(API) as site:
+        await site.worker(4, "reports")
+        await site.worker(1)
+        await site.submit("busy", 1, 200)
+        await site.submit("first", 1, 70, api="x", queue="reports", priority=8)
+        await site.submit("long", 1, HOUR_S, api="x", queue="reports", priority=8)
+        await site.submit("keyed", 1, api="x")
+        await site.submit("plain", 300)
+        while not site.starts["plain"]:  # noqa: ASYNC110  (no real time passes)
+            await asyncio.sleep(1)
+        assert (await starts_in(site, 30))["plain"] >= 25
