@@ -253,6 +253,9 @@ class ArgumentFixer:
     ) -> SavedArguments:
         """Leaves out the defaults that a job without steps takes from the current code."""
         paths = fields.keys() - {each.path for each in kept}
+        if self._has_validators and not record.may_rebind:
+            # Any field may be derived from a factory's value, and a retry cannot derive it again.
+            paths = {path for path in paths if fields[path].record is None}
         changes = [
             each
             for each in record.changes

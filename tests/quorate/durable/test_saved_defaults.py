@@ -236,6 +236,24 @@ async def test_a_retry_computes_fields_with_the_current_settings(shop: Shop) -> 
     assert seen[1].path == f"right/{seen[0].reference}"
 
 
+async def test_a_computed_field_that_equals_its_default_stays_with_its_source(shop: Shop) -> None:
+    seen: list[Any] = []
+
+    @dataclass
+    class Sample:
+        number: int = field(default_factory=lambda: len(seen) + 1)
+        trace: str = ""
+        is_even: bool = False
+
+        def __post_init__(self) -> None:
+            self.trace = uuid4().hex  # Binding again cannot reproduce this.
+            self.is_even = self.number % 2 == 0
+
+    await begin(shop, failing(Sample, seen), {})
+    await shop.retry()
+    assert seen[1] == seen[0]
+
+
 @pytest.mark.parametrize("kind", [Document, Voucher])
 async def test_a_new_payload_keeps_an_id_and_its_derived_fields(shop: Shop, kind: Any) -> None:
     class Form(kind):
