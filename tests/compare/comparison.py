@@ -87,7 +87,7 @@ def _start_side(
         "QUORATE_NODES": f"http://127.0.0.1:{http_port}",
         "COMPARE_RAFT_ADDRESS": f"127.0.0.1:{raft_port}",
     }
-    command = [sys.executable, "-m", f"{__package__}.side", str(folder), *patterns]
+    command = [sys.executable, "-m", "tests.compare.side", str(folder), *patterns]
     return subprocess.Popen(command, cwd=folder, env=environment | variables)
 
 

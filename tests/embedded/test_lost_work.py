@@ -617,7 +617,7 @@ async def test_copies_run_once_and_yield_to_newer_work(
     assert await copy() == copies
     if level == 12:
         await disaster.standby.stop()
-        disaster.standby = await site.run(replace(nodes[1].settings, feature_level_max=15))
+        disaster.standby = await site.run(replace(nodes[1].settings, feature_level_max=0))
         assert (await site.command("upgrade"))[0] == 0
     assert new_ids((await disaster.recover("--with-finished"))[1]).items() >= copies.items()
     assert len(disaster.standby.raft.state.tables.jobs) == 1  # the workflow's step

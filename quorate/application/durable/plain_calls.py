@@ -17,6 +17,7 @@ from ...clients.payloads import is_decodable
 from ...clients.values.codec import StrictOnly, Unusable
 from ...clients.values.markers import needs_markers
 from ...errors import NonRetryable
+from ...utils.coroutine_marks import MaybeAsync
 from ...utils.lazy_annotations import return_type_of
 from . import step_names as names
 from .calls_from_sync_functions import ThreadWait, WrongCall, blocks_in_threads, in_thread
