@@ -105,7 +105,8 @@ class TimeCorrector(Actor):
         return setback if is_dry_run else setback._replace(is_done=await self._set_back(to_ms))
 
     async def _survey(self, setback: SetbackImpact) -> SetbackImpact:
-        state, slicer = self._raft.state, TimeSlicer(self._clock, is_urgent=True)
+        state = self._raft.state
+        slicer = TimeSlicer(self._clock, is_urgent=True)
         shift, jobs = ClockCorrection(setback.from_ms, setback.to_ms), state.tables.jobs
         waiting_again = moved = 0
         for entry in list(jobs.entries()):

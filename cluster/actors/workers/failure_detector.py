@@ -114,7 +114,8 @@ class FailureDetector(Actor):
 
     async def _find_overdue(self) -> None:
         """Find attempts whose timer fired, but which the previous leader did not get to fail."""
-        tables, slicer = self._raft.state.tables, TimeSlicer(self._clock, is_urgent=True)
+        tables = self._raft.state.tables
+        slicer = TimeSlicer(self._clock, is_urgent=True)
         for worker_id in list(tables.workers):
             worker = tables.workers.get(worker_id)
             for job_id in list(worker.running) if worker is not None else ():

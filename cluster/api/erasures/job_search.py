@@ -133,6 +133,8 @@ async def in_undo_data(
         notes = {job_id: needs.notes for job_id, needs in image.needs.items()}
         found = {each for each in image.letters.jobs.ids if each in job_ids}
         found |= {each for each, text in notes.items() if wanted and wanted.fits(text)}
-        for letter in image.jobs() if found else ():
+        if not found:
+            continue
+        for letter in image.jobs():
             if letter.job.id in found and PRINCIPAL.get().sees(letter.job.spec_row.spec.queue):
                 yield replace(views.dead_view(letter), notes=notes.get(letter.job.id, b""))

@@ -168,9 +168,11 @@ async def _matches(services: Services, wanted: EraseFilter, kind: str) -> Select
 
 async def _not_found(services: Services, ids: dict[str, int | None], kind: str) -> list[NotErased]:
     """Reports the ids that no earlier erasure explains, so that a repeated request succeeds."""
+    if not ids:
+        return []
     unknown = set(ids.values())
     slicer = TimeSlicer(services.clock)
-    for row in [*_visible_erasures(services, 0)] if ids else ():
+    for row in [*_visible_erasures(services, 0)]:
         unknown.difference_update(row.job_ids if kind == "job" else row.workflow_ids)
         await slicer.step()
     other = "workflow" if kind == "job" else "job"
@@ -225,9 +227,11 @@ async def _celery_results(services: Services, part: Sequence[Work]) -> list[str]
     """Returns the names of these jobs' records in Celery's result backend."""
     owner_of = services.data_keys.owner_of
     tasks = {(owner_of(each.queue), each.celery_task_id) for each in part if each.celery_task_id}
+    if not tasks:
+        return []
     slicer = TimeSlicer(services.clock)
     names = []
-    for name in [*records_of(services.raft.state).by_name] if tasks else ():
+    for name in [*records_of(services.raft.state).by_name]:
         if (name.partition(".")[0] or NO_TENANT, name.partition(CELERY_RESULT)[2]) in tasks:
             names.append(name)
         await slicer.step()

@@ -113,7 +113,9 @@ class Selection:
 
     async def never_erased(self, workflow_ids: Iterable[int]) -> set[int]:
         remaining = set(workflow_ids)
-        for row in [*erasures(self._services.raft.state).after(0)] if remaining else ():
+        if not remaining:
+            return remaining
+        for row in [*erasures(self._services.raft.state).after(0)]:
             remaining.difference_update(row.workflow_ids)
             await self._slicer.step()
         return remaining

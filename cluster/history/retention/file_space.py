@@ -140,7 +140,8 @@ class FileSpace:
     def _punch_free_pages(self, page_bytes: int, free_pages: int, wanted_bytes: int) -> None:
         """The caller has checkpointed and holds the writer's lock. So the free list in the file is
         current and durable, and no reader sees an older state."""
-        descriptor, goal = self.writer.descriptor(), allocated_bytes(self._path) - wanted_bytes
+        descriptor = self.writer.descriptor()
+        goal = allocated_bytes(self._path) - wanted_bytes
         for leaves in _free_leaves(descriptor, page_bytes, free_pages):
             for _, group in groupby(enumerate(sorted(leaves)), lambda each: each[1] - each[0]):
                 run = [page for _, page in group]

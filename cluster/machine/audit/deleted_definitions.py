@@ -105,9 +105,11 @@ def _names_in(text: bytes) -> list[str | None]:
 
 def forget_tenant(state: State, tenant: str, effects: Effects) -> Iterator[None]:
     """Delete the copies of a tenant's schedules, and of other schedules for its queues."""
+    if state.level < LEVEL_16:
+        return
     table = state.tables[AuditDefinitions]
     numbers = set()
-    for row in table.rows() if state.level >= LEVEL_16 else ():
+    for row in table.rows():
         if any(name and name.startswith(f"{tenant}.") for name in _names_in(row.text)):
             numbers.add(row.number)
         yield
