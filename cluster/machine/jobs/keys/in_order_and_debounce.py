@@ -103,7 +103,7 @@ def _needs_its_creator(state: State, job: Job, sender: str | None) -> bool:
     tenant, dot, _ = spec.queue.partition(".")
     if not (dot and is_tenant(state, tenant)):
         return False
-    return _is_unlimited_key(state, spec.created_by) != _is_unlimited_key(state, sender)
+    return _is_unlimited_key(state, spec.created_by) or _is_unlimited_key(state, sender)
 
 
 def _is_unlimited_key(state: State, creator: str | None) -> bool:
