@@ -20,7 +20,7 @@ from ..wire.compatibility import LAST_TIMEOUTS, LEFT_PROCESSES, Mode, plain_mode
 from ..wire.parsing.size_limits import PROGRESS_CHARS_MAX
 from ..wire.parsing.trace_ids import traceparent
 from .attempts.attempt_log_buffer import LOG_BYTES_MAX, BoundedLog, JobLogger
-from .attempts.seen_stop import COMPLETED_NOTICE, SeenStop
+from .attempts.seen_stop import COMPLETED_NOTICE, HANDED_OVER_NOTICE, SeenStop
 from .durable.context_methods import DurableMethods
 from .durable.task_scope import TaskScope
 
@@ -345,8 +345,11 @@ class Context(DurableMethods):
         return self._seen is not None and self._seen.has_saved_result
 
     def _note_submitted(self, tasks: Iterable[str]) -> None:
-        if self._has_seen_stop() and self.name in tasks:
-            self._seen_stop().has_continuation = True
+        if not self._has_seen_stop():
+            return
+        # A hook's reports are no continuation, but a job scope may commit one after the return.
+        names = [name for name in tasks if name == self.name or not self._is_after_return]
+        self._seen_stop().continuations.update(names)
 
     @property
     def is_cut_short(self) -> bool:
@@ -362,8 +365,12 @@ class Context(DurableMethods):
     def _log_return_in_shutdown(self) -> None:
         """Explains a completion that the task's author may have meant as a hand-back."""
         seen = self._seen
-        if seen is not None and seen.has_seen_shutdown_request and not seen.has_seen_stop:
+        if seen is None:
+            return
+        if seen.has_seen_shutdown_request and not seen.has_seen_stop:
             self.log(COMPLETED_NOTICE)
+        if self._stop_reason == "shutdown" and seen.continuations - {self.name}:
+            self.log(HANDED_OVER_NOTICE)
 
     @property
     def is_stopped(self) -> bool:

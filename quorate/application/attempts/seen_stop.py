@@ -14,6 +14,11 @@ COMPLETED_NOTICE = (
     "The function returned after it saw ctx.shutdown_requested, so the job is completed. To hand "
     "unfinished work back, save a checkpoint and return once ctx.cancelled is true."
 )
+HANDED_OVER_NOTICE = (
+    "The function saw the shutdown and then submitted another task, which counts as its "
+    "continuation. If that task does not finish the work, put `if ctx.is_cut_short: return` before "
+    "the submission, so that this job runs again."
+)
 
 
 class SeenStop:
@@ -22,7 +27,7 @@ class SeenStop:
     def __init__(self) -> None:
         self.has_seen_stop = False
         self.has_seen_shutdown_request = False
-        self.has_continuation = False  # After it saw the stop, the job submitted its own task.
+        self.continuations: set[str] = set()  # the tasks that the job submitted after the stop
         self.has_saved_result = False  # A step that has seen the stop was saved.
         self._steps: set[bytes] = set()  # the durable steps that have seen the stop
         self._is_step_unknown = False
@@ -36,6 +41,6 @@ class SeenStop:
 
     def is_unfinished(self, step: bytes | None = None) -> bool:
         """Returns whether the function, or this step, may have returned with work left."""
-        if not self.has_seen_stop or self.has_continuation:
+        if not self.has_seen_stop or self.continuations:
             return False
         return step is None or step in self._steps or self._is_step_unknown

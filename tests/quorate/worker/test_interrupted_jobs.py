@@ -113,7 +113,7 @@ async def test_an_early_look_and_the_looks_of_hooks_do_not_count(cluster: Observ
 
 
 @pytest.mark.parametrize(
-    ("submits", "attempts"), [("itself", 1), ("its own key", 2), ("another task", 2)]
+    ("submits", "attempts"), [("itself", 1), ("its own key", 2), ("another task", 1)]
 )
 @simulation()
 async def test_a_job_that_submits_its_continuation_completes(
@@ -122,19 +122,43 @@ async def test_a_job_that_submits_its_continuation_completes(
     sent: list[int] = []
 
     @cluster.app.task()
-    async def notify() -> None: ...
+    def finish() -> None:
+        send_rest(sent, lambda: False)
 
     @cluster.app.task()
     def newsletter(ctx: Context) -> None:
         if send_rest(sent, lambda: ctx.cancelled) == len(MAILS):
             return
         if submits == "another task":
-            notify.submit_sync()
+            finish.submit_sync()
         else:
             newsletter.submit_sync(key="may" if submits == "its own key" else "rest")
 
     job = await restart(cluster, await newsletter.submit(key="may"), sent)
     assert (outcome(job), sent) == (("completed", attempts, 0), MAILS)
+    assert ("ctx.is_cut_short" in (job["log"] or "")) == (submits == "another task")
+
+
+@simulation()
+async def test_a_hook_that_submits_another_task_is_no_continuation(
+    cluster: ObservedCluster,
+) -> None:
+    sent: list[int] = []
+
+    @cluster.app.task()
+    async def notify() -> None: ...
+
+    @cluster.app.hooks.after_job
+    def report(ctx: Context, error: BaseException | None) -> None:
+        if ctx.name == "newsletter":
+            notify.submit_sync()
+
+    @cluster.app.task()
+    def newsletter(ctx: Context) -> None:
+        send_rest(sent, lambda: ctx.cancelled)
+
+    job = await restart(cluster, await newsletter.submit(), sent)
+    assert (outcome(job), sent) == (("completed", 2, 0), MAILS)
 
 
 @simulation()

@@ -68,6 +68,14 @@ def continues(ctx: Context, first: int = 0) -> None:
 
 
 @app.task()
+def hands_over(ctx: Context) -> None:
+    send(0)
+    while ctx.attempt == 1 and not ctx.cancelled:
+        time.sleep(0.05)
+    continues.submit_sync(1)
+
+
+@app.task()
 def ends_early(ctx: Context) -> None:
     while not ctx.shutdown_requested:
         send(0)
@@ -82,9 +90,9 @@ async def restart(stage: Stage, task: str) -> None:
     await stage.settle()
 
 
-@scenario(real=True, mode=["named"])
-async def continuation(stage: Stage) -> None:
-    await restart.play(stage, "continues")
+@scenario(real=True, mode=["named"], task=["continues", "hands_over"])
+async def continuation(stage: Stage, task: str) -> None:
+    await restart.play(stage, task)
 
 
 @dataclass
