@@ -9,18 +9,21 @@ import json
 import os
 import subprocess
 import sys
+from collections.abc import Iterator
 from typing import get_args
 from unittest.mock import patch
 
 import msgspec
 import pytest
 from command_samples import BYTES, SAMPLES
-from golden_logs import GOLDEN, LOGS, entries_of
-from machine_replicas import book
+from golden_logs import GOLDEN, LOGS, entries_of, runs_of
+from machine_replicas import book, dump, replay
+from released_formats import released_lines
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.base import snapshot_record_splitting
+from cluster.machine.base.feature_levels import LEVEL_16
 from cluster.machine.command_results import Rejected
 from cluster.machine.commands import Command
 from cluster.machine.jobs.stable_encoding import encode_stable
@@ -115,6 +118,38 @@ def test_the_golden_logs_contain_every_command() -> None:
         for command in c.decode_batch(entry).commands
     }
     assert told == {type(command) for command in SAMPLES}
+
+
+def fields_set_in(value: object) -> Iterator[str]:
+    """Yields `Struct.field` for each field, at any depth, that differs from its default."""
+    if isinstance(value, msgspec.Struct):
+        for field in msgspec.structs.fields(type(value)):
+            has_factory = field.default_factory is not msgspec.NODEFAULT
+            default = field.default_factory() if has_factory else field.default
+            if (inner := getattr(value, field.name)) != default:
+                yield f"{type(value).__name__}.{field.name}"
+                yield from fields_set_in(inner)
+    elif isinstance(value, dict):
+        yield from fields_set_in([*value.values()])
+    elif isinstance(value, list | tuple):
+        for inner in value:
+            yield from fields_set_in(inner)
+
+
+def test_the_scripted_run_sets_every_field_of_level_16() -> None:
+    *_, entries = runs_of("v17")
+    batches = [*map(c.decode_batch, entries)]
+    rows = [record for _, record, _ in snapshot._sections([dump(replay(entries))])]
+    fields = {each.name for each in released_lines() if each.level == LEVEL_16 and "." in each.name}
+    assert fields
+    assert fields - {*fields_set_in([batches, rows])} == set()
+
+
+def test_the_scripted_run_replays_to_its_snapshot() -> None:
+    """A digest covers only results and counts, so it would miss a wrong value in a row."""
+    *_, entries = runs_of("v17")
+    expected = snapshot.load([(GOLDEN / "v17.snapshot").read_bytes()])
+    assert dump(replay(entries)) == dump(expected)
 
 
 def test_every_command_has_a_sample() -> None:

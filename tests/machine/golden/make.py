@@ -25,6 +25,7 @@ from machine_failover import lose_and_import
 from machine_moves import KINDS, _alert, _cells, pass_time
 from machine_replicas import Script, dump, live
 from machine_values import NUMBER_MAX, Move
+from scripted_run import scripted_run
 
 from cluster.machine import commands as c
 from cluster.machine.apply import apply
@@ -92,8 +93,9 @@ def commands_in(entries: Iterable[bytes]) -> set[type]:
 def main(name: str, first_seed: int) -> None:
     """Writes several runs, each from an empty state, so that no single time jump dominates."""
     items.READ_AT_ONCE = 2  # lists are short here
-    log, ends = bytearray(), []
-    missing = {type(each) for each in SAMPLES}
+    last_state, last_entries = scripted_run()
+    runs: list[tuple[State, list[bytes]]] = []
+    missing = {type(each) for each in SAMPLES} - commands_in(last_entries)
     for other in {*LOGS} - {name}:
         missing -= commands_in(entries_of(other))
     for seed in range(first_seed, first_seed + SEEDS_MAX):
@@ -102,9 +104,21 @@ def main(name: str, first_seed: int) -> None:
         if seed % 4 == 1:
             entries += lose_and_import(state, seed)
         found = commands_in(entries) & missing
-        if len(ends) >= LIVES and missing and not found:
+        if len(runs) >= LIVES and not found:
             continue  # Further runs are kept only for the commands that no log has yet.
         missing -= found
+        runs.append((state, entries))
+        if len(runs) >= LIVES and not missing:
+            break
+    else:
+        sys.exit(f"No move has produced {sorted(each.__name__ for each in missing)}.")
+    write(name, [*runs, (last_state, last_entries)])
+
+
+def write(name: str, runs: list[tuple[State, list[bytes]]]) -> None:
+    log = bytearray()
+    ends = []
+    for state, entries in runs:
         for entry in entries:
             log += struct.pack("<I", len(entry)) + entry
         ends.append(
@@ -115,10 +129,6 @@ def main(name: str, first_seed: int) -> None:
                 "dead": len(state.tables.dead),
             }
         )
-        if len(ends) >= LIVES and not missing and len(state.tables.jobs) and len(state.tables.dead):
-            break  # The last run gives the snapshot, so it needs jobs and dead letters.
-    else:
-        sys.exit(f"No move has produced {sorted(each.__name__ for each in missing)}.")
     (HERE / f"{name}.bin").write_bytes(log)
     (HERE / f"{name}.snapshot").write_bytes(dump(state))  # of the last run
     (HERE / f"{name}.json").write_text(json.dumps(ends, indent=1) + "\n")
