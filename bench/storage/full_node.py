@@ -371,12 +371,24 @@ class FullNode(Run):
         for queue in ("failing", "default"):
             if await self._count(queue, "scheduled", "ready", "retrying"):
                 await self._repeat(f"/v1/queues/{queue}/purge", {})
+        if "steps" in filler.kinds:
+            await self._clean_up_functions()
         replayed = self.cluster.until(self._replay, "all dead letters to be replayed", PHASE_S)
         await self._while_reporting("done", _completion, replayed)
         await self._complete_ready()
         if filler.removal is not None:
             for number in accepted:
                 await self.send(*filler.removal(number))
+
+    async def _clean_up_functions(self) -> None:
+        """A cancelled function keeps its steps until a worker has run its clean-up."""
+
+        async def have_ended() -> bool:
+            return not await self._count("default", "scheduled", "ready", "retrying", "running")
+
+        worker = await self.worker("default")
+        await self.cluster.until(have_ended, "the cancelled functions to end", PHASE_S)
+        await worker.stop()
 
     async def _accepts(self) -> bool:
         with suppress(Refused):
