@@ -1,0 +1,79 @@
+"""An operator's script repairs failed orders, and reads the exit codes and the counts."""
+
+import json
+
+from quorate import Context, current
+from tests.compare.incidents import OPTIONS, provider
+from tests.compare.program import application, effect, scenario, set_flag
+from tests.compare.stage import Stage
+
+app = application()
+
+
+def refund(order: str) -> None:
+    effect(f"refund {order}", "done")
+
+
+def charge(order: str) -> str:
+    effect(f"charge {order}", current().step_key)
+    return order
+
+
+@app.task(**OPTIONS)
+async def ship(order: str, ctx: Context) -> None:
+    await ctx.run("charge", charge, order)
+    await ctx.run("ship", provider)
+
+
+@app.task(**OPTIONS)
+async def refunding(order: str, ctx: Context) -> None:
+    await ctx.with_options(undo=refund).run("charge", charge, order)
+    await ctx.run("ship", provider)
+
+
+@app.task(**OPTIONS)
+async def calling(order: str, ctx: Context) -> None:
+    await ctx.call("ship", ship, order)
+
+
+SCRIPTS = {
+    "count_retry": ["jobs retry --queue default --dry-run"],
+    "count_by_id": ["jobs retry {ship} {refunding} 999 --dry-run"],
+    "count_clone": ["jobs clone --status failed --dry-run"],
+    "retry_queue": ["jobs retry --queue default"],
+    "retry_twice": ["jobs retry {ship}", "jobs retry {ship} {calling}"],
+    "retry_from": ["jobs retry {refunding} --from charge"],
+    "replay_twice": ["dlq replay --all", "dlq replay --all --failed-steps repeat"],
+    "replay_by_id": ["dlq replay {calling} {refunding} {calling}"],
+    "clone_from": ["jobs clone {ship} --from ship"],
+    "undo_purge": ["dlq purge --all", "undo {undo}", "dlq replay --all"],
+    "monitor": ["problems --check", "queues pause default", "problems --check", "cluster status"],
+}
+
+
+async def fail_orders(stage: Stage) -> dict[str, str]:
+    """Returns the id of each task's dead letter."""
+    set_flag("down")
+    await stage.start_worker()
+    job_ids = {task.name: (await task.submit(task.name)).id for task in (ship, refunding, calling)}
+    await stage.settle()
+    set_flag("down", False)
+    return job_ids
+
+
+async def run_script(stage: Stage, script: str, ids: dict[str, str]) -> None:
+    for line in SCRIPTS[script]:
+        command, *arguments = line.format(**ids).split()
+        result = await stage.command(command, *arguments)
+        answers = [json.loads(each) for each in result.output.splitlines() if each.startswith("{")]
+        for answer in answers:
+            if "count" in answer:
+                effect("count", answer["count"])
+            if "undo" in answer:
+                ids["undo"] = answer["undo"]
+        await stage.settle()
+
+
+@scenario(mode=["named"], script=SCRIPTS)
+async def repair(stage: Stage, script: str) -> None:
+    await run_script(stage, script, await fail_orders(stage))
