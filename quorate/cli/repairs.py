@@ -153,7 +153,7 @@ def _typed(preview: Any) -> RepairPreview:
 def _has_person(args: Namespace) -> bool:
     if args.yes or args.dry_run or json_choice(args):
         return False
-    return sys.stdin.isatty() and sys.stderr.isatty()
+    return sys.stdin.isatty() and sys.stdout.isatty() and sys.stderr.isatty()
 
 
 def _agrees() -> bool:

@@ -27,7 +27,7 @@ def alternatives_of(services: Services, plan: JobPlan, options: Options) -> list
     """The repairs that repeat the least completed work come first."""
     if plan.decision is None or services.raft.feature_level < LEVEL_15:
         return []
-    plain = Options(options.command, options.merge, names_one_job=True)
+    plain = Options(options.command, options.merge)
     found: dict[str, RepairAlternative] = {}
     repeats: dict[str, int] = {}
     for fields, effect in _candidates(plan, options):

@@ -12,11 +12,7 @@ from cluster.api.errors import ProblemError, problem_from_rejection, require_lev
 from cluster.api.jobs.durable_step_routes import last_interruption
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.step_journal_queries import has_diverged, records_before_step
-from cluster.api.repairs.failed_handlers import (
-    is_only_obstacle,
-    may_have_refunded,
-    with_marked_failures,
-)
+from cluster.api.repairs.failed_handlers import is_only_obstacle, with_marked_failures
 from cluster.api.repairs.journal_preview import describe_trim
 from cluster.api.repairs.keys_after_retry import records_with_new_keys
 from cluster.api.repairs.refusals import explain_refusal
@@ -48,7 +44,6 @@ class Options:
     from_step: Any = None
     failed_steps: str = "refuse"
     keep_steps: bool = False
-    names_one_job: bool = False
 
     @property
     def has_new_payload(self) -> bool:
@@ -133,7 +128,7 @@ def _decide(services: Services, plan: JobPlan, options: Options) -> None:
         plan.obstacle = obstacle_of(state, job.id, plan.command)
         may_change_path = options.has_new_payload and not options.keep_steps
         plan.work = describe_trim(services, row, trim, may_change_path=may_change_path)
-        _judge_failed_handler(services, row, plan, options)
+        _mark_failed_handler(services, row, plan, options)
         if has_handled_job(state, job.id):
             plan.work = [*map(maybe_compensated, plan.work)]
     if not plan.work:
@@ -187,19 +182,13 @@ def _from_step(
     return command
 
 
-def _judge_failed_handler(
+def _mark_failed_handler(
     services: Services, row: Function, plan: JobPlan, options: Options
 ) -> None:
-    """Under the rules of level 15, a handler that has failed too blocks every plain retry. This
-    function may lift that refusal for one named job."""
     if plan.obstacle is None or plan.obstacle.cause != "followed" or options.rewinds:
         return
-    if not is_only_obstacle(services, row):
-        return
-    plan.work = with_marked_failures(row.job_id, plan.work)
-    may_go_on = options.names_one_job and services.raft.feature_level >= LEVEL_16
-    if may_go_on and not may_have_refunded(services, row):
-        plan.obstacle = None
+    if is_only_obstacle(services, row):
+        plan.work = with_marked_failures(row.job_id, plan.work)
 
 
 def describe_resumption(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from aiohttp import web
-from msgspec import UNSET, DecodeError, Struct
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from cluster.actors.applications.stopped_functions import resuming
@@ -57,7 +57,6 @@ from cluster.machine.base.feature_levels import LEVEL_14
 from cluster.machine.durable.step_journal import AcceptChanges, AdvanceFunctions, Begin, Trim
 from cluster.machine.durable.steps_kept_on_retry import is_completed_undo
 from cluster.machine.jobs.keys.argument_keys import changed_keys
-from quorate.wire import decoders
 from quorate.wire import jobs as wire
 from quorate.wire.jobs import JobRetryRequest
 from quorate.wire.repairs import RepairPreview
@@ -93,7 +92,6 @@ async def retry_job(call: ApiRequest[JobRetryRequest, Query]) -> web.Response:
         from_step=body.from_step,
         failed_steps=body.failed_steps,
         keep_steps=body.keep_steps,
-        names_one_job=not _asks_for_refusal(call.raw),
     )
     warnings = []
     if live is not None:
@@ -115,18 +113,6 @@ async def retry_job(call: ApiRequest[JobRetryRequest, Query]) -> web.Response:
     preview = (await repairs.preview()).answer()
     answer = _with_preview(await fetch_job_response(services, job_id), preview, warnings)
     return respond(answer, headers=headers)
-
-
-class _Choice(Struct):
-    failed_steps: str = ""
-
-
-def _asks_for_refusal(body: bytes) -> bool:
-    """A client that retries many jobs one by one sends an explicit `"failed_steps": "refuse"`."""
-    try:
-        return decoders.decode(body, type=_Choice).failed_steps == "refuse"
-    except DecodeError:  # The body is optional.
-        return False
 
 
 def _with_preview(view: wire.JobView, preview: RepairPreview, warnings: list[str]) -> wire.JobView:

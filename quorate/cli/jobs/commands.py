@@ -384,8 +384,6 @@ def _function_options(args: argparse.Namespace) -> dict[str, Any]:
         return {"clean_up": False}
     if getattr(args, "accept_changes", False):
         return {"accept_changes": True, **saved_steps.failed_steps_of(args)}
-    if hasattr(args, "failed_steps") and len(args.ids) > 1:  # Each job has its own request.
-        return {"failed_steps": args.failed_steps or "refuse"}
     return saved_steps.failed_steps_of(args)
 
 

@@ -73,7 +73,7 @@ async def test_each_charge_that_may_be_refunded_has_its_advice(shop: Shop) -> No
 
 
 @pytest.mark.parametrize("by_id", ["jobs retry", "dlq replay"])
-async def test_only_one_named_job_goes_on_after_a_failed_handler(shop: Shop, by_id: str) -> None:
+async def test_every_retry_after_a_failed_handler_needs_a_choice(shop: Shop, by_id: str) -> None:
     app = shop.app(check)
     flow = app.workflow("sale")
 
@@ -102,31 +102,22 @@ async def test_only_one_named_job_goes_on_after_a_failed_handler(shop: Shop, by_
         f"workflows rerun {run_id} --failed",
         f"{by_id} {job_id} 999",
         f"{by_id} {job_id} --if-unmarked",
+        f"{by_id} {job_id} --yes",
+        f"{by_id} {job_id}",
     ):
         code, text = await command(shop, line)
         assert code and shop.done.count("try") == 1
         assert "was compensated: 'charge'" in text
-    await command(shop, f"{by_id} {job_id}")
-    assert shop.done.count("try") == 2
-
-
-class NoAnswerError(TimeoutError):
-    pass
+    assert advice(text, 1) == f"quorate jobs retry {job_id} --failed-steps repeat"
+    await command(shop, advice(text, 1))
+    assert (await shop.site.client.workflows.get(run_id)).status == "completed"
+    assert (shop.done.count("try"), keys(shop)["charge"]) == (2, 1)
 
 
 @pytest.mark.parametrize("is_call", [False, True])
-@pytest.mark.parametrize(
-    ("has_receipt", "errors", "is_refused"),
-    [
-        (True, [ConnectionError], True),
-        (False, [ConnectionError], False),
-        (False, [TimeoutError], True),
-        (False, [NoAnswerError], True),
-        (False, [TimeoutError, ConnectionError], True),
-    ],
-)
+@pytest.mark.parametrize("has_receipt", [False, True])
 async def test_a_failed_handler_that_may_have_refunded_needs_a_choice(
-    shop: Shop, is_call: bool, has_receipt: bool, errors: list[type[Exception]], is_refused: bool
+    shop: Shop, is_call: bool, has_receipt: bool
 ) -> None:
     async def charge() -> None:
         await shop.effect("charge")
@@ -135,10 +126,10 @@ async def test_a_failed_handler_that_may_have_refunded_needs_a_choice(
 
     async def refund() -> None:
         await shop.effect("refund")
-        raise errors[shop.done.count("refund") - 1]
+        raise ConnectionError
 
     async def child(ctx: Context) -> None:
-        await ctx.with_options(max_retries=len(errors) - 1).run("refund", refund)
+        await ctx.with_options(max_retries=0).run("refund", refund)
 
     async def order(ctx: Context) -> None:
         try:
@@ -151,8 +142,10 @@ async def test_a_failed_handler_that_may_have_refunded_needs_a_choice(
     shop.job = await (await start(shop, order, child)).submit("order")
     await asyncio.sleep(20)
     code, text = await command(shop, f"jobs retry {shop.job.id}")
-    assert code == is_refused
+    assert code == 1
     assert "was compensated: 'charge'" in text
+    with pytest.raises(Conflict, match="--failed-steps repeat"):  # Older clients send no options.
+        await shop.site.client.transport.json("POST", f"/v1/jobs/{shop.job.id}/retry")
 
 
 async def test_a_call_that_was_cancelled_while_it_ran_is_marked(shop: Shop) -> None:
@@ -215,14 +208,17 @@ async def test_if_unmarked_does_not_go_on_at_an_older_node() -> None:
         await repair(Namespace(if_unmarked=True, yes=False, dry_run=False), send)
 
 
-async def test_a_person_who_pipes_the_output_is_asked() -> None:
+@pytest.mark.parametrize("as_json", [None, False])
+async def test_a_script_that_captures_the_output_is_not_asked(as_json: bool | None) -> None:
     async def send(confirm: str | None) -> dict[str, str | None]:
         return {"confirm": confirm}
 
     with patch("sys.stdin"), patch("sys.stderr"), patch("sys.stdout") as output:
         output.isatty.return_value = False
-        sent = await repair(Namespace(if_unmarked=False, yes=False, dry_run=False), send)
-    assert sent == {"confirm": "if_unmarked"}
+        sent = await repair(
+            Namespace(if_unmarked=False, yes=False, dry_run=False, json=as_json), send
+        )
+    assert sent == {"confirm": None}
 
 
 @pytest.mark.parametrize("has_last_step", [True, False])

@@ -167,7 +167,6 @@ async def replay(call: ApiRequest[ReplayRequest, Query]) -> DeadAnswer:
         from_step=request.from_step,
         failed_steps=request.failed_steps,
         keep_steps=request.keep_steps,
-        names_one_job=len(request.ids or ()) == 1,
     )
     repairs = JobRepairs(services, options, request.confirm)
     await repairs.decide()

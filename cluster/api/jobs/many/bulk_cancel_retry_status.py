@@ -181,9 +181,7 @@ async def retry_jobs(call: ApiRequest[BulkRetryRequest, Query]) -> BulkAnswer:
     selection = await select_jobs(services, call.body, dead_by_filter)
     job_ids = selection.valid_ids()
     command = retry_command(services, job_ids, JobChangesRequest())
-    options = Options(
-        command, failed_steps=call.body.failed_steps, names_one_job=len(call.body.ids or ()) == 1
-    )
+    options = Options(command, failed_steps=call.body.failed_steps)
     repairs = JobRepairs(services, options, call.body.confirm)
     await repairs.decide()
     if call.body.dry_run:
