@@ -1,0 +1,25 @@
+"""A job logs through `ctx.logger`, with and without a filter that accepts every record."""
+
+import logging
+
+from quorate import Context
+from tests.compare.program import application, effect, scenario
+from tests.compare.stage import Stage
+
+app = application()
+
+
+@app.task(max_retries=0)
+async def import_file(name: str, ctx: Context) -> None:
+    ctx.logger.debug("opening %s", name)
+    ctx.logger.warning("%s is empty", name, extra={"rows": 0})
+
+
+@scenario(mode=["named"], has_filter=[False, True])
+async def context_logger(stage: Stage, has_filter: bool) -> None:
+    if has_filter:
+        logging.getLogger("quorate.task.import_file").addFilter(lambda record: True)
+    await stage.start_worker()
+    job = await import_file.submit("users.csv")
+    await stage.settle()
+    effect("log", *(each.text for each in await stage.client.jobs.logs(job.id)))
