@@ -93,6 +93,7 @@ class KeptPlaces:
         headroom: Headroom,
         resources: WorkerResources,
     ) -> None:
+        self._raft = raft
         self._pools = registry.capacity
         self._ready = ready
         self._claims = ready.claims
@@ -245,11 +246,23 @@ class KeptPlaces:
         return max(claim.since, self._claims.turns.get(claim.party, 0))
 
     def _lets_pass(self, verdict: Verdict, place: Place, claim: Claim) -> bool:
-        """Keeping a place costs work, so a few jobs that are no less urgent may pass first."""
-        if claim.party.priority < verdict.party.priority or self._has_let_enough_pass(claim):
+        """Keeping a place costs work, so a few jobs that are no less urgent may pass first. So
+        may any such job that could expire while the place is kept."""
+        if claim.party.priority < verdict.party.priority:
+            return False
+        if self._has_let_enough_pass(claim) and not self._expires_soon(verdict):
             return False
         verdict.tolerant.append((place, claim))
         return True
+
+    def _expires_soon(self, verdict: Verdict) -> bool:
+        head, _ = verdict.found
+        job = self._raft.state.tables.jobs.find(head[2])
+        if job is None or job.extra is None:
+            return False
+        now_ms = self._ready.context.now_ms
+        limits_ms = job.extra.expires_at_ms, job.extra.deadline_ms
+        return any(now_ms <= limit_ms <= now_ms + IDLE_MAX_MS for limit_ms in limits_ms)
 
     def _has_let_enough_pass(self, claim: Claim) -> bool:
         is_old = self._ready.context.now_ms >= claim.began_ms + IDLE_MAX_MS

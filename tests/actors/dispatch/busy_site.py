@@ -53,6 +53,7 @@ class Site:
         api: str = "",
         cost: int = 1,
         db: str = "",
+        expires_at_ms: int = 0,
         **spec,
     ) -> int:
         first = self.rig.raft.state.next_job_id
@@ -62,7 +63,8 @@ class Site:
         keys = KeySet(
             (*shared, JobKey("customer", party), *second), Wants((("gpu", gpu),)) if gpu else None
         )
-        jobs = SubmitJobs([JobGroup(JobSpec(**{"name": "work", **spec}), [b"null"] * count)])
+        job_spec = JobSpec(**{"name": "work", **spec})
+        jobs = SubmitJobs([JobGroup(job_spec, [b"null"] * count, expires_at_ms=expires_at_ms)])
         await self.rig.submissions.submit_command(jobs, KeyJobs([keys], [1] * count))
         return first
 
