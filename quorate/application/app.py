@@ -104,6 +104,7 @@ class Scheduler:
             application owns its schedules, rules, templates, workflows and task defaults.
         children_must_finish: The default of the task option of that name.
         save_defaults: The default of the task option of that name.
+        http_outages: The default of the task option of that name.
     """
 
     def __init__(
@@ -120,6 +121,7 @@ class Scheduler:
         name: str | None = None,
         children_must_finish: bool = False,
         save_defaults: bool = True,
+        http_outages: bool = False,
     ) -> None:
         if children_must_finish not in (True, False):
             raise TypeError(
@@ -129,6 +131,9 @@ class Scheduler:
         if save_defaults not in (True, False):
             raise TypeError(f"save_defaults must be True or False, not {save_defaults!r}")
         self._saves_defaults = save_defaults
+        if http_outages not in (True, False):
+            raise TypeError(f"http_outages must be True or False, not {http_outages!r}")
+        self._counts_http_outages = http_outages
         if name is not None and not (isinstance(name, str) and re.match(APPLICATION_NAME, name)):
             raise ValueError(f"{name!r} is not a valid name: write {APPLICATION_NAME_RULE}")
         self._is_named = name is not None
@@ -245,6 +250,7 @@ class Scheduler:
         on_shutdown: Literal["requeue", "fail"] = "requeue",
         children_must_finish: bool | None = None,
         save_defaults: bool | None = None,
+        http_outages: bool | None = None,
         **unknown: Any,
     ) -> Any:
         """Returns a decorator that declares a function as a task.
@@ -274,6 +280,8 @@ class Scheduler:
             children_must_finish: If True, a job completes only if the child processes that its
                 function has left running end before a timeout or a shutdown. Otherwise the job
                 times out or returns to its queue. Defaults to the application's setting.
+            http_outages: If True, circuit breakers also count the statuses 429, 502, 503 and 504
+                from requests, httpx, aiohttp and urllib. Defaults to the application's setting.
             save_defaults: If False, a job saves no default arguments. Every attempt and replay then
                 validates the payload again, and gets the defaults of the code that runs it.
                 Defaults to the application's setting.
@@ -326,6 +334,7 @@ class Scheduler:
             task.on_error = on_error
             task._set_stop_options(on_shutdown, children_must_finish)
             task._set_save_defaults(save_defaults)
+            task._set_http_outages(http_outages)
             try:
                 task.cache = cache_seconds(cache)
             except (TypeError, ValueError) as error:

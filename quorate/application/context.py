@@ -566,6 +566,11 @@ class Context(DurableMethods):
         return task is not None and task._children_must_finish
 
     @property
+    def _counts_http_outages(self) -> bool:
+        task = self._task
+        return task is not None and task._counts_http_outages
+
+    @property
     def _owns_children(self) -> bool:
         """Whether the job waits for the processes that it starts, and ends them if it fails."""
         return LEFT_PROCESSES.applies_to(self._mode) or self._children_must_finish

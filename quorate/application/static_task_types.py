@@ -162,6 +162,7 @@ if TYPE_CHECKING:
         on_shutdown: Literal["requeue", "fail"]
         children_must_finish: bool | None
         save_defaults: bool | None
+        http_outages: bool | None
         non_retryable: type[BaseException] | Iterable[type[BaseException]]
         on_success: Successor | None
         on_failure: Successor | None

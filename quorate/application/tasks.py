@@ -169,6 +169,7 @@ class Task(Undoable, MaybeAsync, Generic[R]):
         self.repeats: Collection[str] = INTERRUPTIONS
         self._fails_on_shutdown = False
         self._children_must_finish = False
+        self._counts_http_outages = False
         self.fallback_timeout = 0.0  # In seconds, for jobs that have NO_TIMEOUT_SECONDS.
         self.framework_call: FrameworkCall | None = None
         self._original = self  # Copies with other options share its contract.
@@ -284,6 +285,15 @@ class Task(Undoable, MaybeAsync, Generic[R]):
                 f"not {children_must_finish!r}"
             )
         self._children_must_finish = children_must_finish
+
+    def _set_http_outages(self, http_outages: bool | None) -> None:
+        if http_outages is None:
+            http_outages = self.app._counts_http_outages
+        if http_outages not in (True, False):
+            raise TaskDefinitionError(
+                f"{self._title}: http_outages must be True or False, not {http_outages!r}"
+            )
+        self._counts_http_outages = http_outages
 
     def _set_save_defaults(self, save_defaults: bool | None) -> None:
         if save_defaults is None:

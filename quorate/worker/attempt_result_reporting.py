@@ -184,7 +184,7 @@ class OutcomeReporter:
             retryable,
             run.log_text(),
             retry_after_ms(error),
-            is_outage=is_http_outage(error),
+            is_outage=is_http_outage(error) and run.context()._counts_http_outages,
         )
 
     def _report_divergence(self, run: RunningAttempt, error: BaseException) -> None:

@@ -29,7 +29,9 @@ SET_BY_DJANGO = {"queue": "queue_name", "priority": "priority"}
 JOB_OPTIONS = frozenset(SubmitOptions.__annotations__)
 JOB_OPTIONS &= {*inspect.signature(Scheduler.task).parameters} - {*SET_BY_DJANGO, "cache"}
 # These are not sent with a submission.
-FOR_WORKERS = frozenset({"kind", "non_retryable", "on_shutdown", "children_must_finish"})
+FOR_WORKERS = frozenset(
+    {"kind", "non_retryable", "on_shutdown", "children_must_finish", "http_outages"}
+)
 
 
 class Options(Struct, frozen=True):

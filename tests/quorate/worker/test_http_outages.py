@@ -1,4 +1,4 @@
-"""A circuit breaker opens when an HTTP client raises for a status that means an outage."""
+"""With `http_outages`, a circuit breaker opens when an HTTP client raises for an outage."""
 
 from __future__ import annotations
 
@@ -76,13 +76,17 @@ def unavailable() -> HTTPError:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
-@pytest.mark.parametrize("case", ["breaker", "no breaker", "not retryable"])
+@pytest.mark.parametrize("case", ["breaker", "no breaker", "not retryable", "no option"])
 async def test_jobs_outlast_an_outage_only_behind_a_breaker(protocol: Any, case: str) -> None:
     async with local_node() as url:
         app = Scheduler(url, name="shop")
         is_down = True
 
-        @app.task(max_retries=1, non_retryable=[HTTPError] if case == "not retryable" else [])
+        @app.task(
+            max_retries=1,
+            non_retryable=[HTTPError] if case == "not retryable" else [],
+            http_outages=None if case == "no option" else True,
+        )
         async def charge(order: int) -> None:
             if is_down:
                 raise unavailable()
