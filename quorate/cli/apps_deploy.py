@@ -42,7 +42,8 @@ def add(verbs: Subparsers) -> None:
         "--strict",
         dest="is_strict",
         action="store_true",
-        help="also stop if a canary adds or removes a rule, or if a rollback has findings",
+        help="also stop for possible harm, such as a changed alias or serializer, the callers of "
+        "another running release, a canary's new or removed rule, or the findings of a rollback",
     )
     deploy.add_argument(
         "--let-wait",
@@ -130,7 +131,7 @@ def run_plan(args: Namespace) -> int:
 def run_deploy(args: Namespace) -> int:
     """Runs `quorate apps deploy`. It changes no cell until the plan has passed in all cells."""
     from ..application.manifest import manifest_of
-    from ..deploys.deploying import for_admission, stopping_findings
+    from ..deploys.deploying import for_admission, stopping_findings, with_strict_findings
     from ..wire.applications import DeployRequest
 
     code = _load(args)
@@ -141,6 +142,8 @@ def run_deploy(args: Namespace) -> int:
 
     def check(args: Namespace) -> None:
         plan = _plan(args, code)
+        if args.is_strict:
+            plan = with_strict_findings(plan)
         if args.canary:
             plan = for_admission(plan, strict=args.is_strict)
         _print_plan(args, plan)

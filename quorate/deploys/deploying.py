@@ -31,11 +31,20 @@ async def deploy(
     """Does what `quorate apps deploy` does. Raises Conflict if a finding stops the deploy."""
     request = DeployRequest(manifest_of(app, release), [*queues], canary, [*accept])
     plan = await plan_deploy(app, client, release=release, queues=queues)
+    if strict:
+        plan = with_strict_findings(plan)
     if canary:
         plan = for_admission(plan, strict=strict)
     if findings := await stopping_findings(client, plan, accept, let_wait=let_wait, strict=strict):
         raise Conflict(f"the plan has findings that were not accepted: {', '.join(findings)}")
     return await client.apps._deploy(app.name, request)
+
+
+def with_strict_findings(plan: DeployPlanView) -> DeployPlanView:
+    """Turns the notes that stop a strict deploy into findings."""
+    texts = {each.text for each in plan.strict_findings}
+    notes = [each for each in plan.notes if each not in texts]
+    return replace(plan, findings=[*plan.findings, *plan.strict_findings], notes=notes)
 
 
 def for_admission(plan: DeployPlanView, *, strict: bool) -> DeployPlanView:

@@ -93,15 +93,15 @@ async def plan_deploy(
     await check.replay_functions(client, timeout)
     await check.replay_dead_letters(client, {*queues, *with_jobs}, timeout)
     check.decode_future_calls()
-    return check.findings.complete(replace(plan, findings=_node_warnings(app, plan)))
+    warnings = _node_warnings(app, plan.findings)
+    strict = _node_warnings(app, plan.strict_findings)
+    return check.findings.complete(replace(plan, findings=warnings, strict_findings=strict))
 
 
-def _node_warnings(app: Scheduler, plan: DeployPlanView) -> list[FindingView]:
+def _node_warnings(app: Scheduler, found: list[FindingView]) -> list[FindingView]:
     """Other frameworks do not validate arguments, so their workers may not notice a change."""
     unchecked = {f"callers:{name}" for name, task in app.tasks.items() if task.framework_call}
-    return [
-        replace(each, can_wait=False) if each.id in unchecked else each for each in plan.findings
-    ]
+    return [replace(each, can_wait=False) if each.id in unchecked else each for each in found]
 
 
 class _Check:

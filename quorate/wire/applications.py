@@ -353,6 +353,7 @@ class DeployPlanView(Answer):
     `current_worker_ids` lists those workers, including the ones that have left. The releases in
     `also_running` count as current too: they are canaries, or have replaced its workers.
     `before_promotion` has the findings that apply only if the release is admitted as a canary.
+    `strict_findings` stop only a deploy with `--strict`. Their texts are also in `notes`.
     """
 
     application: str
@@ -375,3 +376,4 @@ class DeployPlanView(Answer):
     current_worker_ids: list[str] | None = None
     also_running: list[str] = []
     before_promotion: list[FindingView] = []
+    strict_findings: list[FindingView] = []

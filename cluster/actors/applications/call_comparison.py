@@ -32,6 +32,12 @@ def exact_form(task: DeclaredTaskRequest) -> DeclaredTaskRequest:
     return replace(task, parameters=parameters, result=result, contract=contract)
 
 
+def basic_form(task: DeclaredTaskRequest) -> DeclaredTaskRequest:
+    """Return the task without its exact schemas, and without the shapes that show its aliases."""
+    contract = task.contract and Contract.parse(task.contract)._replace(shapes="").text
+    return replace(task, exact=None, contract=contract)
+
+
 def written_result(task: DeclaredTaskRequest) -> Raw | UnsetType:
     if task.exact is None or task.exact.written is UNSET:
         return exact_form(task).result

@@ -8,7 +8,11 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from cluster.actors.applications.call_comparison import are_comparable, has_same_parameters
+from cluster.actors.applications.call_comparison import (
+    are_comparable,
+    basic_form,
+    has_same_parameters,
+)
 from cluster.actors.applications.fit_verdicts import Tasks
 from cluster.actors.applications.graph_differences import describe_change
 from cluster.actors.applications.live_versions import active_workers
@@ -45,6 +49,7 @@ from cluster.machine.applications.tables import (
     Version,
     WorkerVersions,
 )
+from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.state import State
 from cluster.policy.timing import Occurrence
 from quorate.wire import applications as wire
@@ -67,12 +72,7 @@ async def plan_deploy(
     outline, notes = await outline_of(services, version, request.manifest, declared)
     row = state.tables.applications.find(version.application) or Application(version.application)
     current = state.tables.versions.find(row.current)
-    if current is not None and not request.queues:  # The workers' flags are not in the code.
-        beyond_code = (each for each in current.served if each not in current.outline.queues)
-        version = replace(version, served=tuple(beyond_code))
-    known = state.tables.versions.find(version.name)
-    created_ms = services.clock.now_ms() if known is None else known.created_ms
-    version = replace(version, outline=outline, created_ms=created_ms)
+    version = _as_stored(services, request, replace(version, outline=outline), current)
     switch = Switch(services, row, version)
     await switch.build(declared)
     tasks = request.manifest.tasks
@@ -113,19 +113,21 @@ async def plan_deploy(
     worker_ids = _worker_ids(state, row, current_versions(state, row.name))
     before = await read_declared(services, wire.ManifestRequest(rules=current_manifest.rules))
     warnings = [*schedule_warnings(state, row, changes)]
+    strict: list[wire.FindingView] = []
     if current is not None:
-        warnings += await slicer.run(caller_warnings(state, current, current_tasks, version, tasks))
         # Reverting a release that has never had a worker leaves all results as they are.
         earlier = {} if worker_ids else _manifest_of(services, _predecessor(state, row)).tasks
-        warnings += await slicer.run(result_warnings(current, current_tasks, tasks, earlier))
+        compare = partial(_task_warnings, state, current, version, earlier)
+        stopping, strict = await slicer.run(_stopping_and_strict(compare, current_tasks, tasks))
+        warnings += stopping
         warnings += await workflow_warnings(graphs, current, version)
         warnings += await slicer.run(event_warnings(before.rules, declared.rules))
         warnings += alert_warnings(state, current, version)
     for other in others:
         if other.release_name != version.release_name:
-            known_findings = {(each.id, each.can_wait) for each in warnings}
+            known_findings = {(each.id, each.can_wait) for each in (*warnings, *strict)}
             found = await _warnings_for_other(services, graphs, other, version, tasks)
-            warnings += [each for each in found if (each.id, each.can_wait) not in known_findings]
+            strict += [each for each in found if (each.id, each.can_wait) not in known_findings]
     worker_ids += _worker_ids(state, row, [each.name for each in protected])
     if not all(are_comparable(task, current_tasks.get(key, task)) for key, task in tasks.items()):
         notes.append(OTHER_SDK)
@@ -138,11 +140,12 @@ async def plan_deploy(
         current=None if current is None else current.id,
         changes=changes,
         affected=[*survey.affected, *switch.doubts],
-        notes=notes,
+        notes=[*notes, *(each.text for each in strict)],
         lanes=survey.lanes,
         following_job_ids=survey.following,
         moving_job_ids=survey.moving,
         findings=warnings,
+        strict_findings=strict,
         calls=calls.views,
         live_releases=sorted({each.release for each in live if each.release}),
         already_unfit=survey.already_unfit,
@@ -157,6 +160,17 @@ async def plan_deploy(
     )
 
 
+def _as_stored(
+    services: Services, request: wire.VersionRequest, version: Version, current: Version | None
+) -> Version:
+    if current is not None and not request.queues:  # The workers' flags are not in the code.
+        beyond_code = (each for each in current.served if each not in current.outline.queues)
+        version = replace(version, served=tuple(beyond_code))
+    known = services.raft.state.tables.versions.find(version.name)
+    created_ms = services.clock.now_ms() if known is None else known.created_ms
+    return replace(version, created_ms=created_ms)
+
+
 def _idle_canaries(state: State, row: Application, planned: Version) -> list[Version]:
     return [
         each
@@ -166,14 +180,46 @@ def _idle_canaries(state: State, row: Application, planned: Version) -> list[Ver
     ]
 
 
+def _stopping_and_strict(
+    compare: Callable[[Tasks, Tasks], Yielding[list[wire.FindingView]]], old: Tasks, new: Tasks
+) -> Yielding[tuple[list[wire.FindingView], list[wire.FindingView]]]:
+    """A change that only exact contracts show is often harmless, and passed in 0.5.0."""
+    found = yield from compare(old, new)
+    if not found:
+        return [], []
+    basic_old = yield from _basic_forms(old)
+    basic_new = yield from _basic_forms(new)
+    basic = yield from compare(basic_old, basic_new)
+    ids = {each.id for each in basic}
+    stopping = [each for each in found if each.id in ids]
+    return stopping, [each for each in found if each.id not in ids]
+
+
+def _basic_forms(tasks: Tasks) -> Yielding[Tasks]:
+    forms = {}
+    for name, task in tasks.items():
+        forms[name] = basic_form(task)
+        yield
+    return forms
+
+
+def _task_warnings(
+    state: State, old: Version, new: Version, earlier: Tasks, old_tasks: Tasks, new_tasks: Tasks
+) -> Yielding[list[wire.FindingView]]:
+    callers = yield from caller_warnings(state, old, old_tasks, new, new_tasks)
+    results = yield from result_warnings(old, old_tasks, new_tasks, earlier)
+    return callers + results
+
+
 async def _warnings_for_other(
     services: Services, graphs: Graphs, other: Version, version: Version, tasks: Tasks
 ) -> list[wire.FindingView]:
     """Checks the callers of a release that runs without being current."""
     slicer = TimeSlicer(services.clock)
     old_tasks = _manifest_of(services, other).tasks
-    found = await slicer.run(caller_warnings(services.raft.state, other, old_tasks, version, tasks))
-    found += await slicer.run(result_warnings(other, old_tasks, tasks, {}))
+    found = await slicer.run(
+        _task_warnings(services.raft.state, other, version, {}, old_tasks, tasks)
+    )
     found += await workflow_warnings(graphs, other, version)
     context = f"release {other.release_name} is running, so it counts as current"
     return [replace(each, text=f"{each.text} ({context})") for each in found]

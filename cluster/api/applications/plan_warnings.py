@@ -9,6 +9,8 @@ from cluster.actors.alerts.conditions_and_transitions import describe_scope
 from cluster.actors.alerts.lost_subjects import has_subject
 from cluster.actors.applications.call_comparison import (
     call_problem,
+    in_common_form,
+    is_narrower,
     may_misread_result,
     position_problem,
 )
@@ -21,7 +23,7 @@ from cluster.api.applications.unstarted_runs import Graphs
 from cluster.machine.applications.tables import Application, Version
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.state import State
-from quorate.wire.applications import FindingView, PlannedChangeView
+from quorate.wire.applications import DeclaredTaskRequest, FindingView, PlannedChangeView
 from quorate.wire.event_rules import RuleRequest
 
 RECENT_INTERVALS = 10  # in which the inputs of a schedule are looked for
@@ -58,13 +60,21 @@ def result_warnings(
         is_visible = PRINCIPAL.get().sees(old.outline.tasks[name].queue)
         writers = old_tasks[name], earlier.get(name, old_tasks[name])
         if is_visible and all(may_misread_result(new_tasks[name], each) for each in writers):
-            text = (
-                f"callers may misread a result of {name} from the other release: its type is "
-                "narrower, has lost a field or has reordered its members"
-            )
+            change = _result_change(new_tasks[name], old_tasks[name])
+            text = f"callers may misread a result of {name} from the other release: {change}"
             found.append(_warning(f"results:{name}", text))
         yield
     return found
+
+
+def _result_change(new: DeclaredTaskRequest, old: DeclaredTaskRequest) -> str:
+    new, old = in_common_form(new, old)
+    if is_narrower(new.result, old.result):
+        return "its type is narrower, has lost a field or has reordered its members"
+    return (
+        "a field may be serialized differently, or not at all. If a new serializer writes the "
+        "same JSON, give it a return annotation"
+    )
 
 
 async def workflow_warnings(graphs: Graphs, old: Version, new: Version) -> list[FindingView]:

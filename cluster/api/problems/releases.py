@@ -34,8 +34,11 @@ def _other_workers(state: State, row: Application, current: list[Version], now_m
             continue
         kind = _kind(row, version, current)
         started_ms = tables.workers[min(later)].registered_ms
-        is_before_rollout = bool(current) and (not last_id or started_ms < deployed_ms)
-        if kind == "release_not_promoted" and is_before_rollout:
+        if current and started_ms < deployed_ms:  # The rollout has yet to replace this worker.
+            continue
+        if kind == "release_not_promoted" and current and not last_id:
+            continue
+        if kind == "workers_retired" and _other_release_takes_jobs(state, row):
             continue
         since_ms = max(started_ms, deployed_ms)
         if now_ms - since_ms < ROLLOUT_MS:
@@ -47,6 +50,14 @@ def _other_workers(state: State, row: Application, current: list[Version], now_m
         }
         key = row.name, version.release
         yield Finding(kind, key, stored(row.name), facts, since_ms=since_ms, owner=row.name)
+
+
+def _other_release_takes_jobs(state: State, row: Application) -> bool:
+    return any(
+        any(active_workers(state, each))
+        for each in state.tables.versions.of(row.name)
+        if row.state_of(each.release_name) in ("canary", "earlier")
+    )
 
 
 def _kind(row: Application, version: Version, current: list[Version]) -> str:

@@ -15,11 +15,20 @@ if TYPE_CHECKING:
     from ...clients.client import Client
     from ...wire.problems import ProblemView
 
+# A correct pipeline can cause these kinds. If jobs wait as a result, another problem says so.
+STRICT_KINDS = ("definitions_differ", "workers_lack_release", "release_not_promoted")
+
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Adds the options of the command to its parser."""
     command(parser, run)
     parser.add_argument("--check", action="store_true", help="exit with 1 if there is a problem")
+    parser.add_argument(
+        "--strict",
+        dest="is_strict",
+        action="store_true",
+        help="like --check, but also exit with 1 for a warning that workers differ from the deploy",
+    )
 
 
 def run(args: argparse.Namespace) -> int:
@@ -38,7 +47,9 @@ def _run_in_cell(args: argparse.Namespace) -> int:
             print(printable(f"{each.severity}: {each.text}{since}\n  {each.fix}{runbook}"))
     if not problems and not wants_json(args):
         print("Nothing needs attention.")
-    return int(args.check and bool(problems))
+    if args.is_strict:
+        return int(bool(problems))
+    return int(args.check and any(each.kind not in STRICT_KINDS for each in problems))
 
 
 async def _fetch(client: Client) -> Sequence[ProblemView]:

@@ -21,6 +21,7 @@ from cluster.actors.applications.call_comparison import (
     may_misread_result,
     written_result,
 )
+from quorate import Conflict
 from quorate.application.arguments.argument_fit import argument_problem
 from quorate.application.manifest import manifest_of
 from quorate.clients.values.markers import UNSET_FIELDS
@@ -220,7 +221,8 @@ async def test_a_job_waits_although_its_digest_is_unchanged(
     job = await site.client.submit("work", payload)
     plan = await plan_deploy(after, site.client, release="v2")
     assert [each.detail for each in plan.changes] == ["parameter types"]
-    assert [each.id for each in plan.findings] == ["arguments:work", "callers:work"]
+    assert [each.id for each in plan.findings] == ["arguments:work"]
+    assert [each.id for each in plan.strict_findings] == ["callers:work"]
     await deploy(after, site.client, release="v2", let_wait=True)
     await site.start(after, release="v2")
     await asyncio.sleep(5)
@@ -228,6 +230,31 @@ async def test_a_job_waits_although_its_digest_is_unchanged(
     assert (await site.client.apps.get("shop")).releases[1].needed_by
     await site.start(before, release="v1")
     assert await job.result(10) in ({"dry_run": True}, 1)
+
+
+class AsText(Receipt):
+    at: Annotated[datetime, PlainSerializer(datetime.isoformat, return_type=str)] = Receipt().at
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "finding", "note"),
+    [
+        (Receipt, Unannotated, "results", "return annotation"),
+        (Unannotated, Receipt, "results", "return annotation"),
+        (AsText, Receipt, "results", "serialized"),
+        (WithTotal, Receipt, "results", "serialized"),
+        (purge("dryRun"), purge(), "callers", "calls of work"),
+    ],
+)
+async def test_only_a_strict_deploy_stops_for_an_alias_or_a_serializer(
+    site: Site, old: Any, new: Any, finding: str, note: str
+) -> None:
+    before, after = (declare(site.app(), echoing(kind)).app for kind in (old, new))
+    await deploy(before, site.client, release="v1")
+    with pytest.raises(Conflict, match=f"accepted: {finding}:work"):
+        await deploy(after, site.client, release="v2", strict=True)
+    assert note in " ".join((await plan_deploy(after, site.client)).notes)
+    await deploy(after, site.client, release="v2")
 
 
 EVERYTHING = tuple[purge("dryRun"), Flag("Right", "a b c"), beside_union(), InSeconds]
@@ -245,7 +272,7 @@ async def test_an_sdk_without_exact_contracts_shares_the_version(
     answer = await site.client.apps._announce("shop", AnnounceRequest(announced))
     assert answer.is_current and not answer.warnings
     plan = await plan_deploy(app, site.client, release="v2")
-    assert not plan.changes and not plan.findings
+    assert not plan.changes and not plan.findings and not plan.strict_findings
 
 
 async def test_a_cluster_at_level_15_gets_no_exact_contracts() -> None:

@@ -52,9 +52,30 @@ async def test_harm_to_the_work_of_a_running_release_is_new(site: Site, role: st
     await other.tasks["work"].submit(PartialRefund(1, 500), delay="1h")
     stored = ["jobs:bill", "release:bill", "arguments:work"]
     expected = dict.fromkeys(stored, "info" if role == "draining" else "error")
-    if role != "draining":
-        expected |= {"callers:bill": "warning", "callers:work": "warning"}
     assert await findings(current) == expected
+    plan = await plan_deploy(current, site.client, release="next")
+    callers = [] if role == "draining" else ["callers:bill", "callers:work"]
+    assert [each.id for each in plan.strict_findings] == callers
+
+
+@pytest.mark.parametrize("role", ["canary", "rolled back"])
+async def test_only_a_strict_hotfix_stops_for_the_callers_of_another_release(
+    site: Site, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], role: str
+) -> None:
+    shop = ModuleType("shop")
+    shop.app = site.with_tasks("mail")
+    monkeypatch.setitem(sys.modules, "shop", shop)
+    feature = site.with_tasks("mail", "bill")
+    await roll_out(site, "1", shop.app)
+    if role == "canary":
+        await admit(site.client, feature, "2")
+        await site.start(feature, release="2")
+    else:
+        await roll_out(site, "2", feature)
+        await deploy(shop.app, site.client, release="1")
+    for verb, exit_code in ("plan", 0), ("deploy --strict", 1), ("deploy", 0):
+        assert await command(site, f"{verb} shop:app --release 3") == exit_code
+        assert capsys.readouterr().out.count("calls of bill") == 1
 
 
 @pytest.mark.parametrize("has_run", [False, True])
@@ -151,7 +172,8 @@ async def test_only_a_change_that_workers_notice_can_wait(
     await deploy(declare(site.app(), old, queue="old").app, site.client, release="1")
     for queue in ("old", "new"):
         plan = await plan_deploy(declare(site.app(), new, queue=queue).app, site.client)
-        assert [(each.id, each.can_wait) for each in plan.findings] == [("callers:work", can_wait)]
+        found = [*plan.findings, *plan.strict_findings]
+        assert [(each.id, each.can_wait) for each in found] == [("callers:work", can_wait)]
 
 
 async def test_a_frameworks_task_does_not_notice_another_type(site: Site) -> None:

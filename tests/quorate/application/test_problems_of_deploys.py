@@ -76,6 +76,9 @@ async def apply_fix(site: Site, kind: str) -> str:
     """Runs the command that the only problem names, and returns the problem's text."""
     assert await kinds(site, 40) == [kind]
     (problem,) = await site.client.problems.list()
+    check = ["problems", "--nodes", site.url, "--check"]
+    assert await asyncio.to_thread(main, check) == (kind == "workers_retired")
+    assert await asyncio.to_thread(main, [*check, "--strict"]) == 1
     _, *argv = problem.fix.split("`")[1].split()
     assert await asyncio.to_thread(main, [*argv, "--nodes", site.url]) == 0
     assert await kinds(site) == []
@@ -136,10 +139,13 @@ async def test_workers_that_lack_the_deployed_release(
     site: Site, caplog: pytest.LogCaptureFixture
 ) -> None:
     app = site.with_tasks("ship")
-    await site.start(app)
+    first = await site.start(app)
+    await asyncio.sleep(1)
     await deploy(app, site.client, release="4f2c")
-    assert await kinds(site, 40) == ["workers_lack_release"]
+    assert await kinds(site, 40) == []  # The rollout may be slow.
     await site.start(app)
+    await site.stop(first)
+    assert await kinds(site, 40) == ["workers_lack_release"]
     assert "this worker has no release, but the application was deployed as" in caplog.text
     await site.start(app, release="4f2c")
     assert await kinds(site) == []
@@ -156,3 +162,29 @@ async def test_a_rollback_by_the_platform(site: Site, kind: str) -> None:
     await site.start(app, release="1")
     await apply_fix(site, kind)
     await (await app.tasks["ship"].submit()).result(5)
+
+
+async def test_a_slow_rollout_beside_a_withdrawn_canary(site: Site) -> None:
+    app = site.with_tasks("ship")
+    await deploy(app, site.client, release="1")
+    await site.start(app, release="1")
+    await deploy(app, site.client, release="2", canary=True)
+    canary = await site.start(app, release="2")
+    await site.client.apps.retire("shop", "2")
+    await deploy(app, site.client, release="3")
+    assert await kinds(site, 40) == []
+    await site.stop(canary)
+    await site.start(app, release="2")
+    assert await kinds(site, 40) == []
+
+
+async def test_a_slow_rollback_is_a_problem_only_if_jobs_wait(site: Site) -> None:
+    app = site.with_tasks("ship")
+    for release in ("1", "2"):
+        await deploy(app, site.client, release=release)
+    await site.start(app, release="2")
+    await asyncio.sleep(1)
+    await deploy(app, site.client, release="1")
+    assert await kinds(site, 40) == []
+    await app.tasks["ship"].submit()
+    assert await kinds(site, 40) == ["work_stranded"]
