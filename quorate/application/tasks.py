@@ -35,7 +35,7 @@ from ..clients.sync import SyncHandle
 from ..clients.values.codec import StrictOnly, names_only_json
 from ..clients.values.comparison import SCALARS
 from ..errors import PayloadInvalid, QuorateError, TaskDefinitionError, ValidationError
-from ..utils.coroutine_marks import MaybeAsync, mark_function
+from ..utils.coroutine_marks import MaybeAsync, marked_as_async
 from ..utils.lazy_annotations import header_of
 from ..wire.compatibility import ONE_KEY_FOR_MANY
 from ..wire.fork_safety import late_import
@@ -119,10 +119,10 @@ def must_be_awaited(
     """Decorates a coroutine function so that a forgotten `await` is logged as an error."""
 
     @wraps(function)
+    @marked_as_async
     def call(*args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]:
         return _MustAwaitCoroutine(function(*args, **kwargs), f"{function.__name__}() of {args[0]}")
 
-    mark_function(call)
     return call
 
 

@@ -15,6 +15,10 @@ from quorate import Context, Scheduler, Task
 from quorate.testing import run_task
 
 
+class Decorator:
+    def __call__(self) -> None: ...
+
+
 @pytest.fixture
 def welcome() -> Any:
     @Scheduler(name="shop").task()
@@ -37,6 +41,7 @@ def test_only_what_must_be_awaited_is_a_coroutine_function(welcome: Any) -> None
     awaited += [welcome.app.chain(plain).submit, welcome.app.group(plain).submit]
     assert [each for each in awaited if not iscoroutinefunction(each)] == []
     blocking = [plain, welcome.submit_sync, wraps(welcome)(lambda: None)]
+    blocking += [wraps(welcome.submit)(lambda: None), wraps(welcome)(Decorator())]
     assert not any(map(iscoroutinefunction, blocking))
     assert [*signature(welcome).parameters] == ["user"]
 
