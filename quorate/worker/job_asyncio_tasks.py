@@ -273,7 +273,7 @@ class AttemptTasks(JobPort):
             run.has_steps = False
             past = await read_past(run.context().step_store())
             if not past.is_durable:
-                return past
+                return past._replace(has_checkpoint=bool(run.context().left))
             run.has_steps = True
         function = run.context().function()
         function.expects_past = True

@@ -3,12 +3,12 @@
 Binding adds defaults to a payload, and validators may change its values. A job saves those
 *changes* beside its steps, but never the payload, which may be large or hold secrets. A durable
 function saves them before its first step. If a factory has made a value, the worker saves them
-before the function starts.
+before the function starts. It leaves out the constant defaults if the function has no context.
 
-A later attempt validates the payload, and then restores the changes. A job with a new payload
-*rebinds*: it validates the payload with the saved values of factories filled in, so that the
-current validators compute the other fields. That passes a validator its own output, so the job
-rebinds only if rebinding reproduces a fresh binding.
+A job with steps or a checkpoint validates the payload, and restores the changes. Any other retry
+*rebinds*: it validates the payload with the saved values of factories filled in, so that today's
+validators compute the other fields. That passes a validator its own output, so the retry restores
+the changes instead unless rebinding reproduces both the first binding and a fresh one.
 
 The worker passes a job's executor a `Fixed` in place of the payload, if they differ.
 """
@@ -76,13 +76,15 @@ class SavedArguments(Struct, omit_defaults=True):
     """What a job saves. `whole` is the parameter that has got the whole payload, if any. Unless
     it `is_complete`, `changes` has only defaults, and each attempt decodes the rest anew.
 
-    `copies` has the paths of the changes that only release 0.5.0 needs; see `_with_copies`.
+    Release 0.5.0 ignores the last two fields. `may_rebind` says that rebinding has reproduced the
+    arguments. `copies` has the paths of the changes that only 0.5.0 needs; see `_with_copies`.
     """
 
     changes: list[Change] = []
     whole: str = ""
     is_complete: bool = False
     type_names: list[TypeName] = []
+    may_rebind: bool = False
     copies: list[Path] = []
 
 
@@ -93,6 +95,11 @@ class Past(NamedTuple):
     is_durable: bool = False
     has_new_payload: bool = False
     is_cancelled: bool = False
+    has_checkpoint: bool = False
+
+    @property
+    def has_progress(self) -> bool:
+        return self.is_durable or self.has_checkpoint
 
     @property
     def is_resumed(self) -> bool:
@@ -150,25 +157,39 @@ class ArgumentFixer:
         arguments = self._sent(payload, whole, values)
         fields = self._fields(values)
         kept = _without_sent_values(saved, _by_name(payload, whole), arguments)
-        bound = None
         if past.has_new_payload:
-            kept = self._lasting(kept, fields, payload)
-            if kept and self._can_rebind(payload, whole, values):
-                bound = self._rebound(replace(saved, changes=kept, whole=whole), payload, values)
+            kept = self._lasting(kept, fields, payload, continues=past.has_progress)
+        bound = None
+        may_rebind = past.has_new_payload or (saved.may_rebind and not past.has_progress)
+        if kept and may_rebind and self._can_rebind(payload, whole, values):
+            lasting = self._lasting(kept, fields, payload, continues=past.has_progress)
+            bound = self._rebound(replace(saved, changes=lasting, whole=whole), payload, values)
+            kept = kept if bound is None else lasting
+        is_recomputed = bound is not None and not past.has_new_payload
+        is_new = bound is not None or past.saved is None or past.has_new_payload
         kept = [each for each in kept if apply_change(arguments, each)]
         self._warn_of_changed_constants(kept, fields, values)
-        if not is_valid or (saved.is_complete and not past.has_new_payload):
+        if not is_valid or (saved.is_complete and not is_new):
             values = self._bind_fixed(Fixed(payload, arguments, None, saved.type_names))
             fields = self._fields(values)
             bound = self._as_json(values)
         elif bound is None:
             bound = _overwritten(self._as_json(values), kept, saved.type_names)
         fixed = self._with_changes(Fixed(payload, arguments), bound, kept, whole)
-        is_urgent = fixed.unsaved is not None and _generated(fixed.unsaved.changes, fields)
+        if fixed.unsaved is not None and _generated(fixed.unsaved.changes, fields):
+            if not is_new:
+                fixed.unsaved.may_rebind = saved.may_rebind
+            elif is_valid and self._can_rebind(payload, whole, values):
+                fixed.unsaved.may_rebind = True
+            fixed.urgent = fixed.unsaved
+            if not (past.has_progress or self.may_be_durable):  # It saves no checkpoint either.
+                fixed.urgent = self._without_constants(fixed.unsaved, kept, fields)
+                if is_recomputed and len(_generated(fixed.unsaved.changes, fields)) == len(kept):
+                    fixed.urgent = None  # No factory has made a further value.
         if fixed.unsaved is None and saved.changes:  # A replay must not find the old record.
             fixed.unsaved = SavedArguments(whole=whole)
         fixed.unsaved = self._to_save(fixed.unsaved, payload, bound, past)
-        fixed.urgent = fixed.unsaved if is_urgent else None
+        fixed.urgent = self._to_save(fixed.urgent, payload, bound, past)
         return fixed
 
     def _sent(self, payload: bytes, whole: str, values: dict[str, Any]) -> dict[str, Any]:
@@ -188,9 +209,11 @@ class ArgumentFixer:
                 fields.update(fields_in(values.get(name), (name,)))
         return fields
 
-    def _lasting(self, changes: list[Change], fields: Fields, payload: bytes) -> list[Change]:
-        """Returns the changes that outlast a new payload: the values of factories, and the defaults
-        of parameters."""
+    def _lasting(
+        self, changes: list[Change], fields: Fields, payload: bytes, *, continues: bool = False
+    ) -> list[Change]:
+        """Returns the changes that outlast a new payload or new validators: what factories have
+        made and, if the job `continues` earlier work, the defaults of parameters."""
         paths = {each.path for each in _generated(changes, fields)}
         if unclear := {path for path in paths if fields[path].may_have_another_key}:
             # A value from the payload is the same in a second binding.
@@ -198,7 +221,8 @@ class ArgumentFixer:
             for path in unclear & again.keys():
                 if as_json(again[path].value) == as_json(fields[path].value):
                     paths.remove(path)
-        paths |= {(name,) for name in self._parameters if fields[name,].default.exists}
+        if continues:
+            paths |= {(name,) for name in self._parameters if fields[name,].default.exists}
         return [each for each in changes if each.is_default and each.path in paths]
 
     def _rebound(
@@ -228,6 +252,30 @@ class ArgumentFixer:
         lasting = self._lasting(changes, self._fields(values), payload)
         again = self._rebound(SavedArguments(lasting, whole), payload, values)
         return again is not None and again.json == bound.json
+
+    def _without_constants(
+        self, record: SavedArguments, kept: list[Change], fields: Fields
+    ) -> SavedArguments:
+        """Leaves out the defaults that a job without steps takes from the current code."""
+        paths = fields.keys() - {each.path for each in kept}
+        if self._has_validators and not record.may_rebind:
+            # Any field may be derived from a factory's value, and a retry cannot derive it again.
+            paths = {path for path in paths if fields[path].record is None}
+        changes = [
+            each
+            for each in record.changes
+            if not (each.path in paths and self._is_constant(each, fields[each.path]))
+        ]
+        if changes == record.changes:
+            return record
+        return replace(record, changes=changes, type_names=_inside(changes, record.type_names))
+
+    def _is_constant(self, change: Change, field: BoundField) -> bool:
+        """A validator may have computed a value that equals the default by chance."""
+        if field.record is not None and field.is_set:
+            return False
+        constant = field.default.value if self._has_validators else field.default.constant
+        return change.is_default and _are_alike(as_json(constant), change.value)
 
     def _to_save(
         self, record: SavedArguments | None, payload: bytes, bound: _Bound, past: Past

@@ -71,6 +71,6 @@ async def fixed_payload(
     if is_urgent and (past.is_durable or await store().keeps_job_notes()):
         record = SavedInterruption(ADDED, ARGUMENTS, source=fixed.urgent)
         answer = await store().send_move(record.as_move())
-        if not answer.code:
+        if not answer.code and fixed.urgent == fixed.unsaved:
             fixed.unsaved = None
     return encode_fixed(fixed)

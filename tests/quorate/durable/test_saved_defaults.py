@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from datetime import date
 from decimal import Decimal
+from types import SimpleNamespace
 from typing import Any
 from uuid import UUID, uuid4
 
@@ -172,16 +173,14 @@ def invoice_class(library: str, factor: int) -> Any:
 
 
 @pytest.mark.parametrize("library", ["dataclasses", "attrs", "pydantic"])
-async def test_a_corrected_validator_applies_to_a_new_payload(shop: Shop, library: str) -> None:
+async def test_a_job_without_steps_gets_the_corrected_validator(shop: Shop, library: str) -> None:
     seen: list[Any] = []
     await begin(shop, failing(invoice_class(library, 1), seen), {"euros": 9.0})
     await shop.deploy(failing(invoice_class(library, 100), seen))
     await shop.retry()
-    assert repr(seen.pop()) == repr(seen[0])
-    await shop.retry(payload={"euros": 8})
     first, second = seen
-    assert (first.cents, second.cents) == (9, 800)
-    assert (second.reference, second.label) == (first.reference, f"8 for {first.reference}")
+    assert (first.cents, second.cents) == (9, 900)
+    assert (first.reference, first.label) == (second.reference, second.label)
     await shop.retry()
     assert seen[2] == second
 
@@ -218,8 +217,27 @@ async def test_retries_get_the_arguments_of_the_first_attempt(shop: Shop, kind: 
     assert await journal(shop) == saved
 
 
-@pytest.mark.parametrize("progress", ["checkpoint", "database"])
-async def test_a_resumed_export_keeps_its_arguments(shop: Shop, progress: str) -> None:
+async def test_a_retry_computes_fields_with_the_current_settings(shop: Shop) -> None:
+    settings = SimpleNamespace(bucket="wrong")
+
+    @dataclass
+    class Upload:
+        reference: UUID = field(default_factory=uuid4)
+        path: str = ""
+
+        def __post_init__(self) -> None:
+            self.path = f"{settings.bucket}/{self.reference}"
+
+    seen: list[Upload] = []
+    await begin(shop, failing(Upload, seen), {})
+    settings.bucket = "right"
+    await shop.retry()
+    assert "right/" not in await journal(shop)  # A job that often waits must not grow.
+    assert seen[1].path == f"right/{seen[0].reference}"
+
+
+@pytest.mark.parametrize("sizes", [[2, 2, 2], [2, 4, 4], [2, 4, 8]])
+async def test_a_job_keeps_the_arguments_of_its_checkpoint(shop: Shop, sizes: list[int]) -> None:
     seen: list[Any] = []
 
     def release(size: int) -> Any:
@@ -233,21 +251,21 @@ async def test_a_resumed_export_keeps_its_arguments(shop: Shop, progress: str) -
 
         async def order(export: Export, ctx: Context, limit: int = size) -> None:
             seen.append(dict(export, limit=limit))
-            if progress == "checkpoint":
+            if size >= sizes[-1]:
                 ctx.checkpoint(len(seen))
             raise RetryLater(60)
 
         return order
 
     await begin(shop, release(2), {"export": {}})
-    saved = await journal(shop)
-    await shop.deploy(release(4))
-    await asyncio.sleep(80)
-    assert seen == [seen[0]] * 2
-    assert await journal(shop) == saved
-    await shop.jobs.change(shop.job.id, payload={"export": {"page_size": 3}})
-    await asyncio.sleep(80)
-    assert seen[2] == seen[0] | {"page_size": 3, "path": f"4/{seen[0]['file_id']}"}
+    for size in (4, 8):
+        await shop.deploy(release(size))
+        await asyncio.sleep(65)
+    file_id = seen[0]["file_id"]
+    assert seen == [
+        {"file_id": file_id, "page_size": size, "path": f"{size}/{file_id}", "limit": size}
+        for size in sizes
+    ]
 
 
 async def test_a_dataclass_with_slots_keeps_its_constants(shop: Shop) -> None:
@@ -312,7 +330,7 @@ async def test_a_new_validator_that_changes_a_saved_id_has_no_effect(shop: Shop)
     assert dict(seen[0]) == dict(seen[1])
 
 
-async def test_without_save_defaults_a_retry_computes_its_fields_again(shop: Shop) -> None:
+async def test_a_changed_constant_reaches_the_fields_derived_from_it(shop: Shop) -> None:
     def upload_class(secret: str) -> Any:
         class Upload(Document):
             token: str = secret
@@ -324,10 +342,10 @@ async def test_without_save_defaults_a_retry_computes_its_fields_again(shop: Sho
 
     seen: list[Any] = []
     await begin(shop, failing(upload_class("old-token"), seen), {})
-    shop.options["save_defaults"] = False
     await shop.deploy(failing(upload_class("new-token"), seen))
     await shop.retry()
-    assert (seen[1].token, seen[1].path) == ("new-token", f"new/{seen[1].id}")
+    assert (seen[1].token, seen[1].path) == ("new-token", f"new/{seen[0].id}")
+    assert "-token" not in await journal(shop)
 
 
 @pytest.mark.parametrize("kind", PAYLOADS)
@@ -343,9 +361,10 @@ def test_a_record_is_complete_for_a_worker_of_0_5_0(kind: Any) -> None:
     assert repr(bind(encode_fixed(Fixed(payload, arguments)))) == repr(bind(encode_fixed(fixed)))
 
 
-async def test_an_aliased_field_is_saved_without_secrets(shop: Shop) -> None:
+async def test_an_aliased_field_is_saved_without_secrets_and_constants(shop: Shop) -> None:
     class Account(Transfer):
         password: SecretStr
+        token: str = "hidden token"
 
     class Login(Camel):
         bank_account: Account
