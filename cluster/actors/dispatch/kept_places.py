@@ -246,11 +246,14 @@ class KeptPlaces:
         return max(claim.since, self._claims.turns.get(claim.party, 0))
 
     def _lets_pass(self, verdict: Verdict, place: Place, claim: Claim) -> bool:
-        """Keeping a place costs work, so a few jobs that are no less urgent may pass first. So
-        may any such job that could expire while the place is kept."""
+        """Keeping a place costs work, so a few jobs that are no less urgent may pass first. All
+        may pass while some of them have time limits that a kept place could exceed."""
         if claim.party.priority < verdict.party.priority:
             return False
-        if self._has_let_enough_pass(claim) and not self._expires_soon(verdict):
+        now_ms = self._ready.context.now_ms
+        if self._expires_soon(verdict):
+            claim.yields_until_ms = now_ms + IDLE_MAX_MS
+        if self._has_let_enough_pass(claim) and now_ms >= claim.yields_until_ms:
             return False
         verdict.tolerant.append((place, claim))
         return True

@@ -82,16 +82,17 @@ async def test_a_job_with_two_keys_passes_a_backlog_on_each(seconds) -> None:
         assert (await starts_in(site, 15 * seconds))["urgent"] == 10
 
 
+@pytest.mark.parametrize("every", [1, 5])
 @virtual
-async def test_no_place_is_kept_from_an_equal_job_that_would_expire() -> None:
+async def test_no_place_is_kept_from_an_equal_job_that_would_expire(every) -> None:
     async with streaming(API) as site:
         await site.worker(1, "exports")
         await site.worker(4, "mail")
         await site.submit("other", 1, 90, queue="exports")
         await site.submit("export", 1, api="x", queue="exports")
         await site.submit("other", 6, 90, queue="exports")
-        for _ in range(90):
-            expires_at_ms = site.rig.raft.state.now_ms + 30_000
+        for number in range(90):
+            expires_at_ms = 0 if number % every else site.rig.raft.state.now_ms + 30_000
             await site.submit("mail", 1, 3, api="x", queue="mail", expires_at_ms=expires_at_ms)
             await asyncio.sleep(3)
         await asyncio.sleep(30)

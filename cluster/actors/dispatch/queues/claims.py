@@ -56,6 +56,7 @@ class Claim(Ranked):
         "party",
         "passes",
         "since",
+        "yields_until_ms",
     )
 
     def __init__(self, line: Line, party: Party, since: int, began_ms: int) -> None:
@@ -66,6 +67,7 @@ class Claim(Ranked):
         self.overtaken: dict[Need, int] = {}
         self.listed: tuple[Need, ...] = ()
         self.passes = 0  # How many jobs that are no less urgent have overtaken it.
+        self.yields_until_ms = 0  # Until then, all such jobs may overtake it.
         self.has_kept = False
         self.delayed_ms = 0  # When a slot was first kept from this job.
 

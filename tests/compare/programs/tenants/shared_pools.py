@@ -99,8 +99,8 @@ async def fair_queue_under_a_rate(stage: Stage) -> None:
     await count_starts(stage, 60)
 
 
-@scenario(mode=["named"], lists_jobs=False, export_s=[48, 90])
-async def mail_with_a_time_limit(stage: Stage, export_s: float) -> None:
+@scenario(mode=["named"], lists_jobs=False, export_s=[48, 90], every=[1, 2])
+async def mail_with_a_time_limit(stage: Stage, export_s: float, every: int) -> None:
     await stage.command("limits set customer --concurrency 1")
     await stage.start_worker(queues=["exports"], slots=1)
     await stage.start_worker(queues=["mail"])
@@ -108,8 +108,9 @@ async def mail_with_a_time_limit(stage: Stage, export_s: float) -> None:
     await asyncio.sleep(0.5)
     await add("exports of ann", 1, 1, queue="exports", keys={"customer": "ann"})
     await add("other exports", 6, export_s, queue="exports")
-    for _ in range(90):
-        await add("mail", 1, 2.8, queue="mail", keys={"customer": "ann"}, queue_timeout=30)
+    for number in range(90):
+        limit = {} if number % every else {"queue_timeout": 30}
+        await add("mail", 1, 2.8, queue="mail", keys={"customer": "ann"}, **limit)
         await asyncio.sleep(3)
     await count_starts(stage, 30)
     effect("dead letters", len(await stage.jobs(status="failed")))
