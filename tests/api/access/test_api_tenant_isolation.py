@@ -125,7 +125,7 @@ def without_names(text: str) -> str:
     """Masks the names, keys and numbers in a response, so that two responses can be compared."""
     text = re.sub(r"qrt_\w+|/v1/checkins/[^\"]+", "KEY", text)
     text = re.sub(r"\b(\w+-of-\w+|t\d)\b", "NAME", text)
-    return re.sub(r"\d+", "#", re.sub(r'"etag":"[^"]*"|\b[0-9a-f]{12,}\b', "#", text))
+    return re.sub(r"\d+", "#", re.sub(r'"(etag|public_id)":"[^"]*"|\b[0-9a-f]{12,}\b', "#", text))
 
 
 @pytest.fixture
