@@ -76,7 +76,8 @@ def require_known_meaning(difference: str) -> None:
 
 
 def note_submitted(tasks: Iterable[str]) -> None:
-    """Tells the calling job, if any, which tasks it has submitted. One may be its continuation."""
+    """Tells the calling job, if any, which tasks it has submitted. One may be its continuation.
+    Other work, such as a workflow or an event, is named by the path of its request."""
     if (job := calling_job()) is not None:
         job._note_submitted(tasks)
 

@@ -68,7 +68,7 @@ from .connection.signal_exceptions import reraise_if_from_caller
 from .connection.silence import SilenceListener
 from .connection.sync_async_bridge import is_blocking
 from .connection.url_paths import path_of
-from .current_job import CURRENT
+from .current_job import CURRENT, note_submitted
 from .full_cluster import NO_ROOM_CODES, SHARING_JOBS, RoomWait, adds_work
 from .job_tenant import SERVED_TENANTS, ProcessJob, is_in_job, log_warnings, tenant_headers
 from .key_meanings import key_meanings, may_use_keys
@@ -368,6 +368,7 @@ class Transport:
                 is_hedged=is_hedged,
             )  # fmt: skip
             if isinstance(outcome, Response):
+                self._note_added_work(method, path)
                 return outcome
             took_seconds = sync_async_bridge.now() - sent_at
             if poll_body is not None or "wait" in query:
@@ -393,6 +394,11 @@ class Transport:
                     raise
                 raise _ClosedDuringWrite(outcome.error) from None
             sent_at = sync_async_bridge.now()
+
+    def _note_added_work(self, method: str, path: str) -> None:
+        """Several jobs may share a batch, so `register_child_jobs` notes submitted jobs."""
+        if path not in SUBMISSION_PATHS and self.acts_for_jobs and adds_work(method, path):
+            note_submitted([path])
 
     def poll_seconds(self, wanted: float) -> float:
         """Returns how long a long poll may wait without being cut off by a proxy."""

@@ -15,8 +15,8 @@ COMPLETED_NOTICE = (
     "unfinished work back, save a checkpoint and return once ctx.cancelled is true."
 )
 HANDED_OVER_NOTICE = (
-    "The function saw the shutdown and then submitted another task, which counts as its "
-    "continuation. If that task does not finish the work, put `if ctx.is_cut_short: return` before "
+    "The function saw the shutdown and then submitted other work, which counts as its "
+    "continuation. If that work does not do the rest, put `if ctx.is_cut_short: return` before "
     "the submission, so that this job runs again."
 )
 
@@ -27,7 +27,7 @@ class SeenStop:
     def __init__(self) -> None:
         self.has_seen_stop = False
         self.has_seen_shutdown_request = False
-        self.continuations: set[str] = set()  # the tasks that the job submitted after the stop
+        self.continuations: set[str] = set()  # what the job has submitted after the stop
         self.has_saved_result = False  # A step that has seen the stop was saved.
         self._steps: set[bytes] = set()  # the durable steps that have seen the stop
         self._is_step_unknown = False

@@ -139,6 +139,26 @@ async def test_a_job_that_submits_its_continuation_completes(
     assert ("ctx.is_cut_short" in (job["log"] or "")) == (submits == "another task")
 
 
+@pytest.mark.parametrize("kind", ["chain", "event"])
+@simulation()
+async def test_a_workflow_or_an_event_may_continue(cluster: ObservedCluster, kind: str) -> None:
+    sent: list[int] = []
+
+    @cluster.app.task()
+    async def finish() -> None: ...
+
+    @cluster.app.task()
+    def newsletter(ctx: Context) -> None:
+        send_rest(sent, lambda: ctx.cancelled)
+        if kind == "chain":
+            cluster.app.chain(finish).submit_sync()
+        else:
+            client, thread = cluster.app.sync_parts()
+            thread.call(client.events.send("interrupted"))
+
+    assert outcome(await restart(cluster, await newsletter.submit(), sent)) == ("completed", 1, 0)
+
+
 @simulation()
 async def test_a_hook_that_submits_another_task_is_no_continuation(
     cluster: ObservedCluster,
