@@ -441,9 +441,8 @@ def error_from_problem(
     error_class = _BY_CODE.get(code) or _BY_STATUS.get(status, QuorateError)
     error = error_class(message, code=code, status=status)
     if preview := problem.get("preview"):
-        import msgspec
-
+        from .wire import decoders
         from .wire.repairs import RepairPreview
 
-        error.preview = msgspec.convert(preview, RepairPreview)
+        error.preview = decoders.convert(preview, RepairPreview)
     return error

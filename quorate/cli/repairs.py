@@ -143,11 +143,10 @@ def _show(args: Namespace, answer: Any, *, lists_jobs: bool) -> None:
 
 
 def _typed(preview: Any) -> RepairPreview:
-    import msgspec
-
+    from ..wire import decoders
     from ..wire.repairs import RepairPreview
 
-    return msgspec.convert(preview, RepairPreview)
+    return decoders.convert(preview, RepairPreview)
 
 
 def _has_person(args: Namespace) -> bool:

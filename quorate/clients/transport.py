@@ -294,7 +294,7 @@ class Transport:
                 raise
             raise OutcomeUnknown(f"{error}; the request may have been applied") from error
 
-    async def request(  # noqa: PLR0912
+    async def request(  # noqa: PLR0912, PLR0915
         self,
         method: str,
         path: str,
@@ -368,7 +368,9 @@ class Transport:
                 is_hedged=is_hedged,
             )  # fmt: skip
             if isinstance(outcome, Response):
-                self._note_added_work(method, path)
+                # Several jobs may share a batch, so `register_child_jobs` notes submitted jobs.
+                if path not in SUBMISSION_PATHS and self.acts_for_jobs and adds_work(method, path):
+                    note_submitted([path])
                 return outcome
             took_seconds = sync_async_bridge.now() - sent_at
             if poll_body is not None or "wait" in query:
@@ -394,11 +396,6 @@ class Transport:
                     raise
                 raise _ClosedDuringWrite(outcome.error) from None
             sent_at = sync_async_bridge.now()
-
-    def _note_added_work(self, method: str, path: str) -> None:
-        """Several jobs may share a batch, so `register_child_jobs` notes submitted jobs."""
-        if path not in SUBMISSION_PATHS and self.acts_for_jobs and adds_work(method, path):
-            note_submitted([path])
 
     def poll_seconds(self, wanted: float) -> float:
         """Returns how long a long poll may wait without being cut off by a proxy."""

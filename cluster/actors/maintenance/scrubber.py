@@ -32,6 +32,7 @@ from cluster.history.unused_bytes import UnusedBytesWiper
 from cluster.machine.cold_fields import unshare_values
 from cluster.machine.erasures.table import erasures
 from cluster.raft_state import RaftState
+from quorate.wire import decoders
 
 log = logging.getLogger("quorate.scrub")
 
@@ -103,7 +104,7 @@ class Scrubber(Actor):
 
     def _read_mark(self) -> int:
         try:
-            mark = msgspec.json.decode(self._mark_path.read_bytes(), type=ScrubMark)
+            mark = decoders.decode(self._mark_path.read_bytes(), type=ScrubMark)
         except (OSError, msgspec.MsgspecError):
             return 0
         return mark.clean_to if mark == self._mark(mark.clean_to) else 0
