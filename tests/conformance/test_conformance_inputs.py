@@ -105,7 +105,11 @@ def meter(monkeypatch: pytest.MonkeyPatch) -> Meter:
     """Returns the meter, and removes the network, throttling and real time from the sweep."""
     meter, begin = Meter(LINES_MAX), TimeSlicer.__init__
     cut_off_network(monkeypatch)
-    monkeypatch.setattr(TimeSlicer, "__init__", lambda self, clock: begin(self, meter))
+
+    def begin_metered(slicer: TimeSlicer, clock: object, *others, **options) -> None:
+        begin(slicer, meter, *others, **options)
+
+    monkeypatch.setattr(TimeSlicer, "__init__", begin_metered)
     monkeypatch.setattr(auth_middleware, "FREE_GUESSES", 10**9)
     monkeypatch.setattr(quota_enforcement, "SUBMISSIONS_MAX", 10**9)
     return meter

@@ -130,6 +130,8 @@ async def test_the_log_equals_that_of_nginx(
     await site.require_keys(monkeypatch)
     admin = await site.client.access.create("ann", "admin")
     viewer = await site.client.access.create("bob", "viewer")
+    # A follower can name only the keys that it has applied.
+    await until(lambda: nodes[target].raft.state.tables.keys.find(viewer.id) is not None)
     port = free_port()
     config = tmp_path / "nginx.conf"
     config.write_text(NGINX.replace("NODE", nodes[target].settings.http).replace("PORT", str(port)))
