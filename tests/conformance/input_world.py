@@ -169,6 +169,7 @@ EXAMPLES: dict[str, list[Any]] = {
         {"ids": ["<dead>"], "payload_merge": {"a": 1}},
     ],
     "PurgeRequest": [{"ids": ["<dead>"]}, {"filter": {"queue": "<dead_queue>"}}],
+    "EraseRequest": [{"ids": ["<dead>"]}, {"filter": {"metadata": {"user": "42"}}}],
     "StoredJobsRequest": [{"job_ids": ["<job>"]}],
     "StoredFilesRequest": [{"files": []}],
     "WorkerRequest": [{"tasks": ["nothing"]}],
