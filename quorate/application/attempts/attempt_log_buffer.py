@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
 LOG_BYTES_MAX = 16 * 1024  # per attempt: the durable log keeps the end, where the failure is
 CUT_LINE_CHARS_MAX = 256  # A shorter rest of a cut line is dropped too.
+_RESERVED_KEYS = {*vars(logging.LogRecord("", 0, "", 0, "", (), None)), "message", "asctime"}
 
 
 class BoundedLog:
@@ -97,6 +98,8 @@ class JobLogger(logging.LoggerAdapter[logging.Logger]):
         """Logs at `level`; the job's log gets the line whatever the logger's level is."""
         if self.logger.filters:
             msg, options = self.process(msg, kwargs)
+            if not self.isEnabledFor(level):
+                options["extra"] = _without_reserved_keys(options["extra"])
             _FilteredLogger(self.logger, self._context).log(level, msg, *args, **options)
             return
         text = format_log_message(lambda: str(msg) % args if args else str(msg), msg, args)
@@ -104,3 +107,8 @@ class JobLogger(logging.LoggerAdapter[logging.Logger]):
         if self.isEnabledFor(level):
             text_msg, kwargs_ = self.process(msg, kwargs)
             self.logger.log(level, text_msg, *args, **kwargs_)
+
+
+def _without_reserved_keys(extra: dict[str, Any]) -> dict[str, Any]:
+    """Creating a record fails for these keys, but a call at a disabled level must not fail."""
+    return {key: value for key, value in extra.items() if key not in _RESERVED_KEYS}

@@ -38,7 +38,8 @@ def pay(ctx: Context) -> None:
     log.error("declined", exc_info=ValueError("4111-1111"), extra=extra)
     log_event(ctx, "info", {"event": "of structlog"})
     ctx.logger.warning("own %s", "4111-1111", extra=extra)
-    ctx.logger.debug("quiet 4111-1111", extra=extra)
+    # `logging` refuses the key "name" only at an enabled level.
+    ctx.logger.debug("quiet 4111-1111", extra={**extra, "name": "Ann"})
     ctx.logger.warning("password y", extra=extra)
     ctx.log("done")
 
