@@ -6,6 +6,7 @@ import logging
 import threading
 from collections import deque
 from collections.abc import MutableMapping
+from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Any
 
 from ...clients.texts import format_log_message
@@ -98,9 +99,12 @@ class JobLogger(logging.LoggerAdapter[logging.Logger]):
         """Logs at `level`; the job's log gets the line whatever the logger's level is."""
         if self.logger.filters:
             msg, options = self.process(msg, kwargs)
-            if not self.isEnabledFor(level):
+            is_enabled = self.isEnabledFor(level)
+            if not is_enabled:
                 options["extra"] = _without_reserved_keys(options["extra"])
-            _FilteredLogger(self.logger, self._context).log(level, msg, *args, **options)
+            # A filter need not expect the records of a disabled level. Its error drops the line.
+            with nullcontext() if is_enabled else suppress(Exception):
+                _FilteredLogger(self.logger, self._context).log(level, msg, *args, **options)
             return
         text = format_log_message(lambda: str(msg) % args if args else str(msg), msg, args)
         self._context.log(f"{logging.getLevelName(level)} {text}")

@@ -40,6 +40,7 @@ def pay(ctx: Context) -> None:
     ctx.logger.warning("own %s", "4111-1111", extra=extra)
     # `logging` refuses the key "name" only at an enabled level.
     ctx.logger.debug("quiet 4111-1111", extra={**extra, "name": "Ann"})
+    ctx.logger.debug("the filter fails for 4111-1111, because `job` is missing")
     ctx.logger.warning("password y", extra=extra)
     ctx.log("done")
 
