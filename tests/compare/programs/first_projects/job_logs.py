@@ -1,4 +1,4 @@
-"""A job logs through `ctx.logger`, with and without a filter that accepts every record."""
+"""A job logs through `ctx.logger`, with and without a filter."""
 
 import logging
 
@@ -23,3 +23,19 @@ async def context_logger(stage: Stage, has_filter: bool) -> None:
     job = await import_file.submit("users.csv")
     await stage.settle()
     effect("log", *(each.text for each in await stage.client.jobs.logs(job.id)))
+
+
+@app.task(max_retries=0)
+async def charge(debug_extra: dict[str, str], ctx: Context) -> None:
+    ctx.logger.debug("charging", extra=debug_extra)
+    ctx.logger.warning("charged", extra={"customer": "ann"})
+    effect("charges", "ann")
+
+
+@scenario(mode=["named"], key=["customer", "order", "name"])
+async def disabled_call(stage: Stage, key: str) -> None:
+    """The filter needs the key "customer", and `logging` reserves the key "name"."""
+    logging.getLogger("quorate.task.charge").addFilter(lambda record: record.customer != "test")
+    await stage.start_worker()
+    await charge.submit({key: "ann"})
+    await stage.settle()
