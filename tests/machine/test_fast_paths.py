@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter
+from cProfile import Profile
+from pstats import Stats
+from random import Random
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -12,6 +16,7 @@ from machine_replicas import Script, book, dump
 from machine_scripts import EXAMPLES, hunt, scripts
 
 from chaos.sim.fast_paths import contents, counting, low_thresholds, outcome
+from cluster.actors.dispatch.queues.withheld_credit import WithheldCredit
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.base.feature_levels import LEVEL_15
@@ -20,7 +25,7 @@ from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Re
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_12
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.jobs.links.commands import AssignNext
-from cluster.machine.limits.table import Rate, SetLimit, rate_of
+from cluster.machine.limits.table import NO_RATE, Rate, SetLimit, rate_of
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.undo.commands import BeginUndo, Undo
@@ -153,3 +158,50 @@ def test_at_level_15_each_setting_prunes_rate_limiters_as_release_0_5_does() -> 
     book(pair.plain, entry)
     assert len(pair.fast.tables.starts) == 39
     assert len(pair.plain.tables.starts) == 21
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_a_block_starts_under_several_changing_rates_as_rows_do(seed: int) -> None:
+    dice = Random(seed)
+    pair = with_idle_rate_limiters(Pair())
+    if seed % 2:
+        pair.tell(SetLimit("key", "customer", concurrency=1, rate=NO_RATE))
+    keys = [for_customers(200)] if seed % 3 == 0 else []
+    pair.tell(submit(200), *keys)
+    queue, task = pair.fast.tables.jobs.find(41).spec_row.lane
+    now_ms = 6_000
+    for _ in range(6):
+        kind, name = dice.choice([("queue", queue), ("task", task)])
+        rate = rate_of(dice.choice([7, 90, 5_000]), 1_000, dice.choice([1, 2, 7, 30]))
+        limit = SetLimit(kind, name, "", dice.choice([0, 0, 50]), rate)
+        now_ms += dice.choice([0, 3, 200, 5_000])
+        pair.apply(c.Batch(1, now_ms, [limit, c.AssignJobs(1, [*range(41, 241)])]))
+        assert [*pair.fast.tables.starts.rows()] == [*pair.plain.tables.starts.rows()]
+    assert pair.fast.tables.queues[queue].running
+
+
+def test_limits_with_room_cost_a_block_no_call_for_each_job() -> None:
+    pair = Pair()
+    pair.tell(SetLimit("queue", "default", "", 9_000, rate_of(9_000, 1_000, 9_000)), submit(1_000))
+    ids = [*range(1, 1_001)]
+    entry = c.encode_batch(c.Batch(1, 6_000, [c.AssignJobs(1, ids)]))
+    results = [(job_id, 1) for job_id in ids]
+    session = SimpleNamespace(worker_id=1, sink=None)
+    with Profile() as profile:
+        book(pair.fast, entry)
+        assert WithheldCredit().withhold(pair.fast, session, results, len(ids)) == 0
+    calls = {key: row[0] for key, row in Stats(profile).stats.items() if "limit" in key[0]}
+    assert pair.fast.tables.queues["default"].running == len(ids)
+    assert 0 < sum(calls.values()) < 100
+
+
+@pytest.mark.parametrize("kind", ["queue", "task"])
+def test_a_full_limit_withholds_the_credit_of_a_whole_block(kind: str) -> None:
+    pair = Pair()
+    pair.tell(submit(30))
+    queue, task = pair.fast.tables.jobs.find(1).spec_row.lane
+    pair.tell(SetLimit(kind, queue if kind == "queue" else task, concurrency=20))
+    pair.tell(c.AssignJobs(1, [*range(1, 21)]))
+    results = [(job_id, 1) for job_id in range(1, 21)]
+    session = SimpleNamespace(worker_id=1, sink=None)
+    assert WithheldCredit().withhold(pair.fast, session, results, 20) == 20

@@ -16,7 +16,7 @@ from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.feature_level_support import LEVEL_6, LEVEL_10
 from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage, SubjectCosts
 from cluster.machine.jobs.storage.rows import Job, SpecRow
-from cluster.machine.limits.table import MS_NS, Limit, LimitSubject
+from cluster.machine.limits.table import DEBT_MAX_NS, MS_NS, Limit, LimitSubject
 from cluster.machine.state import State
 from cluster.machine.tables import Tables
 from cluster.machine.workers.job_requirements import Wants, meets_requirements
@@ -169,7 +169,7 @@ class _Admission:
     def __call__(
         self, spec_row: SpecRow, ids: Sequence[int], worker_ids: Sequence[int]
     ) -> Sequence[int]:
-        tables, now_ns = self._tables, self._now_ns
+        tables = self._tables
         controls = tables.controls
         if self._has_pauses and (
             controls.holds(spec_row.lane)
@@ -178,26 +178,32 @@ class _Admission:
             return ()
         limit_demands = limit_checks(tables, spec_row.lane) if self._has_lane_limits else []
         if len(ids) > 1 and self._records_each_start and self.has_rate_limit(spec_row.lane):
-            return self._admit_one_by_one(limit_demands, ids, worker_ids)
+            return self._admit_as_rows(limit_demands, ids, worker_ids)
         if limit_demands and self._is_resuming(ids):
             limit_demands = [demand.without_rate_cost() for demand in limit_demands]
-        admitted, headroom = ids, len(ids)
-        for demand in limit_demands:
-            headroom = min(headroom, demand.headroom(tables, now_ns))
-        if self._key_rows and not self._key_rows.keys().isdisjoint(ids):
-            admitted = self._admit_by_keys(ids, worker_ids, headroom)
-        elif headroom < len(ids):
-            admitted = ids[:headroom]
+        admitted = self._admit_together(limit_demands, ids, worker_ids)
         if admitted and limit_demands:
             self._record_starts(limit_demands, admitted)
         return admitted
 
-    def _admit_one_by_one(
+    def _admit_together(
+        self, checks: list[LimitCheck], ids: Sequence[int], worker_ids: Sequence[int]
+    ) -> Sequence[int]:
+        """Admit the jobs that fit. The caller records their starts under the lane's rates."""
+        headroom = len(ids)
+        for check in checks:
+            headroom = min(headroom, check.headroom(self._tables, self._now_ns))
+        if self._key_rows and not self._key_rows.keys().isdisjoint(ids):
+            return self._admit_by_keys(ids, worker_ids, headroom)
+        return ids[:headroom] if headroom < len(ids) else ids
+
+    def _admit_as_rows(
         self, checks: list[LimitCheck], ids: Sequence[int], worker_ids: Sequence[int]
     ) -> list[int]:
         """Admit the jobs of a block, and leave the rate limiters exactly as rows would."""
         admitted: list[int] = []
-        for job_id, worker_id in zip(ids, worker_ids, strict=True):
+        are_alike = self._are_starts_alike(checks, ids)
+        for end, (job_id, worker_id) in enumerate(zip(ids, worker_ids, strict=True), 1):
             if not all(check.headroom(self._tables, self._now_ns) for check in checks):
                 break
             if job_id in self._key_rows and not self._admit_by_keys((job_id,), (worker_id,), 1):
@@ -205,7 +211,24 @@ class _Admission:
             self._record_starts(checks, (job_id,))
             admitted.append(job_id)
             checks = [LimitCheck(each.limit, each.subject, each.running + 1) for each in checks]
+            if are_alike:
+                rest = self._admit_together(checks, ids[end:], worker_ids[end:])
+                rates = {each.subject: each.limit.rate for each in checks if each.limit.rate.count}
+                self._tables.starts.repeat(rates, len(rest), self._now_ns)
+                return [job_id, *rest]
         return admitted
+
+    def _are_starts_alike(self, checks: list[LimitCheck], ids: Sequence[int]) -> bool:
+        """Return whether each start after the first only adds one interval to the lane's debts."""
+        if not (self._only_concurrency_limits or self._key_rows.keys().isdisjoint(ids)):
+            return False
+        return not any(
+            subject.kind == "breaker"
+            or limit.rate.is_single
+            or limit.rate.tolerance_ns >= DEBT_MAX_NS
+            for limit, subject, _, _ in checks
+            if limit.rate.count
+        )
 
     def _is_resuming(self, ids: Sequence[int]) -> bool:
         """Return whether `ids` is a single suspended durable function that is being resumed."""

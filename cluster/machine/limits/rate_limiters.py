@@ -155,6 +155,22 @@ class RateLimiters:
         new_debt = self._add_debt(subject, rate, units, now_ns)
         if self.catches_up and rate.is_single:
             new_debt = self._debts[subject] = new_debt.with_starts(previous, rate, units, now_ns)
+        self._prune_after(subject, now_ns)
+        if not new_debt.early_ns:
+            return False
+        expected_ns = now_ns + units * rate.interval_ns
+        return expected_ns - new_debt.next_ns(rate) > LATENESS_MS * MS_NS
+
+    def repeat(self, rates: dict[LimitSubject, Rate], count: int, now_ns: int) -> None:
+        """Repeat the start that was just recorded under these rates, which must allow bursts. The
+        table ends up as after `count` rounds of `record`."""
+        for subject, rate in rates.items():
+            self._add_debt(subject, rate, count, now_ns)
+        if len(self._debts) > 1:
+            for subject in [*rates] * count:
+                self._prune_after(subject, now_ns)
+
+    def _prune_after(self, subject: LimitSubject, now_ns: int) -> None:
         self._debts.move_to_end(subject)
         for _ in range(2):
             oldest_subject, debt = next(iter(self._debts.items()))
@@ -162,10 +178,6 @@ class RateLimiters:
                 self._debts.move_to_end(oldest_subject)
             else:
                 del self._debts[oldest_subject]
-        if not new_debt.early_ns:
-            return False
-        expected_ns = now_ns + units * rate.interval_ns
-        return expected_ns - new_debt.next_ns(rate) > LATENESS_MS * MS_NS
 
     def _add_debt(
         self, subject: LimitSubject, rate: Rate, units: int, now_ns: int

@@ -32,14 +32,20 @@ class WithheldCredit:
         self, state: State, session: Session, attempts: Iterable[tuple[int, int]], credit: int = 1
     ) -> int:
         """Return how much of the `credit` that came with these results must not be granted yet."""
-        row = state.tables.workers.get(session.worker_id)
+        tables = state.tables
+        row = tables.workers.get(session.worker_id)
+        checks_lanes = _may_have_full_lane(tables, credit)
+        if row is None or not (checks_lanes or tables.job_keys.jobs):
+            return 0
+        full_lanes: dict[tuple[str, str], bool] = {}
         count = 0
         for job_id, attempt in attempts:
-            if row is None or count == credit:
+            if count == credit:
                 break
-            if job_id in self.slots or not _holds_awaited_limit(state.tables, job_id):
-                continue
-            if row.running.get(job_id) == attempt:
+            is_awaited = _holds_awaited_key(tables, job_id) or (
+                checks_lanes and _is_in_full_lane(tables, job_id, full_lanes)
+            )
+            if is_awaited and job_id not in self.slots and row.running.get(job_id) == attempt:
                 self.slots[job_id] = WithheldSlot(session, session.sink, attempt)
                 count += 1
         return count
@@ -57,18 +63,42 @@ class WithheldCredit:
         return len(self.slots) < count
 
 
-def _holds_awaited_limit(tables: Tables, job_id: int) -> bool:
-    """Return whether the job counts under a full concurrency limit that further jobs may need."""
+def _holds_awaited_key(tables: Tables, job_id: int) -> bool:
+    """Return whether the job counts under a full key limit that further jobs may need."""
     limits = tables.limits
     if (row := tables.job_keys.jobs.get(job_id)) is not None:
         for usage in row.places:
             has_others = usage.jobs + usage.sets > 1 or row.jobs > 1
             if has_others and not limits.allows_one_more((usage,), count_uncommitted=True):
                 return True
-    if not (limits.queues or limits.tasks or limits.tenants):
+    return False
+
+
+def _may_have_full_lane(tables: Tables, jobs: int) -> bool:
+    """Return False if no queue, task or tenant is at its concurrency limit. The limits are read
+    only if that is cheaper than looking up so many `jobs`."""
+    limits = tables.limits
+    count = len(limits.queues) + len(limits.tasks) + len(limits.tenants)
+    if not count:
         return False
+    if count >= jobs or tables.breakers.open:
+        return True
+    for by_name, rows in ((limits.queues, tables.queues), (limits.tasks, tables.task_names)):
+        for name, limit in by_name.items():
+            if (row := rows.get(name)) is not None and 0 < limit.concurrency <= row.running:
+                return True
+    of_tenants = (limits.tenants | limits.tenant_tasks).values()
+    return any(
+        0 < each.concurrency <= tables.tenants_running.get(each.name, 0) for each in of_tenants
+    )
+
+
+def _is_in_full_lane(tables: Tables, job_id: int, known: dict[tuple[str, str], bool]) -> bool:
     job = tables.jobs.find(job_id)
     if job is None:
         return False
-    checks = limit_checks(tables, job.spec_row.lane)
-    return any(0 < each.limit.concurrency <= each.running for each in checks)
+    lane = job.spec_row.lane
+    if lane not in known:
+        checks = limit_checks(tables, lane)
+        known[lane] = any(0 < each.limit.concurrency <= each.running for each in checks)
+    return known[lane]
