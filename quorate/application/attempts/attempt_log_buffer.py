@@ -6,7 +6,6 @@ import logging
 import threading
 from collections import deque
 from collections.abc import MutableMapping
-from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Any
 
 from ...clients.texts import format_log_message
@@ -17,7 +16,6 @@ if TYPE_CHECKING:
 
 LOG_BYTES_MAX = 16 * 1024  # per attempt: the durable log keeps the end, where the failure is
 CUT_LINE_CHARS_MAX = 256  # A shorter rest of a cut line is dropped too.
-_RESERVED_KEYS = {*vars(logging.LogRecord("", 0, "", 0, "", (), None)), "message", "asctime"}
 
 
 class BoundedLog:
@@ -60,8 +58,8 @@ def apply_filters(logger: logging.Filterer, record: logging.LogRecord) -> loggin
 
 
 class _FilteredLogger(logging.Logger):
-    """Passes records of any level through another logger's filters, and then to the job's log and
-    that logger's handlers. Each filter runs once, because it may count or sample records."""
+    """Passes records through another logger's filters, and then to the job's log and that logger's
+    handlers. Each filter runs once, because it may count or sample records."""
 
     def __init__(self, logger: logging.Logger, context: Context) -> None:
         super().__init__(logger.name)
@@ -76,8 +74,7 @@ class _FilteredLogger(logging.Logger):
             return
         text = format_log_message(passed.getMessage, passed.msg, passed.args)
         self._context.log(f"{passed.levelname} {text}")
-        if self._logger.isEnabledFor(record.levelno):
-            self._logger.callHandlers(passed)
+        self._logger.callHandlers(passed)
 
 
 class JobLogger(logging.LoggerAdapter[logging.Logger]):
@@ -97,22 +94,13 @@ class JobLogger(logging.LoggerAdapter[logging.Logger]):
 
     def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
         """Logs at `level`; the job's log gets the line whatever the logger's level is."""
-        if self.logger.filters:
+        # As in `logging`, a filter sees no record of a disabled level. It may count the records.
+        if self.logger.filters and self.isEnabledFor(level):
             msg, options = self.process(msg, kwargs)
-            is_enabled = self.isEnabledFor(level)
-            if not is_enabled:
-                options["extra"] = _without_reserved_keys(options["extra"])
-            # A filter need not expect the records of a disabled level. Its error drops the line.
-            with nullcontext() if is_enabled else suppress(Exception):
-                _FilteredLogger(self.logger, self._context).log(level, msg, *args, **options)
+            _FilteredLogger(self.logger, self._context).log(level, msg, *args, **options)
             return
         text = format_log_message(lambda: str(msg) % args if args else str(msg), msg, args)
         self._context.log(f"{logging.getLevelName(level)} {text}")
         if self.isEnabledFor(level):
             text_msg, kwargs_ = self.process(msg, kwargs)
             self.logger.log(level, text_msg, *args, **kwargs_)
-
-
-def _without_reserved_keys(extra: dict[str, Any]) -> dict[str, Any]:
-    """Creating a record fails for these keys, but a call at a disabled level must not fail."""
-    return {key: value for key, value in extra.items() if key not in _RESERVED_KEYS}

@@ -38,9 +38,10 @@ def pay(ctx: Context) -> None:
     log.error("declined", exc_info=ValueError("4111-1111"), extra=extra)
     log_event(ctx, "info", {"event": "of structlog"})
     ctx.logger.warning("own %s", "4111-1111", extra=extra)
-    # `logging` refuses the key "name" only at an enabled level.
-    ctx.logger.debug("quiet 4111-1111", extra={**extra, "name": "Ann"})
-    ctx.logger.debug("the filter fails for 4111-1111, because `job` is missing")
+    # At a disabled level, `logging` accepts the key "name", and no filter misses the key "job".
+    ctx.logger.debug("quiet", extra={"name": "Ann"})
+    ctx.logger.debug("repeated", extra=extra)
+    ctx.logger.warning("repeated", extra=extra)
     ctx.logger.warning("password y", extra=extra)
     ctx.log("done")
 
@@ -48,7 +49,7 @@ app.task("thread")(pay)
 app.task("process", kind="process")(pay)
 """
 CAPTURED = ["WARNING card ****", "ERROR declined", "(traceback)", "INFO of structlog"]
-EXPLICIT = ["WARNING own ****", "DEBUG quiet ****", "done"]
+EXPLICIT = ["WARNING own ****", "DEBUG quiet", "DEBUG repeated", "WARNING repeated", "done"]
 
 
 @pytest.mark.parametrize(

@@ -39,3 +39,27 @@ async def disabled_call(stage: Stage, key: str) -> None:
     await stage.start_worker()
     await charge.submit({key: "ann"})
     await stage.settle()
+
+
+@app.task(max_retries=0)
+async def poll(ctx: Context) -> None:
+    ctx.logger.debug("no answer")
+    ctx.logger.warning("no answer")
+
+
+class WithoutRepeats(logging.Filter):
+    last = ""
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        effect("filtered", record.levelname)
+        previous, self.last = self.last, record.getMessage()
+        return previous != self.last
+
+
+@scenario(mode=["named"])
+async def deduplicating_filter(stage: Stage) -> None:
+    logging.getLogger("quorate.task.poll").addFilter(WithoutRepeats())
+    await stage.start_worker()
+    job = await poll.submit()
+    await stage.settle()
+    effect("log", *(each.text for each in await stage.client.jobs.logs(job.id)))
