@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import sys
 import threading
@@ -9,6 +10,7 @@ from argparse import ArgumentParser, Namespace
 from collections.abc import Awaitable, Callable, Iterator
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from .command_helpers import wait_for_abort
 from .output import json_choice, wants_json
 
 if TYPE_CHECKING:
@@ -40,7 +42,7 @@ def add_repair_options(parser: ArgumentParser, *, dry_run: bool = False) -> None
     answers.add_argument(
         "--yes",
         action="store_true",
-        help="at a terminal, do not ask before marked work gets a new idempotency key",
+        help="at a terminal, do not ask or wait before marked work gets a new idempotency key",
     )
 
 
@@ -56,7 +58,7 @@ async def repair(
     from ..errors import Conflict, ValidationError
     from ..wire.repairs import IF_UNMARKED, UNCONFIRMED
 
-    confirm = IF_UNMARKED if args.if_unmarked or _has_person(args) else None
+    confirm = IF_UNMARKED if args.if_unmarked or _is_at_terminal(args) else None
     while True:
         logger.disabled = True  # The command prints the warnings itself.
         try:
@@ -149,19 +151,27 @@ def _typed(preview: Any) -> RepairPreview:
     return decoders.convert(preview, RepairPreview)
 
 
-def _has_person(args: Namespace) -> bool:
+def _is_at_terminal(args: Namespace) -> bool:
     if args.yes or args.dry_run or json_choice(args):
         return False
     return sys.stdin.isatty() and sys.stdout.isatty() and sys.stderr.isatty()
 
 
+def _was_typed_at_prompt() -> bool:
+    """An interactive shell gives each command its own process group, within the shell's session.
+    A script's command has the script's group, and that of `ssh -t` has its own session."""
+    return hasattr(os, "getsid") and os.getpgrp() == os.getpid() != os.getsid(0)
+
+
 def _agrees() -> bool:
     """Under asyncio's own handler, Ctrl-C would not interrupt the question."""
-    print("Go ahead? [y/N] ", end="", file=sys.stderr, flush=True)
     handler = None
     if threading.current_thread() is threading.main_thread():
         handler = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
+        if not _was_typed_at_prompt():  # Nobody may be there to answer.
+            return wait_for_abort("go ahead")
+        print("Go ahead? [y/N] ", end="", file=sys.stderr, flush=True)
         return sys.stdin.readline().strip().lower() in ("y", "yes")
     finally:
         if handler is not None:

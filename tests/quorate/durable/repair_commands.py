@@ -32,6 +32,7 @@ async def command(shop: Shop, line: str, typed: str | None = None) -> tuple[int,
     with (
         patch("asyncio.run", run_on_loop),
         patch("sys.stdin", Stream(io.BytesIO((typed or "").encode()))),
+        patch("quorate.cli.repairs._was_typed_at_prompt", return_value=True),
         patch.dict("os.environ", QUORATE_NODES=shop.site.url),
         redirect_stdout(output),
         redirect_stderr(output),

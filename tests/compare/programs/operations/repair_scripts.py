@@ -1,6 +1,7 @@
 """An operator's script repairs failed orders, and reads the exit codes and the counts."""
 
 import json
+import sys
 
 from quorate import Context, current
 from tests.compare.incidents import OPTIONS, provider
@@ -77,3 +78,21 @@ async def run_script(stage: Stage, script: str, ids: dict[str, str]) -> None:
 @scenario(mode=["named"], script=SCRIPTS)
 async def repair(stage: Stage, script: str) -> None:
     await run_script(stage, script, await fail_orders(stage))
+
+
+ON_A_TERMINAL = """
+import os, pty, subprocess, sys
+_, terminal = pty.openpty()
+subprocess.run(sys.argv[1:], preexec_fn=lambda: os.login_tty(terminal), check=True, timeout=30)
+"""
+LAUNCHERS = {"script": ["sh", "-c", '"$@" || exit 1', "sh"], "direct": []}
+
+
+@scenario(real=True, mode=["named"], launcher=LAUNCHERS)
+async def unattended_terminal(stage: Stage, launcher: str) -> None:
+    """Some CI services, `ssh -t` and `docker run -t` provide a terminal at which nobody types."""
+    job_ids = await fail_orders(stage)
+    clone = [sys.executable, "-m", "quorate", "jobs", "clone", job_ids["ship"]]
+    result = await stage.run_python("-c", ON_A_TERMINAL, *LAUNCHERS[launcher], *clone)
+    effect("exit code", result.exit_code)
+    await stage.settle()
