@@ -695,8 +695,8 @@ class SyncApps:
 
 class SyncProblems:
     """Lists the problems that the dashboard shows under *Needs attention*."""
-    def list(self, *, consistency: Consistency | None=None) -> Sequence[ProblemView]:
-        """Returns the current problems that the API key may see, the most urgent first."""
+    def list(self, *, consistency: Consistency | None=None, notices: bool=False) -> Sequence[ProblemView]:
+        """Returns the current problems that the API key may see, the most urgent first. With `notices`, the entries with the severity `notice` follow."""
         ...
 
 class SyncJobs:

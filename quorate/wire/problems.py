@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from .base import Answer, Time, choice
+from .base import Answer, Page, Time, choice
 
 
 class ProblemView(Answer):
@@ -18,10 +18,17 @@ class ProblemView(Answer):
 
     id: str
     kind: str = ""
-    severity: Annotated[str, choice("critical", "warning")] = "warning"
+    severity: Annotated[str, choice("critical", "warning", "notice")] = "warning"
     subject: str = ""
     text: str = ""
     fix: str = ""
     link: str = ""
     since: Time | None = None
     runbook: str = ""
+
+
+class ProblemsPage(Page[ProblemView]):
+    """One page of the list. Entries with the severity `notice` come last, and are in `notices`
+    instead of `items`. A correct program can cause them, so they should fail no check."""
+
+    notices: list[ProblemView] = []

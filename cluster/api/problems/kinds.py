@@ -13,7 +13,7 @@ class Kind(NamedTuple):
     """`text` and `fix` are formatted with a finding's facts. `screen` is a screen of the dashboard,
     and `need` is the permission to see the problem."""
 
-    severity: Literal["critical", "warning"]
+    severity: Literal["critical", "warning", "notice"]
     need: RequiredPermission
     screen: str
     runbook: str  # an anchor in RUNBOOKS
@@ -170,32 +170,10 @@ KINDS = {
         "Start a release that declares it. If you removed it on purpose, this entry ends with "
         "your next release, or with `quorate apps deploy MODULE:APP`.",
     ),
-    "definitions_differ": Kind(
-        "warning", READ_TENANT, "apps", "incomplete-deploy",
-        "application {subject}: {detail}",
-        "To apply the workers' definitions, run `quorate apps promote {subject} {release}`. Or "
-        "deploy again with the workers' settings.",
-    ),
-    "workers_lack_release": Kind(
-        "warning", READ_TENANT, "apps", "incomplete-deploy",
-        "application {subject} was deployed as release {expected}, but its workers have {actual}",
-        "Give the deploy and its workers the same `--release` or `QUORATE_RELEASE`. In the Helm "
-        "chart, set `workers.release`.",
-    ),
-    "release_not_promoted": Kind(
-        "warning", READ_TENANT, "apps", "incomplete-deploy",
-        "application {subject} runs on release {release}, whose definitions do not apply",
-        "To complete the rollout or the rollback, run `quorate apps promote {subject} {release}`.",
-    ),
     "release_held_back": Kind(
         "warning", READ_TENANT, "apps", "incomplete-deploy",
         "application {subject} is pinned to {pinned}, which holds back the newer release {newer}",
         "Run `quorate apps unpin {subject}`, or stop the workers of {newer}.",
-    ),
-    "key_expiring": Kind(
-        "warning", READ_TENANT, "cluster", "expiring-api-key",
-        "{what} {subject} ({id}) is in use, and expires at {at}",
-        "Give the workers and clients that use it a new key. A worker exits when its key expires.",
     ),
     "late_dates": Kind(
         "warning", READ_QUEUE, "schedules", "late-dates",
@@ -220,6 +198,29 @@ KINDS = {
         "the oldest job in queue {subject} has waited for more than a minute",
         "`quorate why ID` says what holds a job. Add workers, raise the limit, or resume the "
         "limit key if it is paused.",
+    ),
+    # A correct program can cause a notice. If jobs wait as a result, a problem says so.
+    "definitions_differ": Kind(
+        "notice", READ_TENANT, "apps", "incomplete-deploy",
+        "application {subject}: {detail}",
+        "To apply the workers' definitions, run `quorate apps promote {subject} {release}`. Or "
+        "deploy again with the workers' settings.",
+    ),
+    "workers_lack_release": Kind(
+        "notice", READ_TENANT, "apps", "incomplete-deploy",
+        "application {subject} was deployed as release {expected}, but its workers have {actual}",
+        "Give the deploy and its workers the same `--release` or `QUORATE_RELEASE`. In the Helm "
+        "chart, set `workers.release`.",
+    ),
+    "release_not_promoted": Kind(
+        "notice", READ_TENANT, "apps", "incomplete-deploy",
+        "application {subject} runs on release {release}, whose definitions do not apply",
+        "To complete the rollout or the rollback, run `quorate apps promote {subject} {release}`.",
+    ),
+    "key_expiring": Kind(
+        "notice", READ_TENANT, "cluster", "expiring-api-key",
+        "{what} {subject} ({id}) is in use, and expires at {at}",
+        "Give the workers and clients that use it a new key. A worker exits when its key expires.",
     ),
 }
 # fmt: on

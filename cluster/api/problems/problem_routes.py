@@ -13,8 +13,7 @@ from cluster.api.pagination import NamesQuery, page_by_name
 from cluster.api.problems.finding import Finding
 from cluster.api.problems.survey import Survey
 from cluster.machine.base.dict_with_sorted_index import YieldingSearch
-from quorate.wire.base import Page
-from quorate.wire.problems import ProblemView
+from quorate.wire.problems import ProblemsPage
 
 routes = Routes("cluster")
 
@@ -26,7 +25,7 @@ routes = Routes("cluster")
     need=READ_QUEUE,
     reads_leader_memory=True,
 )
-async def list_problems(call: ApiRequest[None, NamesQuery]) -> Page[ProblemView]:
+async def list_problems(call: ApiRequest[None, NamesQuery]) -> ProblemsPage:
     """The most urgent problems come first. An API key sees the problems of its tenant and queues.
     On a large or busy cluster, the list may be 15 seconds old. Only the leader knows every problem,
     and the list of another node has an entry that says so."""
@@ -45,4 +44,9 @@ async def list_problems(call: ApiRequest[None, NamesQuery]) -> Page[ProblemView]
             yield
         return visible
 
-    return Page(*await page_by_name(call.services, call.query, find, position, Finding.view))
+    views, cursor = await page_by_name(call.services, call.query, find, position, Finding.view)
+    return ProblemsPage(
+        items=[each for each in views if each.severity != "notice"],
+        next_cursor=cursor,
+        notices=[each for each in views if each.severity == "notice"],
+    )

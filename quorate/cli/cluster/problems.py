@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
@@ -15,9 +16,6 @@ if TYPE_CHECKING:
     from ...clients.client import Client
     from ...wire.problems import ProblemView
 
-# A correct pipeline can cause these kinds. If jobs wait as a result, another problem says so.
-STRICT_KINDS = ("definitions_differ", "workers_lack_release", "release_not_promoted")
-
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Adds the options of the command to its parser."""
@@ -27,7 +25,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--strict",
         dest="is_strict",
         action="store_true",
-        help="like --check, but also exit with 1 for a warning that workers differ from the deploy",
+        help="like --check, but also exit with 1 for a notice, such as an expiring API key",
     )
 
 
@@ -37,23 +35,28 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _run_in_cell(args: argparse.Namespace) -> int:
-    problems = with_client(args, _fetch)
+    entries = with_client(args, _fetch)
+    problems = [each for each in entries if args.is_strict or each.severity != "notice"]
     for each in problems:
         if wants_json(args):
             print_json(each)
         else:
-            since = f" (since {each.since:%Y-%m-%d %H:%M:%S} UTC)" if each.since else ""
-            runbook = f" Runbook: {each.runbook}" if each.runbook else ""
-            print(printable(f"{each.severity}: {each.text}{since}\n  {each.fix}{runbook}"))
+            print(_text(each))
+    for notice in entries[len(problems) :]:  # A script may take any output for a problem.
+        print(_text(notice), file=sys.stderr)
     if not problems and not wants_json(args):
         print("Nothing needs attention.")
-    if args.is_strict:
-        return int(bool(problems))
-    return int(args.check and any(each.kind not in STRICT_KINDS for each in problems))
+    return int((args.check or args.is_strict) and bool(problems))
+
+
+def _text(entry: ProblemView) -> str:
+    since = f" (since {entry.since:%Y-%m-%d %H:%M:%S} UTC)" if entry.since else ""
+    runbook = f" Runbook: {entry.runbook}" if entry.runbook else ""
+    return printable(f"{entry.severity}: {entry.text}{since}\n  {entry.fix}{runbook}")
 
 
 async def _fetch(client: Client) -> Sequence[ProblemView]:
     try:
-        return await client.problems.list()
+        return await client.problems.list(notices=True)
     except Unavailable:  # A node without a leader still reports what it knows.
-        return await client.problems.list(consistency="stale")
+        return await client.problems.list(consistency="stale", notices=True)

@@ -9,8 +9,9 @@ DAY_MS = 86_400_000
 
 
 async def problems(tenants: Tenants, who: str = "cluster") -> list[str]:
-    items = (await tenants.get(who, "/v1/problems?consistency=linearizable"))["items"]
-    return [each["text"] for each in items if each["kind"] == "key_expiring"]
+    page = await tenants.get(who, "/v1/problems?consistency=linearizable")
+    assert "key_expiring" not in [each["kind"] for each in page["items"]]
+    return [each["text"] for each in page["notices"] if each["kind"] == "key_expiring"]
 
 
 async def test_a_key_is_reported_near_its_end_while_it_is_used(api: Api, tenants: Tenants) -> None:

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 
 async def kinds(site: Site, after_s: float = 2) -> list[str]:
     await asyncio.sleep(after_s)
-    return [each.kind for each in await site.client.problems.list()]
+    return [each.kind for each in await site.client.problems.list(notices=True)]
 
 
 async def test_definitions_that_a_worker_stopped(
@@ -75,7 +75,8 @@ async def test_a_deploy_may_precede_its_workers(site: Site) -> None:
 async def apply_fix(site: Site, kind: str) -> str:
     """Runs the command that the only problem names, and returns the problem's text."""
     assert await kinds(site, 40) == [kind]
-    (problem,) = await site.client.problems.list()
+    (problem,) = await site.client.problems.list(notices=True)
+    assert len(await site.client.problems.list()) == (kind == "workers_retired")
     check = ["problems", "--nodes", site.url, "--check"]
     assert await asyncio.to_thread(main, check) == (kind == "workers_retired")
     assert await asyncio.to_thread(main, [*check, "--strict"]) == 1

@@ -19,7 +19,7 @@ const Problem = ({ problem }) => html`<li data-severity=${problem.severity}>
 export function Problems({ isNew }) {
   const [isWhole, setWhole] = useState(false);
   const poll = usePoll("/v1/problems?limit=200", 3000, "leader");
-  const items = poll.data?.items || [];
+  const items = [...(poll.data?.items || []), ...(poll.data?.notices || [])];
   const shown = isWhole ? items : items.slice(0, SHOWN);
   const empty = isNew
     ? html`No worker is running. Start one with <kbd>quorate worker MODULE:APP</kbd>, and submit a job with <kbd>quorate submit</kbd>.`
