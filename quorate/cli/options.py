@@ -88,11 +88,13 @@ COMMON: dict[str, dict[str, Any]] = {
 }
 # These flags begin like an older flag of their command, which keeps its abbreviations.
 LATER_FLAGS = {
-    "quorate dlq replay": ("--from", "--require-all"),
+    "quorate dlq replay": ("--ask", "--from", "--require-all"),
     "quorate jobs list": ("--created-by",),
-    "quorate schedules rerun": ("--if-unmarked",),
-    "quorate workflows rerun": ("--if-unmarked",),
-    "quorate workflows retry": ("--keep-items",),
+    "quorate jobs retry": ("--ask",),
+    "quorate schedules rerun": ("--ask", "--if-unmarked"),
+    "quorate schedules trigger": ("--ask",),
+    "quorate workflows rerun": ("--ask", "--if-unmarked"),
+    "quorate workflows retry": ("--ask", "--keep-items"),
 }
 
 

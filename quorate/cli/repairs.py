@@ -1,13 +1,13 @@
-"""Shows the preview of a repair, and asks a person before marked work gets a new key."""
+"""Shows the preview of a repair, and lets a person stop it before marked work gets a new key."""
 
 from __future__ import annotations
 
-import os
 import signal
 import sys
 import threading
 from argparse import ArgumentParser, Namespace
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from .command_helpers import wait_for_abort
@@ -26,7 +26,7 @@ OLDER_NODE = "The node or its leader runs a release without previews. Nothing wa
 
 
 def add_repair_options(parser: ArgumentParser, *, dry_run: bool = False) -> None:
-    """Adds --yes, --if-unmarked, and --dry-run if asked. They have no environment variables."""
+    """Adds --ask, --if-unmarked, --yes and optionally --dry-run, without environment variables."""
     if dry_run:
         parser.add_argument(
             "--dry-run",
@@ -35,14 +35,17 @@ def add_repair_options(parser: ArgumentParser, *, dry_run: bool = False) -> None
         )
     answers = parser.add_mutually_exclusive_group()
     answers.add_argument(
+        "--ask", action="store_true", help="ask before marked work gets a new idempotency key"
+    )
+    answers.add_argument(
         "--if-unmarked",
         action="store_true",
-        help="never ask, and exit with 1 instead of a repair that needs a confirmation",
+        help="exit with 1 instead of a repair that needs a confirmation",
     )
     answers.add_argument(
         "--yes",
         action="store_true",
-        help="at a terminal, do not ask or wait before marked work gets a new idempotency key",
+        help="at a terminal, skip the countdown before marked work gets a new idempotency key",
     )
 
 
@@ -58,7 +61,9 @@ async def repair(
     from ..errors import Conflict, ValidationError
     from ..wire.repairs import IF_UNMARKED, UNCONFIRMED
 
-    confirm = IF_UNMARKED if args.if_unmarked or _is_at_terminal(args) else None
+    needs_preview = args.if_unmarked or (args.ask and not args.dry_run)
+    confirm = IF_UNMARKED if needs_preview or _has_countdown(args) else None
+    shown: RepairPreview | None = None
     while True:
         logger.disabled = True  # The command prints the warnings itself.
         try:
@@ -68,21 +73,18 @@ async def repair(
                 raise Conflict(OLDER_NODE, code="older_release") from None
             if confirm != IF_UNMARKED or "no field `confirm`" not in error.message:
                 raise
-            if args.if_unmarked:
+            if needs_preview:
                 raise Conflict(OLDER_NODE, code=UNCONFIRMED) from None
             confirm = None  # An older node has refused the request, and cannot preview it.
         except Conflict as error:
             show_refusal(error.preview)
             if error.code != UNCONFIRMED or error.preview is None:
                 raise
-            if args.if_unmarked:
-                raise Conflict(MARKED, code=UNCONFIRMED) from None
-            if not _agrees():
-                raise Conflict("The repair was not confirmed.", code=UNCONFIRMED) from None
-            confirm = error.preview.digest
+            shown = error.preview
+            confirm = _confirmation(args, shown)
             await asyncio.sleep(SETTLE_SECONDS)
         else:
-            if confirm in (None, IF_UNMARKED):
+            if shown is None or shown.digest != _digest(answer):
                 _show(args, answer, lists_jobs=lists_jobs)
             return answer
         finally:
@@ -151,28 +153,50 @@ def _typed(preview: Any) -> RepairPreview:
     return decoders.convert(preview, RepairPreview)
 
 
-def _is_at_terminal(args: Namespace) -> bool:
+def _digest(answer: Any) -> str | None:
+    field = preview_field(answer)
+    return _typed(field["preview"]).digest if field else None
+
+
+def _has_countdown(args: Namespace) -> bool:
+    """A terminal gets no question, because a script may have one at which nobody types."""
     if args.yes or args.dry_run or json_choice(args):
         return False
     return sys.stdin.isatty() and sys.stdout.isatty() and sys.stderr.isatty()
 
 
-def _was_typed_at_prompt() -> bool:
-    """An interactive shell gives each command its own process group, within the shell's session.
-    A script's command has the script's group, and that of `ssh -t` has its own session."""
-    return hasattr(os, "getsid") and os.getpgrp() == os.getpid() != os.getsid(0)
+def _confirmation(args: Namespace, preview: RepairPreview) -> str | None:
+    """Returns the value for `confirm` with which a marked repair goes ahead, or raises."""
+    from ..errors import Conflict
+    from ..wire.repairs import UNCONFIRMED
+
+    if args.if_unmarked:
+        raise Conflict(MARKED, code=UNCONFIRMED) from None
+    if args.ask:
+        if not _agrees():
+            raise Conflict("The repair was not confirmed.", code=UNCONFIRMED) from None
+        return preview.digest
+    with _interruptible():
+        if not wait_for_abort("go ahead"):
+            raise KeyboardInterrupt
+    args.yes = True  # A command with several requests counts down only once.
+    return None  # A script must go on even if further jobs have failed meanwhile.
 
 
 def _agrees() -> bool:
-    """Under asyncio's own handler, Ctrl-C would not interrupt the question."""
+    print("Go ahead? [y/N] ", end="", file=sys.stderr, flush=True)
+    with _interruptible():
+        return sys.stdin.readline().strip().lower() in ("y", "yes")
+
+
+@contextmanager
+def _interruptible() -> Iterator[None]:
+    """Under asyncio's own handler, Ctrl-C would not interrupt a blocking call."""
     handler = None
     if threading.current_thread() is threading.main_thread():
         handler = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
-        if not _was_typed_at_prompt():  # Nobody may be there to answer.
-            return wait_for_abort("go ahead")
-        print("Go ahead? [y/N] ", end="", file=sys.stderr, flush=True)
-        return sys.stdin.readline().strip().lower() in ("y", "yes")
+        yield
     finally:
         if handler is not None:
             signal.signal(signal.SIGINT, handler)

@@ -219,8 +219,8 @@ def run_trigger(args: Namespace) -> int:
         if body or args.allow_partial:
             raise UsageError("--last-complete starts a backfill, which takes no other options.")
         return with_client(args, partial(_run_last_complete, args))
-    if args.yes or args.if_unmarked:
-        raise UsageError("--yes and --if-unmarked work only with --last-complete.")
+    if args.ask or args.if_unmarked or args.yes:
+        raise UsageError("--ask, --if-unmarked and --yes work only with --last-complete.")
     body |= {name: True for name in ("dry_run", "allow_partial") if getattr(args, name)}
     path = _path(args, "trigger")
     view = with_client(

@@ -17,7 +17,10 @@ from quorate.cli import main
 
 
 async def command(shop: Shop, line: str, typed: str | None = None) -> tuple[int, str]:
-    """Runs a command as a script does, or at a terminal if a person has `typed` something."""
+    """Runs a command as a script does, or at a terminal if `typed` is given. If a person has typed
+    an answer, the command gets `--ask`."""
+    if typed and "--if-unmarked" not in line:
+        line += " --ask"
     loop = asyncio.get_running_loop()
 
     def run_on_loop(work: Coroutine[Any, Any, Any]) -> Any:
@@ -32,7 +35,6 @@ async def command(shop: Shop, line: str, typed: str | None = None) -> tuple[int,
     with (
         patch("asyncio.run", run_on_loop),
         patch("sys.stdin", Stream(io.BytesIO((typed or "").encode()))),
-        patch("quorate.cli.repairs._was_typed_at_prompt", return_value=True),
         patch.dict("os.environ", QUORATE_NODES=shop.site.url),
         redirect_stdout(output),
         redirect_stderr(output),

@@ -65,7 +65,9 @@ async def test_a_person_is_asked_before_an_agent_plans_anew(
         await ctx.run("answer", check, address)
 
     await shop.begin(order, payload=BAD)
-    code, text = await command(shop, f"dlq replay {shop.job.id} {MERGE}", typed)
+    code, text = await command(
+        shop, f"dlq replay {shop.job.id} {MERGE}" + " --ask" * (typed == ""), typed
+    )
     assert "Warning: The code may now take another path" in text
     assert ("Go ahead?" in text) == (typed is not None)
     assert (code, keys(shop)["pay"]) == (2 - payments, payments)

@@ -6,6 +6,7 @@ import asyncio
 import json
 from argparse import Namespace
 from collections.abc import AsyncIterator
+from contextlib import nullcontext
 from typing import Any
 from unittest.mock import patch
 
@@ -18,6 +19,7 @@ from quorate import BeginAgain, Context, EndedJob, Scheduler
 from quorate.cli.command_line import build_parser
 from quorate.cli.repairs import repair
 from quorate.errors import Conflict, ValidationError
+from quorate.wire.repairs import RepairPreview
 
 pytestmark = pytest.mark.slow
 
@@ -199,13 +201,47 @@ async def test_if_unmarked_accepts_only_an_unmarked_repair(shop: Shop) -> None:
     assert keys(shop) == {"charge": 1}
 
 
-async def test_if_unmarked_does_not_go_on_at_an_older_node() -> None:
+@pytest.mark.parametrize("ask", [False, True])
+async def test_a_requested_check_does_not_go_on_at_an_older_node(ask: bool) -> None:
     async def send(confirm: str | None) -> None:
         assert confirm is not None
         raise ValidationError("no field `confirm`")
 
     with pytest.raises(Conflict, match="without previews"):
-        await repair(Namespace(if_unmarked=True, yes=False, dry_run=False), send)
+        await repair(Namespace(ask=ask, if_unmarked=not ask, yes=False, dry_run=False), send)
+
+
+async def test_a_terminal_gets_a_countdown_and_no_question(shop: Shop) -> None:
+    await begin_order(shop)
+    with patch("quorate.cli.repairs.wait_for_abort", return_value=True) as countdown:
+        code, text = await command(shop, f"jobs clone {shop.job.id}", "")
+    assert (code, keys(shop), countdown.call_count) == (0, {"charge": 2}, 1)
+    assert (text.count("step charge"), "Go ahead?" in text) == (1, False)
+
+
+@pytest.mark.parametrize("is_aborted", [False, True])
+async def test_a_countdown_is_not_repeated_for_a_changing_selection(is_aborted: bool) -> None:
+    sent = []
+
+    async def send(confirm: str | None) -> dict[str, Any]:
+        sent.append(confirm)
+        if confirm is None:
+            return {}
+        refusal = Conflict("changed", code="unconfirmed")
+        refusal.preview = RepairPreview(digest=f"{len(sent):016}")
+        raise refusal
+
+    args = Namespace(ask=False, if_unmarked=False, yes=False, dry_run=False)
+    with (
+        patch("sys.stdin"),
+        patch("sys.stdout"),
+        patch("sys.stderr"),
+        patch("quorate.cli.repairs.wait_for_abort", return_value=not is_aborted),
+        pytest.raises(KeyboardInterrupt) if is_aborted else nullcontext(),
+    ):
+        await repair(args, send)
+        await repair(args, send)
+    assert sent == (["if_unmarked"] if is_aborted else ["if_unmarked", None, None])
 
 
 @pytest.mark.parametrize("as_json", [None, False])
@@ -216,7 +252,7 @@ async def test_a_script_that_captures_the_output_is_not_asked(as_json: bool | No
     with patch("sys.stdin"), patch("sys.stderr"), patch("sys.stdout") as output:
         output.isatty.return_value = False
         sent = await repair(
-            Namespace(if_unmarked=False, yes=False, dry_run=False, json=as_json), send
+            Namespace(ask=False, if_unmarked=False, yes=False, dry_run=False, json=as_json), send
         )
     assert sent == {"confirm": None}
 
@@ -398,6 +434,7 @@ async def test_a_key_that_sees_no_steps_is_told_what_from_needs(shop: Shop) -> N
     [
         ("dlq replay --f repeat", "failed_steps", "repeat"),
         ("dlq replay --f=keep", "failed_steps", "keep"),
+        ("dlq replay --a", "all", True),
         ("dlq replay --fr charge", "from_step", "charge"),
         ("dlq replay --re 3", "retry_seconds", 3),
         ("workflows rerun 1 --all --i", "ignore_missing", True),

@@ -85,7 +85,11 @@ import os, pty, subprocess, sys
 _, terminal = pty.openpty()
 subprocess.run(sys.argv[1:], preexec_fn=lambda: os.login_tty(terminal), check=True, timeout=30)
 """
-LAUNCHERS = {"script": ["sh", "-c", '"$@" || exit 1', "sh"], "direct": []}
+LAUNCHERS = {
+    "direct": [],
+    "script": ["sh", "-c", '"$@" || exit 1', "sh"],
+    "job_control": ["sh", "-m", "-c", '"$@" || exit 1', "sh"],
+}
 
 
 @scenario(real=True, mode=["named"], launcher=LAUNCHERS)
