@@ -162,7 +162,8 @@ def _has_countdown(args: Namespace) -> bool:
     """A terminal gets no question, because a script may have one at which nobody types."""
     if args.yes or args.dry_run or json_choice(args):
         return False
-    return sys.stdin.isatty() and sys.stdout.isatty() and sys.stderr.isatty()
+    streams = sys.stdin, sys.stdout, sys.stderr  # A closed stream is None.
+    return all(each is not None and each.isatty() for each in streams)
 
 
 def _confirmation(args: Namespace, preview: RepairPreview) -> str | None:
@@ -186,7 +187,7 @@ def _confirmation(args: Namespace, preview: RepairPreview) -> str | None:
 def _agrees() -> bool:
     print("Go ahead? [y/N] ", end="", file=sys.stderr, flush=True)
     with _interruptible():
-        return sys.stdin.readline().strip().lower() in ("y", "yes")
+        return sys.stdin is not None and sys.stdin.readline().strip().lower() in ("y", "yes")
 
 
 @contextmanager

@@ -244,6 +244,17 @@ async def test_a_countdown_is_not_repeated_for_a_changing_selection(is_aborted: 
     assert sent == (["if_unmarked"] if is_aborted else ["if_unmarked", None, None])
 
 
+@pytest.mark.parametrize("stream", ["stdin", "stdout", "stderr"])
+async def test_a_closed_stream_is_no_terminal(stream: str) -> None:
+    async def send(confirm: str | None) -> dict[str, str | None]:
+        return {"confirm": confirm}
+
+    args = Namespace(ask=False, if_unmarked=False, yes=False, dry_run=False)
+    with patch("sys.stdin"), patch("sys.stdout"), patch("sys.stderr"), patch(f"sys.{stream}", None):
+        sent = await repair(args, send)
+    assert sent == {"confirm": None}
+
+
 @pytest.mark.parametrize("as_json", [None, False])
 async def test_a_script_that_captures_the_output_is_not_asked(as_json: bool | None) -> None:
     async def send(confirm: str | None) -> dict[str, str | None]:

@@ -100,3 +100,12 @@ async def unattended_terminal(stage: Stage, launcher: str) -> None:
     result = await stage.run_python("-c", ON_A_TERMINAL, *LAUNCHERS[launcher], *clone)
     effect("exit code", result.exit_code)
     await stage.settle()
+
+
+@scenario(real=True, mode=["named"])
+async def closed_stdin(stage: Stage) -> None:
+    job_ids = await fail_orders(stage)
+    retry = [sys.executable, "-m", "quorate", "jobs", "retry", job_ids["ship"]]
+    launcher = "import os, sys; os.close(0); os.execv(sys.argv[1], sys.argv[1:])"
+    effect("exit code", (await stage.run_python("-c", launcher, *retry)).exit_code)
+    await stage.settle()
