@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from argparse import Namespace
 from functools import partial
@@ -11,7 +10,7 @@ from typing import TYPE_CHECKING
 from .cell_scopes import covered_cells, in_cell, lacks_application, run_in_cells
 from .command_helpers import to_dicts
 from .options import Subparsers, add_subcommand, seconds, with_client
-from .output import complain, print_done
+from .output import complain, print_done, print_remark
 from .plan_output import change_lines
 
 if TYPE_CHECKING:
@@ -56,7 +55,7 @@ def run_promote(args: Namespace) -> int:
 
     def check(args: Namespace) -> None:
         with_client(args, partial(send, dry_run=True))
-        print(f"Release {args.promoted} is ready.", file=sys.stderr)
+        print_remark(f"Release {args.promoted} is ready.")
 
     def record(args: Namespace) -> None:
         done = with_client(args, partial(send, dry_run=False))
@@ -90,4 +89,4 @@ def _cells_with_application(args: Namespace) -> list[str]:
 
 
 def _print_wait(reason: str) -> None:
-    print(f"Waiting. {reason}", file=sys.stderr, flush=True)
+    print_remark(f"Waiting. {reason}")

@@ -6,6 +6,7 @@ There are deliberately no colours or boxes, so that the output pastes cleanly an
 from __future__ import annotations
 
 import argparse
+import os
 import re
 import sys
 from collections.abc import Iterable, Mapping, Sequence
@@ -126,7 +127,18 @@ def complain(problem: object) -> None:
     """Prints a problem as a single line on stderr, with secrets masked."""
     from ..clients.texts.secret_masking import mask_urls
 
-    print(f"quorate: {printable(mask_urls(' '.join(str(problem).split())))}", file=sys.stderr)
+    print_remark(f"quorate: {printable(mask_urls(' '.join(str(problem).split())))}")
+
+
+def print_remark(*lines: str, end: str = "\n") -> None:
+    """Prints warnings or progress on stderr. A closed or broken stderr does not stop a command."""
+    if sys.stderr is None:  # `print` would write to stdout, among the results.
+        return
+    try:
+        print(*lines, sep="\n", end=end, file=sys.stderr, flush=True)
+    except OSError:
+        # Python flushes the stream again when it exits, and a failure there sets the exit code.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stderr.fileno())
 
 
 def format_count(count: int, noun: str) -> str:

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from .command_helpers import wait_for_abort
-from .output import json_choice, wants_json
+from .output import json_choice, print_remark, wants_json
 
 if TYPE_CHECKING:
     from ..clients.client import Client
@@ -131,7 +131,7 @@ def show_refusal(preview: Any) -> None:
     """Prints the preview of a repair that was not carried out, if there is one."""
     if preview:
         typed = _typed(preview)
-        print(*_table(typed), *_advice(typed), sep="\n", file=sys.stderr)
+        print_remark(*_table(typed), *_advice(typed))
 
 
 def _show(args: Namespace, answer: Any, *, lists_jobs: bool) -> None:
@@ -140,10 +140,13 @@ def _show(args: Namespace, answer: Any, *, lists_jobs: bool) -> None:
     preview = _typed(field["preview"])
     has_steps = any(each.marks or each.kind in ("step", "call", "value") for each in preview.work)
     if preview.work and (has_steps or lists_jobs) and not wants_json(args):
-        print(*_table(preview), sep="\n", file=sys.stdout if args.dry_run else sys.stderr)
+        if args.dry_run:
+            print(*_table(preview), sep="\n")
+        else:
+            print_remark(*_table(preview))
     lines = _advice(preview) if args.dry_run else _warnings(preview)
     for line in lines:
-        print(line, file=sys.stderr)
+        print_remark(line)
 
 
 def _typed(preview: Any) -> RepairPreview:
@@ -185,7 +188,7 @@ def _confirmation(args: Namespace, preview: RepairPreview) -> str | None:
 
 
 def _agrees() -> bool:
-    print("Go ahead? [y/N] ", end="", file=sys.stderr, flush=True)
+    print_remark("Go ahead? [y/N] ", end="")
     with _interruptible():
         return sys.stdin is not None and sys.stdin.readline().strip().lower() in ("y", "yes")
 

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import argparse
-import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from ...errors import Unavailable
 from ..cell_scopes import covered_cells, run_in_cells
 from ..options import command, with_client
-from ..output import print_json, printable, wants_json
+from ..output import print_json, print_remark, printable, wants_json
 
 if TYPE_CHECKING:
     from ...clients.client import Client
@@ -43,7 +42,7 @@ def _run_in_cell(args: argparse.Namespace) -> int:
         else:
             print(_text(each))
     for notice in entries[len(problems) :]:  # A script may take any output for a problem.
-        print(_text(notice), file=sys.stderr)
+        print_remark(_text(notice))
     if not problems and not wants_json(args):
         print("Nothing needs attention.")
     return int((args.check or args.is_strict) and bool(problems))

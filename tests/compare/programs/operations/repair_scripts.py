@@ -109,3 +109,20 @@ async def closed_stdin(stage: Stage) -> None:
     launcher = "import os, sys; os.close(0); os.execv(sys.argv[1], sys.argv[1:])"
     effect("exit code", (await stage.run_python("-c", launcher, *retry)).exit_code)
     await stage.settle()
+
+
+BROKEN_STDERR = {
+    "closed": "os.close(2)",
+    "without_reader": "reader, writer = os.pipe(); os.dup2(writer, 2); os.close(reader)",
+}
+
+
+@scenario(real=True, mode=["named"], stderr=BROKEN_STDERR)
+async def broken_stderr(stage: Stage, stderr: str) -> None:
+    job_ids = await fail_orders(stage)
+    retry = [sys.executable, "-m", "quorate", "jobs", "retry", "--from", "charge"]
+    launcher = f"import os, sys; {BROKEN_STDERR[stderr]}; os.execv(sys.argv[1], sys.argv[1:])"
+    result = await stage.run_python("-c", launcher, *retry, job_ids["ship"], job_ids["refunding"])
+    effect("exit code", result.exit_code)
+    effect("only JSON", result.output.startswith("{"))
+    await stage.settle()
