@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import os
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -22,7 +21,7 @@ from .options import (
     read_bool_env,
     use_key_file,
 )
-from .output import complain
+from .output import complain, discard_output, flush_stdout
 
 
 class Command(NamedTuple):
@@ -250,11 +249,13 @@ def run(argv: Sequence[str] | None = None) -> int:
     try:
         use_key_file(args)
         read_bool_env("QUORATE_JSON")  # Reject a bad value before anything is changed.
-        return int(run_in_scope(command, args))
+        code = int(run_in_scope(command, args))
+        flush_stdout()
+        return code
     except UsageError as error:
         return _print_error(error, 2)
     except BrokenPipeError:  # `quorate jobs list | head` is not a failure.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        discard_output(sys.stdout)
         return 0
     except Exception as error:
         from ..errors import QuorateError

@@ -10,7 +10,7 @@ import os
 import re
 import sys
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TextIO
 
 from .options import read_bool_env
 
@@ -104,11 +104,30 @@ def print_item(args: argparse.Namespace, item: Mapping[str, Any]) -> None:
 
 
 def print_done(args: argparse.Namespace, text: str, data: object) -> None:
-    """Prints `text`, or `data` in JSON mode."""
-    if wants_json(args):
-        print_json(data)
-    else:
-        print(text)
+    """Prints `text`, or `data` in JSON mode. If the reader has gone, the command goes on, because
+    it may have further changes to make."""
+    try:
+        if wants_json(args):
+            print_json(data)
+        else:
+            print(text)
+    except BrokenPipeError:
+        discard_output(sys.stdout)
+
+
+def flush_stdout() -> None:
+    """Writes the buffered output, unless its reader has gone."""
+    try:
+        if sys.stdout is not None:
+            sys.stdout.flush()
+    except BrokenPipeError:
+        discard_output(sys.stdout)
+
+
+def discard_output(stream: TextIO) -> None:
+    """Redirects a broken stream to the null device. Otherwise Python would fail to flush it at
+    exit, and replace the exit code with 120."""
+    os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
 
 
 async def whole_output(client: Client, output: Any) -> Any:
@@ -137,8 +156,7 @@ def print_remark(*lines: str, end: str = "\n") -> None:
     try:
         print(*lines, sep="\n", end=end, file=sys.stderr, flush=True)
     except OSError:
-        # Python flushes the stream again when it exits, and a failure there sets the exit code.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stderr.fileno())
+        discard_output(sys.stderr)
 
 
 def format_count(count: int, noun: str) -> str:

@@ -126,3 +126,26 @@ async def broken_stderr(stage: Stage, stderr: str) -> None:
     effect("exit code", result.exit_code)
     effect("only JSON", result.output.startswith("{"))
     await stage.settle()
+
+
+WITHOUT_A_READER = """
+import os, sys
+os.environ.pop("PYTHONUNBUFFERED", None)
+reader, writer = os.pipe()
+os.dup2(writer, 1)
+os.close(reader)
+os.execv(sys.argv[1], sys.argv[1:])
+"""
+
+
+@scenario(real=True, mode=["named"])
+async def broken_stdout(stage: Stage) -> None:
+    """The previews of these jobs fill the output buffer, as in `quorate jobs retry ... | head`."""
+    set_flag("down")
+    await stage.start_worker()
+    job_ids = [(await ship.submit(f"order {number}")).id for number in range(40)]
+    await stage.settle()
+    set_flag("down", False)
+    retry = [sys.executable, "-m", "quorate", "jobs", "retry", "--from", "charge"]
+    await stage.run_python("-c", WITHOUT_A_READER, *retry, *job_ids)
+    await stage.settle()
