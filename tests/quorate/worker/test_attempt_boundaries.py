@@ -572,6 +572,9 @@ async def test_a_failed_job_waits_for_its_calls_in_a_pool_that_it_leaves_open(
     uses: list[str],
 ) -> None:
     await start_process(APP.replace("NAME", repr(name)))
+    # From Python 3.14 on, the first pool starts a fork server, which can outlast the timeout below.
+    first = await observed.add("use_pool", {"how": "first", "line": "true"})
+    assert (await observed.finished(first))["status"] == "completed"
 
     async def check(how: str) -> None:
         begun, ended = tmp_path / f"{how}-begun", tmp_path / f"{how}-ended"
