@@ -104,13 +104,17 @@ def print_item(args: argparse.Namespace, item: Mapping[str, Any]) -> None:
 
 
 def print_done(args: argparse.Namespace, text: str, data: object) -> None:
-    """Prints `text`, or `data` in JSON mode. If the reader has gone, the command goes on, because
-    it may have further changes to make."""
+    """Prints `text`, or `data` in JSON mode."""
+    if wants_json(args):
+        print_json(data)
+    else:
+        print(text)
+
+
+def print_change(args: argparse.Namespace, text: str, data: object) -> None:
+    """Like `print_done`, for one of several changes. A broken pipe does not prevent the others."""
     try:
-        if wants_json(args):
-            print_json(data)
-        else:
-            print(text)
+        print_done(args, text, data)
     except BrokenPipeError:
         discard_output(sys.stdout)
 

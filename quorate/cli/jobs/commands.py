@@ -41,6 +41,7 @@ from ..output import (
     complain,
     format_count,
     money,
+    print_change,
     print_done,
     print_item,
     print_json,
@@ -493,7 +494,7 @@ def _cancel_or_retry_by_id(args: argparse.Namespace, verb: str, past_tense: str)
             result = view if undo == "0" else view | {"undo": undo}
             is_ending = verb == "cancel" and view.get("status") in ("pending", "running")
             note = "; it ends when a worker has run its clean-up" if is_ending else ""
-            print_done(args, f"{past_tense} job {view.get('job_id', job_id)}{note}", result)
+            print_change(args, f"{past_tense} job {view.get('job_id', job_id)}{note}", result)
 
         code = await run_for_each("job", args.ids, act)
         if undo != "0" and not wants_json(args):

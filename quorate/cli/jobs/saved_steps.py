@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from ...wire.durable import ONLY_DEAD_FROM_STEP, SavedStep, name_text
 from ..command_helpers import Printer, add_client_command, run_for_each, to_dicts
 from ..options import Subparsers, UsageError, with_client
-from ..output import complain, print_done, print_rows, wants_json
+from ..output import complain, print_change, print_rows, wants_json
 from ..repairs import preview_field, repair, show_refusal
 from . import check_replay
 from .job_options import release_from_args
@@ -123,7 +123,7 @@ def retry_from(args: Namespace, step: str) -> int:
                     raise
                 await _require_dead(client, job_id)
             verb = "would repeat" if args.dry_run else "is retried and repeats"
-            print_done(args, f"job {job_id} {verb} these steps: {names_text}", data)
+            print_change(args, f"job {job_id} {verb} these steps: {names_text}", data)
 
         return await run_for_each("job", args.ids, act)
 

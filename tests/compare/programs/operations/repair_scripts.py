@@ -149,3 +149,22 @@ async def broken_stdout(stage: Stage) -> None:
     retry = [sys.executable, "-m", "quorate", "jobs", "retry", "--from", "charge"]
     await stage.run_python("-c", WITHOUT_A_READER, *retry, *job_ids)
     await stage.settle()
+
+
+PRINTING_IN_A_LOOP = """
+import argparse, os
+from quorate.extend import print_done
+for number in range(100_000):
+    try:
+        print_done(argparse.Namespace(json=True), "", {"number": number})
+    except BrokenPipeError:
+        os._exit(0)
+os._exit(1)
+"""
+
+
+@scenario(real=True, mode=["named"])
+async def extension_without_a_reader(stage: Stage) -> None:
+    """An extension's command that prints for ever relies on `| head` to end it."""
+    loop = [sys.executable, "-c", PRINTING_IN_A_LOOP]
+    effect("exit code", (await stage.run_python("-c", WITHOUT_A_READER, *loop)).exit_code)
