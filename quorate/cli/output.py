@@ -9,7 +9,8 @@ import argparse
 import os
 import re
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, TextIO
 
 from .options import read_bool_env
@@ -113,17 +114,22 @@ def print_done(args: argparse.Namespace, text: str, data: object) -> None:
 
 def print_change(args: argparse.Namespace, text: str, data: object) -> None:
     """Like `print_done`, for one of several changes. A broken pipe does not prevent the others."""
-    try:
+    with ignore_broken_stdout():
         print_done(args, text, data)
-    except BrokenPipeError:
-        discard_output(sys.stdout)
 
 
 def flush_stdout() -> None:
     """Writes the buffered output, unless its reader has gone."""
-    try:
-        if sys.stdout is not None:
+    if sys.stdout is not None:
+        with ignore_broken_stdout():
             sys.stdout.flush()
+
+
+@contextmanager
+def ignore_broken_stdout() -> Iterator[None]:
+    """Lets a command go on, without further output, if the reader of stdout has gone."""
+    try:
+        yield
     except BrokenPipeError:
         discard_output(sys.stdout)
 

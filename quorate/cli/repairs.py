@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from .command_helpers import wait_for_abort
-from .output import json_choice, print_remark, wants_json
+from .output import ignore_broken_stdout, json_choice, print_remark, wants_json
 
 if TYPE_CHECKING:
     from ..clients.client import Client
@@ -141,7 +141,8 @@ def _show(args: Namespace, answer: Any, *, lists_jobs: bool) -> None:
     has_steps = any(each.marks or each.kind in ("step", "call", "value") for each in preview.work)
     if preview.work and (has_steps or lists_jobs) and not wants_json(args):
         if args.dry_run:
-            print(*_table(preview), sep="\n")
+            with ignore_broken_stdout():  # The exit code also depends on the remaining ids.
+                print(*_table(preview), sep="\n")
         else:
             print_remark(*_table(preview))
     lines = _advice(preview) if args.dry_run else _warnings(preview)

@@ -7,7 +7,7 @@ import io
 import shlex
 from collections.abc import Coroutine
 from contextlib import redirect_stderr, redirect_stdout
-from typing import Any
+from typing import Any, TextIO
 from unittest.mock import patch
 
 from shop_releases import Shop, check
@@ -16,7 +16,9 @@ from quorate import Context
 from quorate.cli import main
 
 
-async def command(shop: Shop, line: str, typed: str | None = None) -> tuple[int, str]:
+async def command(
+    shop: Shop, line: str, typed: str | None = None, stdout: TextIO | None = None
+) -> tuple[int, str]:
     """Runs a command as a script does, or at a terminal if `typed` is given. If a person has typed
     an answer, the command gets `--ask`."""
     if typed and "--if-unmarked" not in line:
@@ -36,7 +38,7 @@ async def command(shop: Shop, line: str, typed: str | None = None) -> tuple[int,
         patch("asyncio.run", run_on_loop),
         patch("sys.stdin", Stream(io.BytesIO((typed or "").encode()))),
         patch.dict("os.environ", QUORATE_NODES=shop.site.url),
-        redirect_stdout(output),
+        redirect_stdout(stdout or output),
         redirect_stderr(output),
     ):
         code = await asyncio.to_thread(main, shlex.split(line.removeprefix("quorate ")))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 from argparse import Namespace
 from collections.abc import AsyncIterator
 from contextlib import nullcontext
@@ -499,3 +500,14 @@ async def test_the_preview_of_a_clone_counts_all_pages(shop: Shop) -> None:
     (answer,) = [json.loads(each) for each in text.splitlines() if each.startswith("{")]
     preview = answer["preview"]
     assert (preview["new_key"], preview["omitted"], len(preview["warnings"])) == (4, 2, 2)
+
+
+async def test_a_dry_run_checks_every_id_after_its_reader_has_gone(shop: Shop) -> None:
+    await begin_order(shop)
+    reader, writer = os.pipe()
+    os.close(reader)
+    line = f"jobs retry {shop.job.id} 999 --from charge --dry-run --no-json"
+    with os.fdopen(writer, "w", buffering=1) as stdout:
+        code, text = await command(shop, line, stdout=stdout)
+    assert code == 1
+    assert "999" in text
