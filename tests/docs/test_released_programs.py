@@ -27,6 +27,7 @@ SELECTIONS = {
     "93097543a": RELEASED,
     "e3faf8d12": "",
     "d43703f3c": "",
+    "1c82d4ab8": "",
 }
 TESTS_OF_EXAMPLES = (
     "tests/quorate/application/test_examples.py",

@@ -99,7 +99,7 @@ def all_parts() -> list[Part]:
     released_tests = "tests/releases/test_released_tests.py"
     of_marked_tests = [
         *in_shards(4, Part("rig", [rig, "-k", "through_deploys"])),
-        *in_shards(4, Part("upgrade", [rig, "-k", "an_upgrade"])),
+        *in_shards(5, Part("upgrade", [rig, "-k", "an_upgrade"])),
         Part("full-cluster", [rig, "-k", "a_full_cluster"], runs_alone=True),
         Part("sick-nodes", [rig, "-k", "sick_nodes"], runs_alone=True),
         Part("year", [rig, "-k", "for_a_year"], runs_alone=True),
@@ -129,8 +129,8 @@ def all_parts() -> list[Part]:
         *in_shards(3, Part("full-node", [full_node])),
         Part("bench", ["tests/bench", *_ignoring([full_node])]),
         *in_shards(2, Part("airflow", ["tests/docs/airflow_recipes"])),
-        *in_shards(5, Part("released-programs", ["tests/docs/test_released_programs.py"])),
-        *in_shards(12, Part("released-tests", [released_tests], mostly_waits=True)),
+        *in_shards(6, Part("released-programs", ["tests/docs/test_released_programs.py"])),
+        *in_shards(15, Part("released-tests", [released_tests], mostly_waits=True)),
     ]
     named = {each for part in of_marked_tests for each in part.arguments if each[:6] == "tests/"}
     seeds = ["tests/sim/test_seeds.py", "tests/sim/test_raft_seeds.py"]

@@ -11,7 +11,13 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-RELEASES = {"0.2.0": "cca27a22", "0.3.0": "93097543a", "0.4.0": "e3faf8d12", "0.5.0": "d43703f3c"}
+RELEASES = {
+    "0.2.0": "cca27a22",
+    "0.3.0": "93097543a",
+    "0.4.0": "e3faf8d12",
+    "0.5.0": "d43703f3c",
+    "0.6.0": "1c82d4ab8",
+}
 INSTALLER_ENVIRONMENT = dict(os.environ)  # read before a fixture hides the CA certificates
 
 
