@@ -8,6 +8,7 @@ LEVEL_13 = 13
 LEVEL_14 = 14
 LEVEL_15 = 15
 LEVEL_16 = 16
+LEVEL_17 = 17
 LEVEL_DESCRIPTIONS: dict[int, str] = {
     BASE_LEVEL: "jobs, workers, schedules, calendars, dead letters",
     LEVEL_3: "AssignNew: assignments in the entry of the submission",
@@ -112,4 +113,5 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     "jobs and workflows can be erased, and a tenant's deleted schedules go with the tenant; "
     "rate limiters record the jobs of a block one by one; "
     "a durable function that a rerun continues keeps its events",
+    LEVEL_17: "the directory of cells has a shard map",
 }
