@@ -6,7 +6,7 @@ all.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
@@ -102,6 +102,13 @@ def require_this_cell(services: Services, queues: Sequence[str]) -> None:
     if services.cells is not None:
         for problem in filter(None, map(services.cells.problem_with, queues)):
             raise problem
+
+
+def is_any_elsewhere(services: Services, names: Iterable[str]) -> bool:
+    """Returns whether a name from a request belongs to a tenant of another cell. A fast path must
+    leave such a request to the router."""
+    cells = services.cells
+    return cells is not None and any(cells.problem_with(with_tenant(name)) for name in names)
 
 
 def may_see_worker(services: Services, worker_id: int) -> bool:

@@ -95,6 +95,8 @@ class JobLongPolls:
         principal = self._keyring.principal_for(credential)
         if principal is None or principal.is_foreign:
             return None
+        if (cells := self._services.cells) is not None and not cells.is_ready:
+            return None
         return principal if principal.sees_payloads and principal.may(READ_QUEUE) else None
 
     def _respond_with_job(self, request: WaitRequest, reply: ReplyCallback) -> None:

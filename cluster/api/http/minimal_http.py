@@ -34,7 +34,7 @@ _ALLOWED_VALUES = {
     b"prefer": re.compile(rb"return=minimal"),  # has no effect on the response for one job
     b"x-quorate-key-ttl": re.compile(rb"[1-9][0-9]{0,8}"),
     _TENANT: re.compile(rb"[a-z0-9_,*-]{1,200}(?:; [a-z-]{1,20})?"),
-    b"authorization": re.compile(rb"Bearer qrt_[0-9a-f_]{1,128}"),
+    b"authorization": re.compile(rb"Bearer qrt_[0-9a-f_]{1,128}(?:@[a-z0-9_-]{1,40})?"),
 }
 # None of these changes what a POST does.
 _IGNORED_HEADERS = frozenset(

@@ -14,6 +14,7 @@ from cluster.actors.proposals.submission_merging import is_mergeable
 from cluster.actors.services_for_api import Services
 from cluster.api.access.key_namespaces import stored_request_key
 from cluster.api.access.principals import Principal
+from cluster.api.access.queue_scope import is_any_elsewhere
 from cluster.api.endpoint_framework import BODY_BYTES_MAX
 from cluster.api.errors import ProblemError
 from cluster.api.http.minimal_http import SubmissionHead
@@ -27,6 +28,7 @@ from cluster.api.jobs.declared_task_defaults import (
     spec_with_defaults,
     variants_for_unique_key,
 )
+from cluster.api.jobs.description_and_metadata import KeysAndNotes
 from cluster.api.jobs.dropped_fields import dropped_fields
 from cluster.api.jobs.many.batch_body import GroupedBatch, decode_batch
 from cluster.api.jobs.request_to_job_groups import group_jobs
@@ -86,8 +88,8 @@ def read_batch(services: Services, principal: Principal, body: bytes) -> Grouped
     )
     if grouped is None or grouped.errors or not grouped.groups:
         return None
-    if grouped.keys and KeySet in map(type, grouped.keys.values()):
-        return None  # The response may need warnings.
+    if grouped.keys and _keys_need_ordinary_route(services, grouped):
+        return None
     if has_declarations(services) and not _fill_defaults(services, grouped):
         return None
     for head in grouped.heads if services.raft.state.tables.applications.by_name else ():
@@ -103,6 +105,21 @@ def read_batch(services: Services, principal: Principal, body: bytes) -> Grouped
                 return None
             keys[:] = stored
     return grouped
+
+
+def _keys_need_ordinary_route(services: Services, batch: GroupedBatch) -> bool:
+    if KeySet in map(type, batch.keys.values()):
+        return True  # The response may need warnings.
+    if services.cells is None:
+        return False
+    names: set[str] = set()
+    for each in batch.keys.values():
+        keys = each.keys if isinstance(each, KeysAndNotes) else each
+        if isinstance(keys, KeySet):
+            names.update(key.name for key in keys.keys)
+        elif keys:
+            names.update(keys)
+    return is_any_elsewhere(services, names)
 
 
 def _has_dropped_field(services: Services, group: JobGroup) -> bool:

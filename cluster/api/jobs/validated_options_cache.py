@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from cluster.actors.proposals.quota_reservations import QuotaDemand
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import Principal
+from cluster.api.access.queue_scope import is_any_elsewhere
 from cluster.api.errors import enforce_rules
 from cluster.api.http.minimal_http import BATCH_PATH, SUBMISSION_PATHS, SubmissionHead
 from cluster.api.jobs.admission import quotas_of
@@ -172,6 +173,7 @@ class ValidatedOptionsCache:
         if (
             type(options) is not JobGroup
             or (key_set and key_set.wants)
+            or is_any_elsewhere(services, request.keys or ())
             or not principal.sees(queue)
             or needs_payload(services, request)
             or warnings_of(services, request)
