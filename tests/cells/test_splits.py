@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cell_rig import Cells, running_cells, until
+from cell_rig import ADMIN, Cells, running_cells, until
 
 from cluster.consensus.log.file_system_interface import OS_FILES
 from cluster.consensus.snapshots.new_cluster_from_member import SUCCESSOR_FOLDER, adopt_successor
@@ -246,3 +246,25 @@ async def test_cells_are_added_and_split_while_the_secret_changes(tmp_path: Path
             return (await cells.call("c1", "POST", "/v1/jobs", JOB, red)).status < 300
 
         await until(accepts_job)
+
+
+@pytest.mark.slow
+async def test_a_split_into_one_node_leaves_no_warning(cells: Cells) -> None:
+    home = cells.nodes["home"]
+    await cells.key(tenant="red")
+    node = cells.nodes["c2"] = await cells.start(joining(cells))
+    await cells.must("home", "PUT", SPLIT, request_for(node.raft.node_id))
+    await until(lambda: splits(home.raft.state).current is None)
+
+    async def problems_of_both_cells() -> list[str]:
+        await node.ready()
+        await until(lambda: node.leader_duties.is_running)
+        path = "/v1/problems?consistency=linearizable"
+        pages = [await cells.must(cell, "GET", path, key=f"{ADMIN}@{cell}") for cell in cells.nodes]
+        return [each["text"] for page in pages for each in page["items"]]
+
+    assert await problems_of_both_cells() == []
+    await node.stop()
+    await node.start()
+    await asyncio.sleep(60)
+    assert await problems_of_both_cells() == []

@@ -11,10 +11,11 @@ from cluster.api.access.role_permissions import OPEN
 from cluster.api.access.secrets_for_jobs import secret_warnings
 from cluster.api.endpoint_framework import ApiRequest, Header, Query, Routes
 from cluster.api.errors import ProblemError
+from cluster.api.nodes.founding_warnings import unexplained_founding_warnings
 from cluster.consensus.members.member_health import LAG
 from cluster.consensus.network.certificate_files import expiry_warnings
 from cluster.consensus.network.tls import TlsContexts
-from cluster.consensus.read_only_views import founding_warnings, second_cluster_reason
+from cluster.consensus.read_only_views import second_cluster_reason
 from cluster.machine import views
 from cluster.machine.alerts.channels import channels
 from cluster.utils.node_warning import NodeWarning
@@ -79,7 +80,7 @@ def warnings_by_id(services: Services) -> dict[str, str]:
     warnings = [
         *(NodeWarning(CHECKS[name].warning, reason) for name, reason in failing.items()),
         *(NodeWarning(f"health.{name}", text) for name, text in services.health.errors.items()),
-        *founding_warnings(services.raft.consensus),
+        *unexplained_founding_warnings(services.raft),
         *access_warnings(services),
         *secret_warnings(services),
         *_certificate_warnings(services),

@@ -30,6 +30,8 @@ from .incarnation import are_different_incarnations
 from .rejected_by_peers import REJECTION_VALID_S
 
 HOW_TO_MERGE = "see docs/run/members.md, two clusters by mistake"
+IGNORED_JOIN = "founding.ignored_join"
+STRANGER = "founding.stranger."  # The id of this warning ends with the peer.
 
 
 def peers_to_ask(config: ConsensusConfig, folder: DataFolder) -> tuple[str, ...]:
@@ -149,7 +151,7 @@ class FoundingGuard:
         strangers = self._in_other_clusters()
         found = [
             NodeWarning(
-                f"founding.stranger.{peer}",
+                STRANGER + peer,
                 f"the peer {peer} belongs to another cluster, so jobs and schedules can run twice: "
                 f"{HOW_TO_MERGE}",
             )
@@ -201,7 +203,7 @@ class FoundingGuard:
         if not never_added:
             return []
         if self._core.config.join:
-            return [NodeWarning("founding.ignored_join", self._describe_ignored_join())]
+            return [NodeWarning(IGNORED_JOIN, self._describe_ignored_join())]
         return [
             NodeWarning(
                 "founding.sole_member",
