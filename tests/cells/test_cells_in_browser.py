@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from cell_rig import ADMIN, running_cells
+from cell_rig import ADMIN, running_cells, until
 
 from tests.api.dashboard.browser import browsing, needs_chromium
 
@@ -23,4 +23,28 @@ async def test_a_user_switches_to_another_cell(tmp_path: Path) -> None:
             await at.sees(cells.nodes["c2"].raft.node_id)
             await at.click("Jobs", "link")
             await at.page.get_by_role("row", name="bake_bread").wait_for()
-            assert await at.page.get_by_label("Cell").input_value() == "c2"
+            assert await at.page.get_by_label("Cell", exact=True).input_value() == "c2"
+
+
+async def test_the_overview_has_a_line_for_each_other_cell_with_problems(tmp_path: Path) -> None:
+    async with running_cells(tmp_path, "c2", "c3", has_tls=False) as cells:
+        key = f"{ADMIN}@c2"
+        await cells.must("c2", "POST", "/v1/queues/mail/pause", {}, key)
+        await cells.must("c2", "POST", "/v1/jobs", {"name": "send", "queue": "mail"}, key)
+        await cells.must("c2", "POST", "/v1/jobs", {"name": "bake"}, key)
+
+        async def has_problems() -> bool:
+            return bool((await cells.must("c2", "GET", "/v1/problems", key=key))["items"])
+
+        await until(has_problems)
+        async with browsing(cells.url("home")) as at:
+            await at.open(f"#key={ADMIN}")
+            lines = at.page.get_by_label("Other cells").get_by_role("listitem")
+            await lines.filter(has_text="Cell c2 has").wait_for()
+            assert await lines.count() == 1
+            await cells.nodes["c3"].stop()
+            await at.click("Cell c2")
+            await at.page.locator(".needs a").first.wait_for()
+            await lines.filter(has_text="Cell c3 is unreachable.").wait_for()
+            assert await at.page.get_by_label("Cell", exact=True).input_value() == "c2"
+            assert await lines.filter(has_text="Cell c2").count() == 0

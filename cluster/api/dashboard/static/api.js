@@ -23,6 +23,9 @@ export const shown = () => {
   return key ? { Authorization: `Bearer ${key}${cell}` } : {};
 };
 
+/** Returns the header that sends a request to `cell` instead of the chosen cell. */
+const toCell = (cell) => (cell ? { Authorization: `Bearer ${sessionStorage.getItem("key")?.split("@")[0]}@${cell}` } : {});
+
 export const chosenCell = () => sessionStorage.getItem("cell");
 
 /** Shows another cell. The page is loaded again, because everything on it belongs to one cell. */
@@ -91,16 +94,16 @@ export function change(method, path, body, headers) {
 export const ask = (path, body) => send("POST", path, body);
 
 /** Sends a GET. Use the level "leader" for data that only the leader has: progress, live logs and heartbeats. */
-export async function read(path, signal, level = "stale") {
+export async function read(path, signal, level = "stale", cell = "") {
   const isFresh = performance.now() - changedAt < FRESH_MS;
   const wanted = isFresh && level === "stale" ? "linearizable" : level;
   const join = path.includes("?") ? "&" : "?";
   try {
-    return await send("GET", `${path}${join}consistency=${wanted}`, undefined, signal, false, wanted === "stale" ? SHARED : {});
+    return await send("GET", `${path}${join}consistency=${wanted}`, undefined, signal, false, { ...(wanted === "stale" ? SHARED : {}), ...toCell(cell) });
   } catch (problem) {
     // Without a majority the page still shows what this node has.
     if (wanted === "stale" || problem.status !== 503) throw problem;
-    return send("GET", `${path}${join}consistency=stale`, undefined, signal);
+    return send("GET", `${path}${join}consistency=stale`, undefined, signal, false, toCell(cell));
   }
 }
 

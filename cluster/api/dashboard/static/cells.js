@@ -1,4 +1,4 @@
-// The choice of a cell and the list of all cells. Both are shown only if the cluster has cells.
+// The choice of a cell, the list of all cells, and the other cells' problems. They are shown only if the cluster has cells.
 import { chooseCell, chosenCell } from "./api.js";
 import { count } from "./format.js";
 import { html } from "./html.js";
@@ -10,6 +10,30 @@ export function CellChoice() {
   const names = new Set([...useCells().map((cell) => cell.name), chosenCell() || "home"]);
   return html`<select aria-label="Cell" value=${chosenCell() || "home"} onChange=${(event) => chooseCell(event.target.value)}>
     ${[...names].map((name) => html`<option key=${name} value=${name}>Cell ${name}</option>`)}</select>`;
+}
+
+const PROBLEMS_POLL_MS = 10_000;
+
+const CellLine = ({ name, severity, text }) => html`<li data-severity=${severity}>
+  <span class="hidden">${severity}: </span><button class="link" onClick=${() => chooseCell(name)}>Cell ${name}</button> ${text}</li>`;
+
+/** Shows nothing for a cell without problems. A cell whose problems cannot be read always gets a line. */
+function CellProblems({ cell: { name, status } }) {
+  const isReady = status === "ready";
+  const { data, error } = usePoll(isReady ? "/v1/problems?limit=200" : "", PROBLEMS_POLL_MS, "leader", name);
+  if (!isReady) return html`<${CellLine} name=${name} severity="critical" text=${`is ${status}.`} />`;
+  if (error) return html`<${CellLine} name=${name} severity="warning" text=${`did not report its problems: ${error.message}`} />`;
+  const [first, ...others] = data?.items || [];
+  if (!first) return null;
+  const amount = `${data.next_cursor ? "at least " : ""}${count(others.length + 1)}`;
+  const summary = others.length ? `has ${amount} problems. The most urgent` : "has a problem";
+  return html`<${CellLine} name=${name} severity=${first.severity} text=${`${summary}: ${first.text}`} />`;
+}
+
+/** The overview's lines for the cells that it does not show. */
+export function OtherCellsProblems() {
+  const others = useCells().filter((cell) => cell.name !== (chosenCell() || "home"));
+  return html`<ul class="needs" aria-label="Other cells">${others.map((cell) => html`<${CellProblems} key=${cell.name} cell=${cell} />`)}</ul>`;
 }
 
 const COUNTS = { tenants: "Tenants", pending: "Pending", running: "Running", dead: "Failed", workers: "Workers" };

@@ -140,8 +140,9 @@ export function useLive() {
 }
 
 /** Polls a path and returns `{data, error, look}`, where `look()` refreshes at once. An empty path polls nothing.
- * `level` is "local" for routes that each node serves itself, or "leader" for data that only the leader has. */
-export function usePoll(path, everyMs = 2000, level = "stale") {
+ * `level` is "local" for routes that each node serves itself, or "leader" for data that only the leader has.
+ * `cell` names another cell than the chosen one. */
+export function usePoll(path, everyMs = 2000, level = "stale", cell = "") {
   const [found, set] = useState({ path: "", data: null, error: null });
   const look = useRef(() => {});
   useEffect(() => {
@@ -156,7 +157,7 @@ export function usePoll(path, everyMs = 2000, level = "stale") {
       const mine = (asked = new AbortController());
       const begun = performance.now();
       try {
-        const data = await (level === "local" ? readLocal(path, mine.signal) : read(path, mine.signal, level));
+        const data = await (level === "local" ? readLocal(path, mine.signal) : read(path, mine.signal, level, cell));
         if (!isGone && asked === mine) set({ path, data, error: null, at: now() });
       } catch (error) {
         if (isGone || asked !== mine || error.name === "AbortError") return;
@@ -177,7 +178,7 @@ export function usePoll(path, everyMs = 2000, level = "stale") {
       asked?.abort();
       document.removeEventListener("look", onLook);
     };
-  }, [path, everyMs, level]);
+  }, [path, everyMs, level, cell]);
   const isCurrent = found.path === path;
   return {
     data: found.data,

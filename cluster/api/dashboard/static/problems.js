@@ -1,8 +1,9 @@
 // Needs attention: the cluster's list of problems, which `quorate problems` also prints.
 import { useState } from "./hooks.js";
+import { OtherCellsProblems } from "./cells.js";
 import { count } from "./format.js";
 import { html } from "./html.js";
-import { usePoll } from "./live.js";
+import { live, usePoll } from "./live.js";
 import { Empty, Given, Time } from "./parts.js";
 
 const SHOWN = 8;
@@ -23,12 +24,13 @@ export function Problems({ isNew }) {
   const shown = isWhole ? items : items.slice(0, SHOWN);
   const empty = isNew
     ? html`No worker is running. Start one with <kbd>quorate worker MODULE:APP</kbd>, and submit a job with <kbd>quorate submit</kbd>.`
-    : "Nothing needs attention.";
+    : `Nothing needs attention${live.hasCells ? " in this cell" : ""}.`;
   return html`<section class="block"><header><h2>Needs attention</h2></header>
     <${Given} poll=${poll}>
       ${!items.length && !poll.error && html`<${Empty}>${empty}<//>`}
       <ul class="needs">${shown.map((each) => html`<${Problem} key=${each.id} problem=${each} />`)}</ul>
       ${shown.length < items.length && html`<button class="quiet" onClick=${() => setWhole(true)}>${count(items.length - SHOWN)} more</button>`}
       ${isWhole && poll.data?.next_cursor && html`<p class="soft">There are more problems. <kbd>quorate problems</kbd> lists all of them.</p>`}<//>
+    ${live.hasCells && html`<${OtherCellsProblems} />`}
   </section>`;
 }
