@@ -75,6 +75,7 @@ _DECLARED = {
     Scope.STAGED: """
         problems .
         apps plan deploy promote
+        cluster scrub
     """,
     Scope.ALL: """
         apps list show retire pin unpin delete
@@ -95,7 +96,7 @@ _DECLARED = {
         calendars list show create add remove import delete
         channels list set test delete
         checkins list
-        cluster status transfer members switchover lease upgrade overload clock reload scrub
+        cluster status transfer members switchover lease upgrade overload clock reload
         dlq list groups replay purge
         drill failover switchover worker-loss backup abort
         events rules
@@ -151,8 +152,13 @@ def _group(args: Namespace) -> str:
 
 def run_in_scope(command: Run, args: Namespace) -> int:
     """Runs a command in the cells that it covers, and returns its exit code."""
+    scope = SCOPES.get(command_name(args), Scope.EACH)  # Other packages can add commands.
+    return run_with_scope(scope, command, args)
+
+
+def run_with_scope(scope: Scope, command: Run, args: Namespace) -> int:
+    """Like `run_in_scope`, for a command whose scope depends on its options."""
     name, cell = command_name(args), use_cell(args)
-    scope = SCOPES.get(name, Scope.EACH)  # Other packages can add commands.
     if scope is Scope.STAGED:
         return command(args) or 0
     if cell == "all":
@@ -189,6 +195,11 @@ def covered_cells(args: Namespace, *, may_be_stale: bool = False) -> Sequence[st
     look_up = partial(_look_up, may_be_stale=may_be_stale)
     names = with_client(args, look_up).names if _has_key() and not cell else ()
     return names if len(names) > 1 else ()
+
+
+def contacted_cell(args: Namespace) -> str:
+    """Returns the cell of the node that a command calls."""
+    return with_client(args, _look_up).contacted
 
 
 def run_in_cells(cells: Sequence[str], command: Run, args: Namespace) -> int:

@@ -80,6 +80,9 @@ def _verdict(plan: DeployPlanView) -> str:
     if count := sum(len(each.ids) for each in plan.unchecked):
         jobs = format_count(count, "job")
         return f"The outcome is unknown for {jobs}: keep an old worker during the rollout."
+    if plan.unchecked_tenants:
+        tenants = format_count(len(plan.unchecked_tenants), "tenant")
+        return f"No checked work would suffer, but the plan has not checked {tenants}."
     if plan.already_unfit:
         return "No further stored work would suffer."
     return "No stored work would suffer."

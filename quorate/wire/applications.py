@@ -354,6 +354,7 @@ class DeployPlanView(Answer):
     `also_running` count as current too: they are canaries, or have replaced its workers.
     `before_promotion` has the findings that apply only if the release is admitted as a canary.
     `strict_findings` stop only a deploy with `--strict`. Their texts are also in `notes`.
+    `unchecked_tenants` have their own application of this name, which only their keys can plan.
     """
 
     application: str
@@ -377,3 +378,4 @@ class DeployPlanView(Answer):
     also_running: list[str] = []
     before_promotion: list[FindingView] = []
     strict_findings: list[FindingView] = []
+    unchecked_tenants: list[str] = []

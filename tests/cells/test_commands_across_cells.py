@@ -439,3 +439,99 @@ async def test_a_release_is_promoted_once_it_is_ready_in_all_cells(
         )
     assert (await quorate("apps promote shop 1 --wait 0"))[0] == 0
     assert all(each.by_name["shop"].current for each in tables)
+
+
+async def erase_a_job(cells: Cells, cell: str) -> None:
+    async with Client(cells.url(cell), key=f"{ADMIN}@{cell}") as client:
+        job = await client.submit("ship")
+        await client.jobs.cancel(job.id)
+        await asyncio.sleep(1)
+        await client.jobs.erase([job.id])
+
+
+@pytest.mark.slow
+async def test_waiting_for_a_scrub_covers_all_cells(cells: Cells, quorate: Quorate) -> None:
+    await erase_a_job(cells, "c2")
+    code, (proof,), errors = await quorate("cluster scrub --wait")
+    assert (code, errors) == (0, "")
+    by_cell = proof.pop("cells")
+    assert {name: each["clean_to"] for name, each in by_cell.items()} == {"home": 0, "c2": 1}
+    assert proof == by_cell["home"]
+    _, (proof,), _ = await quorate(f"cluster scrub --wait --nodes {cells.url('c2')}")
+    assert proof == by_cell["c2"] | {"cells": by_cell}
+
+    await erase_a_job(cells, "c2")  # A member scrubs at most once an hour.
+    code, printed, errors = await quorate("cluster scrub --wait --timeout 5")
+    assert (code, printed) == (1, [])
+    assert "c2: the wait timed out" in errors and "home" not in errors
+
+
+@pytest.mark.slow
+async def test_an_unreachable_cell_is_never_clean(cells: Cells, quorate: Quorate) -> None:
+    await cells.nodes["c2"].stop()
+    code, printed, errors = await quorate("cluster scrub --wait --retry-seconds 0")
+    assert (code, printed) == (1, [])
+    assert "not confirmed in c2" in errors
+
+
+@pytest.mark.slow
+async def test_a_scrub_of_chosen_cells_prints_one_object_for_each(
+    cells: Cells, quorate: Quorate, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def objects(options: str) -> list[bool]:
+        code, printed, _ = await quorate(f"cluster scrub {options}")
+        assert code == 0
+        return ["cells" in each for each in printed]
+
+    assert await objects("--wait --cell all") == [False, False]
+    assert await objects("--wait --cell c2") == [False]
+    assert "only the cell home, and not c2" in (await quorate("cluster scrub"))[2]
+    for key in (f"{ADMIN}@c2", await cells.tenant("red", "c2")):
+        monkeypatch.setenv("QUORATE_KEY", key)
+        assert await objects("--wait") == [False]
+
+
+@pytest.mark.slow
+async def test_a_plan_names_the_tenants_that_it_has_not_checked(
+    cells: Cells,
+    quorate: Quorate,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    code = types.ModuleType("releases")
+    code.old_shop = Scheduler(name="shop")
+    code.shop = Scheduler(name="shop")
+    code.workshop = Scheduler(name="workshop")
+    monkeypatch.setitem(sys.modules, "releases", code)
+
+    @code.old_shop.task(name="ship")
+    async def ship() -> None: ...
+
+    @code.shop.task(name="ship")
+    async def ship_with(carrier: str) -> None: ...
+
+    keys = {}
+    for tenant, cell, application in (
+        ("blue", "home", "old_shop"),
+        ("green", "c2", "workshop"),
+        ("pink", "c2", "old_shop"),
+        ("red", "c2", "old_shop"),
+    ):
+        key = keys[tenant] = await cells.tenant(tenant, cell)
+        monkeypatch.setenv("QUORATE_KEY", key)
+        assert (await quorate(f"apps deploy releases:{application} --release 1"))[0] == 0
+        await cells.must(cell, "POST", "/v1/jobs", {"name": "ship"}, key)
+
+    monkeypatch.setenv("QUORATE_KEY", ADMIN)
+    exit_code, plans, _ = await quorate("apps plan releases:shop")
+    assert exit_code == 0
+    assert [plan["unchecked_tenants"] for plan in plans] == [["blue"], ["pink", "red"]]
+    assert await asyncio.to_thread(run, ["apps", "plan", "releases:shop"]) == 0
+    text = capsys.readouterr().out
+    assert "not checked: blue." in text and "not checked: pink, red." in text
+    assert "No stored work would suffer" not in text
+
+    monkeypatch.setenv("QUORATE_KEY", keys["red"])
+    exit_code, (plan,), _ = await quorate("apps plan releases:shop")
+    assert (exit_code, plan["unchecked_tenants"]) == (1, [])
+    assert "pink" not in json.dumps(plan)

@@ -19,6 +19,7 @@ from cluster.actors.applications.live_versions import active_workers
 from cluster.actors.applications.replaced_releases import other_running_versions
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.applications.affected_work import Survey
 from cluster.api.applications.deploying import shared_task_warnings
@@ -57,6 +58,7 @@ from quorate.wire.applications import PlannedChangeView
 
 NEXT_RUNS = 3
 DETAILS_MAX = 5  # for each changed declaration
+TENANTS_NAMED_MAX = 50
 OTHER_SDK = (
     "only one of the two versions has contracts, so their parameters were not compared, and only "
     "readable payloads were checked"
@@ -133,6 +135,9 @@ async def plan_deploy(
         notes.append(OTHER_SDK)
     notes += [*switch.warnings, *shared_task_warnings(state, row.name, outline)]
     notes += _when_it_takes_effect(services, row, version, current)
+    tenants = _tenants_with_application(state, name)
+    if tenants:
+        notes.append(_unchecked_tenants_note(tenants))
     return wire.DeployPlanView(
         application=name,
         version=version.id,
@@ -157,6 +162,27 @@ async def plan_deploy(
             *await slicer.run(new_rule_warnings(before.rules, declared.rules)),
             *await slicer.run(removed_rule_warnings(before.rules, declared.rules)),
         ],
+        unchecked_tenants=tenants,
+    )
+
+
+def _tenants_with_application(state: State, name: str) -> list[str]:
+    """Returns this cell's tenants that have an application of this name. A tenant's key learns
+    nothing about other tenants."""
+    if PRINCIPAL.get().tenant:
+        return []
+    suffix = f".{name}"
+    stored_names = state.tables.applications.by_name
+    return [each.removesuffix(suffix) for each in stored_names if each.endswith(suffix)]
+
+
+def _unchecked_tenants_note(tenants: list[str]) -> str:
+    names = ", ".join(tenants[:TENANTS_NAMED_MAX])
+    if len(tenants) > TENANTS_NAMED_MAX:
+        names += f" and {len(tenants) - TENANTS_NAMED_MAX:,} more"
+    return (
+        f"these tenants have their own application of this name, which was not checked: {names}. "
+        "Run the plan with the API key of each tenant"
     )
 
 

@@ -3,19 +3,36 @@
 from __future__ import annotations
 
 from argparse import Namespace
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from ..command_helpers import Printer, add_client_command, item_printer, table_printer
-from ..options import Subparsers, UsageError, option, seconds
-from ..output import wants_json
+from ..cell_scopes import Scope, contacted_cell, covered_cells, in_cell, run_with_scope
+from ..command_helpers import to_dicts
+from ..options import (
+    Subparsers,
+    UsageError,
+    add_subcommand,
+    client_from,
+    option,
+    seconds,
+    use_cell,
+    with_client,
+)
+from ..output import complain, print_json, print_rows, wants_json
 
 if TYPE_CHECKING:
     from ...clients.client import Client
+    from ...wire.scrubs import ScrubStatus
+
+NOT_COVERED = (
+    "Unlisted large files, such as a deleted tenant's, stay until a worker's sweep.\n"
+    "Older backups and the archived log keep erased data until they are deleted."
+)
 
 
 def add(verbs: Subparsers) -> None:
     """Adds the subcommand to the parser."""
-    parser = add_client_command(
+    parser = add_subcommand(
         verbs, "scrub", run_scrub, "show up to which erasure each member's disk is clean"
     )
     option(
@@ -23,7 +40,8 @@ def add(verbs: Subparsers) -> None:
         "--wait",
         scope="scrub",
         action="store_true",
-        help="wait until the data of all erasures so far has left all members and listed files",
+        help="wait until the data of all erasures so far has left all members and listed files, "
+        "in all cells",
     )
     option(
         parser,
@@ -34,22 +52,75 @@ def add(verbs: Subparsers) -> None:
     )
 
 
-async def run_scrub(client: Client, args: Namespace) -> Printer:
-    """Runs `quorate cluster scrub`."""
-    if args.wait:
-        limit = {} if args.timeout is None else {"timeout": args.timeout}
-        status = await client.members.wait_scrubbed(**limit)
-    elif args.timeout is not None:
+def run_scrub(args: Namespace) -> int:
+    """Runs `quorate cluster scrub`. With `--wait`, it covers all cells unless one is chosen."""
+    if args.timeout is not None and not args.wait:
         raise UsageError("--timeout requires --wait")
-    else:
-        status = await client.members.scrub_status()
+    if not args.wait or use_cell(args):
+        return run_with_scope(Scope.EACH, _run_in_one_cell, args)
+    if cells := covered_cells(args):
+        return _wait_for_all(cells, args)
+    return _run_in_one_cell(args)
+
+
+async def _status(client: Client, args: Namespace) -> ScrubStatus:
+    if not args.wait:
+        return await client.members.scrub_status()
+    limit = {} if args.timeout is None else {"timeout": args.timeout}
+    return await client.members.wait_scrubbed(**limit)
+
+
+def _run_in_one_cell(args: Namespace) -> int:
+    status = with_client(args, lambda client: _status(client, args))
     if wants_json(args):
-        return item_printer(status)
+        print_json(to_dicts(status))
+    else:
+        _print_status(args, status)
+        print(NOT_COVERED)
+    return 0
 
-    def show(args: Namespace) -> None:
-        print(f"Clean up to erasure {status.clean_to} of {status.last_erasure}.")
-        table_printer(status.places(), ("id", "clean_to", "activity"))(args)
-        print("Unlisted large files, such as a deleted tenant's, stay until a worker's sweep.")
-        print("Older backups and the archived log keep erased data until they are deleted.")
 
-    return show
+def _wait_for_all(cells: Sequence[str], args: Namespace) -> int:
+    """Prints a result only if every cell is clean, because scripts keep the output as a proof."""
+    import asyncio
+
+    contacted = contacted_cell(args)
+    clean = asyncio.run(_clean_cells(cells, args))
+    if missing := [cell for cell in cells if cell not in clean]:
+        complain(f"The scrub is not confirmed in {', '.join(missing)}. Repeat the command.")
+        return 1
+    if wants_json(args):
+        # The other fields describe the cell of the contacted node, as in earlier releases.
+        own = clean.get(contacted) or clean[cells[0]]
+        print_json({**to_dicts(own), "cells": to_dicts(clean)})
+        return 0
+    for cell, status in clean.items():
+        print(f"== {cell}")
+        _print_status(args, status)
+    print(NOT_COVERED)
+    return 0
+
+
+async def _clean_cells(cells: Sequence[str], args: Namespace) -> dict[str, ScrubStatus]:
+    """Waits for all cells at once, so that they share the timeout. Reports each cell that fails."""
+    import asyncio
+
+    from ...errors import QuorateError
+
+    async def wait(cell: str) -> ScrubStatus | None:
+        with in_cell(cell):
+            client = client_from(args)
+        async with client:
+            try:
+                return await _status(client, args)
+            except QuorateError as error:
+                complain(f"{cell}: {error}")
+                return None
+
+    statuses = await asyncio.gather(*map(wait, cells))
+    return {cell: each for cell, each in zip(cells, statuses, strict=True) if each is not None}
+
+
+def _print_status(args: Namespace, status: ScrubStatus) -> None:
+    print(f"Clean up to erasure {status.clean_to} of {status.last_erasure}.")
+    print_rows(args, to_dicts(status.places()), ("id", "clean_to", "activity"))
