@@ -135,3 +135,15 @@ async def test_an_unconfirmed_cell_neither_accepts_nor_shows_a_job(tmp_path: Pat
         await until(lambda: node.raft.state.first_id_after_restore)
         for request in (("POST", "/v1/jobs", JOB), ("GET", f"/v1/jobs/{job_id}", None)):
             assert (await call(cells, "c2", *request, key)).refusal == (503, "not_ready")
+
+
+@pytest.mark.slow
+async def test_a_client_that_knows_two_cells_starts_while_home_is_down(tmp_path: Path) -> None:
+    async with running_cells(tmp_path, "c2", has_tls=False) as cells:
+        nodes = f"{cells.url('home')},{cells.url('c2')}"
+        keys = [f"{ADMIN}@c2", await cells.tenant("red", "c2")]
+        await cells.nodes["home"].stop()
+        for key in keys:
+            async with Client(nodes, key=key) as client:
+                await client.submit("ship")
+        assert len(cells.nodes["c2"].raft.state.tables.jobs) == 2
