@@ -423,6 +423,7 @@ ROWS: Rows = {
     "GET /v1/cluster/submissions": PLAIN,
     "GET /v1/cluster/history/piece": PLAIN,
     "POST /v1/cluster/history/read": PLAIN,
+    "POST /v1/cluster/key-uses": PLAIN,
     "POST /v1/cluster/downloads": PLAIN,
     **dict.fromkeys(("POST /v1/cluster/reload", "POST /v1/cluster/reload/node"), PLAIN),
     "GET /v1/access": PLAIN,

@@ -12,6 +12,7 @@ from cluster.actors.durable_step_backpressure import StepCapacity
 from cluster.actors.expiring_keys import ExpiringKeys
 from cluster.actors.health.checks import Probes
 from cluster.actors.health.node_health import NodeHealth
+from cluster.actors.key_sightings import KeySightings
 from cluster.actors.proposals.quota_reservations import QuotaRefusal, QuotaReservations
 from cluster.clock import Clock
 from cluster.consensus.network.certificate_files import CertificateFiles
@@ -141,6 +142,13 @@ class Services:
             "Time left for an API key that is in use and about to expire",
             "key",
             self.expiring_keys.seconds_left,
+        )
+        self.key_sightings = KeySightings(lambda: self.raft.state, self.clock)
+        self.metrics.add_gauge(
+            "quorate_ended_key_presented",
+            "1 for a revoked or expired API key that was presented in the last 15 minutes",
+            "key",
+            self.key_sightings.gauge,
         )
         self.scaling = ScalingService(
             self.raft, self.ready, self.clock, self.history.totals,

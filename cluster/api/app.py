@@ -21,6 +21,7 @@ from cluster.actors.payloads.encryption_at_rest import Encryption
 from cluster.actors.services_for_api import Services
 from cluster.api.access import secrets_for_jobs
 from cluster.api.access.auth_middleware import AUTH_MIDDLEWARE, AuthMiddleware
+from cluster.api.access.key_use_reporting import reporting_context
 from cluster.api.access.principals import Keyring
 from cluster.api.access.quota_enforcement import SUBMISSIONS, SubmissionQuotas
 from cluster.api.access.refusal_log import REFUSAL_STATUSES, RefusalLog
@@ -86,6 +87,7 @@ def build_app(services: Services) -> web.Application:
     app.on_cleanup.append(app[HANDLER_STATE].close)
     app.on_cleanup.append(edge.refusals.close)
     app.cleanup_ctx.append(session_context)
+    app.cleanup_ctx.append(reporting_context)
     app[FAST_ROUTES] = FastRoutes(app)
     for location in route_locations():
         handler = EndpointHandler(location, services)

@@ -28,6 +28,7 @@ from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.shared_query_types import PageQuery
 from cluster.machine import views
 from cluster.machine.base import pagination as pages
+from cluster.machine.base.feature_levels import LEVEL_17
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.feature_level_support import LEVEL_6
 from cluster.machine.limits.circuit_breakers import PROBE_MS
@@ -42,7 +43,14 @@ from cluster.machine.limits.table import (
     rate_text,
 )
 from quorate.wire.base import Page
-from quorate.wire.limits import RATE_TEXT, KeyPauseRequest, LimitChange, LimitRequest, LimitView
+from quorate.wire.limits import (
+    ADAPTIVE_NEEDS_CONCURRENCY,
+    RATE_TEXT,
+    KeyPauseRequest,
+    LimitChange,
+    LimitRequest,
+    LimitView,
+)
 from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX, PrintableLabel
 
 PERIOD_MS_MAX = 30 * UNITS_MS["d"]
@@ -109,6 +117,7 @@ class ExtraLimitSettings(TypedDict, total=False):
     aging_ms: int
     by_deadline: bool
     sticky_by: str
+    is_adaptive: bool
 
 
 def limit_command(
@@ -130,6 +139,12 @@ def limit_command(
         raise validation_error(
             "/probe_seconds", "probe_seconds needs a circuit breaker: set `breaker` too"
         )
+    if extra_settings.get("is_adaptive"):
+        require_level(services.raft.feature_level, LEVEL_17, "adaptive limits need")
+        if not (old.concurrency if concurrency is UNSET else concurrency):
+            raise validation_error("/adaptive", ADAPTIVE_NEEDS_CONCURRENCY)
+    elif services.raft.feature_level < LEVEL_17:
+        extra_settings.pop("is_adaptive", None)
     if rate is None and concurrency is UNSET and not extra_settings:
         return None
     require_level(services.raft.feature_level, LEVEL_6, "limits need")
@@ -160,6 +175,8 @@ def render_limit(services: Services, limit: Limit) -> LimitView:
         rate_text(limit.rate),
         limit.rate.burst or None, limit.weight or None, bool(limit.paused_ms),
         limit.note or None, running, *breaker_fields(services, limit),
+        adaptive=limit.is_adaptive,
+        current_concurrency=views.adaptive_concurrency(services.raft.state, limit.subject),
     )  # fmt: skip
 
 
@@ -212,6 +229,7 @@ async def _put(call: ApiRequest[LimitRequest, Query]) -> LimitView:
     change = LimitChange(body.concurrency, body.rate, body.burst)
     extra_settings = ExtraLimitSettings(weight=body.weight or 0, breaker=body.breaker or 0)
     extra_settings["probe_ms"] = int((body.probe_seconds or 0) * 1000)
+    extra_settings["is_adaptive"] = body.adaptive
     return render_limit(
         call.services, await set_limit(call.services, subject, change, **extra_settings)
     )

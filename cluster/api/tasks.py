@@ -52,6 +52,8 @@ def _extra_settings(change: wire.NameChange) -> ExtraLimitSettings:
         settings["breaker"] = change.breaker or 0
     if change.probe_seconds is not UNSET:
         settings["probe_ms"] = int((change.probe_seconds or 0) * 1000)
+    if change.adaptive is not UNSET:
+        settings["is_adaptive"] = change.adaptive
     return settings
 
 
@@ -88,6 +90,8 @@ def render_task(services: Services, name: str) -> wire.TaskNameView:
         task_name_for_caller(name), bool(setting.paused_ms), since, setting.note or None, *limits,
         default_queue=effective_queue(services, tenant, task),
         declared=declared_views(services, tenant, task),
+        adaptive=limit.is_adaptive,
+        current_concurrency=views.adaptive_concurrency(state, limit.subject),
     )  # fmt: skip
 
 

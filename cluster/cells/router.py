@@ -23,6 +23,7 @@ from multidict import CIMultiDict
 
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.services_for_api import Services
+from cluster.api.access.caller_address import add_caller_address
 from cluster.api.access.principals import Principal
 from cluster.api.endpoint_framework import Endpoint, EndpointHandler
 from cluster.api.errors import ProblemError, outcome_unknown
@@ -245,6 +246,7 @@ class CellRouter:
         headers = end_to_end(request.headers)
         headers.popall(FORWARDED_BY, None)  # Each cell counts the hops to its leader by itself.
         headers.add(ROUTED_TO, cell)
+        add_caller_address(headers, request, self._services.raft.state)
         headers.update(self._registry.expected(cell).header())
         return headers
 

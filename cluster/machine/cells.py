@@ -18,6 +18,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from cluster.machine.access.api_keys import Key, KeyId, Opening
+from cluster.machine.access.key_activity import remember_revoked
 from cluster.machine.access.role_types import TenantName
 from cluster.machine.access.tenant_records import (
     TENANTS_MAX,
@@ -374,8 +375,10 @@ def copy_directory(state: State, command: CopyDirectory, effects: Effects) -> Re
     _merge(cells(state), command.cells, "name")
     _merge(placements(state), command.placements, "tenant")
     for key_id in (*command.revoked, *(key.id for key in command.keys)):
-        if keys.find(key_id) is not None:
+        if (old := keys.find(key_id)) is not None:
             keys.drop(key_id)
+            if key_id in command.revoked:
+                remember_revoked(state, old)
     for key in {key.id: key for key in command.keys}.values():
         keys.put(key)
     if command.sign_ons is not None:

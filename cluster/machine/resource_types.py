@@ -8,6 +8,7 @@ from cluster.machine.base.resource_type import ResourceType
 
 MODULES = (
     "access.api_keys",
+    "access.key_activity",
     "access.payload_encryption_keys",
     "access.secrets",
     "access.trusted_sso_issuers",
@@ -32,6 +33,7 @@ MODULES = (
     "jobs.resource_type",
     "jobs.streamed_jobs",
     "limits.table",
+    "limits.lowered_limits",
     "locks",
     "mailboxes.resource_type",
     "queue_and_task_controls",

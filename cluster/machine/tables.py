@@ -54,6 +54,7 @@ from cluster.machine.jobs.per_job_cost_totals import Spending
 from cluster.machine.jobs.storage.rows import Job, JobExtra, QueueRow, SpecRow, TaskRow, copy_row
 from cluster.machine.jobs.storage.table import JobEntry, JobTable, single_jobs
 from cluster.machine.limits.circuit_breakers import Breakers
+from cluster.machine.limits.lowered_limits import LoweredLimits
 from cluster.machine.limits.rate_limiters import RateLimiters
 from cluster.machine.limits.table import Limits
 from cluster.machine.locks import Locks
@@ -323,13 +324,12 @@ class Tables:
         self.job_keys, self.lock_queues, self.locks = self[JobKeys], self[LockQueues], self[Locks]
         self.job_notes, self.spending = self[JobNotes], self[Spending]
         self.events, self.checkpoints = self[Events], self[Checkpoints]
-        self.events.handled = self[HandledEvents]
         self.functions = self[Functions]
-        self.functions.questions = self[Questions]
-        self.functions.declarations = self[Declarations]
         self.breakers, self.payload_keys = self[Breakers], self[PayloadKeys]
         self.alerts, self.channels, self.incidents = self[Alerts], self[Channels], self[Incidents]
         self.tenant_records = self[TenantRecords]
+        self.lowered_limits = self[LoweredLimits]
+        self._link_tables()
         self.undo_log = self[UndoLog]
         self.warm = self.dead.warm = self.job_notes.warm = self.functions.warm = self.jobs.warm
         self[BrokerRecords].warm = self.callers.warm = self.checkpoints.warm = self.warm
@@ -346,6 +346,12 @@ class Tables:
         del self.by_level[TABLE_CLASSES.index(Splits) - SEPARATELY_COUNTED]
         self._digest_tables: list[Sized] = []
         self._digest_tables_level = 0
+
+    def _link_tables(self) -> None:
+        self.events.handled = self[HandledEvents]
+        self.functions.questions = self[Questions]
+        self.functions.declarations = self[Declarations]
+        self.lowered_limits.limits = self.limits
 
     def __getitem__(self, table_class: type[T]) -> T:
         """Return the table of this class."""

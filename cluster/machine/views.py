@@ -397,6 +397,16 @@ def limit(state: State, subject: LimitSubject) -> Limit:
     return state.tables.limits.find(subject)
 
 
+def adaptive_concurrency(state: State, subject: LimitSubject) -> int | None:
+    """Return the current value of the adaptive limit of a task or key value, or None if it has no
+    such limit. A key as a whole has no value, because each of its values adapts by itself."""
+    limits = state.tables.limits
+    declared = limits.declared(subject)
+    if not declared.is_adaptive or (subject.kind == "key" and not subject.value):
+        return None
+    return limits.lowered.get(subject, declared.concurrency)
+
+
 def breaker(state: State, subject: LimitSubject) -> Breaker | None:
     """Return the circuit breaker of a task or key value, or None if it has no failures and is
     closed."""

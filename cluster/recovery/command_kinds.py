@@ -45,6 +45,7 @@ ROUTINE = frozenset({
     "CompleteJobs", "CompleteMany", "FailJobs", "FailByOutage", "ReleaseJobs", "PostponeJobs",
     "MeasureJobs", "CorrectCost", "ExpireOfRelease", "HoldJobs", "SaveCheckpoints", "TellQuestion",
     "NoteStreaming", "SettleErasedFiles",
+    "LowerLimits", "StoreKeyUses",
     "RegisterWorker", "UpdateWorker", "RemoveWorker", "RenewLock", "MakeRoomForEvent", "BeginUndo",
     "ReclaimAttempts",
     "AcquireLock", "ReleaseLock",  # A lease expires, and its holder notices a loss when it renews.

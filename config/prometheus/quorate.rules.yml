@@ -231,6 +231,13 @@ groups:
           summary: "The API key {{ $labels.key }} is in use, and expires in {{ $value | humanizeDuration }}"
           description: Give its workers and clients a new key. `quorate problems` shows the key's name.
 
+      - alert: QuorateEndedKeyPresented
+        expr: max by (job, namespace, service, cell, key) (quorate_ended_key_presented) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "The API key {{ $labels.key }} is revoked or expired, but is still presented"
+          description: "`quorate problems` shows the key's name, and the address that presents it."
+
       - alert: QuorateCertificateExpires
         expr: quorate_raft_tls_days_left < 14 or quorate_http_tls_days_left < 14
         labels: {severity: warning}

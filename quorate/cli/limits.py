@@ -5,14 +5,16 @@ from __future__ import annotations
 from argparse import Namespace
 from typing import TYPE_CHECKING
 
-from .command_helpers import Printer, add_client_command, text_printer
-from .generated_crud_commands import add_list
+from .command_helpers import Printer, add_client_command, table_printer, text_printer, to_dicts
 from .options import Subparsers, UsageError, option
+from .output import wants_json
 from .queues_and_tasks import (
+    add_adaptive_option,
     add_breaker_options,
     add_limit_options,
     add_open_close_options,
     breaker_text,
+    concurrency_cell,
     limits_from_args,
     limits_text,
 )
@@ -28,11 +30,12 @@ COLUMNS = (
 
 def add(verbs: Subparsers) -> None:
     """Adds the subcommands to the parser."""
-    add_list(verbs, "limits", COLUMNS, "list the limits of keys")
+    add_client_command(verbs, "list", run_list, "list the limits of keys")
     set_parser = add_client_command(
         verbs, "set", run_set, "set limits for each value of a key, or for one value"
     )
     add_limit_options(set_parser)
+    add_adaptive_option(set_parser)
     add_breaker_options(set_parser)
     set_parser.add_argument(
         "--weight",
@@ -62,6 +65,14 @@ def add(verbs: Subparsers) -> None:
             help="one value of the limit key; if omitted, the limit applies to each value "
             "separately",
         )
+
+
+async def run_list(client: Client, args: Namespace) -> Printer:
+    """Runs `quorate limits list`."""
+    limits = to_dicts(await client.limits.list())
+    for limit in () if wants_json(args) else limits:
+        limit["concurrency"] = concurrency_cell(limit)
+    return table_printer(limits, COLUMNS)
 
 
 async def run_set(client: Client, args: Namespace) -> Printer:

@@ -120,6 +120,7 @@ def add_tasks(verbs: Subparsers) -> None:
         verbs, "resume", run_resume_task, "resume starting the jobs of a task"
     )
     add_limit_options(limit_task)
+    add_adaptive_option(limit_task)
     add_breaker_options(limit_task)
     break_task = add_client_command(
         verbs, "breaker", run_break_task, "open or close the circuit breaker of a task"
@@ -187,6 +188,7 @@ async def run_tasks(client: Client, args: Namespace) -> Printer:
     tasks = to_dicts(await client.task_names.list())
     for task in () if wants_json(args) else tasks:
         task["options"] = "; ".join(filter(None, map(_options_text, task["declared"]))) or None
+        task["concurrency"] = concurrency_cell(task)
     return table_printer(tasks, TASK_COLUMNS)
 
 
@@ -296,6 +298,25 @@ def add_limit_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
+def add_adaptive_option(parser: argparse.ArgumentParser) -> None:
+    """Adds the flag that makes a concurrency limit adaptive."""
+    parser.add_argument(
+        "--adaptive",
+        action=argparse.BooleanOptionalAction,
+        help="lower the concurrency limit on outage errors, and raise it again on successes, "
+        "between 1 and --concurrency",
+    )
+
+
+def concurrency_cell(row: dict[str, Any]) -> str | int | None:
+    """Returns the concurrency for a table, where an adaptive limit shows its current value."""
+    current: int | None = row["current_concurrency"]
+    declared: int | None = row["concurrency"]
+    if current is None:
+        return f"up to {declared} (adaptive)" if row["adaptive"] else declared
+    return f"{current} of {declared} (adaptive)" if declared else f"{current} (adaptive)"
+
+
 def add_breaker_options(parser: argparse.ArgumentParser) -> None:
     """Adds the flags that configure a circuit breaker."""
     parser.add_argument(
@@ -336,6 +357,8 @@ def limits_from_args(args: Namespace, *, needed: bool) -> dict[str, Any]:
         limits["rate"] = None if args.rate == "none" else args.rate
     if args.burst is not None:
         limits["burst"] = _parse_limit(args.burst)
+    if getattr(args, "adaptive", None) is not None:
+        limits["adaptive"] = args.adaptive
     if getattr(args, "breaker", None) is not None:
         limits["breaker"] = _parse_limit(args.breaker)
     if getattr(args, "probe_seconds", None) is not None:
@@ -352,6 +375,8 @@ def limits_text(view: Any) -> str:
     burst = f", {view.burst} at once" if view.burst else ""
     count = view.concurrency
     phrases = [f"runs {count} job{'s' if count != 1 else ''} at a time"] if count else []
+    if getattr(view, "adaptive", False):
+        phrases.append("runs fewer after outage errors")
     if view.rate:
         phrases.append(f"starts {view.rate}{burst}")
     if breaker := getattr(view, "breaker", None):

@@ -78,7 +78,8 @@ class AccessView(Answer):
 
 class KeyView(Answer):
     """An API key, without its secret. An empty `queues` means all queues. `old_secret_until` is
-    when the secret from before the last rotation expires."""
+    when the secret from before the last rotation expires. `last_used_from` is the network address
+    of the last request with this key."""
 
     id: str
     name: str
@@ -91,6 +92,8 @@ class KeyView(Answer):
     expires_at: Time | None = None
     expired: bool = False
     old_secret_until: Time | None = None
+    last_used_at: Time | None = None
+    last_used_from: str | None = None
 
 
 class FurtherKey(KeyView, kw_only=True):

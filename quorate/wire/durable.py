@@ -76,7 +76,9 @@ class Move(Request):
 
     * `completed`, `failed`, `tried`: a step ended after `seconds`, with the result or error in
       `value`. `pause` is the step's own delay before its next try. If `completed` has `known`,
-      the result is a random value, which a retry with another payload keeps.
+      the result is a random value, which a retry with another payload keeps. For `tried`,
+      `known` counts the step's failures. So it does for `failed` if the step has run out of
+      retries, and the answer may then have `uses_no_retry`.
     * `sleep`: a sleep of `seconds` begins. `slept` records its end if other work ran concurrently.
     * `wait`: a wait of up to `seconds` begins, for one of `events` or an answer to `question`.
     * `missed`: the wait identified by the field `wait` timed out. `close` abandons such a wait.
@@ -205,6 +207,8 @@ MOVE_CODES = (
 class MoveAnswer(Answer, omit_defaults=True):
     """The outcome of one move. `code` is set if it was refused. `seconds` is the delay before a
     `tried` step is retried. `number` is the record's number in `GET /v1/jobs/{id}/steps`.
+    With `uses_no_retry`, an adaptive limit has excused the error of a `tried` or `failed` step. The
+    try was saved without being counted, and the step runs again after `seconds`.
 
     * `news`: a wait has ended meanwhile. Read the steps, and do not repeat the move.
     * `again`: an earlier move of the job was refused. Send this one again, with a new `number`.
@@ -219,6 +223,7 @@ class MoveAnswer(Answer, omit_defaults=True):
     seconds: float = 0.0
     number: int = 0
     room_pause_seconds: RoomPause = 0.0
+    uses_no_retry: bool = False
 
 
 class MovesAnswer(Answer):

@@ -63,6 +63,7 @@ class SavedError(msgspec.Struct, omit_defaults=True):
     typed_attributes: dict[str, Any] = {}
     slots: dict[str, Any] = {}  # Fields outside `__dict__`, as a `FieldEncoder` writes them.
     unsaved: dict[str, str] = {}  # The reason for each missing field, or position in `args`.
+    is_outage: bool = False  # Adaptive limits count the error, whatever its type.
 
 
 # The field `known` of the move `completed` says what a retry by hand must know about the result.
@@ -80,6 +81,7 @@ class RetryState(msgspec.Struct):
     tries: int
     type: str = ""
     message: str = ""
+    is_outage: bool | msgspec.UnsetType = msgspec.UNSET  # Adaptive limits count the error.
 
 
 class RepeatState(RetryState):

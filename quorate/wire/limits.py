@@ -19,6 +19,20 @@ Concurrency = Annotated[
         description="The most jobs that run at once across all workers; null: no limit.",
     ),
 ]  # fmt: skip
+Adaptive = Annotated[
+    bool,
+    Meta(
+        description="Outage errors lower the concurrency limit, and successes raise it again, "
+        "between 1 and `concurrency`."
+    ),
+]
+CurrentConcurrency = Annotated[
+    int | None,
+    Meta(description="The value that an adaptive limit has now; null for any other limit."),
+]
+ADAPTIVE_NEEDS_CONCURRENCY = (
+    "an adaptive limit needs its highest value: set `concurrency` together with `adaptive`"
+)
 RateText = Annotated[
     str,
     Meta(
@@ -76,6 +90,7 @@ class LimitRequest(Request):
         only_with(
             "probe_seconds", "breaker", "probe_seconds needs a circuit breaker: set `breaker` too"
         ),
+        only_with("adaptive", "concurrency", ADAPTIVE_NEEDS_CONCURRENCY),
     )
 
     concurrency: Concurrency | None = None
@@ -84,6 +99,7 @@ class LimitRequest(Request):
     weight: Weight | None = None
     breaker: BreakerCount | None = None
     probe_seconds: ProbeSeconds | None = None
+    adaptive: Adaptive = False
 
 
 class KeyPauseRequest(Request):
@@ -113,3 +129,5 @@ class LimitView(Answer):
     breaker: int | None = None
     probe_seconds: float | None = None
     breaker_opened_at: Time | None = None
+    adaptive: bool = False
+    current_concurrency: CurrentConcurrency = None

@@ -8,7 +8,7 @@ from typing import Annotated, Any, ClassVar
 from msgspec import UNSET, Meta, UnsetType
 
 from .base import Answer, Request, Time
-from .limits import BreakerCount, ProbeSeconds
+from .limits import Adaptive, BreakerCount, CurrentConcurrency, ProbeSeconds
 from .parsing.job_fields import (
     Label,
     QueueName,
@@ -82,6 +82,8 @@ class TaskNameView(Answer):
         str, Meta(description="The queue of a job that does not name one.")
     ] = "default"
     declared: Annotated[list[DeclaredOptions], Meta(description="Newest first.")] = []
+    adaptive: bool = False
+    current_concurrency: CurrentConcurrency = None
 
 
 class NameChange(TaskChange, kw_only=True):
@@ -89,3 +91,4 @@ class NameChange(TaskChange, kw_only=True):
 
     breaker: BreakerCount | UnsetType | None = UNSET
     probe_seconds: ProbeSeconds | UnsetType | None = UNSET
+    adaptive: Adaptive | UnsetType = UNSET

@@ -117,6 +117,20 @@ tests:
               summary: The API key k7 is in use, and expires in 40s
               description: Give its workers and clients a new key. `quorate problems` shows the key's name.
 
+  - interval: 1m
+    input_series:
+      - {series: 'quorate_ended_key_presented{job="quorate",instance="a",key="k7"}', values: "_ _ 1"}
+      - {series: 'quorate_ended_key_presented{job="quorate",instance="b",key="k7"}', values: "_ _ 1"}
+    alert_rule_test:
+      - {alertname: QuorateEndedKeyPresented, eval_time: 1m}
+      - alertname: QuorateEndedKeyPresented
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: quorate, key: k7}
+            exp_annotations:
+              summary: The API key k7 is revoked or expired, but is still presented
+              description: "`quorate problems` shows the key's name, and the address that presents it."
+
   # Time begins at 0 here: the last success was nearly 25 hours before that.
   - interval: 1m
     input_series:

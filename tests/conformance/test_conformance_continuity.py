@@ -365,6 +365,18 @@ async def an_open_circuit_breaker(caller: Caller) -> AsyncIterator[None]:
 
 
 @kind
+async def an_adaptive_limit_that_is_lowered(caller: Caller) -> AsyncIterator[None]:
+    await caller.must("PATCH", "/v1/tasks/call", {"concurrency": 8, "adaptive": True})
+    job = await taken_by_hand(caller, "call", "calls")
+    outage = {"attempt": job["attempt"], "error": "e", "error_type": "ConnectionError"}
+    await caller.must("PUT", f"/v1/jobs/{job['job_id']}/fail", outage)
+    await caller.must("DELETE", job["worker"])
+    yield
+    assert (await caller.must("GET", "/v1/tasks/call"))["current_concurrency"] == 1
+    assert (await polled(caller, "call", "calls"))["job_id"] == job["job_id"]
+
+
+@kind
 async def settings_that_are_read_later(caller: Caller) -> AsyncIterator[None]:
     await caller.must("PUT", "/v1/secrets/s", {"value": "x" * 8, "tasks": ["echo"]})
     await caller.must("PUT", "/v1/channels/c", {"kind": "webhook", "url": caller.site.receiver})
@@ -381,6 +393,7 @@ async def settings_that_are_read_later(caller: Caller) -> AsyncIterator[None]:
 NO_WORK = "No work waits on it; test_snapshot shows that it is stored and loaded."
 UNUSED: dict[str, str] = {
     **dict.fromkeys(("audit_shares", "audit_definitions", "sign_ons", "spending"), NO_WORK),
+    **dict.fromkeys(("key_uses", "revoked_keys"), NO_WORK),
     **dict.fromkeys(
         ("cell_identity", "cells", "cell_clusters", "placements"),
         "It needs cells; see tests/cells.",

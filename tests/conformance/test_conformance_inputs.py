@@ -67,6 +67,7 @@ EXEMPT = {
     "PUT /v1/cells/{name}/reservation": "Only nodes call it; see tests/cells.",
     "POST /v1/cluster/import": "It needs a failover; see tests/embedded/test_lost_work.py.",
     "POST /v1/cells/join": "Only cells call it, with MessagePack; see tests/cells.",
+    "POST /v1/cluster/key-uses": "It refuses every API key, because only nodes may call it.",
     "POST /v1/cluster/downloads": "It refuses every API key, because only nodes may call it.",
     "POST /v1/cells/clusters": "Only cells call it, with MessagePack; see tests/cells.",
     "POST /v1/cells/sync": "Only cells call it, with MessagePack; see tests/cells.",

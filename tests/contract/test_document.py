@@ -28,6 +28,7 @@ LEFT_OUT = {
     "/v1/access/init",  # Afterwards, every other request would need an API key.
     "/v1/stats/stream",  # an endless stream
     "/v1/cluster/log/entries",  # an endless stream
+    "/v1/cluster/key-uses",  # Only another node may call it.
     "/v1/cluster/downloads",  # Only another node may call it.
     "/v1/cluster/history/read",  # Only another node can send a valid request.
     "/v1/sign-on/{name}",  # would contact an issuer that a generated request has configured

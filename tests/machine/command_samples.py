@@ -11,6 +11,7 @@ from cluster.machine import cell_split_table, cells
 from cluster.machine import commands as c
 from cluster.machine.access import api_keys
 from cluster.machine.access.api_keys import Key
+from cluster.machine.access.key_activity import KeyUse, StoreKeyUses
 from cluster.machine.access.payload_encryption_keys import SetPayloadKey
 from cluster.machine.access.secrets import BindSecret, SetSecret
 from cluster.machine.access.tenant_records import TenantRecord
@@ -97,6 +98,7 @@ from cluster.machine.jobs.links.commands import (
 from cluster.machine.jobs.single_submissions import SingleJob, SubmitEach
 from cluster.machine.jobs.streamed_jobs import NoteStreaming
 from cluster.machine.limits.circuit_breakers import SetBreaker
+from cluster.machine.limits.lowered_limits import LowerLimits
 from cluster.machine.limits.table import Rate
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
 from cluster.machine.mailboxes.resource_type import SendMessage
@@ -407,6 +409,8 @@ SAMPLES: list[Command] = [
     AnswerQuestion(2, b"true", "ann (k1)"),
     TellQuestion(2, 1, 5, c.JobGroup(SPEC, [b"x"])),
     SetBreaker("key", "api", "x", True, "why"),
+    LowerLimits(1, 2),
+    StoreKeyUses((KeyUse("k1", 1, "192.0.2.1"),)),
     CorrectCost(1, 2, 3, "api", 4),
     c.FailByOutage(1, [c.JobFailure(2, 3, "E", "m", 4, "l", "failed")]),
     SetAlert(

@@ -32,6 +32,7 @@ from cluster.machine import cell_split_table, cells, feature_level_support
 from cluster.machine import commands as c
 from cluster.machine.access import api_keys as access
 from cluster.machine.access.api_keys import Key, Role
+from cluster.machine.access.key_activity import KeyUse, StoreKeyUses
 from cluster.machine.access.payload_encryption_keys import SetPayloadKey
 from cluster.machine.access.secrets import BindSecret, SetSecret
 from cluster.machine.access.tenant_records import TenantRecord
@@ -75,6 +76,7 @@ from cluster.machine.jobs.links.commands import AssignNext, Callback, Dependency
 from cluster.machine.jobs.single_submissions import SingleJob, SubmitEach
 from cluster.machine.jobs.streamed_jobs import NoteStreaming
 from cluster.machine.limits.circuit_breakers import SetBreaker
+from cluster.machine.limits.lowered_limits import LowerLimits
 from cluster.machine.limits.table import NO_RATE, rate_of
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
 from cluster.machine.state import State
@@ -250,12 +252,20 @@ def _fail(state: State, m: Move) -> c.Command:
 def _outage(state: State, m: Move) -> c.Command:
     failed = _fail(state, m)
     assert isinstance(failed, c.FailJobs)
-    return c.FailByOutage(failed.worker_id, failed.failures, state.level >= 16 and m.d % 4 == 0)
+    is_final = state.level >= 16 and m.d % 4 == 0
+    if not state.tables.limits.adaptive:
+        return c.FailByOutage(failed.worker_id, failed.failures, is_final)
+    if failed.failures and m.d % 4 == 1:
+        return LowerLimits(failed.failures[0].job_id, failed.failures[0].attempt)
+    free_retries_ms = (later(state, m.c),) * len(failed.failures)
+    return c.FailByOutage(failed.worker_id, failed.failures, is_final, free_retries_ms)
 
 
 def _breaker(state: State, m: Move) -> c.Command:
-    """Configures a circuit breaker, or opens or closes one manually."""
+    """Configures a circuit breaker or an adaptive limit, or opens or closes a breaker manually."""
     kind, name = (("task", NAMES[m.b % 2]), ("key", "customer"))[m.a % 2]
+    if state.level >= 17 and m.c % 6 == 1:
+        return c.SetLimit(kind, name, concurrency=2 + m.b % 4, is_adaptive=m.d % 5 > 0)  # type: ignore[arg-type]
     if m.c % 3:
         return c.SetLimit(kind, name, "", breaker=(0, 1, 2, 2)[m.d % 4], probe_ms=m.d * 50)  # type: ignore[arg-type]
     value = CUSTOMERS[m.b % 2] if kind == "key" else ""
@@ -382,6 +392,8 @@ def _access(state: State, m: Move) -> c.Command:
 
 def _other_access(state: State, m: Move, key_id: str, role: Role) -> c.Command:
     match m.d % 7:
+        case 0 if state.level >= 17 and m.c % 2:
+            return StoreKeyUses((KeyUse(key_id, state.now_ms, "192.0.2.1"),))
         case 0:
             return access.EndGrace()
         case 1:

@@ -10,7 +10,8 @@ from msgspec.structs import replace
 
 from cluster.api.repairs.step_selection import steps_of_rerun, steps_of_retry
 from cluster.machine import commands as c
-from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
+from cluster.machine.access.api_keys import AddKey, Key, OpenAccess, RevokeKey
+from cluster.machine.access.key_activity import KeyUse, StoreKeyUses
 from cluster.machine.access.tenants import DropTenant
 from cluster.machine.applications import resource_type as apps
 from cluster.machine.applications.tables import Outline, Version
@@ -32,6 +33,7 @@ from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
 from cluster.machine.jobs.dead_letters import RetryFunctions, plan_retry
 from cluster.machine.jobs.links.commands import Callback, LinkedGroup
 from cluster.machine.jobs.storage.submit_commands import ON_CONFLICT_AFTER, ON_CONFLICT_CACHE
+from cluster.machine.limits.lowered_limits import LowerLimits
 from cluster.machine.mailboxes.resource_type import SendMessage
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
 from cluster.machine.published_event_table import PublishEvent
@@ -270,6 +272,25 @@ def evict_session(run: Run) -> None:
     assert run.state.tables.keys.find("old") is None
 
 
+def adapt_limit(run: Run) -> None:
+    spec = replace(WORK, name="adaptive", max_retries=1)
+    run.tell(c.SetLimit("task", "adaptive", concurrency=9, is_adaptive=True))
+    stepping, refused, *others = [run.start_new(spec) for _ in range(5)]
+    run.tell(LowerLimits(stepping, 1))
+    failure = c.JobFailure(refused, 1, "ConnectionError", "", 0)
+    run.tell(c.FailByOutage(WORKER_ID, [failure], free_retries_ms=(HOUR_MS,)))
+    for job_id in others:
+        run.complete(job_id)
+    assert run.state.tables.jobs[refused].failures == 0
+    assert run.state.tables.limits.tasks["adaptive"].concurrency == 4
+
+
+def use_and_revoke_key(run: Run) -> None:
+    run.tell(AddKey(Key("revoked", bytes(32), "viewer")))
+    run.tell(StoreKeyUses((KeyUse("admin", run.state.now_ms, "192.0.2.1"),)))
+    run.tell(RevokeKey("revoked"))
+
+
 def scripted_run() -> tuple[State, list[bytes]]:
     run = Run()
     retry_from_first_step(run)
@@ -283,4 +304,6 @@ def scripted_run() -> tuple[State, list[bytes]]:
     erase(run)
     promote_first_release(run)
     evict_session(run)
+    adapt_limit(run)
+    use_and_revoke_key(run)
     return run.state, run.log

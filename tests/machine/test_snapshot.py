@@ -33,6 +33,8 @@ from cluster.machine.durable.unconsumed_event_backlogs import DroppedTopics
 from cluster.machine.jobs.keys.key_table import UniqueRecord
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import UNIQUE, keep_until_expiry
 from cluster.machine.jobs.storage.snapshot_columns import JobColumns
+from cluster.machine.limits.lowered_limits import ONE_JOB, LoweredLimit
+from cluster.machine.limits.table import Limit
 from cluster.machine.published_event_table import PublishEvent
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.snapshot import FORMAT, SECTIONS
@@ -97,6 +99,8 @@ def busy() -> bytes:
     state.tables[Placements].put(Placement("green", "home"))
     state.tables[WorkerVersions].put(WorkerVersion(1, "gone@1", "1.0"))
     state.tables[ChosenGraphs].put(ChosenGraph(max(state.tables.workflows.by_id)))
+    state.tables.limits.put(Limit("task", "lowered", concurrency=5, is_adaptive=True))
+    state.tables.lowered_limits.put(LoweredLimit("task", "lowered", "", ONE_JOB, 2, 1))
     handled = PublishEvent("handled:1", b"1", 10**12, job_ids=[1])
     book(state, encode_batch(c.Batch(state.epoch, state.now_ms, [handled], state.setbacks)))
     state.tables[DroppedTopics].add("handled:0", "", 1)

@@ -13,6 +13,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from cluster.actors.workers.connection_types import AttemptError
+from cluster.actors.workers.free_retries import free_retry_times
 from cluster.machine import views
 from cluster.machine.base.feature_levels import LEVEL_14, LEVEL_15, LEVEL_16
 from cluster.machine.commands import (
@@ -75,7 +76,7 @@ class FailurePolicy:
         """Build the commands for a worker's failure reports. At a feature level without
         `PostponeJobs`, a postponement counts as a failure."""
         may_postpone = self._raft.feature_level >= COMMAND_LEVELS[PostponeJobs]
-        has_breakers = self._has_breakers()
+        counts_outages = self._has_breakers() or self._raft.state.tables.limits.adaptive > 0
         failures: list[JobFailure] = []
         outages: list[AttemptError] = []
         postponements: list[JobPostponement] = []
@@ -105,7 +106,7 @@ class FailurePolicy:
                 failures.append(replace(self._failure(error, now_ms), outcome="released"))
             elif error.postpones and may_postpone and not self._is_excused_timeout(error):
                 postponements.append(_postponement(error, now_ms))
-            elif has_breakers and error.retryable and _is_outage(error):
+            elif counts_outages and error.retryable and _is_outage(error):
                 outages.append(error)
             else:
                 failures.append(self._failure(error, now_ms))
@@ -126,12 +127,23 @@ class FailurePolicy:
         for error in errors:
             failures = final if self._is_final_outage(error) else deferrable
             failures.append(self._failure(error, now_ms))
-        commands: list[Command] = [FailByOutage(worker_id, deferrable)] if deferrable else []
+        commands: list[Command] = []
+        if deferrable:
+            free_ms = self._free_retries_ms(deferrable, errors, now_ms)
+            commands.append(FailByOutage(worker_id, deferrable, free_retries_ms=free_ms))
         if final and self._raft.feature_level >= LEVEL_16:
-            commands.append(FailByOutage(worker_id, final, is_final=True))
+            free_ms = self._free_retries_ms(final, errors, now_ms)
+            commands.append(FailByOutage(worker_id, final, is_final=True, free_retries_ms=free_ms))
         elif final:
             commands.append(FailJobs(worker_id, final))
         return commands
+
+    def _free_retries_ms(
+        self, failures: Sequence[JobFailure], errors: Sequence[AttemptError], now_ms: int
+    ) -> tuple[int, ...]:
+        if not self._raft.state.tables.limits.adaptive:
+            return ()
+        return free_retry_times(self._raft.state, failures, errors, now_ms=now_ms, rng=self._rng)
 
     def _is_final_outage(self, error: AttemptError) -> bool:
         """Return whether only the worker calls this an outage, and the job allows no retries. The

@@ -51,6 +51,7 @@ routes = Routes("access")
 
 def _fields(services: Services, row: Key) -> dict[str, object]:
     now_ms = services.clock.now_ms()
+    last_use = services.key_sightings.last_use(row.id)
     return {
         "id": row.id,
         "name": row.name,
@@ -63,6 +64,8 @@ def _fields(services: Services, row: Key) -> dict[str, object]:
         "expires_at": time_field(row.expires_ms),
         "expired": 0 < row.expires_ms <= now_ms,
         "old_secret_until": time_field(row.old_until_ms) if row.old_until_ms > now_ms else None,
+        "last_used_at": None if last_use is None else time_field(last_use.at_ms),
+        "last_used_from": None if last_use is None else last_use.address or None,
     }
 
 

@@ -23,6 +23,8 @@ from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services_for_api import Services
 from cluster.actors.storage.room_gate import IS_FROM_JOB
 from cluster.api.access.api_keys_from_unapplied_log import UnappliedKeys, keys_changed_error
+from cluster.api.access.caller_address import CALLER_HEADER, caller_address
+from cluster.api.access.ended_keys import note_if_ended
 from cluster.api.access.payload_redaction import without_payloads
 from cluster.api.access.principals import (
     ANYBODY,
@@ -251,6 +253,9 @@ class AuthMiddleware:
             has_ended = need.reports and self._is_for_grace_period_job(request)
             return keyring.guest(or_ended=has_ended)
         principal = keyring.find(credential, or_ended=need.allows_expired)
+        if principal is None:
+            address = caller_address(request, self._services.raft.state)
+            note_if_ended(self._services, credential, address)
         if principal is None and need.is_open:
             if need.identifies_caller:  # The response would reveal whether a guess was right.
                 await self._wrong_key_throttle.record_failure(request.remote or "")
@@ -271,6 +276,11 @@ class AuthMiddleware:
                 is_expired=is_expired,
                 signs_on=len(access_views.sign_ons(self._services.raft.state)) > 0,
             )
+        sightings = self._services.key_sightings
+        seen_as = credential, request.remote, request.headers.get(CALLER_HEADER)
+        if principal.id and seen_as not in sightings.recent:
+            address = caller_address(request, self._services.raft.state)
+            sightings.note_use(principal.id, address, seen_as)
         return principal
 
     async def _catch_up_with_keys(self) -> None:

@@ -133,6 +133,11 @@ def new_key_id() -> str:
     return secrets.token_hex(6)
 
 
+def key_id_of(credential: str) -> str:
+    """Returns the id that a credential claims. It may be anything."""
+    return credential.removeprefix(KEY_PREFIX).partition("_")[0]
+
+
 def hash_secret(secret: str) -> bytes:
     """Hashes a key's secret. A fast hash is enough, because 256 random bits cannot be guessed."""
     return hashlib.sha256(secret.encode()).digest()
@@ -369,8 +374,7 @@ class Keyring:
         return _with_cell(state, principal, cell)
 
     def _row(self, credential: str) -> Key | None:
-        key_id = credential.removeprefix(KEY_PREFIX).partition("_")[0]
-        return views.keys(self._raft.state).find(key_id)
+        return views.keys(self._raft.state).find(key_id_of(credential))
 
 
 def _with_cell(state: State, principal: Principal, chosen: str) -> Principal:

@@ -10,7 +10,7 @@ connection returns with the next simple request, or some requests later if one w
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import Protocol, cast
 
 from cluster.api.http.connection_timeouts import KEEP_ALIVE_S, SILENT_S
@@ -41,6 +41,10 @@ class FastRequestHandler(Protocol):
     """The handler of the requests that fast connections read. `Acceptor` implements it."""
 
     body_bytes_max: int  # Larger bodies go straight to the ordinary server.
+    recent_keys: Container[tuple[object, ...]]  # Pairs of credential and address that are noted.
+
+    def note_key_use(self, credential: str, address: str) -> None:
+        """Notes that a request with this API key was accepted."""
 
     def try_submit(self, head: SubmissionHead, body: bytes, reply: ReplyCallback) -> bool:
         """Starts a submission. Returns False if the ordinary server must handle it. Otherwise
@@ -118,6 +122,7 @@ class FastConnection(asyncio.Protocol):
         self._is_write_paused = False
         self._is_closing = False
         self._idle_checks = 0  # consecutive checks without data
+        self._address = ""  # the client's, read at the first request with an API key
 
     # -- asyncio ---------------------------------------------------------------------------------
 
@@ -171,6 +176,11 @@ class FastConnection(asyncio.Protocol):
             if request is None or not self._handler.try_wait(request, self._send_response):
                 self._request_length = 0
                 self._hand_over(is_refused=request is not None)
+            elif (
+                request.credential
+                and (request.credential, self._address) not in self._handler.recent_keys
+            ):
+                self._note_key_use(request.credential)
             return
         head = parse_submission_head(received[:head_end])
         if head is None or head.length > self._handler.body_bytes_max:
@@ -183,6 +193,16 @@ class FastConnection(asyncio.Protocol):
         if not self._handler.try_submit(head, received[body_start:body_end], self._send_response):
             self._request_length = 0
             self._hand_over(is_refused=True)
+        elif head.credential and (head.credential, self._address) not in self._handler.recent_keys:
+            self._note_key_use(head.credential)
+
+    def _note_key_use(self, credential: str) -> None:
+        if self._transport is None:
+            return  # The ordinary server has taken over.
+        if not self._address:
+            peer = self._transport.get_extra_info("peername")
+            self._address = str(peer[0]) if peer else ""
+        self._handler.note_key_use(credential, self._address)
 
     def _send_response(self, response: bytes | None) -> None:
         length, self._request_length = self._request_length, 0

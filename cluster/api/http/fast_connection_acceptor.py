@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from functools import partial
 from typing import Protocol, cast
 
@@ -21,7 +21,7 @@ from cluster.actors.errors import NotLeader
 from cluster.actors.proposals.quota_reservations import QuotaDemand
 from cluster.actors.proposals.submission_merging import SingleOutcomes
 from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import PRINCIPAL, Keyring, Principal
+from cluster.api.access.principals import PRINCIPAL, Keyring, Principal, key_id_of
 from cluster.api.access.quota_enforcement import SubmissionQuotas
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access_log.connections import LoggedConnection, LoggedFastConnection
@@ -128,6 +128,7 @@ class Acceptor:
             self._new_fast = partial(LoggedFastConnection, access_log)
             self._new_ordinary = partial(LoggedConnection, access_log)
         self._keyring = Keyring.of(services)
+        self.recent_keys: Container[tuple[object, ...]] = services.key_sightings.recent
         self._origins = OriginChecker(services.settings)
         self.rate_limits = rate_limits or SubmissionQuotas()
         self.options_cache = ValidatedOptionsCache(services)
@@ -243,6 +244,9 @@ class Acceptor:
 
     def try_wait(self, request: WaitRequest, reply: ReplyCallback) -> bool:
         return self._origins.accepts_host(request.host) and self.waits.try_wait(request, reply)
+
+    def note_key_use(self, credential: str, address: str) -> None:
+        self._services.key_sightings.note_use(key_id_of(credential), address, (credential, address))
 
     def is_ready(self) -> bool:
         return not failing_checks(self._services, is_for_proxy=True)

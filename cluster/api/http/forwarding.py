@@ -25,6 +25,7 @@ from cluster.actors.history.cluster_reads import (
     MemberSilentError,
 )
 from cluster.actors.services_for_api import Services
+from cluster.api.access.caller_address import add_caller_address
 from cluster.api.endpoint_framework import (
     DROPPED_BYTES_HEADER,
     SERVICES,
@@ -251,6 +252,7 @@ class ForwardingMiddleware:
         headers = end_to_end(request.headers)
         headers.add(FORWARDED_BY, node_id)
         raft = self._services.raft
+        add_caller_address(headers, request, raft.state)
         headers.update(ExpectedCluster(own_id(raft), own_generation(raft)).header())
         return headers
 

@@ -41,6 +41,7 @@ from cluster.api.jobs.step_journal_queries import (
     load_records,
     records_before_step,
 )
+from cluster.api.jobs.step_outages import StepOutages, with_free_try
 from cluster.api.jobs.worker_mailbox_operations import MAILBOX_KINDS, mailbox_operation
 from cluster.api.jobs.write_route_helpers import CAPACITY_ERRORS, propose
 from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13, LEVEL_14, LEVEL_15
@@ -149,6 +150,7 @@ async def save_steps(call: ApiRequest[wire.MovesRequest, Query]) -> wire.MovesAn
     proposed, answers = list[tuple[int, JournalOperation]](), [wire.MoveAnswer()] * len(body.moves)
     rejected_jobs = set[int]()  # Jobs with a rejected move. Their later moves are rejected too.
     codes, now_ms = list[int](), services.raft.now_ms
+    outages = StepOutages(services) if services.raft.state.tables.limits.adaptive else None
 
     async def propose_so_far() -> None:
         moves = [operation for _, operation in proposed[len(codes) :]]
@@ -168,6 +170,8 @@ async def save_steps(call: ApiRequest[wire.MovesRequest, Query]) -> wire.MovesAn
                 continue
             try:
                 command, pause_ms, quotas = await _prepare_move(services, job_id, move, now_ms)
+                if outages is not None and isinstance(command, Save):
+                    command, pause_ms = await outages.count(move, command, pause_ms)
                 if quotas:
                     if not services.quota_reservations.has_room(quotas):
                         await propose_so_far()  # Otherwise it may wait for quota that it holds.
@@ -216,11 +220,14 @@ def _add_record_numbers(
 ) -> None:
     """Adds the record number of each saved step to its result. A function sends one request at a
     time, so these are the last records that it saved itself."""
+    functions = services.raft.state.tables.functions.by_job
     for job_id, positions in saved.items():
         number, pause = AFTER_LAST_RECORD, services.step_capacity.pause_seconds(job_id)
         for position in reversed(positions):
             number = last_own_record(services, job_id, number)
             answers[position] = replace(answers[position], number=number, room_pause_seconds=pause)
+            if number and functions[job_id].records[number - 1].kind == records.TRIED:
+                answers[position] = with_free_try(services, job_id, answers[position])
 
 
 def last_own_record(services: Services, job_id: int, before: int) -> int:

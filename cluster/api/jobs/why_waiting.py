@@ -17,6 +17,7 @@ from cluster.api.access.tenant_name_prefixes import task_name_for_caller, withou
 from cluster.api.applications.job_versions import version_of_attempt, why_no_version
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.job_rendering import format_worker_id, time_field, time_text
+from cluster.api.jobs.concurrency_limit_text import concurrency_text
 from cluster.api.jobs.lookup_and_listing import find_job, parse_job_id
 from cluster.api.jobs.step_journal_queries import (
     NO_ROOM_MESSAGE,
@@ -230,7 +231,7 @@ def _limit(services: Services, gate: str, demand: LimitCheck) -> Obstacle:
     opens_ms = wait_reasons.next_start_ms(services.raft.state, demand)
     if not opens_ms:
         text = (
-            f"{subject_label} has a concurrency limit of {limit.concurrency}, and is running "
+            f"{subject_label} has {concurrency_text(services.raft.state, demand)}, and is running "
             f"{running} job{'s' * (running != 1)}"
         )
         return Obstacle(gate, text, "passes")

@@ -1,4 +1,4 @@
-"""Finds the API keys that are in use and about to expire."""
+"""Finds the API keys that are in use and about to expire, or that have ended but are presented."""
 
 from __future__ import annotations
 
@@ -7,6 +7,11 @@ from datetime import UTC, datetime
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import prefix_for_tenant
 from cluster.api.problems.finding import Finding, Findings
+from cluster.machine.access.key_activity import RevokedKey
+
+
+def _time_text(at_ms: int) -> str:
+    return f"{datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
 def expiring_keys(services: Services) -> Findings:
@@ -14,7 +19,28 @@ def expiring_keys(services: Services) -> Findings:
         facts = {
             "what": "API key" if until_ms == key.expires_ms else "the previous secret of API key",
             "id": key.id,
-            "at": f"{datetime.fromtimestamp(until_ms / 1000, UTC):%Y-%m-%d %H:%M:%S} UTC",
+            "at": _time_text(until_ms),
         }
         owner = prefix_for_tenant(key.tenant)
         yield Finding("key_expiring", (key.id, until_ms), key.name, facts, owner=owner)
+
+
+def presented_ended_keys(services: Services) -> Findings:
+    for key, last in services.key_sightings.refused_keys():
+        what = "API key"
+        if isinstance(key, RevokedKey):
+            ended = f"was revoked at {_time_text(key.revoked_ms)}"
+        elif 0 < key.expires_ms <= last.at_ms:
+            ended = f"expired at {_time_text(key.expires_ms)}"
+        else:
+            what = "the previous secret of API key"
+            ended = "has expired"
+        facts = {
+            "what": what,
+            "id": key.id,
+            "ended": ended,
+            "address": last.address or "an unknown address",
+            "at": _time_text(last.at_ms),
+        }
+        owner = prefix_for_tenant(key.tenant)
+        yield Finding("ended_key_presented", (key.id,), key.name, facts, owner=owner)

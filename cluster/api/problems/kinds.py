@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple
 
-from cluster.api.access.role_permissions import READ, READ_QUEUE, READ_TENANT, RequiredPermission
+from cluster.api.access.role_permissions import (
+    ADMIN_TENANT,
+    READ,
+    READ_QUEUE,
+    READ_TENANT,
+    RequiredPermission,
+)
 
 RUNBOOKS = "docs/run/runbooks.md"
 
@@ -221,6 +227,12 @@ KINDS = {
         "notice", READ_TENANT, "cluster", "expiring-api-key",
         "{what} {subject} ({id}) is in use, and expires at {at}",
         "Give the workers and clients that use it a new key. A worker exits when its key expires.",
+    ),
+    "ended_key_presented": Kind(
+        "notice", ADMIN_TENANT, "cluster", "revoked-or-expired-api-key",
+        "{what} {subject} ({id}) {ended}, but was presented from {address} at {at}",
+        "If that address is yours, give its workers and clients a valid key. Otherwise the key has "
+        "leaked: look for its id in `quorate audit`.",
     ),
 }
 # fmt: on

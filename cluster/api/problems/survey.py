@@ -15,7 +15,7 @@ from cluster.api.problems.alerts_and_dates import firing_alerts, late_pipelines
 from cluster.api.problems.applications import application_problems
 from cluster.api.problems.finding import Finding, Findings
 from cluster.api.problems.follower_warnings import follower_warnings
-from cluster.api.problems.keys import expiring_keys
+from cluster.api.problems.keys import expiring_keys, presented_ended_keys
 from cluster.api.problems.kinds import KINDS
 from cluster.api.problems.limits import open_breakers, refusing_limits
 from cluster.api.problems.nodes import all_warnings, node_problems
@@ -58,6 +58,7 @@ class Survey:
             services,
             all_warnings(services, of_followers),
             expiring_keys(services),
+            presented_ended_keys(services),
             open_breakers(services),
             firing_alerts(services),
             late_pipelines(services),

@@ -26,7 +26,8 @@ from cluster.actors.dispatch.assignment_wire_format import (
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.services_for_api import Services
 from cluster.actors.workers.registry import REDIRECT_DELAY_S, outlast_stall
-from cluster.api.access.principals import PRINCIPAL, Keyring, request_api_key
+from cluster.api.access.caller_address import caller_address
+from cluster.api.access.principals import PRINCIPAL, Keyring, key_id_of, request_api_key
 from cluster.api.access.queue_scope import may_see_worker, require_this_cell, served_queues
 from cluster.api.access.role_permissions import WORK
 from cluster.api.endpoint_framework import HANDLER_STATE, SERVICES, ApiRequest, Query, Routes
@@ -144,6 +145,7 @@ class WorkerConnection:
         self._is_indirect = any(name in request.headers for name in INDIRECT_HEADERS)
         self._keyring = request.app[KEYRING]
         self._credential = request_api_key(request.headers)
+        self._key_use = self._credential, caller_address(request, services.raft.state)
         self._prefix = PRINCIPAL.get().prefix
         self._drain_reason = ""  # set when the worker's API key is no longer valid
         self._received_bye = False
@@ -302,6 +304,10 @@ class WorkerConnection:
         )
         return False
 
+    def _note_key_use(self) -> None:
+        credential, address = self._key_use
+        self.services.key_sightings.note_use(key_id_of(credential), address, self._key_use)
+
     async def _drain_if_key_ended(self) -> None:
         """Drains the worker if its key has expired or is now required, so that its jobs finish."""
         principal = self._keyring.connection_principal(self._credential)
@@ -443,6 +449,8 @@ class WorkerConnection:
                 await self._frame_limit.wait()
             if not self.check_api_key():
                 return
+            if self._credential and self._key_use not in self.services.key_sightings.recent:
+                self._note_key_use()
             await self._drain_if_key_ended()
             self._send_queue.note_activity()
             registry.note_alive(worker_id)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from cluster.machine.access.key_activity import remember_revoked
 from cluster.machine.access.role_types import Role
 from cluster.machine.access.tenant_records import (
     TOO_MANY_TENANTS,
@@ -273,11 +274,13 @@ def rotate_key(state: State, command: RotateKey, effects: Effects) -> Result:
 @reduces(RevokeKey)
 def revoke_key(state: State, command: RevokeKey, effects: Effects) -> Result:
     keys = state.tables.keys
-    if keys.find(command.id) is None:
+    row = keys.find(command.id)
+    if row is None:
         return Rejected.UNKNOWN_KEY
     if keys.is_last_admin(command.id):
         return Rejected.LAST_ADMIN
     keys.drop(command.id)
+    remember_revoked(state, row)
     return DONE
 
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from cluster.machine import cells
+from cluster.machine.access.key_activity import RevokedKeys
 from cluster.machine.access.payload_encryption_keys import PayloadKey
 from cluster.machine.access.tenant_records import (
     NO_TENANT,
@@ -41,6 +42,8 @@ def copy_tenants(state: State, command: CopyTenants, effects: Effects) -> Result
         if lives_here and not record.is_deleted:
             _apply_quotas(state, record, effects)
             _apply_encryption(state, record)
+        if record.is_deleted:
+            state.tables[RevokedKeys].drop_tenant(record.name)
         store_record(state, record)
     effects.cells_changed = True
     return DONE

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from itertools import islice, takewhile
+from heapq import merge
+from itertools import groupby, islice, takewhile
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -69,12 +70,15 @@ def known_tasks(
 def key_limits(
     state: State, prefix: str, after: tuple[str, str], limit: int
 ) -> YieldingSearch[list[Limit]]:
-    """Return a page of the limits on keys that start with `prefix`, sorted by key and value."""
-    table = state.tables.limits.by_subject
-    yield from update_indexes([table])
+    """Return a page of the limits on keys that start with `prefix`, sorted by key and value. It
+    includes the values whose adaptive limit is lowered, even if they have no limit of their own."""
+    limits = state.tables.limits
+    yield from update_indexes([limits.by_subject, limits.lowered])
     cursor = LimitSubject("key", *after)
+    first = max(cursor, LimitSubject("key", prefix))
+    merged = merge(limits.by_subject.keys_from(first), limits.lowered.keys_from(first))
     subjects = takewhile(
         lambda subject: subject.kind == "key" and subject.name.startswith(prefix),
-        table.keys_from(max(cursor, LimitSubject("key", prefix))),
+        (subject for subject, _ in groupby(merged)),
     )
-    return [table[each] for each in islice((s for s in subjects if s > cursor), limit)]
+    return [limits.find(each) for each in islice((s for s in subjects if s > cursor), limit)]

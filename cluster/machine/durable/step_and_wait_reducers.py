@@ -57,6 +57,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import cancel_one, create_group
 from cluster.machine.jobs.ending.cancel_while_running import record_stopped
 from cluster.machine.jobs.ending.failed_attempts import cancellation_reason, suspend_attempt
+from cluster.machine.limits import adaptive_concurrency
 from cluster.machine.mailboxes import delivery
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
 from cluster.machine.state import State
@@ -362,6 +363,8 @@ def _apply_control_move(
                 row.note_repair(unchecked=None, is_accepted=False, accepted_release="")
         else:
             table.drop(job.id)  # It waits for room for its first step, and has not begun.
+        if state.tables.limits.lowered:
+            adaptive_concurrency.record_suspension(state, job, row)
         suspend_attempt(state, job, move.run_at_ms, effects)
         return 0
     if isinstance(move, Await):

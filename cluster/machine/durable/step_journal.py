@@ -68,6 +68,7 @@ UNDO_MARKS = (UNDO_MARK, KEYLESS_UNDO_MARK)
 # earlier releases report neither.
 NO_KEY_READ_MARK = 11
 KEY_READ_MARK = 12
+FREE_TRY_MARK = 13  # From level 17 on: an adaptive limit has excused this TRIED record.
 RESULT_MARKS = (0, KEYLESS_MARK, NO_KEY_READ_MARK, KEY_READ_MARK)
 CALL_TO_REPEAT = b'{"tries":0,"is_call":true}'  # The value of the TRIED record of a call.
 EVENTS_MAX = 20  # event names per wait

@@ -23,7 +23,7 @@ from cluster.machine.jobs.storage import bulk_fast_paths
 from cluster.machine.jobs.storage.attempt_start import start_attempts
 from cluster.machine.jobs.storage.rows import NO_TIMING
 from cluster.machine.jobs.storage.running_jobs import CompletionSummary
-from cluster.machine.limits import circuit_breakers
+from cluster.machine.limits import adaptive_concurrency, circuit_breakers
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 
@@ -112,6 +112,10 @@ def _complete_and_clean_up(
     if len(tables.breakers):
         for job in jobs:
             circuit_breakers.record_success(state, job)
+    if tables.limits.lowered:
+        lane_counts = [(spec_row.lane, count) for spec_row, _, count in counts]
+        keyed_jobs = jobs if has_any(tables.job_keys.jobs, ids) else ()
+        adaptive_concurrency.record_successes(state, lane_counts, keyed_jobs)
     if has_any(tables.job_keys.jobs, ids):
         tables.job_keys.complete(jobs)
     for spec_row, timer, count in counts:

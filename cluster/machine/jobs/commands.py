@@ -56,11 +56,19 @@ class FailJobs(Struct, array_like=True, frozen=True, gc=False, tag=4):
 
 class FailByOutage(Struct, array_like=True, frozen=True, gc=False, tag=55):
     """Like `FailJobs`, for failures that count towards a circuit breaker: see
-    `limits.circuit_breakers`. With `is_final`, the jobs fail even if a breaker is open."""
+    `limits.circuit_breakers`. With `is_final`, the jobs fail even if a breaker is open.
+
+    With `free_retries_ms`, the failures also lower adaptive limits. The list says when each job is
+    due again if its failure uses no retry, or has 0 if the failure must count."""
 
     worker_id: int
     failures: list[JobFailure]
     is_final: bool = False
+    free_retries_ms: tuple[Ms, ...] = ()
+
+    def __post_init__(self) -> None:
+        if self.free_retries_ms:
+            check_same_length(self.failures, self.free_retries_ms)
 
 
 class ReleaseJobs(Struct, array_like=True, frozen=True, gc=False, tag=5):

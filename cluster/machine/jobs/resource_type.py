@@ -18,6 +18,7 @@ from cluster.machine.base.feature_levels import (
     LEVEL_14,
     LEVEL_15,
     LEVEL_16,
+    LEVEL_17,
 )
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
@@ -139,6 +140,7 @@ RESOURCE_TYPE = ResourceType(
             "Use.killed_children",
             "FailByOutage.is_final",
         ),
+        LEVEL_17: ("FailByOutage.free_retries_ms",),
     },
     counts_as="jobs",
     counted_apart={DeadLetters: "dead_letters", Relays: "keys"},

@@ -24,7 +24,7 @@ from cluster.machine.access.tenant_task_names import (
     tenant_task_prefix,
 )
 from cluster.machine.base.dict_with_sorted_index import PaginatedDict
-from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_11, LEVEL_12
+from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_11, LEVEL_12, LEVEL_17
 from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import COUNT_MAX, Count, Ms
@@ -45,6 +45,7 @@ LATE_SHARE = 40  # one start in 40 may be sacrificed to catch up on late ones
 UNITS_MS = {"s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 SHOWN_IF_SET = (
     "weight", "fair_by", "paused_ms", "note", "probe_ms", "aging_ms", "by_deadline", "sticky_by",
+    "is_adaptive",
 )  # fmt: skip
 
 # No stored limit has the kind "breaker": see `circuit_breakers`.
@@ -147,6 +148,7 @@ class Limit(Struct, array_like=True, frozen=True, gc=False):
     aging_ms: Ms = 0  # for a queue: waiting this long gains a job one priority level
     by_deadline: bool = False  # for a queue: earliest deadline first within a priority
     sticky_by: Value = ""  # for a queue: jobs with equal values of this key use the same worker
+    is_adaptive: bool = False  # outage errors lower `concurrency`: see `adaptive_concurrency`
 
     @property
     def subject(self) -> LimitSubject:
@@ -164,6 +166,7 @@ class Limit(Struct, array_like=True, frozen=True, gc=False):
         return replace(
             self,
             concurrency=self.concurrency or fallback.concurrency,
+            is_adaptive=self.is_adaptive if self.concurrency else fallback.is_adaptive,
             rate=self.rate if self.rate.count else fallback.rate,
             weight=self.weight or fallback.weight,
             paused_ms=self.paused_ms or fallback.paused_ms,
@@ -220,10 +223,14 @@ class SetLimit(Struct, array_like=True, frozen=True, gc=False, tag=50):
     aging_ms: Ms | None = None
     by_deadline: bool | None = None
     sticky_by: Value | None = None
+    is_adaptive: bool | None = None
 
 
 class Limits(KeyedTable[LimitSubject, Limit]):
-    """The table of limits, with indexes by queue, task, tenant and key for the assignment path."""
+    """The table of limits, with indexes by queue, task, tenant and key for the assignment path.
+
+    The rows have the declared concurrency. The indexes and `of_key` have the current one, which is
+    lower while an adaptive limit is lowered."""
 
     section = "limits"
     row = Limit
@@ -242,10 +249,13 @@ class Limits(KeyedTable[LimitSubject, Limit]):
         # Whether a value's own limit inherits from the limit for all values (from LEVEL_7 on).
         self.inherits_options = False
         self._merged: dict[LimitSubject, Limit] = {}  # cache for `of_key`
-        # Each key's concurrency limit per value, or 0 if some value has a limit of its own.
+        # Each key's concurrency limit per value, or 0 if some value has another limit.
         self.key_concurrency: dict[str, int] = {}
         self.breakers = 0  # the number of limits with a circuit breaker
         self.keys_with_rate_or_pause = 0  # the number of key limits with a rate or a pause
+        self.adaptive = 0  # the number of adaptive limits
+        self.lowered = PaginatedDict[LimitSubject, int]()  # the values of `LoweredLimits`
+        self._lowered_values: Counter[str] = Counter()  # the number of lowered values of each key
         self.usage = TenantUsage()
 
     def find(self, subject: LimitSubject) -> Limit:
@@ -257,11 +267,38 @@ class Limits(KeyedTable[LimitSubject, Limit]):
             return None
         value_limit, fallback = self._rows.get(subject), self._for_all_values.get(subject.name)
         if value_limit is None or fallback is None or not self.inherits_options:
-            return value_limit or fallback
-        merged = self._merged.get(subject)
-        if merged is None:
-            merged = self._merged[subject] = value_limit.filled_in(fallback)
-        return merged
+            limit = value_limit or fallback
+        elif (limit := self._merged.get(subject)) is None:
+            limit = self._merged[subject] = value_limit.filled_in(fallback)
+        if self.lowered and limit is not None:
+            return self._current(subject, limit)
+        return limit
+
+    def declared(self, subject: LimitSubject) -> Limit:
+        """Return the limit that applies to a task or to a key value, as it is before lowering."""
+        fallback = self._for_all_values.get(subject.name) if subject.kind == "key" else None
+        return self.find(subject) if fallback is None else self.find(subject).filled_in(fallback)
+
+    def _current(self, subject: LimitSubject, declared: Limit) -> Limit:
+        if subject not in self.lowered:
+            return declared
+        return replace(declared, concurrency=self.lowered[subject])
+
+    def set_current(self, subject: LimitSubject, concurrency: int | None) -> None:
+        """Index the current value of an adaptive limit. None stands for the declared number."""
+        lowered_before = len(self.lowered)
+        if concurrency is None:
+            del self.lowered[subject]
+        else:
+            self.lowered[subject] = concurrency
+        if subject.kind == "task":
+            self.put(self.find(subject))
+            return
+        self._lowered_values[subject.name] += len(self.lowered) - lowered_before
+        if not self._lowered_values[subject.name]:
+            del self._lowered_values[subject.name]
+        if subject.name in self.keys:
+            self.key_concurrency[subject.name] = self._concurrency_of(subject.name)
 
     def allows_one_more(self, usages: KeyUsages, *, count_uncommitted: bool = False) -> bool:
         """Return whether the concurrency limits of these key values allow one more job. Valid only
@@ -279,13 +316,14 @@ class Limits(KeyedTable[LimitSubject, Limit]):
         rows_before = len(self._rows)
         old = self.find(row.subject)
         self.breakers += bool(row.breaker) - bool(old.breaker)
+        self.adaptive += row.is_adaptive - old.is_adaptive
         self.keys_with_rate_or_pause += row.has_key_rate_or_pause - old.has_key_rate_or_pause
         self._put(row)
         self.usage.add(row.subject.owner, len(self._rows) - rows_before)
         if row.is_tenant_task_limit:
             self.tenant_tasks.pop(row.name, None)
             if not row.is_default:
-                self.tenant_tasks[row.name] = row
+                self.tenant_tasks[row.name] = self._current(row.subject, row)
         self._merged.pop(row.subject, None)
         if row.kind == "key" and not row.value:
             self._merged.clear()
@@ -303,7 +341,7 @@ class Limits(KeyedTable[LimitSubject, Limit]):
 
     def _concurrency_of(self, key: str) -> int:
         fallback = self._for_all_values.get(key)
-        if self.keys[key] > (fallback is not None):
+        if self.keys[key] > (fallback is not None) or key in self._lowered_values:
             return 0
         return (fallback.concurrency if fallback is not None else 0) or COUNT_MAX
 
@@ -316,7 +354,7 @@ class Limits(KeyedTable[LimitSubject, Limit]):
             return
         self._rows[row.subject] = row
         if index is not None:
-            index[row.name] = row
+            index[row.name] = self._current(row.subject, row)
 
     def _indexes_by_kind(self) -> dict[str, dict[str, Limit]]:
         return {"queue": self.queues, "task": self.tasks, "tenant": self.tenants}
@@ -333,14 +371,14 @@ class Limits(KeyedTable[LimitSubject, Limit]):
         assert fallbacks == self._for_all_values, "the index of limits for all values is wrong"
         names = Counter(row.name for row in self._rows.values() if row.kind == "key")
         assert names == self.keys, "the index of limited keys is wrong"
-        assert self.tenant_tasks == {
-            r.name: r for r in self._rows.values() if r.is_tenant_task_limit
-        }, "own"
+        assert self.adaptive == sum(row.is_adaptive for row in self._rows.values()), "adaptive"
+        current = [self._current(subject, row) for subject, row in self._rows.items()]
+        assert self.tenant_tasks == {r.name: r for r in current if r.is_tenant_task_limit}, "own"
         assert self.key_concurrency == {name: self._concurrency_of(name) for name in names}, (
             "wrong key maxima"
         )
         for kind, index in self._indexes_by_kind().items():
-            rows = {row.name: row for row in self._rows.values() if row.kind == kind}
+            rows = {row.name: row for row in current if row.kind == kind}
             assert rows == index, f"{kind}s: the index of limits is wrong"
 
 
@@ -371,11 +409,14 @@ def set_limit(state: State, command: SetLimit, effects: Effects) -> Result:
     aging_ms = old.aging_ms if command.aging_ms is None else command.aging_ms
     by_deadline = old.by_deadline if command.by_deadline is None else command.by_deadline
     sticky_by = old.sticky_by if command.sticky_by is None else command.sticky_by
+    is_adaptive = old.is_adaptive if command.is_adaptive is None else command.is_adaptive
+    is_adaptive = is_adaptive and concurrency > 0 and command.kind in ("task", "key")
     row = Limit(
         *old.subject, concurrency, rate, weight, fair_by, paused_ms, note, breaker, probe_ms,
-        aging_ms, by_deadline, sticky_by,
+        aging_ms, by_deadline, sticky_by, is_adaptive,
     )  # fmt: skip
     table.put(row)
+    state.tables.lowered_limits.follow_change(row.subject)
     is_counted = row.name in state.tables.tenants_running
     if row.kind == "tenant" or (row.is_tenant_task_limit and is_counted == row.is_default):
         state.tables.count_tenants()
@@ -416,6 +457,7 @@ RESOURCE_TYPE = ResourceType(
     level=LEVEL_6,
     counts_as="definitions",
     tables=(Limits,),
+    later={LEVEL_17: ("Limit.is_adaptive", "SetLimit.is_adaptive")},
     audited={SetLimit: "change"},
     audit_view=_audit_view,
     of_tenants=("limit of queue", "limit of task", "limit of key"),

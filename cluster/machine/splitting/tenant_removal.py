@@ -243,6 +243,7 @@ class TenantRemoval:
             row for row in tables.limits.rows() if self._removes_setting(row.subject.owner)
         ]:
             tables.limits.put(Limit(*limit.subject))
+            tables.lowered_limits.follow_change(limit.subject)
             yield
         for row in [
             row for row in tables.breakers.rows() if self._removes_setting(row.subject.owner)
@@ -312,7 +313,7 @@ REMOVAL_STEPS: dict[Callable[[TenantRemoval], Iterator[None]], tuple[str, ...]] 
         "broker_records",
     ),
     TenantRemoval.incidents: ("incidents", "incident_responses", "alert_escalations"),
-    TenantRemoval.limits: ("controls", "limits", "breakers", "starts"),
+    TenantRemoval.limits: ("controls", "limits", "lowered_limits", "breakers", "starts"),
     TenantRemoval.tenants: (
         "tenants",
         "payload_keys",
@@ -343,6 +344,7 @@ KEPT_SECTIONS = {
         ("audit", "audit_shares", "audit_definitions"),
         "Each entry has a hash of the previous one, so none can be taken out.",
     ),
+    **dict.fromkeys(("key_uses", "revoked_keys"), "Every cell authenticates every key."),
     "erasures": "A row has only ids, and the histories of both sides may still hold those jobs.",
     "streamed_jobs": "A row has only numbers, and outlives the job that names its tenant.",
     "calendars": "They belong to no tenant, and schedules of both sides may use them.",

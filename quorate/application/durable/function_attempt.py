@@ -623,7 +623,7 @@ class Function:
                     if number := answer.number:
                         self.journal.room_pause_seconds = answer.room_pause_seconds
                         has_missed = self.journal.note_saved(number)
-                        if call is None or move.kind not in ENDS:
+                        if call is None or move.kind not in ENDS or answer.uses_no_retry:
                             return answer
                         if has_missed:  # An event or the cancellation came first.
                             with self.sequencer.holding(number):

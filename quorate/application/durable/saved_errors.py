@@ -39,7 +39,7 @@ class StepFailed(QuorateError):
 # -- saving ----------------------------------------------------------------------------------------
 
 
-def encode_error(error: BaseException, step: str) -> msgspec.Raw:
+def encode_error(error: BaseException, step: str, *, is_outage: bool = False) -> msgspec.Raw:
     """Encodes the error of this step for storage."""
     errors_left = ALL_ERRORS_MAX
 
@@ -56,6 +56,7 @@ def encode_error(error: BaseException, step: str) -> msgspec.Raw:
 
     saved_error = save(error, FieldEncoder(save), DEPTH_MAX)
     saved_error.step = _encodable(step)
+    saved_error.is_outage = is_outage
     return msgspec.Raw(msgspec.json.encode(saved_error))
 
 

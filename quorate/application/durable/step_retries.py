@@ -19,6 +19,7 @@ from ..attempts.exception_reports import (
     retry_after_ms,
     type_name,
 )
+from ..attempts.http_outages import is_http_outage
 from . import saved_errors
 from . import step_names as names
 from .step_store_interface import DurableRequest
@@ -86,22 +87,36 @@ class StepRetries(msgspec.Struct):
         if max_retries is None:
             max_retries = self._context.max_retries
         is_final = isinstance(error, (NonRetryable, *self._context.non_retryable))
+        is_outage = is_http_outage(error) and self._context._counts_http_outages
+        after_ms = retry_after_ms(error)
+        pause = None if after_ms is None else after_ms / 1000
         if is_final or (is_counted and self._count > max_retries):
-            saved = saved_errors.encode_error(error, names.format_key(self._key))
-            return DurableRequest("failed", self._key, saved, began, self.seconds)
+            step = names.format_key(self._key)
+            saved = saved_errors.encode_error(error, step, is_outage=is_outage)
+            known = 0 if is_final else max_retries + 1
+            return DurableRequest(
+                "failed", self._key, saved, began, self.seconds, known=known, pause=pause
+            )
         message, kind = exception_message(error), type_name(error)
         self._context.log(
             f"step {names.format_key(self._key)} "
             + (f"failed, try {self._count}: {kind}: " if is_counted else "is postponed: ")
             + message
         )
-        encoded = Raw(msgspec.json.encode(RetryState(self._count, kind, message)))
-        after_ms = retry_after_ms(error)
-        pause = None if after_ms is None else after_ms / 1000
+        state = RetryState(self._count, kind, message, is_outage or msgspec.UNSET)
+        encoded = Raw(msgspec.json.encode(state))
         if pause is None and self._options.is_undo and self._options.max_retries is not None:
             pause = min(2.0 ** min(self._count - 1, UNDO_RETRIES), UNDO_DELAY_SECONDS_MAX)
         return DurableRequest(
             "tried", self._key, encoded, began, self.seconds, known=self._count, pause=pause
+        )
+
+    def excuse(self, error: Exception) -> None:
+        """Takes back the count of the latest try, which an adaptive limit has excused."""
+        self._count -= 1
+        self._context.log(
+            f"step {names.format_key(self._key)} ran above an adaptive concurrency limit, so its "
+            f"{type_name(error)} uses no retry"
         )
 
 

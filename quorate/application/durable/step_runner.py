@@ -84,7 +84,7 @@ class StepRunner:
                     if (use := self._key_use(threads, began)) is not None:
                         await function.send_move(use)
                     step.is_shielded |= step.has_undo and threads.has_read_key  # See `Undos`.
-                    await self._save_failure(step, move, error)
+                    await self._save_failure(step, move, error, tries)
                     known = function.known
                     continue
                 try:
@@ -178,10 +178,18 @@ class StepRunner:
             raise deferred
         return task.result(), deferred
 
-    async def _save_failure(self, step: OpenCall, move: DurableRequest, error: Exception) -> None:
+    async def _save_failure(
+        self,
+        step: OpenCall,
+        move: DurableRequest,
+        error: Exception,
+        tries: StepRetries | None = None,
+    ) -> None:
         """Returns when the next try is due, or raises the copy that later attempts raise too."""
         answer = await self._function.send_move(move, step)
-        if move.kind == "failed":
+        if answer.uses_no_retry and tries is not None:
+            tries.excuse(error)
+        elif move.kind == "failed":
             assert isinstance(move.value, Raw)
             restored = saved_errors.restore_error(move.value)
             self._function.final_errors.append(restored)

@@ -38,6 +38,8 @@ COLUMNS = (
     "payloads",
     "expires_at",
     "expired",
+    "last_used_at",
+    "last_used_from",
     "created_by",
 )
 TENANT_COLUMNS = (

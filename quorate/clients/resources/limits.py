@@ -36,6 +36,7 @@ class Limits(Pageable[LimitView]):
         weight: int | None = None,
         breaker: int | None = None,
         probe_seconds: float | None = None,
+        adaptive: bool = False,
     ) -> LimitView:
         """Replaces the limit for each value of `key`, or for one `value`.
 
@@ -44,9 +45,9 @@ class Limits(Pageable[LimitView]):
             rate: The highest rate of job starts, such as "100/s".
             weight: The value's share of a queue that is shared fairly by this key. The default is
                 1.
-            breaker: See `TaskNames.change`, also for `probe_seconds`.
+            breaker: See `TaskNames.change`, also for `probe_seconds` and `adaptive`.
         """
-        body = LimitRequest(concurrency, rate, burst, weight, breaker, probe_seconds)
+        body = LimitRequest(concurrency, rate, burst, weight, breaker, probe_seconds, adaptive)
         return await self._request(LimitView, "PUT", _path(key, value), body)
 
     async def pause(self, key: str, value: str, *, note: str = "") -> LimitView:

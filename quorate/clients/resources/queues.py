@@ -107,6 +107,7 @@ class TaskNames(Listable[TaskNameView], Readable[TaskNameView]):
         burst: int | UnsetType | None = UNSET,
         breaker: int | UnsetType | None = UNSET,
         probe_seconds: float | UnsetType | None = UNSET,
+        adaptive: bool | None = None,
     ) -> TaskNameView:
         """Changes a task's settings, as `Queues.change` does for a queue.
 
@@ -114,10 +115,13 @@ class TaskNames(Listable[TaskNameView], Readable[TaskNameView]):
             breaker: Open the circuit breaker after this many consecutive failures that indicate an
                 outage.
             probe_seconds: How often an open breaker lets one job through. The default is 30.
+            adaptive: If True, outage errors lower the concurrency limit, and successes raise it
+                again, between 1 and `concurrency`.
         """
         body = NameChange(
             paused=_none_to_unset(paused), note=_none_to_unset(note), concurrency=concurrency,
             rate=rate, burst=burst, breaker=breaker, probe_seconds=probe_seconds,
+            adaptive=_none_to_unset(adaptive),
         )  # fmt: skip
         return await self._request(TaskNameView, "PATCH", self._item_path(name), body)
 

@@ -40,7 +40,7 @@ function Edit({ row, close }) {
     // PUT replaces a key's whole limit, so send the settings that this form does not show again.
     const kept = { weight: row?.weight ?? null, burst: said.rate && (row?.burst ?? null), probe_seconds: said.breaker && (row?.probe_seconds ?? null) };
     const isNothing = Object.values({ ...said, weight: kept.weight }).every((each) => each == null);
-    return isNothing ? change("DELETE", path) : change("PUT", path, { ...said, ...kept });
+    return isNothing ? change("DELETE", path) : change("PUT", path, { ...said, ...kept, ...(said.concurrency && row?.adaptive ? { adaptive: true } : {}) });
   };
   const common = { fields: given, set };
   return html`<${Dialog} title=${row ? `Limits of ${nameOf(row)}` : "New limit"} verb="Set" act=${act} close=${close} isReady=${Boolean(given.name)}>
@@ -54,7 +54,8 @@ function Edit({ row, close }) {
 
 function Said({ each }) {
   const said = [
-    each.concurrency && `${brief(each.concurrency)} at a time`, each.rate,
+    each.concurrency && `${brief(each.concurrency)} at a time`,
+    each.current_concurrency ? `adaptive, now ${brief(each.current_concurrency)}` : each.adaptive && "adaptive", each.rate,
     each.breaker && `circuit breaker after ${each.breaker} ${each.breaker === 1 ? "failure" : "failures"}`, each.weight && `weight ${each.weight}`,
   ];
   return html`${each.paused && html`<span class="status held">paused</span> `}

@@ -25,7 +25,7 @@ from cluster.machine.jobs.ending.cancel_while_running import record_stopped
 from cluster.machine.jobs.keys.limit_key_table import pin_release
 from cluster.machine.jobs.per_job_cost_totals import WASTED_OUTCOMES, charge_failed_attempt
 from cluster.machine.jobs.storage.rows import JobExtra
-from cluster.machine.limits import circuit_breakers
+from cluster.machine.limits import adaptive_concurrency, circuit_breakers
 from cluster.machine.limits.table import LimitSubject
 from cluster.machine.shared_value_types import Attempt, text_length
 from cluster.machine.state import State
@@ -66,8 +66,8 @@ def fail_jobs(state: State, command: FailJobs, effects: Effects) -> Yielding[Res
 
 @reduces(FailByOutage)
 def fail_by_outage(state: State, command: FailByOutage, effects: Effects) -> Yielding[Result]:
-    """Record outage failures. If a circuit breaker is open, the job is deferred and uses no
-    retry."""
+    """Record outage failures. If a circuit breaker is open, or the attempt ran above an adaptive
+    limit, the job is deferred and uses no retry."""
     refused: list[int] = []
     for count, failure in enumerate(command.failures, 1):
         if count % ATTEMPTS_PER_YIELD == 0:
@@ -76,13 +76,27 @@ def fail_by_outage(state: State, command: FailByOutage, effects: Effects) -> Yie
         if job is None:
             continue
         is_open = circuit_breakers.fail_by_outage(state, job)
-        if not is_open or command.is_final or starts_only_once(state, job):
+        if command.free_retries_ms:
+            adaptive_concurrency.record_outage(state, job)
+        free_retry_ms = command.free_retries_ms[count - 1] if command.free_retries_ms else 0
+        if is_open and not command.is_final and not starts_only_once(state, job):
+            run_at_ms = circuit_breakers.deferred_until_ms(state, job)
+        elif free_retry_ms and _has_free_retry(state, job):
+            run_at_ms = max(free_retry_ms, state.now_ms)
+        else:
             fail_attempt(state, job, failure, effects)
             continue
         error = failure.error_type, failure.error_message, failure.log
         record_attempt(state, job, "postponed", *error)
-        _end_without_failure(state, job, circuit_breakers.deferred_until_ms(state, job), effects)
+        _end_without_failure(state, job, run_at_ms, effects)
     return Settled(refused) if refused else NONE_REFUSED
+
+
+def _has_free_retry(state: State, job: Job) -> bool:
+    tables = state.tables
+    if is_stopping(job) or not adaptive_concurrency.ran_above_limit(tables, job):
+        return False
+    return adaptive_concurrency.free_retries_left(tables, job, ATTEMPTS_KEPT_MAX) > 0
 
 
 def _running_job(

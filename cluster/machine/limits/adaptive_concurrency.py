@@ -1,0 +1,159 @@
+"""The rules of adaptive concurrency limits: additive increase and multiplicative decrease (AIMD).
+
+An outage error lowers a limit to 70 % of the running jobs. The other attempts that ran at that time
+suffer from the same overload, so their errors lower it no further. Each success at the limit adds
+1/limit, until the declared number is reached. The leader decides which errors indicate an outage.
+
+Replay depends on the constants here, so changing one needs a new feature level.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from itertools import takewhile
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.command_results import DONE, Rejected, Result
+from cluster.machine.durable import step_journal
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.assignment_limit_checks import LimitCheck, key_limit_checks, limit_checks
+from cluster.machine.limits.lowered_limits import ONE_JOB, LoweredLimit, LowerLimits
+from cluster.machine.limits.table import LimitSubject
+
+if TYPE_CHECKING:
+    from cluster.machine.effects import Effects
+    from cluster.machine.state import State
+    from cluster.machine.tables import Job, Tables
+
+KEPT_PERCENT = 70
+FREE_RETRIES_MAX = 20  # for one job, including the tries of its steps
+
+Lane = tuple[str, str]
+
+
+def adaptive_limits(tables: Tables, job: Job) -> list[LimitCheck]:
+    """Return the adaptive limits that this job counts against."""
+    checks = limit_checks(tables, job.spec_row.lane)
+    checks += key_limit_checks(tables, tables.job_keys.asks(job.id))
+    return [check for check in checks if check.limit.is_adaptive]
+
+
+def _ran_above(tables: Tables, job: Job, subject: LimitSubject) -> bool:
+    row = tables.lowered_limits.find(subject)
+    if row is None:
+        return False
+    return job.started_ms <= row.lowered_ms and row.running > row.concurrency
+
+
+def ran_above_limit(tables: Tables, job: Job) -> bool:
+    """Return whether the job's attempt ran among more jobs than one of its limits now allows."""
+    return any(_ran_above(tables, job, check.subject) for check in adaptive_limits(tables, job))
+
+
+def limits_to_lower(tables: Tables, job: Job) -> list[LimitCheck]:
+    """Return the limits that have not yet reacted to an overload during the job's attempt."""
+    checks = adaptive_limits(tables, job)
+    return [check for check in checks if not _ran_above(tables, job, check.subject)]
+
+
+def record_outage(state: State, job: Job) -> None:
+    """Lower the adaptive limits of a running job that has met an outage error."""
+    table = state.tables.lowered_limits
+    for limit, subject, running, _ in limits_to_lower(state.tables, job):
+        millionths = max(min(running, limit.concurrency) * ONE_JOB * KEPT_PERCENT // 100, ONE_JOB)
+        if table.find(subject) is not None:
+            table.drop(subject)  # The rows stay in the order of their last outage errors.
+        elif limit.concurrency == 1 or not table.make_room(state, subject):
+            continue
+        row = LoweredLimit(
+            kind="key" if subject.kind == "key" else "task",
+            name=subject.name,
+            value=subject.value,
+            millionths=millionths,
+            running=running,
+            lowered_ms=state.now_ms,
+        )
+        table.put(row)
+
+
+@reduces(LowerLimits)
+def lower_limits(state: State, command: LowerLimits, effects: Effects) -> Result:
+    job = state.tables.jobs.row(command.job_id)
+    if job is None or job.state != lifecycle.RUNNING or job.attempt != command.attempt:
+        return Rejected.STALE_ATTEMPT
+    record_outage(state, job)
+    return DONE
+
+
+def free_retries_left(tables: Tables, job: Job, attempts_kept_max: int) -> int:
+    """Return how many more outage errors of this job may use no retry. The job's attempts and steps
+    record the earlier ones. A job whose list of attempts is full gets none, because that list may
+    have dropped some."""
+    attempts = (job.extra.attempts if job.extra is not None else None) or ()
+    if len(attempts) >= attempts_kept_max:
+        return 0
+    used = sum(each.outcome == "postponed" and bool(each.error_type) for each in attempts)
+    if (function := tables.functions.find(job.id)) is not None:
+        used += sum(map(is_free_try, function.records))
+    return max(FREE_RETRIES_MAX - used, 0)
+
+
+def is_free_try(record: step_journal.Record) -> bool:
+    """Return whether this is a failed try of a step that has used no retry."""
+    return record.kind == step_journal.TRIED and record.event_number == step_journal.FREE_TRY_MARK
+
+
+def record_successes(
+    state: State, lane_counts: Iterable[tuple[Lane, int]], keyed_jobs: Iterable[Job]
+) -> None:
+    """Raise the lowered limits of successful jobs, which must still count as running.
+    `lane_counts` covers all of these jobs, and `keyed_jobs` at least those with keys."""
+    tables = state.tables
+    lowered = tables.limits.lowered
+    successes = Counter[LimitSubject]()
+    running: dict[LimitSubject, int] = {}
+    for lane, count in lane_counts:
+        for check in limit_checks(tables, lane):
+            if check.subject in lowered:
+                successes[check.subject] += count
+                running[check.subject] = check.running
+    for job in keyed_jobs:
+        for subject, _ in tables.job_keys.asks(job.id):
+            if subject in lowered:
+                successes[subject] += 1
+                running[subject] = tables.job_keys.runs(subject)
+    for subject, count in successes.items():
+        _raise_limit(tables, subject, successes=count, running=running[subject])
+
+
+def _raise_limit(tables: Tables, subject: LimitSubject, *, successes: int, running: int) -> None:
+    row = tables.lowered_limits.find(subject)
+    assert row is not None
+    # Jobs end before others take their places, so more than half counts as "at the limit".
+    if 2 * running <= row.concurrency:
+        return
+    millionths = row.millionths
+    for _ in range(successes):
+        concurrency = millionths // ONE_JOB
+        millionths += -(-ONE_JOB // concurrency)  # Rounded up, so that a full round adds one.
+    if millionths >= tables.limits.declared(subject).concurrency * ONE_JOB:
+        tables.lowered_limits.drop(subject)
+    else:
+        tables.lowered_limits.put(replace(row, millionths=millionths))
+
+
+def record_suspension(state: State, job: Job, function: step_journal.Function) -> None:
+    """Count the suspension of a durable function as a success, if the attempt's last step has
+    completed. A function that waits for days would otherwise only ever lower its limits."""
+    own = takewhile(lambda each: each.attempt == job.attempt, reversed(function.records))
+    for record in own:
+        if record.kind in (step_journal.TRIED, step_journal.FAILED):
+            return
+        is_note = record.event_number in step_journal.NOTE_MARKS
+        if record.kind == step_journal.COMPLETED and not is_note:
+            record_successes(state, [(job.spec_row.lane, 1)], [job])
+            return

@@ -1,0 +1,125 @@
+"""The table of adaptive concurrency limits that are below their declared number.
+
+The rules that change it are in `adaptive_concurrency`. The table passes each current value on to
+`Limits`, so that every gate finds the lowered limit where it would find the declared one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Annotated, Literal
+
+from msgspec import Meta, Struct
+
+from cluster.machine.base.feature_levels import LEVEL_17
+from cluster.machine.base.reducer_registry import KeyedTable
+from cluster.machine.base.resource_type import ResourceType
+from cluster.machine.base.schedule_timing_types import COUNT_MAX, Count, Id, Ms
+from cluster.machine.base.tenant_row_quotas import TenantUsage
+from cluster.machine.limits.table import Limits, LimitSubject, Name, Value
+
+if TYPE_CHECKING:
+    from cluster.machine.state import State
+
+LOWERED_MAX = 10_000
+LOWERED_SHARE = 1_000
+ONE_JOB = 1_000_000  # A limit has a fraction, which is stored in millionths of a job.
+
+
+class LoweredLimit(Struct, array_like=True, frozen=True, gc=False):
+    """The current value of the adaptive limit of a task, or of one value of the key `name`.
+    `running` jobs counted against the limit when it was last lowered, at `lowered_ms`."""
+
+    kind: Literal["task", "key"]
+    name: Name
+    value: Value
+    millionths: Annotated[int, Meta(ge=ONE_JOB, le=COUNT_MAX * ONE_JOB)]
+    running: Count
+    lowered_ms: Ms
+
+    @property
+    def subject(self) -> LimitSubject:
+        return LimitSubject(self.kind, self.name, self.value)
+
+    @property
+    def concurrency(self) -> int:
+        return self.millionths // ONE_JOB
+
+
+class LowerLimits(Struct, array_like=True, frozen=True, gc=False, tag=470):
+    """Count an outage error of a step against the adaptive limits of its running attempt."""
+
+    job_id: Id
+    attempt: Count
+
+
+class LoweredLimits(KeyedTable[LimitSubject, LoweredLimit]):
+    """Invariant: each row belongs to an adaptive limit, and is below its declared number."""
+
+    section = "lowered_limits"
+    row = LoweredLimit
+    timestamp_fields = ("lowered_ms",)
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.limits = Limits()  # `Tables` replaces it with the state's table.
+        self.usage = TenantUsage()
+
+    def find(self, subject: LimitSubject) -> LoweredLimit | None:
+        return self._rows.get(subject)
+
+    def put(self, row: LoweredLimit) -> None:
+        if row.subject not in self._rows:
+            self.usage.add(row.subject.owner)
+        self._rows[row.subject] = row
+        self.limits.set_current(row.subject, row.concurrency)
+
+    def drop(self, subject: LimitSubject) -> None:
+        if self._rows.pop(subject, None) is not None:
+            self.usage.add(subject.owner, -1)
+            self.limits.set_current(subject, None)
+
+    def make_room(self, state: State, subject: LimitSubject) -> bool:
+        """Return whether there is room for a new row. If the table is full, the owner's limit with
+        the oldest outage error returns to its declared number."""
+        owner = subject.owner
+        if self.usage.has_room(state, owner, 1, limit=LOWERED_MAX, share=LOWERED_SHARE):
+            return True
+        if owner not in self.usage.by_owner:
+            return False
+        oldest = next(each for each in self._rows if each.owner == owner)
+        self.drop(oldest)
+        state.tables.job_keys.freed.append(oldest)
+        return True
+
+    def follow_change(self, changed: LimitSubject) -> None:
+        """Drop the rows that a changed or removed limit has made obsolete."""
+        for subject in [*self._affected_by(changed)]:
+            if not self._is_below_declared(subject):
+                self.drop(subject)
+
+    def _affected_by(self, changed: LimitSubject) -> Iterator[LimitSubject]:
+        if changed.kind == "key" and not changed.value:
+            yield from (each for each in self._rows if each[:2] == changed[:2])
+        elif changed in self._rows:
+            yield changed
+
+    def _is_below_declared(self, subject: LimitSubject) -> bool:
+        declared = self.limits.declared(subject)
+        return declared.is_adaptive and self._rows[subject].concurrency < declared.concurrency
+
+    def check(self) -> None:
+        assert all(map(self._is_below_declared, self._rows)), "a lowered limit is obsolete"
+        current = {subject: row.concurrency for subject, row in self._rows.items()}
+        assert current == self.limits.lowered, "the index of lowered limits is wrong"
+
+
+# When a tenant is deleted, the removal of its limits also removes its rows.
+RESOURCE_TYPE = ResourceType(
+    name="lowered limit",
+    level=LEVEL_17,
+    counts_as="definitions",
+    tables=(LoweredLimits,),
+    commands=(LowerLimits,),
+    reducers=("limits.adaptive_concurrency",),
+)
