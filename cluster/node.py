@@ -18,6 +18,7 @@ from typing import Self
 
 from cluster.actors.actor import Actor
 from cluster.actors.alerts.actor_setup import build_alert_actors
+from cluster.actors.alerts.overdue_attempts import OverdueAttempts
 from cluster.actors.dispatch.deployed_graphs import MissingStepMonitor
 from cluster.actors.dispatch.dispatcher import Dispatcher
 from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
@@ -270,6 +271,8 @@ class Node:
             holders=RemovalCheck(self.raft, self.history, self.fetcher),
             corrector=self.corrector,
             ready=self.ready_queues,
+            worker_resources=self.dispatcher.resources,
+            overdue=self.overdue,
             series=self.series,
             pause_intervals=self.pause_intervals,
             storage=self.account,
@@ -362,7 +365,8 @@ class Node:
         return_ms = round(self.settings.worker_return_seconds * 1000)
         settings, clock, raft, proposer = self.settings, self.clock, self.raft, self.proposer
         registry, ready = self.registry, self.ready_queues
-        self.dispatcher = Dispatcher(raft, proposer, registry, ready)
+        self.overdue: OverdueAttempts = OverdueAttempts(raft, self.clock, self.live, self.history)
+        self.dispatcher: Dispatcher = Dispatcher(raft, proposer, registry, ready)
         self.immediate: ImmediateDispatch = ImmediateDispatch(
             raft, proposer, registry, ready, self.dispatcher, is_on=settings.fast_paths
         )
@@ -401,6 +405,7 @@ class Node:
                     ready,
                     self.history,
                     find_problems=self._critical_problems,
+                    overdue=self.overdue,
                 ),
             ],
             self._on_give_up,

@@ -21,7 +21,9 @@ from cluster.projections.worker_losses import WorkerLosses
 from cluster.utils.node_warning import NodeWarning
 
 if TYPE_CHECKING:
+    from cluster.actors.alerts.overdue_attempts import OverdueAttempts
     from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
+    from cluster.actors.dispatch.worker_resources import WorkerResources
     from cluster.actors.history.gap_fetcher import HistoryGapFetcher
     from cluster.actors.history.member_removal_check import RemovalCheck
     from cluster.actors.maintenance.backup_scheduler import BackupScheduler
@@ -93,6 +95,8 @@ class Services:
     holders: RemovalCheck
     corrector: TimeCorrector
     ready: ReadyQueues
+    worker_resources: WorkerResources
+    overdue: OverdueAttempts
     series: TimeSeries
     pause_intervals: PauseIntervals
     storage: StorageAccount

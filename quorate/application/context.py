@@ -124,6 +124,7 @@ class Context(DurableMethods):
         "_port",
         "_scope",
         "_seen",
+        "_shares_call",
         "_stop_reason",
         "_store",
         "_unsaved_arguments",
@@ -177,6 +178,7 @@ class Context(DurableMethods):
         self.public_ids: PublicIds | None = None  # None outside a worker
         self._port: Port = port or _NoPort()
         self._feeds_job = False  # Another job receives the result.
+        self._shares_call = False  # It was part of a batch call, and not that call's first job.
         self._cancelled = False
         self._stop_reason: StopReason | None = None
         self._seen: SeenStop | None = None

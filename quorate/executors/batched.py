@@ -32,6 +32,7 @@ class _Member(msgspec.Struct, eq=False):
     result: asyncio.Future[Any]
     slot_seconds: float = 0.0  # its share of the call's time
     has_started: bool = False
+    is_first: bool = False  # in its call
 
 
 class _Group(msgspec.Struct, eq=False):
@@ -103,6 +104,7 @@ class Batched(Executor):
                 raise NeverStarted("the job was stopped while it waited for its batch") from None
             raise
         finally:
+            context._shares_call = member.has_started and not member.is_first
             self._tools.release_slots(-1)
             elapsed = loop.time() - started_at
             self._tools.slotless(context.key, elapsed - member.slot_seconds, elapsed)
@@ -165,6 +167,7 @@ class Batched(Executor):
                 for member in members:
                     member.has_started = True
                 if members:
+                    members[0].is_first = True
                     self._distribute_results(members, await self._run_timed(members))
         except BaseException as error:  # sys.exit() in a task must not end the worker
             # A future cannot deliver these.

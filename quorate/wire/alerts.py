@@ -31,6 +31,7 @@ WATCHED = {
     "midnight in its time zone",
     "stranded": "jobs of a named application that none of its live versions can run",
     "problems": "critical entries of `quorate problems` that have lasted for 30 seconds",
+    "overdue": "jobs that have been running for far longer than their task usually does",
 }
 Watch = Literal[
     "failures",
@@ -48,6 +49,7 @@ Watch = Literal[
     "deadline",
     "stranded",
     "problems",
+    "overdue",
 ]
 
 

@@ -323,6 +323,13 @@ class FailRequest(EndRequest):
     is_outage: Annotated[
         bool, Meta(description="Circuit breakers count this failure, whatever its `error_type`.")
     ] = False
+    shares_call: Annotated[
+        bool,
+        Meta(
+            description="Set this for all jobs of a batch call except the first, so that the call "
+            "counts as one failure of the worker."
+        ),
+    ] = False
 
 
 class CheckpointRequest(Request):

@@ -185,6 +185,7 @@ class OutcomeReporter:
             run.log_text(),
             retry_after_ms(error),
             is_outage=is_http_outage(error) and run.context()._counts_http_outages,
+            shares_call=run.created_context is not None and run.created_context._shares_call,
         )
 
     def _report_divergence(self, run: RunningAttempt, error: BaseException) -> None:
@@ -227,7 +228,13 @@ class OutcomeReporter:
         self._log(run, TIMEOUT, message, error, is_final=not retryable)
         resumes = retryable and run.context().outlasts_timeout
         self._reports.add_failure(
-            run.key, TIMEOUT, message, retryable, run.log_text(), postpones=resumes
+            run.key,
+            TIMEOUT,
+            message,
+            retryable,
+            run.log_text(),
+            postpones=resumes,
+            shares_call=run.context()._shares_call,
         )
 
     def _log(

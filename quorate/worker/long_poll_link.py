@@ -519,11 +519,14 @@ def _report_of(result: Result, worker_id: str | None) -> Ending:
         retry_after_seconds=None if after_ms is None else after_ms / 1000,
         postpones=failure.postpones,
         is_outage=failure.is_outage,
+        shares_call=failure.shares_call,
     )
 
 
 def _for_older_node(report: Ending) -> Ending:
     """Returns the report without its newest fields, which an older node refuses."""
+    if isinstance(report, FailRequest) and report.shares_call:
+        return replace(report, shares_call=False)
     if report.killed_children:
         return replace(report, killed_children=False)
     if isinstance(report, FailRequest) and report.is_outage:

@@ -150,9 +150,11 @@ class ReportQueue:
         *,
         postpones: bool = False,
         is_outage: bool = False,
+        shares_call: bool = False,
     ) -> None:
         """Queues a failure. `retry_after_ms` is the requested retry delay. With `postpones`, the
-        job is deferred and no failure is counted. With `is_outage`, circuit breakers count it."""
+        job is deferred and no failure is counted. With `is_outage`, circuit breakers count it.
+        With `shares_call`, another job of its batch stands for the failed call."""
         log = None if log is None else escape_surrogates(self.mask(log))
         item: Item = (
             *key,
@@ -163,6 +165,8 @@ class ReportQueue:
         )
         if postpones:
             item = (*item, retry_after_ms, True)
+        elif shares_call:
+            item = (*item, retry_after_ms, False, is_outage, True)
         elif is_outage:
             item = (*item, retry_after_ms, False, True)
         elif retry_after_ms is not None:

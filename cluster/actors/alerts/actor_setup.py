@@ -7,6 +7,7 @@ from cluster.actors.alerts.evaluator import AlertEvaluator
 from cluster.actors.alerts.lasting_problems import FindProblems
 from cluster.actors.alerts.notification_sender import MAIL_SECONDS, NotificationSender
 from cluster.actors.alerts.notification_worker import Notifier
+from cluster.actors.alerts.overdue_attempts import OverdueAttempts
 from cluster.actors.alerts.question_notifier import QuestionNotifier
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.payloads.encryption_at_rest import Encryption
@@ -44,6 +45,7 @@ def build_alert_actors(
     history: History,
     *,
     find_problems: FindProblems,
+    overdue: OverdueAttempts,
 ) -> list[Actor]:
     """Return the leader's alert actors, and start counting job outcomes on this node."""
     outcomes = OutcomeTracker(lambda: raft.state)
@@ -51,7 +53,7 @@ def build_alert_actors(
     raft.saved_projections.append(outcomes)
     sender = build_sender(settings, raft, clock, proposer.sealer.data_keys)
     return [
-        AlertEvaluator(raft, proposer, clock, ready, outcomes, history, find_problems),
+        AlertEvaluator(raft, proposer, clock, ready, outcomes, history, find_problems, overdue),
         QuestionNotifier(raft, proposer, clock),
         Notifier(raft, proposer, registry, polls, sender, settings.dashboard_url),
     ]

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from cluster.machine.alerts.table import Alert, AlertTransition, Cause, Incident
-from cluster.machine.base.feature_levels import LEVEL_14, LEVEL_16
+from cluster.machine.base.feature_levels import LEVEL_14, LEVEL_16, LEVEL_17
 from cluster.machine.feature_level_support import LEVEL_12, LEVEL_13
 from cluster.machine.schedules.ledger import Interval
 from cluster.projections.outcome_counts_for_alerts import TENANT_TASK
@@ -69,6 +69,7 @@ WATCHES: dict[str, AlertMetric] = {
     "deadline": AlertMetric(("schedule",), 1, 86_400, is_subject_optional=False, level=LEVEL_13),
     "stranded": AlertMetric(("queue",), 1, level=LEVEL_14),
     "problems": AlertMetric((), 1, level=LEVEL_16),
+    "overdue": AlertMetric(("task", "queue"), 1, level=LEVEL_17),
 }  # fmt: skip
 
 

@@ -32,6 +32,7 @@ from cluster.actors.alerts.incident_commands import (
 )
 from cluster.actors.alerts.lasting_problems import FindProblems, LastingProblems
 from cluster.actors.alerts.lost_subjects import lost_subject, returned_subject
+from cluster.actors.alerts.overdue_attempts import OverdueAttempts, OverdueTask
 from cluster.actors.alerts.watched_values import AlertMeasurements, success_record_interval_ms
 from cluster.actors.applications.code_fit import CodeFit
 from cluster.actors.applications.stranded_work import Stranded, stranded_jobs
@@ -150,6 +151,7 @@ class AlertEvaluator(Actor):
         outcomes: OutcomeTracker,
         history: History | None = None,
         find_problems: FindProblems | None = None,
+        overdue: OverdueAttempts | None = None,
     ) -> None:
         super().__init__()
         self._raft = raft
@@ -159,6 +161,7 @@ class AlertEvaluator(Actor):
         self._outcomes = outcomes
         self._history = history
         self._find_problems = find_problems
+        self._overdue = overdue
         self._problems = LastingProblems()
         self._baselines: Baselines | None = None  # Created when an alert first needs them.
         # By incident id, since when the threshold is not reached.
@@ -204,10 +207,17 @@ class AlertEvaluator(Actor):
             return None
         return self._problems.read(await self._find_problems(), self._clock.monotonic_ms())
 
+    async def _watched_overdue_jobs(self) -> list[OverdueTask] | None:
+        alerts = self._raft.state.tables.alerts.rows()
+        if self._overdue is None or all(alert.watch != "overdue" for alert in alerts):
+            return None
+        return await self._overdue.find()
+
     async def evaluate(self) -> None:
         """Evaluate every alert once."""
         problems = await self._watched_problems()
         stranded = await self._watched_stranded_jobs()
+        overdue = await self._watched_overdue_jobs()
         now_ms, slicer = self._now_ms(), TimeSlicer(self._clock)
         previous_round_ms, self._evaluated_ms = self._evaluated_ms - OVERLAP_MS, now_ms
         measures = AlertMeasurements(
@@ -216,6 +226,7 @@ class AlertEvaluator(Actor):
         measures.led_since_ms = self._led_since_ms
         measures.stranded_jobs = stranded
         measures.problems = problems
+        measures.overdue_tasks = overdue
         self._descriptions = []
         rankings = Rankings(measures, slicer)
         # Also evaluate the subjects of open incidents, which an edited alert may no longer cover.

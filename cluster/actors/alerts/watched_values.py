@@ -19,10 +19,12 @@ from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE
 from cluster.machine.schedules.ledger_updates import ledger_of
 from cluster.machine.state import State
 from cluster.machine.tables import QueueRow
-from cluster.projections.outcome_counts_for_alerts import AlertSubject, OutcomeTracker
+from cluster.projections.outcome_counts_for_alerts import AlertSubject, OutcomeTracker, subjects_of
 
 if TYPE_CHECKING:
     from cluster.actors.alerts.anomaly_baselines import Baseline
+    from cluster.actors.alerts.overdue_attempts import OverdueTask
+    from cluster.machine.workers.table import WorkerRow
 
 QUEUE, NOTIFY = (
     NOTIFICATION_LANE  # The queue and task of notification jobs. See `notification_worker`.
@@ -33,6 +35,7 @@ RUN_FAILED = "its last run failed"
 NAMED_MAX = 20
 DAY_MS = 86_400_000
 STRANDED_NAMED_MAX = 3
+OVERDUE_NAMED_MAX = 3
 REPORT_GRACE_MS = 30_000  # After a failover, check-in clients retry within this time.
 UNITS = ((86_400, "d"), (3_600, "h"), (60, "min"))
 
@@ -57,6 +60,7 @@ class AlertMeasurements:
         self.led_since_ms = -REPORT_GRACE_MS
         self.stranded_jobs: list[Stranded] = []  # Set only if an alert watches them.
         self.problems: MetricReading | None = None  # The same.
+        self.overdue_tasks: list[OverdueTask] | None = None  # The same.
         self.baselines: Mapping[AlertSubject, Baseline] | None = (
             None  # None while they are unknown.
         )
@@ -69,6 +73,8 @@ class AlertMeasurements:
             return list(checkins(self._state).by_name)
         if alert.watch == "stranded":
             return [*dict.fromkeys(each.queue for each in self.stranded_jobs)]
+        if alert.watch == "overdue":
+            return [name for scope, name in self._overdue_by_subject if scope == alert.scope]
         if alert.watch in ("waiting", "oldest"):
             return list(self._queues)
         return [
@@ -277,6 +283,24 @@ class AlertMeasurements:
         causes = _named("task", (each.task for each in found))
         return MetricReading(sum(each.jobs for each in found), text, causes)
 
+    @cached_property
+    def _overdue_by_subject(self) -> dict[AlertSubject, list[OverdueTask]]:
+        found: dict[AlertSubject, list[OverdueTask]] = {}
+        for each in self.overdue_tasks or ():
+            for subject in subjects_of(each.queue, each.task):
+                found.setdefault(subject, []).append(each)
+        return found
+
+    def _overdue(self, alert: Alert, subject: str) -> MetricReading | None:
+        if self.overdue_tasks is None:
+            return None
+        found = self._overdue_by_subject.get((alert.scope, subject))
+        if not found:
+            return MetricReading(0, "no running job is overdue")
+        text = "; ".join(each.text(_worker_id) for each in found[:OVERDUE_NAMED_MAX])
+        causes = _named("task", (each.task for each in found))
+        return MetricReading(sum(each.count for each in found), text, causes)
+
     def _undos(self, alert: Alert, subject: str) -> MetricReading:
         """Count the workflows with a failed undo whose dead letter was not yet retried or
         deleted."""
@@ -368,6 +392,11 @@ def describe_checkin(row: Checkin, now_ms: int) -> str:
 
 def _named(kind: str, names: Iterable[str]) -> dict[Cause, str]:
     return {Cause(f"{kind} {name}"): f"{kind} {name}" for name in names}
+
+
+def _worker_id(worker: WorkerRow) -> str:
+    """A worker's name is left out, because the alert's tenant may not be allowed to see it."""
+    return f"w{worker.id}"
 
 
 def _jobs(count: int) -> str:

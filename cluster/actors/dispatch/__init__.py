@@ -29,6 +29,10 @@ Starvation
     happened at everything that it lacks, `KeptPlaces` keeps what is free for it. `WorkerResources`
     reserves a worker for a job that needs many resources.
 
+Failing workers
+    A retry prefers the workers on which it has not failed. A worker that keeps failing a task rests
+    from it: `WorkerRests` decides that, and `RestGates` hides the worker from that task's lines.
+
 Delivery
     `Dispatcher` proposes the assignments, and `AssignmentSender` sends a job only after its
     assignment is committed. A job that was taken but not assigned returns to its old position.

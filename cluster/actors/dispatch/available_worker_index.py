@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from cluster.actors.dispatch.failed_releases import FailedReleases
 from cluster.actors.dispatch.preemption_costs import PreemptionCosts
+from cluster.actors.dispatch.rest_gates import RestGates
 from cluster.actors.dispatch.start_order import Viewpoint
 from cluster.actors.workers.session import Session
 from cluster.machine.shared_value_types import WorkerSpec
@@ -120,6 +121,7 @@ class DispatchPools(WorkerSets):
         self._by_credit: dict[int, Workers] = {}
         self._next_positions: dict[tuple[int, int], int] = {}  # See `most_credit`.
         self._deprioritised: Workers = 0  # They have recently failed or lagged.
+        self.rests = RestGates()
         self.free: Workers = 0  # The workers with credit.
         self.homes = Rendezvous()
         self.is_mixed = False  # Whether some workers are preemptible and others are not.
@@ -164,6 +166,7 @@ class DispatchPools(WorkerSets):
         self._toggle_membership(session, pool)
         self.change_credit(session, session.credit, 0)
         self._deprioritised &= self._everybody
+        self.rests.remove(session.bit)
         del self._sessions[session.position]
         self.newly_free.pop(session, None)
         session.pool = None
@@ -263,11 +266,25 @@ class DispatchPools(WorkerSets):
         ]
 
     def serving(self, lane: LaneKey, wants: Wants | None = None) -> Workers:
-        """Return the members of `groups_serving`, busy or not."""
+        """Return the members of `groups_serving`, busy or not, unless they rest from such a job
+        and may not take a probe."""
         workers = 0
         for group in self.groups_serving(lane, wants):
             workers |= group.members
+        if lane in self.rests:
+            gate = self.rests[lane]
+            workers ^= gate.resting(self.suitable(wants, workers)) & ~gate.probing
         return workers
+
+    def offering(self, lane: LaneKey, wants: Wants | None = None) -> Workers:
+        """Return all members of `groups_serving`, including those that rest."""
+        return sum([group.members for group in self.groups_serving(lane, wants)])
+
+    def resting(self, lane: LaneKey, wants: Wants | None) -> Workers:
+        """Return the workers that rest from such a job, including those that may take a probe."""
+        if lane not in self.rests:
+            return 0
+        return self.rests[lane].resting(self.suitable(wants, self.offering(lane, wants)))
 
     def fitting(self, wants: Wants | None, workers: Workers) -> Workers:
         """Return those of the workers that have a free slot and meet the requirements now."""
@@ -306,10 +323,12 @@ class DispatchPools(WorkerSets):
         is_preemptible: bool | None = None,
         *,
         last: Workers | None = None,
+        failed: Workers = 0,
     ) -> Workers:
         """Return the best of these workers: by the number of preferred labels, then by health, then
-        by whether their code is current, and then by whether they are preemptible. If `last` is
-        given, those workers take the lower rank instead of the workers of earlier code."""
+        by whether their code is current, then by whether the job has `failed` on them, and then by
+        whether they are preemptible. If `last` is given, those workers take the lower rank instead
+        of the workers of earlier code."""
         if wants is not None and wants.prefers:
             at_least = [workers]  # By a number of preferences, the workers that meet that many.
             for label in wants.prefers:
@@ -323,6 +342,8 @@ class DispatchPools(WorkerSets):
             last = self.superseded
         if last:
             workers = workers & ~last or workers
+        if failed:
+            workers = workers & ~failed or workers
         if is_preemptible is not None:
             preemptible = workers & self.labelled(PREEMPTIBLE)
             workers = (preemptible if is_preemptible else workers ^ preemptible) or workers
@@ -354,7 +375,10 @@ class DispatchPools(WorkerSets):
         self._next_positions[_digest(among)] = session.bit.bit_length()
 
     def choose_worker(self, lane: LaneKey, is_preemptible: bool | None = None) -> Session | None:
-        """Choose the worker for one new job without requirements. Its credit is not changed."""
+        """Choose the worker for one new job without requirements. Its credit is not changed. While
+        a worker may take a probe, only the dispatcher chooses."""
+        if lane in self.rests and self.rests[lane].probing:
+            return None
         serving = self.serving(lane)
         workers = serving & self.free
         if not workers:
@@ -370,7 +394,9 @@ class DispatchPools(WorkerSets):
         is_preemptible: bool | None = None,
     ) -> list[Recipient]:  # fmt: skip
         """Divide `count` new jobs without requirements among the best workers, with one share for
-        each. Their credit is not changed."""
+        each. Their credit is not changed. While a worker may take a probe, return none."""
+        if (queue, name) in self.rests and self.rests[queue, name].probing:
+            return []
         serving = self.serving((queue, name))
         workers = self.preferred(serving & self.free, None, is_preemptible)
         recipients: list[Recipient] = []

@@ -20,6 +20,7 @@ from cluster.actors.dispatch.matching import Matcher
 from cluster.actors.dispatch.poison_job_quarantine import Quarantine
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
+from cluster.actors.dispatch.worker_resources import WorkerResources
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.workers.registry import WorkerRegistry
@@ -92,6 +93,10 @@ class Dispatcher(Actor):
     def assigned_total(self) -> int:
         """The number of jobs that were sent to workers."""
         return self.delivery.sent_total
+
+    @property
+    def resources(self) -> WorkerResources:
+        return self._resources
 
     @property
     def is_idle(self) -> bool:

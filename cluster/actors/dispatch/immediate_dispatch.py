@@ -210,7 +210,8 @@ class ImmediateDispatch:
         proposals: list[Proposal] = []
         if not (self.is_on and self._dispatcher.is_idle) or self._ready.headroom is not None:
             return proposals
-        if len(groups) > 1 and self._registry.capacity.superseded:
+        capacity = self._registry.capacity
+        if capacity.rests or (len(groups) > 1 and capacity.superseded):
             return proposals  # A worker could get the jobs of another group than its own.
         for session, share in (
             recipient for group in groups for recipient in self._choose_workers(group)
@@ -256,6 +257,8 @@ class ImmediateDispatch:
                 continue
             if session.pool is None or session.bit & self._registry.capacity.superseded:
                 continue  # The successors may belong to another release.
+            if session.bit & self._registry.capacity.rests.workers:
+                continue  # The worker may rest from the successors' task.
             count = min(sum(1 for job_id in report.job_ids if watched.of(job_id)), session.credit)
             if count:
                 session.credit -= count

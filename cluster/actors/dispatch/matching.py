@@ -5,7 +5,8 @@ for that worker, that job chooses first. So every worker gets the first job that
 another job's turn at one of the chosen job's limits, the worker of that job is served first.
 
 Invariant: if a free worker fits a job that may start, the worker is `newly_free`, the job's order
-is awake, or the `OrderIndex` is behind.
+is awake, or the `OrderIndex` is behind. A resting worker is the exception: each review of its rest
+makes it `newly_free`.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from cluster.actors.dispatch.available_worker_index import ANY_QUEUE, WorkerShar
 from cluster.actors.dispatch.job_runs import RunTaker, Turn
 from cluster.actors.dispatch.kept_places import KeptPlaces, Verdict
 from cluster.actors.dispatch.order_index import Order, OrderIndex, common_wants
+from cluster.actors.dispatch.past_failures import failed_workers
 from cluster.actors.dispatch.queues.claims import Claim
 from cluster.actors.dispatch.queues.lanes import Line
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
@@ -54,6 +56,7 @@ JOBS_PER_UNIT = 4  # Of jobs that are taken or set aside.
 CATCH_UP_PASSES_MAX = 50
 CHOICES_MAX = 32  # Of jobs that choose a worker, before one of them gets it.
 LOOKAHEAD_MAX = 8  # Lines of an order among which a job for backfilling is sought.
+RESTING_LOOKAHEAD_MAX = 64  # Lines of an order among which a job for a resting worker is sought.
 STARVING_MAX = 4  # Lines of an order among which a starving job is sought.
 
 
@@ -141,7 +144,9 @@ class Matcher:
         """Start the jobs whose reserved workers have room now, so that no resources stay idle."""
         for session, (line, _) in list(self.resources.reserved.items()):
             head = line.head() if self._pools.fitting(line.wants, session.bit) else None
-            if head is not None and self._room((head, line)):
+            if head is None or not self._rested((head, line), session.bit):
+                continue
+            if self._room((head, line)):
                 jobs = self._runs.take((head, line), self._orders_for(session), Viewpoint(), 1, {})
                 self._hand_over(session, line, jobs)
                 self._job_counts[session] = 1
@@ -194,7 +199,12 @@ class Matcher:
     # -- which job -------------------------------------------------------------------------------
 
     def _first(self, orders: list[Order], viewpoint: Viewpoint, workers: Workers) -> Found | None:
-        """Return the first job of these orders that one of these workers fits."""
+        """Return the first job of these orders that one of these workers fits. Resting workers
+        are asked last."""
+        if resting := workers & self._pools.rests.workers:
+            others = workers ^ resting
+            found = self._first(orders, viewpoint, others) if others else None
+            return found or self._search_for_resting(orders, viewpoint, resting)
         for order in orders:
             if order.is_mixed or self.resources.reserved:
                 return self._search(orders, viewpoint, workers)
@@ -239,9 +249,35 @@ class Matcher:
             orders[0].wants = common_wants(refused)  # This spares the next search.
         return found
 
+    def _search_for_resting(
+        self, orders: list[Order], viewpoint: Viewpoint, workers: Workers
+    ) -> Found | None:
+        """Do what `_first` does, for workers that rest from some tasks."""
+
+        def fits(line: Line, head: HeadKey) -> Workers:
+            self._budget -= 1
+            fitting = self._rested((head, line), self._pools.fitting(line.wants, workers))
+            return self.resources.allowed(line, head, fitting)
+
+        return self._index.first(orders, viewpoint, lambda _: Search(fits, RESTING_LOOKAHEAD_MAX))
+
+    def _rested(self, found: Found, workers: Workers) -> Workers:
+        """Return those of the workers that no rest keeps from the job."""
+        head, line = found
+        resting = workers & self._pools.resting(line.key, line.wants)
+        if not resting:
+            return workers
+        probing = resting & self._pools.rests[line.key].probing
+        if probing:
+            probing &= ~self._failed_workers(head[2])
+        return (workers ^ resting) | probing
+
+    def _failed_workers(self, job_id: int) -> Workers:
+        return failed_workers(self._raft.state.tables.jobs.find(job_id), self._registry.sessions)
+
     def _is_first_for_all(self, orders: list[Order]) -> bool:
         """Return whether every worker that has these orders finds the same job in them."""
-        if len(orders) > 1 or orders[0].is_mixed or self.resources.reserved:
+        if len(orders) > 1 or orders[0].is_mixed or self.resources.reserved or self._pools.rests:
             return False
         root = orders[0].root
         if isinstance(root, ByTurn):
@@ -263,6 +299,8 @@ class Matcher:
         workers = pools.fitting(wants, pools.serving(line.key, line.wants))
         if self.resources.reserved:
             workers = self.resources.allowed(line, head, workers)
+        if line.key in pools.rests:
+            workers = self._rested(found, workers)
         if not workers & (workers - 1):
             return workers
         last = self._last_choice(head[2]) if workers & pools.superseded else None
@@ -271,7 +309,8 @@ class Matcher:
         is_preemptible = None
         if pools.is_mixed and (job := self._raft.state.tables.jobs.get(head[2])) is not None:
             is_preemptible = pools.preemption_costs.prefer_waiting(job, wants)
-        return pools.preferred(workers, wants, is_preemptible, last=last)
+        failed = self._failed_workers(head[2])
+        return pools.preferred(workers, wants, is_preemptible, last=last, failed=failed)
 
     def _last_choice(self, job_id: int) -> Workers:
         """Return the workers that a job avoids while several releases run. After a failure on the
@@ -511,7 +550,11 @@ class Matcher:
                 return False
             if self._claims.pools:
                 equals &= ~self.kept.claimed_workers()
-        if first_line.key[0] in self._ready.sticky:
+        equals &= ~self._pools.rests.workers
+        if first_line.key in self._pools.rests and self._is_resting(session, first_line):
+            share = 1
+            equals = 0
+        elif first_line.key[0] in self._ready.sticky:
             found, verdict = self._prefer_own_job(session, found, orders, viewpoint, verdict)
         among, similar = self._turn_set(first_line), self._similar_jobs(session, found)
         shares = {session: min(share, similar, self._jobs_max - self._job_counts.get(session, 0))}
@@ -527,16 +570,22 @@ class Matcher:
                 self._hand_over(session, line, own)
                 counts[session] = counts.get(session, 0) + len(own)
                 left -= len(own)
-        for each, count in counts.items():
-            each.credit -= count
-            self._served |= each.bit
-            self._job_counts[each] = self._job_counts.get(each, 0) + count
-            if self._job_counts[each] >= self._jobs_max:
-                self._budget = 0
+        self._deduct_credit(counts)
         self._pools.end_turn(session, among)
         if self._ready.blocked.gates:
             self._drain_gates(orders, first_line)
         return True
+
+    def _deduct_credit(self, counts: dict[Session, int]) -> None:
+        for session, count in counts.items():
+            session.credit -= count
+            self._served |= session.bit
+            self._job_counts[session] = self._job_counts.get(session, 0) + count
+            if self._job_counts[session] >= self._jobs_max:
+                self._budget = 0
+
+    def _is_resting(self, session: Session, line: Line) -> bool:
+        return bool(session.bit & self._pools.resting(line.key, line.wants))
 
     def _prefer_own_job(
         self,
@@ -598,7 +647,15 @@ class Matcher:
         if orders[0].group.takes_turns and not self._ready.has_weights:
             together = left if len(shares) == 1 else 1
             turn = Turn(self._index, self._headroom, orders, viewpoint, together)
+        has_choice = self._pools.free != session.bit
+        is_first = True
         while room := min(left, self._room(found)):
+            if has_choice and (room > 1 or not is_first):
+                room = self._count_before_retry(session, found, room)
+                if not (room or is_first):
+                    break
+                room = max(room, 1)
+            is_first = False
             if verdict is None and (self._claims.limits or self._claims.pools):
                 verdict = self.kept.judge(found, session)
                 if verdict is not None and verdict.keeper is not None:
@@ -628,6 +685,16 @@ class Matcher:
         if turn is not None:
             turn.end()
 
+    def _count_before_retry(self, session: Session, found: Found, count: int) -> int:
+        """Return how many of `count` jobs come before a retry that may prefer another worker."""
+        head, line = found
+        before = line.count_before_retry(head[0], count)
+        if before == count:
+            return count
+        pools = self._pools
+        others = pools.fitting(line.wants, pools.serving(line.key, line.wants)) & ~session.bit
+        return before if others else count
+
     def _similar_jobs(self, session: Session, found: Found) -> int:
         """Return for how many jobs, from this one on, the choice of the worker holds."""
         head, line = found
@@ -649,6 +716,8 @@ class Matcher:
         pools = self._pools
         if other.key[0] in self._ready.sticky:
             return False
+        if other.key in pools.rests and self._is_resting(session, other):
+            return False  # A probe starts alone.
         if other.keyed is not line.keyed and other.wants != line.wants:
             return False
         if pools.has_choice_of_release(other.key, other.wants):
@@ -665,6 +734,8 @@ class Matcher:
         if self._tried:
             self._tried.clear()
         self._runs_by_worker.setdefault(session, []).append(jobs)
+        if line.key in self._pools.rests and self._is_resting(session, line):
+            self._registry.rests.note_probe(session, line.key, ids_of(jobs)[0])
         if line.keyed is not None and (wants := line.wants) is not None and wants.resources:
             self.resources.take(session, wants, ids_of(jobs))
 

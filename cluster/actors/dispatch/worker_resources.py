@@ -203,10 +203,13 @@ class WorkerResources:
 
     def allowed(self, line: Line, head: HeadKey, workers: Workers) -> Workers:
         """Return those of the workers that no reservation keeps from the line's first job."""
-        wants = line.wants
+        return self.unreserved(line.wants, head[2], workers)
+
+    def unreserved(self, wants: Wants | None, job_id: int, workers: Workers) -> Workers:
+        """Do what `allowed` does, for any waiting job."""
         if wants is None or not wants.resources or not workers & self.reserved_workers:
             return workers
-        job = self._raft.state.tables.jobs.find(head[2])
+        job = self._raft.state.tables.jobs.find(job_id)
         ends_ms = self._raft.now_ms + (job.spec_row.spec.timeout_ms if job is not None else 0)
         for session, reservation in self.reserved.items():
             if reservation.line.wants != wants and ends_ms > reservation.free_ms:

@@ -22,6 +22,7 @@ class AttemptError(Struct, array_like=True, frozen=True, gc=False):
     retry_after_ms: int | None = None  # The retry delay that the worker asks for, if any.
     postpones: bool = False  # The task asks to run later. This does not count as a failure.
     is_outage: bool = False  # Circuit breakers count the failure, whatever its type.
+    shares_call: bool = False  # Another job of its batch stands for the call that has failed.
 
 
 class WorkerSink(Protocol):

@@ -3,7 +3,7 @@
 It turns workers' reports into commands. Retries are decided here, because the log carries only
 decisions. The registry knows nothing of sockets, and sends to each worker through a `WorkerSink`.
 It also detects workers that are lost together (`OutageDetector`), and deprioritises workers that
-keep failing (`Deprioritiser`).
+keep failing (`Deprioritiser`). `WorkerRests` keeps them from the tasks that they fail.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from cluster.actors.workers.completion_merging import (
 from cluster.actors.workers.connection_types import AttemptError, WorkerSink
 from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
 from cluster.actors.workers.release_limit import excess_releases
+from cluster.actors.workers.rests import WorkerRests
 from cluster.actors.workers.retry_decisions import FailurePolicy, Loss
 from cluster.actors.workers.returning_workers import ReturningWorkers
 from cluster.actors.workers.session import NO_USAGE, CpuAndMemory, Session
@@ -138,6 +139,7 @@ class WorkerRegistry:
         self.live = live
         self._grace_ms = reconnect_grace_ms
         self._deprioritiser = Deprioritiser(self.completions.failures, self.update_eligibility)
+        self.rests = WorkerRests(raft, clock, self.capacity, lambda: self.sessions, self.wake)
         self.outages = OutageDetector(reconnect_grace_ms)
         self._failure_policy = FailurePolicy(raft, self._now_ms, rng or random.Random())
         self._wake: Callable[[], None] = lambda: None
@@ -526,6 +528,7 @@ class WorkerRegistry:
     async def fail(self, worker_id: int, errors: Sequence[AttemptError]) -> list[int]:
         """Commit failures with their retry times. Return the ids of the jobs that were rejected."""
         refused: list[int] = []
+        self.rests.note_failures(worker_id, errors)
         if (session := self.sessions.get(worker_id)) is not None:
             self._deprioritiser.failed(session, errors)
             # Only the watchdog can report for a blocked worker.
@@ -657,6 +660,7 @@ class WorkerRegistry:
         self.completions.failures.clear()
         self.completions.unproven.clear()
         self.capacity.clear()
+        self.rests.clear()
         self._to_redirect += [s.sink for s in sessions.values() if s.sink is not None]
         if self._raft.leader_http is not None:
             self._redirect_workers()
@@ -694,6 +698,7 @@ class WorkerRegistry:
             removed = self.sessions.pop(worker_id, None)
             self.completions.failures.pop(worker_id, None)
             self.completions.unproven.discard(worker_id)
+            self.rests.forget_worker(worker_id)
             if removed is not None:
                 self.capacity.dismiss(removed)
             if removed is not None and removed.sink is not None:
@@ -734,6 +739,7 @@ class WorkerRegistry:
             self.capacity.dismiss(session)
         else:
             self.capacity.admit(session, row.spec)
+            self.rests.note_admitted(session.worker_id)
 
 
 class OutageDetector:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Literal
 
+from cluster.actors.dispatch.queues.claims import Need
 from cluster.actors.services_for_api import Services
 from cluster.api.access.payload_redaction import visible_error
 from cluster.api.access.principals import PRINCIPAL
@@ -28,6 +29,7 @@ from cluster.api.jobs.step_journal_queries import (
     is_suspended_for_capacity,
 )
 from cluster.api.jobs.submission_warnings import closest_name
+from cluster.api.jobs.withheld_workers import job_label, reservation_obstacles, rest_obstacles
 from cluster.machine import views
 from cluster.machine.access.tenant_task_names import tenant_task_name
 from cluster.machine.jobs import lifecycle, wait_reasons
@@ -367,37 +369,40 @@ def _queueing_obstacles(services: Services, view: JobView, position: int) -> Ite
     if services.registry.returning.held:
         text = "many workers are reconnecting, and get new jobs when most of them are back"
         yield Obstacle("workers_returning", text, "passes")
-    yield from _kept_places(services, view)
+    kept = _kept_places(services, view)
+    yield from (_kept_place(view, *each) for each in kept)
+    yield from reservation_obstacles(services, view)
+    yield from rest_obstacles(services, view)
+    slot_keepers = [job_id for need, _, job_id in kept if not isinstance(need, LimitSubject)]
     worker_count, free_slots = services.registry.capacity.worker_counts(
         view.spec.queue, view.spec.name, view.wants
     )
-    if worker_count and not free_slots:
+    if worker_count and not free_slots and view.id not in slot_keepers:
         who = (
             f"the {worker_count} workers that can run it have"
             if worker_count > 1
             else "the only worker that can run it has"
         )
-        yield Obstacle("no_slot", f"{who} no free slot", "passes")
+        other = "other " if slot_keepers else ""
+        yield Obstacle("no_slot", f"{who} no {other}free slot", "passes")
 
 
-def _kept_places(services: Services, view: JobView) -> Iterator[Obstacle]:
-    """Names the free places that the job needs, and that are kept for it or for another job."""
+def _kept_places(services: Services, view: JobView) -> list[tuple[Need, str, int]]:
+    """Returns the kept places that the job needs, with the queues and ids of their keepers."""
     state = services.raft.state
     pools = services.registry.capacity
     subjects = [each.subject for each in wait_reasons.limits_of(state, view)]
     serving = pools.serving((view.spec.queue, view.spec.name), view.wants)
-    kept = services.ready.claims.kept_among(subjects, pools.suitable(view.wants, serving))
-    for need, queue, job_id in kept:
-        place = "a free slot"
-        if isinstance(need, LimitSubject):
-            place = f"the last free place of {_subject_label(need)}"
-        keeper = "another job"
-        if job_id == view.id:
-            keeper = "this job"
-        elif PRINCIPAL.get().sees(queue):
-            keeper = f"job {job_id}"
-        text = f"{place} is kept for {keeper}, so that later jobs do not keep overtaking it"
-        yield Obstacle("kept_place", text, "passes")
+    return [*services.ready.claims.kept_among(subjects, pools.suitable(view.wants, serving))]
+
+
+def _kept_place(view: JobView, need: Need, queue: str, job_id: int) -> Obstacle:
+    place = "a free slot"
+    if isinstance(need, LimitSubject):
+        place = f"the last free place of {_subject_label(need)}"
+    keeper = job_label(view, queue, job_id)
+    text = f"{place} is kept for {keeper}, so that later jobs do not keep overtaking it"
+    return Obstacle("kept_place", text, "passes")
 
 
 # -- what became of it ---------------------------------------------------------------------------

@@ -206,6 +206,19 @@ KINDS = {
         "limit key if it is paused.",
     ),
     # A correct program can cause a notice. If jobs wait as a result, a problem says so.
+    "worker_resting": Kind(
+        "notice", READ_QUEUE, "cluster", "resting-worker",
+        "{worker}{others} {rest} from task {task} in queue {queue} after {failures} in a row "
+        "({error}), while another worker has completed that task",
+        "Look for the cause in that worker's log, such as a full disk or a missing file. The rest "
+        "ends when a job of that task succeeds there.",
+    ),
+    "jobs_overdue": Kind(
+        "notice", READ_QUEUE, "jobs", "overdue-jobs",
+        "{detail} (queue {queue})",
+        "Check the jobs with `quorate why ID`, and read their workers' logs. If they hang, cancel "
+        "them, and give the task a shorter `timeout`.",
+    ),
     "definitions_differ": Kind(
         "notice", READ_TENANT, "apps", "incomplete-deploy",
         "application {subject}: {detail}",

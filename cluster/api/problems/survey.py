@@ -19,8 +19,9 @@ from cluster.api.problems.keys import expiring_keys, presented_ended_keys
 from cluster.api.problems.kinds import KINDS
 from cluster.api.problems.limits import open_breakers, refusing_limits
 from cluster.api.problems.nodes import all_warnings, node_problems
+from cluster.api.problems.overdue_jobs import overdue_jobs
 from cluster.api.problems.waiting_jobs import WaitingJobs
-from cluster.api.problems.workers import worker_problems
+from cluster.api.problems.workers import resting_workers, worker_problems
 
 REUSE_FACTOR = 50
 REUSE_MAX_MS = 15_000
@@ -62,6 +63,8 @@ class Survey:
             open_breakers(services),
             firing_alerts(services),
             late_pipelines(services),
+            resting_workers(services),
+            overdue_jobs(await services.overdue.find()),
         )
         now_ms = services.clock.monotonic_ms()
         self._until_ms = now_ms + min(REUSE_FACTOR * (now_ms - began_ms), REUSE_MAX_MS)

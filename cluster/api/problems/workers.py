@@ -1,4 +1,5 @@
-"""Finds frozen and crashing workers. A pool has one entry of each kind, whatever its size."""
+"""Finds frozen, crashing and resting workers. However many they are, a pool has one entry of each
+kind, and a task has one entry for the workers that rest from it."""
 
 from __future__ import annotations
 
@@ -9,11 +10,13 @@ from typing import NamedTuple
 
 from cluster.actors.services_for_api import Services
 from cluster.api.access.tenant_name_prefixes import without_tenant
-from cluster.api.problems.finding import Finding, Findings, counted
+from cluster.api.jobs.withheld_workers import worker_label
+from cluster.api.problems.finding import Fact, Finding, Findings, counted, stored
 from cluster.machine.workers.attempt_cost import has_preemptible_label
 from cluster.projections.worker_losses import Pool
 
 QUEUES_SHOWN = 3
+WORKERS_SHOWN = 5
 
 
 class Affected(NamedTuple):
@@ -50,6 +53,39 @@ def worker_problems(services: Services) -> Findings:
         yield None
     for (kind, pool), workers in groups.items():
         yield _finding(kind, pool, workers)
+
+
+def resting_workers(services: Services) -> Findings:
+    offset_ms = services.clock.now_ms() - services.clock.monotonic_ms()
+    for failing in services.registry.rests.failing_workers():
+        workers = services.raft.state.tables.workers
+        registered = [(row, each) for each in failing if (row := workers.get(each.worker_id))]
+        if not registered:
+            yield None
+            continue
+        row, first = registered[0]
+        queue, task = first.lane
+        others = ", ".join(f"w{each.id}" for each, _ in registered[1 : WORKERS_SHOWN + 1])
+        if (hidden := len(registered) - WORKERS_SHOWN - 1) > 0:
+            others += f" and {hidden:,} more"
+        facts: dict[str, Fact] = {
+            "worker": partial(worker_label, row),
+            "others": f" and {others}" if others else "",
+            "rest": "rest" if others else "rests",
+            "task": task,
+            "queue": stored(queue),
+            "failures": counted(first.streak.failures, "failure"),
+            "error": first.streak.error_type,
+        }
+        yield Finding(
+            "worker_resting",
+            first.lane,
+            f"w{row.id}",
+            facts,
+            link={"worker": f"w{row.id}"},
+            since_ms=first.streak.began_ms + offset_ms,
+            queues=(queue,),
+        )
 
 
 def _finding(kind: str, pool: Pool, workers: Sequence[Affected]) -> Finding:

@@ -146,6 +146,7 @@ def to_attempt_error(item: FailedItem) -> AttemptError:
         item.retry_after_ms,
         item.postpones,
         item.is_outage,
+        item.shares_call,
     )
 
 

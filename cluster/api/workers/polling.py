@@ -324,6 +324,7 @@ async def fail(call: ApiRequest[FailRequest, Query]) -> None:
         None if request.retry_after_seconds is None else to_ms(request.retry_after_seconds),
         request.postpones,
         request.is_outage,
+        request.shares_call,
     )
     await _reclaim(services, worker_id, job_id, attempt)
     propose_final_measurement(services, worker_id, job_id, attempt, request)

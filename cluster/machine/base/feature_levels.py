@@ -114,5 +114,6 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     "rate limiters record the jobs of a block one by one; "
     "a durable function that a rerun continues keeps its events",
     LEVEL_17: "the directory of cells has a shard map; a concurrency limit can be adaptive; "
-    "the last uses of API keys, and the digests of revoked keys",
+    "the last uses of API keys, and the digests of revoked keys; "
+    "an alert can watch overdue jobs",
 }

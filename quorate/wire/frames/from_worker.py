@@ -140,6 +140,7 @@ class FailedItem(Struct, array_like=True, gc=False):
     retry_after_ms: Annotated[int, Meta(ge=0, le=86_400_000)] | None = None
     postpones: bool = False
     is_outage: bool = False
+    shares_call: bool = False
 
 
 class Failed(Struct, array_like=True, tag="failed"):

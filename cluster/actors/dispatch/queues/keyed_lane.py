@@ -112,6 +112,13 @@ class KeyLine(Line):
             self._jobs = tuple([entry for _, entries in lane.levels for entry in entries])
         return jobs
 
+    def count_before_retry(self, priority: float, count: int) -> int:
+        if isinstance(self._jobs, tuple) and not [each for each in self._jobs if each.failures]:
+            return count
+        lane = self.as_lane()
+        lane.head()  # A lane with its own order finds its first level here.
+        return lane.count_before_retry(priority, count)
+
     def compact(self) -> None:
         if isinstance(self._jobs, Lane):
             self._jobs.compact()

@@ -18,6 +18,7 @@ from cluster.machine.jobs.storage.waiting_job_ranges import (
     HeadKey,
     QueueEntry,
     front_ids,
+    jobs_before_retry,
     split_off,
     sub_span,
     take_front,
@@ -87,6 +88,11 @@ class Line(Ranked):
         raise NotImplementedError
 
     def take(self, priority: float, bound: HeadKey | None, count: int) -> Sequence[Job]:
+        raise NotImplementedError
+
+    def count_before_retry(self, priority: float, count: int) -> int:
+        """Return how many of the next `count` jobs surely come before the first job that has
+        failed before. `head` must have just found the first job."""
         raise NotImplementedError
 
     def __len__(self) -> int:
@@ -221,6 +227,9 @@ class Lane(Line):
         if self._requeued:
             self._requeued.difference_update(map(id, dropped))
         return jobs
+
+    def count_before_retry(self, priority: float, count: int) -> int:
+        return jobs_before_retry(self.first_level(priority), count)
 
     def first_level(self, priority: float) -> deque[QueueEntry]:
         """Return the level that holds the job that `head` just found."""

@@ -19,6 +19,7 @@ const WATCHES = {
   waiting: ["jobs wait", ["queue", ""], (limit) => `${count(limit)} jobs wait`],
   oldest: ["seconds since the oldest job was due", ["queue", ""], (limit) => `the oldest job has been due for ${duration(limit)}`],
   stranded: ["jobs are stranded: no live version can run them", ["queue", ""], (limit) => `${jobs(limit)} that no live version can run`],
+  overdue: ["jobs run far longer than usual", ["task", "queue", ""], (limit) => `${jobs(limit)} running far longer than usual`],
   workers: ["workers are required, and fewer are connected", ["", "queue", "task"], (limit) => `fewer than ${limit} ${limit === 1 ? "worker" : "workers"}`],
   utilisation: ["of all slots are taken (0.9: 90 %)", [""], (limit) => `${percent(limit)} of all slots are taken`],
   problems: ["critical problems need attention", [""], (limit) => `${limit} critical ${limit === 1 ? "problem" : "problems"}`],

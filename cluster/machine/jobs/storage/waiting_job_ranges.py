@@ -37,7 +37,7 @@ class BlockSpan:
     has not taken yet. `live` counts them, and may include jobs that have left the block."""
 
     __slots__ = ("block", "end", "id", "live")
-    attempt = started_ms = 0
+    attempt = failures = started_ms = 0
 
     def __init__(self, block: Block, part: range | None = None, live: int = 0) -> None:
         self.block = block
@@ -115,7 +115,7 @@ class BlockSpan:
 
 # One or more ready jobs in a queue, with ids from `id` up to `end`. Code outside this package may
 # also use `live`, `spec_row`, `state`, `attempt`, `created_ms`, `run_at_ms`, `started_ms`, `extra`,
-# `ids`, `head`, `count`, `parts` and `take`, which `BlockSpan` describes. An entry
+# `failures`, `ids`, `head`, `count`, `parts` and `take`, which `BlockSpan` describes. An entry
 # whose `head` is 0 is stale. An entry of one job may not record a `take`, so remove it from its
 # queue first.
 QueueEntry = Job | BlockSpan
@@ -191,6 +191,21 @@ def front_ids(
             break
         ids.append(row.id)
     return ids
+
+
+def jobs_before_retry(entries: deque[QueueEntry], count: int) -> int:
+    """Return how many of the first `count` jobs surely precede a job that has failed before."""
+    found = 0
+    for entry in entries:
+        if isinstance(entry, BlockSpan):
+            found += entry.count(min(entry.id + count, entry.end))
+        elif entry.state == READY:
+            if entry.failures:
+                return found
+            found += 1
+        if found >= count:
+            break
+    return count
 
 
 def take_front(

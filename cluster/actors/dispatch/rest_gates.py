@@ -1,0 +1,70 @@
+"""The gates that keep a task's jobs from the workers that rest from it.
+
+`WorkerRests` decides who rests. This module holds its decisions as sets of workers, which is the
+form in which the dispatcher and `why` ask for them.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from cluster.machine.workers.worker_sets import Workers
+
+
+@dataclass(slots=True)
+class Hold:
+    """The `workers` rest only from those jobs that one of the `peers` fits."""
+
+    workers: Workers = 0
+    peers: Workers = 0
+
+
+@dataclass(slots=True)
+class RestGate:
+    """The workers that rest from one queue and task."""
+
+    witnessed: Hold  # The peers have completed the task.
+    slowed: Hold  # The peers are running the task.
+    probing: Workers = 0  # Their pause is over, so each may take one job that has not failed on it.
+
+    @property
+    def workers(self) -> Workers:
+        return self.witnessed.workers | self.slowed.workers
+
+    def resting(self, suitable: Workers) -> Workers:
+        """Return the workers that rest from a job, given all workers that the job fits."""
+        workers = 0
+        for hold in (self.witnessed, self.slowed):
+            if hold.peers & suitable:
+                workers |= hold.workers
+        return workers & suitable
+
+    def remove(self, workers: Workers) -> None:
+        self.probing &= ~workers
+        for hold in (self.witnessed, self.slowed):
+            hold.workers &= ~workers
+            hold.peers &= ~workers
+
+
+class RestGates(dict[tuple[str, str], RestGate]):
+    """The gates by queue and task. `workers` includes all workers that rest from any task."""
+
+    workers: Workers = 0
+
+    def put(self, lane: tuple[str, str], gate: RestGate) -> None:
+        """Replace a gate. Call `recount` after a series of changes."""
+        if gate.workers:
+            self[lane] = gate
+        else:
+            self.pop(lane, None)
+
+    def recount(self) -> None:
+        self.workers = 0
+        for gate in self.values():
+            self.workers |= gate.workers
+
+    def remove(self, workers: Workers) -> None:
+        """Forget workers that have left the index, because others will get their bits."""
+        self.workers &= ~workers
+        for gate in self.values():
+            gate.remove(workers)

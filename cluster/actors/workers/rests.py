@@ -1,0 +1,301 @@
+"""Lets a worker rest from a task that it keeps failing (outlier detection).
+
+A worker with a full disk fails its jobs at once, so it would take the whole backlog. But a healthy
+worker fails in the same way on bad inputs or in an outage. Only its *peers*, the workers that serve
+the same queue and task without such a streak, can tell the two apart:
+
+* A *witness* has completed the task since the streak began. The pauses then grow to a minute.
+* Until there is a witness, a peer that is running the task justifies short pauses, for a while.
+* Without either, the worker gets jobs as usual.
+
+After each pause the worker gets one job, the *probe*. A *review* applies these rules to one task,
+and writes the result to the dispatcher's `RestGates`. All of this is in the leader's memory, so a
+new leader learns it again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import islice
+from typing import NamedTuple
+
+from cluster.actors.dispatch.available_worker_index import DispatchPool, DispatchPools, LaneKey
+from cluster.actors.dispatch.rest_gates import Hold, RestGate
+from cluster.actors.workers.connection_types import AttemptError
+from cluster.actors.workers.failure_streaks import (
+    PAUSE_MAX_MS,
+    REST_AFTER_FAILURES,
+    SHORT_PAUSE_MAX_MS,
+    SLOWED_MAX_MS,
+    Streak,
+    TaskHealth,
+)
+from cluster.actors.workers.session import Session
+from cluster.clock import Clock
+from cluster.machine.effects import Effects, EndedRun
+from cluster.machine.jobs import lifecycle
+from cluster.machine.workers.worker_sets import Workers
+from cluster.raft_state import RaftState
+
+TICK_S = 0.25
+REVIEWS_PER_TICK = 32  # Further events wait for the tick, so that an outage costs little.
+LOOKUPS_PER_TICK = 10_000  # Of running jobs, in the search for peers that run a task.
+LOOKUPS_PER_WORKER = 64
+PEERS_SEARCHED_MAX = 64
+ASSIGNMENT_MS = 1_000  # The time that a probe's assignment has to appear in the state.
+TASKS_MAX = 10_000
+FORGET_AFTER_MS = 600_000  # Since a task's last failure.
+
+
+class FailingWorker(NamedTuple):
+    lane: LaneKey
+    worker_id: int
+    streak: Streak
+
+
+class WorkerRests:
+    def __init__(
+        self,
+        raft: RaftState,
+        clock: Clock,
+        pools: DispatchPools,
+        sessions: Callable[[], Mapping[int, Session]],
+        wake_dispatcher: Callable[[], None],
+    ) -> None:
+        self._raft = raft
+        self._clock = clock
+        self._pools = pools
+        self._sessions = sessions
+        self._wake_dispatcher = wake_dispatcher
+        self._tasks: dict[LaneKey, TaskHealth] = {}  # The latest failure is last.
+        self._with_suspects: set[LaneKey] = set()
+        self._due: dict[LaneKey, None] = {}  # The tasks that the next tick reviews.
+        self._timer: asyncio.TimerHandle | None = None
+        self._reviews_left = REVIEWS_PER_TICK
+        self._lookups_left = LOOKUPS_PER_TICK
+        raft.on_effects(self._note_completions, "jobs_finished", leader_only=True)
+
+    def clear(self) -> None:
+        self._tasks.clear()
+        self._with_suspects.clear()
+        self._due.clear()
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    # -- events ----------------------------------------------------------------------------------
+
+    def note_failures(self, worker_id: int, errors: Sequence[AttemptError]) -> None:
+        """Count a worker's reports, before they are committed. A `worker_id` of 0 matches any
+        worker, because a report over HTTP may omit it."""
+        now_ms = self._clock.monotonic_ms()
+        jobs = self._raft.state.tables.jobs.row_of_each([error.job_id for error in errors])
+        changed: dict[LaneKey, None] = {}
+        for error, job in zip(errors, jobs, strict=True):
+            if job is None or job.state != lifecycle.RUNNING:
+                continue
+            if job.attempt != error.attempt or worker_id not in (0, job.worker_id):
+                continue
+            lane = job.spec_row.lane
+            if error.retryable and not error.postpones and not error.shares_call:
+                streak = self._watch(lane).add_failure(job.worker_id, error.error_type, now_ms)
+                if streak.failures >= REST_AFTER_FAILURES:
+                    changed[lane] = None
+            elif (probed := self.streak_of(lane, job.worker_id)) and probed.probe_id == job.id:
+                probed.probe_id = 0  # The probe has shown nothing, so another job may follow.
+                changed[lane] = None
+        self._request_reviews([*changed])
+
+    def _watch(self, lane: LaneKey) -> TaskHealth:
+        health = self._tasks.pop(lane, None) or TaskHealth()
+        if len(self._tasks) >= TASKS_MAX:
+            self._forget_task(next(iter(self._tasks)))
+        self._tasks[lane] = health
+        return health
+
+    def _forget_task(self, lane: LaneKey) -> None:
+        del self._tasks[lane]
+        self._with_suspects.discard(lane)
+
+    def _note_completions(self, effects: Effects, index: int) -> None:
+        tasks = self._tasks
+        if not tasks:
+            return
+        ran_ms: dict[tuple[LaneKey, int], int] = {}
+        for entries, lazy_run in effects.jobs_finished.segments():
+            # The jobs of a lazy run have the same task and worker.
+            ended = [lazy_run.first()] if isinstance(lazy_run, EndedRun) else entries
+            for each in ended:
+                job = each.job
+                if job.spec_row.lane in tasks and job.state == lifecycle.COMPLETED:
+                    ran_ms[job.spec_row.lane, job.worker_id] = each.finished_ms - job.started_ms
+        now_ms = self._clock.monotonic_ms()
+        changed: dict[LaneKey, None] = {}
+        for (lane, worker_id), run_ms in ran_ms.items():
+            if (worker := self._raft.state.tables.workers.get(worker_id)) is None:
+                continue
+            health = tasks[lane]
+            # A gate has a review in each tick, which is soon enough for a peer's success.
+            is_news = worker_id in health.streaks or lane not in self._pools.rests
+            if is_news and lane in self._with_suspects:
+                changed[lane] = None
+            health.add_completion(worker_id, worker.spec.slots, run_ms, now_ms)
+        if changed:
+            self._request_reviews([*changed])
+        oldest = next(iter(tasks))
+        if now_ms >= tasks[oldest].failed_ms + FORGET_AFTER_MS:
+            self._forget_task(oldest)
+
+    def note_probe(self, session: Session, lane: LaneKey, job_id: int) -> None:
+        """Note that a resting worker has got a job."""
+        self._pools.rests[lane].probing &= ~session.bit
+        if (streak := self.streak_of(lane, session.worker_id)) is not None:
+            streak.probe_id = job_id
+            streak.probe_ms = self._clock.monotonic_ms()
+
+    def note_admitted(self, worker_id: int) -> None:
+        """Continue the rests of a worker that has reconnected."""
+        lanes = [lane for lane in self._with_suspects if worker_id in self._tasks[lane].streaks]
+        self._request_reviews(sorted(lanes))
+
+    def forget_worker(self, worker_id: int) -> None:
+        for health in self._tasks.values():
+            health.forget(worker_id)
+
+    # -- questions -------------------------------------------------------------------------------
+
+    def streak_of(self, lane: LaneKey, worker_id: int) -> Streak | None:
+        health = self._tasks.get(lane)
+        return None if health is None else health.streaks.get(worker_id)
+
+    def failing_workers(self) -> Iterator[list[FailingWorker]]:
+        """Yield for each task the workers that keep failing it, although a peer has completed it.
+        The caller may let other code run between two tasks."""
+        for lane in sorted(self._with_suspects):
+            if (health := self._tasks.get(lane)) is None:
+                continue
+            suspects = health.suspects(self._clock.monotonic_ms())
+            completions = health.completions.items()
+            of_peers = [each.at_ms for peer_id, each in completions if peer_id not in suspects]
+            yield [
+                FailingWorker(lane, worker_id, streak)
+                for worker_id, streak in suspects.items()
+                if of_peers and max(of_peers) >= streak.began_ms
+            ]
+
+    # -- reviews ---------------------------------------------------------------------------------
+
+    def _request_reviews(self, lanes: Sequence[LaneKey]) -> None:
+        if not lanes:
+            return
+        at_once = lanes[: self._reviews_left]
+        self._reviews_left -= len(at_once)
+        self._due.update(dict.fromkeys(lanes[len(at_once) :]))
+        self._review_all(at_once)
+        self._schedule_tick()
+
+    def _schedule_tick(self) -> None:
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
+
+    def _tick(self) -> None:
+        self._timer = None
+        self._reviews_left = REVIEWS_PER_TICK
+        self._lookups_left = LOOKUPS_PER_TICK
+        lanes = [*dict.fromkeys([*self._pools.rests, *self._due])]
+        self._due.clear()
+        self._review_all(lanes)
+        if self._pools.rests:
+            self._schedule_tick()
+
+    def _review_all(self, lanes: Sequence[LaneKey]) -> None:
+        pools = self._pools
+        rested = pools.rests.workers
+        for lane in lanes:
+            pools.rests.put(lane, self._review(lane))
+        pools.rests.recount()
+        # Even if a worker's gates are unchanged, another job may now be first in its line.
+        if free := rested & pools.free:
+            pools.newly_free.update(dict.fromkeys(pools.sessions(free)))
+            self._wake_dispatcher()
+
+    def _review(self, lane: LaneKey) -> RestGate:
+        now_ms = self._clock.monotonic_ms()
+        gate = RestGate(Hold(), Hold())
+        self._with_suspects.discard(lane)
+        if (health := self._tasks.get(lane)) is None:
+            return gate
+        for account in health.slowed.values():
+            account.count(now_ms)
+        if not (suspects := health.suspects(now_ms)):
+            return gate
+        self._with_suspects.add(lane)
+        sessions = self._sessions()
+        failing = {sessions[each]: streak for each, streak in suspects.items() if each in sessions}
+        gate.witnessed.peers, witnessed_ms = self._witnesses(health, suspects, now_ms)
+        runners: Workers | None = None
+        for session, streak in failing.items():
+            if gate.witnessed.peers and witnessed_ms >= streak.began_ms:
+                health.slowed.pop(session.worker_id, None)
+                gate.witnessed.workers |= session.bit
+                streak.follow_failures(PAUSE_MAX_MS)
+            else:
+                if runners is None:
+                    runners = self._runners(lane, sum([each.bit for each in failing]))
+                if not runners:
+                    continue
+                account = health.slowed_time(session.worker_id, now_ms)
+                if account.used_ms >= SLOWED_MAX_MS:
+                    continue
+                account.counted_ms = now_ms
+                gate.slowed.workers |= session.bit
+                gate.slowed.peers = runners
+                streak.follow_failures(SHORT_PAUSE_MAX_MS)
+            if now_ms >= streak.pause_end_ms and not self._is_probed(session, streak, now_ms):
+                streak.probe_id = 0
+                gate.probing |= session.bit
+        return gate
+
+    def _witnesses(
+        self, health: TaskHealth, suspects: Mapping[int, Streak], now_ms: int
+    ) -> tuple[Workers, int]:
+        """Return the peers whose completions count as evidence, and the time of the latest one."""
+        sessions = self._sessions()
+        began_ms = min(streak.began_ms for streak in suspects.values())
+        witnesses = latest_ms = 0
+        for worker_id, completion in health.completions.items():
+            session = sessions.get(worker_id)
+            if session is None or not session.bit or worker_id in suspects:
+                continue
+            is_current = now_ms < completion.expires_ms or session.credit > 0
+            if is_current and completion.at_ms >= began_ms:
+                witnesses |= session.bit
+                latest_ms = completion.at_ms
+        return witnesses, latest_ms
+
+    def _runners(self, lane: LaneKey, failing: Workers) -> Workers:
+        """Return peers that are running the task. The workers of a pool fit the same jobs, so one
+        of each pool is enough."""
+        tables = self._raft.state.tables
+        peers = self._pools.sessions(self._pools.offering(lane) & ~failing)
+        found: dict[DispatchPool | None, Workers] = {}
+        for session in islice(peers, PEERS_SEARCHED_MAX):
+            worker = tables.workers.get(session.worker_id)
+            if worker is None or session.pool in found:
+                continue
+            for job_id in islice(worker.running, min(LOOKUPS_PER_WORKER, self._lookups_left)):
+                self._lookups_left -= 1
+                job = tables.jobs.row(job_id)
+                if job is not None and job.spec_row.lane == lane:
+                    found[session.pool] = session.bit
+                    break
+        return sum(found.values())
+
+    def _is_probed(self, session: Session, streak: Streak, now_ms: int) -> bool:
+        """Return whether the probe is under way. It may have been cancelled, for example."""
+        if not streak.probe_id:
+            return False
+        worker = self._raft.state.tables.workers.get(session.worker_id)
+        is_running = worker is not None and streak.probe_id in worker.running
+        return is_running or now_ms < streak.probe_ms + ASSIGNMENT_MS

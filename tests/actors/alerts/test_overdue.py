@@ -1,0 +1,139 @@
+"""Tests the notice and the alert condition for jobs that run far longer than usual."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cluster.history.record_types import HistoryError
+from quorate import Context, Scheduler, Worker
+from quorate.node import Node, Settings
+from quorate.testing import free_port
+from quorate.wire.problems import ProblemView
+
+pytestmark = pytest.mark.slow
+
+HANGING_S = 3_000
+
+
+class Shop:
+    def __init__(self, node: Node) -> None:
+        self.node = node
+        app = self.app = Scheduler(f"http://{node.settings.http}", name="shop")
+        self.client = app.client
+
+        @app.task()
+        async def slow() -> None:
+            await asyncio.sleep(HANGING_S)
+
+        @app.task()
+        async def export(ctx: Context, seconds: float = 0, waits: str = "") -> None:
+            if waits == "job":
+                await (await slow.submit()).result()
+            elif waits == "event":
+                await ctx.event("paid", timeout="1d")
+            await asyncio.sleep(seconds)
+
+    async def submit(self, **payload: Any) -> str:
+        return (await self.client.submit("export", payload)).id
+
+    async def run_as_usual(self, count: int = 20, seconds: float = 2) -> None:
+        for _ in range(count):
+            await self.submit(seconds=seconds)
+        await asyncio.sleep(seconds + 120)
+        self.node.history.maintain()
+
+    async def notices_after(self, seconds: float) -> list[ProblemView]:
+        await asyncio.sleep(seconds)
+        return await self.client.problems.list(notices=True)
+
+
+@pytest.fixture
+async def shop(tmp_path: Path) -> AsyncIterator[Shop]:
+    http, raft = (f"127.0.0.1:{free_port()}" for _ in range(2))
+    async with AsyncExitStack() as stack:
+        settings = Settings(http=http, listen=raft, data=tmp_path, fsync=False)
+        node = await stack.enter_async_context(Node(settings))
+        await node.ready()
+        found = Shop(node)
+        stack.push_async_callback(found.app.close)
+        await stack.enter_async_context(Worker(found.app, name="box", slots=32, grace=0))
+        yield found
+
+
+async def test_a_notice_names_the_hanging_jobs_and_their_worker(shop: Shop) -> None:
+    await shop.run_as_usual()
+    ids = [await shop.submit(seconds=HANGING_S) for _ in range(7)]
+    assert await shop.notices_after(55) == []
+    (notice,) = await shop.notices_after(10)
+    assert (notice.kind, notice.severity, notice.subject) == ("jobs_overdue", "notice", "export")
+    assert notice.text.startswith(
+        "task export usually completes within 2 s, but has 7 jobs running far longer: "
+        f"job {ids[0]} on worker w1 (box) for 65 s, job {ids[1]} on "
+    )
+    assert notice.text.endswith(", and 2 more (queue default)")
+    assert await shop.client.problems.list() == []
+    assert (await shop.client.jobs.get(ids[0])).status == "running"
+    for job_id in ids:
+        await shop.client.jobs.cancel(job_id)
+    assert await shop.notices_after(20) == []
+
+
+async def test_a_long_task_is_overdue_after_three_times_its_usual_time(shop: Shop) -> None:
+    await shop.run_as_usual(seconds=50)
+    await shop.submit(seconds=HANGING_S)
+    assert await shop.notices_after(130) == []
+    assert len(await shop.notices_after(25)) == 1
+
+
+async def test_a_task_needs_twenty_earlier_runs(shop: Shop) -> None:
+    await shop.run_as_usual(count=19)
+    await shop.submit(seconds=HANGING_S)
+    assert await shop.notices_after(70) == []
+
+
+@pytest.mark.parametrize("waits", ["job", "event"])
+async def test_a_waiting_job_is_not_overdue(shop: Shop, waits: str) -> None:
+    await shop.run_as_usual()
+    job_id = await shop.submit(waits=waits)
+    assert await shop.notices_after(70) == []
+    assert (await shop.client.jobs.get(job_id)).status in ("running", "pending")
+
+
+async def test_alerts_fire_on_request_and_resolve(shop: Shop) -> None:
+    alerts = shop.client.alerts
+    await shop.run_as_usual()
+    await alerts.set("all", "overdue", 1, quiet=0)
+    await alerts.set("each", "overdue", 1, task="*", quiet=0)
+    await alerts.set("queue", "overdue", 1, queue="default", quiet=0)
+    await alerts.set("elsewhere", "overdue", 1, queue="mail")
+    await alerts.set("many", "overdue", 2)
+    await alerts.set("critical", "problems", 1)
+    job_id = await shop.submit(seconds=HANGING_S)
+    await asyncio.sleep(110)
+    found = [each async for each in alerts.incidents()]
+    subjects = {each.alert: each.subject for each in found}
+    assert subjects == {"all": None, "each": "export", "queue": "default"}
+    assert all(f"job {job_id} on w1 for" in each.text for each in found)
+    await shop.client.jobs.cancel(job_id)
+    await asyncio.sleep(20)
+    assert all([each.over_at async for each in alerts.incidents()])
+
+
+@pytest.mark.parametrize("hangs_s", [0, HANGING_S])
+async def test_an_unreadable_history_gives_no_answer(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, hangs_s: float
+) -> None:
+    async def refuse(*_: object) -> None:
+        await asyncio.sleep(hangs_s)
+        raise HistoryError("the disk is gone")
+
+    monkeypatch.setattr(shop.node.history, "totals", refuse)
+    await shop.submit(seconds=HANGING_S)
+    assert await shop.notices_after(70) == []
+    assert await shop.node.overdue.find() is None

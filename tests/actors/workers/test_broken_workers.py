@@ -1,0 +1,178 @@
+"""A broken worker costs no jobs. Real workers and nodes run in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from collections import Counter
+from collections.abc import Callable
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+from quorate import Batch, Scheduler, Worker
+from quorate.node import Node, Settings
+from quorate.testing import free_port, simulated
+from quorate.testing.simulation.process_task_tracking import PROCESS
+from tests.nightly import first
+
+SEEDS = first(1, range(50))
+Record = Callable[[str, object], None]
+
+
+def shop(seed: int, broken: int = 1, **options: Any) -> Scheduler:
+    """The first `broken` workers fail `export` at once. Odd seeds vary the run times."""
+    app, rng = Scheduler(name="shop"), Random(seed)
+    names = [f"worker{number + 1}" for number in range(broken)]
+
+    async def work() -> None:
+        await asyncio.sleep(rng.uniform(5, 15) if seed % 2 else 10)
+
+    @app.task(**options)
+    async def export() -> None:
+        if PROCESS.get().name in names:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        await work()
+
+    @app.task()
+    async def notify() -> None:
+        await work()
+
+    return app
+
+
+async def submit(app: Scheduler, seed: int, tasks: list[str]) -> None:
+    """Submits all jobs at once, or for every third seed one by one."""
+    if seed % 3 == 2:
+        for task in tasks:
+            await app.submit(task)
+    else:
+        await asyncio.gather(*map(app.submit, tasks))
+
+
+def statuses(world: Any) -> Counter[str]:
+    return Counter(job.status for job in world.jobs)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("workers", [2, 4, 10])
+async def test_the_healthy_workers_run_the_backlog(
+    seed: int, workers: int, record_property: Record
+) -> None:
+    app = shop(seed)
+    async with simulated(app, seed=seed, workers=workers, slots=8) as world:
+        began = world.now
+        await submit(app, seed, ["export"] * 400)
+        while not (notices := await app.client.problems.list(notices=True)):
+            assert (world.now - began).total_seconds() < 30
+            await world.run(1)
+        record_property("notice_s", (world.now - began).total_seconds())
+        assert [each.kind for each in notices] == ["worker_resting"]
+        assert "(worker1) rests from task export" in notices[0].text
+        assert "(OSError)" in notices[0].text
+        assert not await app.client.problems.list()
+        await world.settle()
+    assert statuses(world) == {"completed": 400}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", SEEDS)
+async def test_few_jobs_without_retries_die(seed: int, record_property: Record) -> None:
+    app = shop(seed, max_retries=0)
+    async with simulated(app, seed=seed, workers=4, slots=8) as world:
+        await submit(app, seed, ["export"] * 300)
+        await world.settle()
+    record_property("dead", statuses(world)["failed"])
+    assert statuses(world)["failed"] <= 25
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", SEEDS)
+async def test_a_steady_load(seed: int) -> None:
+    app, rng = shop(seed), Random(seed)
+    async with simulated(app, seed=seed, workers=4, slots=8) as world:
+        for _ in range(400):
+            await app.submit("export")
+            await world.run(rng.expovariate(0.9 * 32 / 10))
+        await world.settle()
+    assert statuses(world) == {"completed": 400}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", SEEDS)
+async def test_a_worker_fails_one_of_its_two_tasks(seed: int) -> None:
+    app = shop(seed)
+    async with simulated(app, seed=seed, workers=4, slots=8) as world:
+        await submit(app, seed, ["export", "notify"] * 200)
+        await world.settle()
+    assert statuses(world) == {"completed": 400}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", first(1, range(10)))
+async def test_three_of_four_workers_are_broken(seed: int) -> None:
+    app = shop(seed, broken=3)
+    async with simulated(app, seed=seed, workers=4, slots=8) as world:
+        await submit(app, seed, ["export"] * 400)
+        await world.settle()
+    assert statuses(world) == {"completed": 400}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", first(1, range(10)))
+async def test_a_new_leader_learns_the_rest_again(seed: int) -> None:
+    app = shop(seed)
+    async with simulated(app, seed=seed, workers=4, slots=8) as world:
+        await submit(app, seed, ["export"] * 400)
+        await world.run(25)
+        world.kill_leader()
+        await world.settle()
+    assert statuses(world) == {"completed": 400}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", first(1, range(10)))
+async def test_a_rare_task_leaves_the_largest_worker(seed: int) -> None:
+    app = shop(seed)
+    async with simulated(app, seed=seed, workers=4, slots=8) as world:
+        sessions = world.cluster.leader().registry.sessions
+        for row in world.cluster.leader().raft.state.tables.workers.values():
+            if row.spec.name != "worker1":
+                sessions[row.id].credit -= 4
+        for _ in range(20):
+            await app.submit("export")
+            for _ in range(6):
+                await app.submit("notify")
+                await world.run(1.6)
+        await world.settle()
+    assert statuses(world) == {"completed": 140}
+    assert {job.attempt for job in world.jobs} == {1, 2}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("protocol", ["stream", "poll"])
+@pytest.mark.parametrize("seconds", [0, 100])
+async def test_a_batch_call_counts_once(tmp_path: Path, protocol: str, seconds: float) -> None:
+    app = Scheduler(name="shop")
+    calls: list[int] = []
+
+    @app.task(batch=Batch(size=8, wait=1), max_retries=0, timeout=3)
+    async def store(rows: list[int]) -> None:
+        calls.append(len(rows))
+        await asyncio.sleep(seconds)
+        raise OSError
+
+    http, raft = (f"127.0.0.1:{free_port()}" for _ in range(2))
+    settings = Settings(http=http, listen=raft, data=tmp_path, fsync=False)
+    app.use_nodes(f"http://{http}")
+    async with Node(settings) as node, Worker(app, slots=16, protocol=protocol):
+        jobs = await asyncio.gather(*map(store.submit, range(16)))
+        await asyncio.gather(*(job.result() for job in jobs), return_exceptions=True)
+        await app.close()
+        (worker_id,) = node.registry.sessions
+        assert sum(calls) == 16
+        streak = node.registry.rests.streak_of(("default", "store"), worker_id)
+        assert streak.failures == len(calls)
