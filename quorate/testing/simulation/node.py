@@ -186,7 +186,8 @@ class LazyStorage(RaftGroupStorage):
         self.waits_for_code = WaitsForCode(node)
 
     def crash(self) -> None:
-        self.snapshot = self.consensus.applied_index, list(self.node.raft.snapshot())
+        parts = list(self.node.raft.snapshot())  # A follower catches up here, so its index rises.
+        self.snapshot = self.consensus.applied_index, parts
         super().crash()
 
 
