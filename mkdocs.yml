@@ -230,6 +230,8 @@ nav:
           - reference/helm.md
           - reference/regions.md
           - reference/cells.md
+          - reference/shards.md
+          - reference/tenant-shards.md
       - Rules for migrations:
           - reference/celery.md
           - reference/celery-layer.md

@@ -381,6 +381,7 @@ _BY_CODE: dict[str, type[QuorateError]] = {
     "unknown_pool": NotFound,
     "unknown_member": NotFound,
     "conflict": Conflict,  # An entry of a batch has no HTTP status.
+    "spans_shards": Conflict,
     "stale_attempt": StaleAttempt,
     "job_ended": MailboxClosed,
     "mailbox_closed": MailboxClosed,

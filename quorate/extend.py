@@ -39,7 +39,7 @@ __all__ = [  # noqa: RUF022 (grouped by purpose)
     "mask_urls", "strip_credentials",
     # Build requests.
     "Transport", "encode_payload", "check_task", "check_schedule_request", "checked_requests",
-    "compute_keys", "Duration", "mode_of",
+    "compute_keys", "Duration", "mode_of", "ShardRouter",
     # Run the tasks of another framework or engine.
     "FrameworkScheduler", "WorkerDefaults", "WorkerFlags", "Hooks", "add_worker_options",
     "run_worker", "ThreadCall", "short_traceback", "StepRecords", "JobFeed", "BlockingRunner",
@@ -68,6 +68,7 @@ HELPERS = {
     "quorate.cli.processes.worker": "add_worker_options load_module run_worker",
     "quorate.clients.durations": "Duration",
     "quorate.clients.payloads": "encode_payload",
+    "quorate.clients.shard_router": "ShardRouter",
     "quorate.clients.texts.logging_setup": ("LOG_FORMAT configure_logging is_default_log_handler"),
     "quorate.clients.texts.log_masking": "mask_secrets",
     "quorate.clients.texts.secret_masking": "mask_urls",
@@ -106,6 +107,7 @@ if TYPE_CHECKING:
     from .cli.processes.worker import add_worker_options, load_module, run_worker
     from .clients.durations import Duration
     from .clients.payloads import encode_payload
+    from .clients.shard_router import ShardRouter
     from .clients.sync import BlockingRunner
     from .clients.texts.log_masking import mask_secrets
     from .clients.texts.logging_setup import LOG_FORMAT, configure_logging, is_default_log_handler

@@ -103,6 +103,8 @@ KINDS: dict[str, ErrorCodeInfo] = {
     "conflict": ErrorCodeInfo(409, "The request conflicts with the current state"),
     "already_applied": ErrorCodeInfo(409, "A request with this idempotency key has been processed"),
     "spans_cells": ErrorCodeInfo(409, "The request concerns more than one cell"),
+    "spans_shards": ErrorCodeInfo(409, "The work would cross a shard"),
+    "other_cell": ErrorCodeInfo(409, "The jobs of an outbox batch belong to another cell"),
     "in_use": ErrorCodeInfo(409, "The resource is still in use"),
     "release_not_ready": ErrorCodeInfo(409, "The workers of the release are not ready"),
     "ended": ErrorCodeInfo(409, "The schedule has ended"),

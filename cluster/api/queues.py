@@ -25,6 +25,7 @@ from cluster.api.jobs.many.bulk_cancel_retry_status import cancel_in_parts, live
 from cluster.api.jobs.write_route_helpers import BULK_TIMEOUT_S, propose
 from cluster.api.limits import ExtraLimitSettings, limit_command, set_limit
 from cluster.api.pagination import CURSOR_CHARACTERS_MAX
+from cluster.api.shard_limits import require_explicit_cell
 from cluster.api.shared_query_types import PageQuery
 from cluster.api.undo.begin_undoable_operation import open_undo
 from cluster.machine import views
@@ -123,7 +124,7 @@ async def _queue_response(services: Services, name: str) -> wire.QueueView:
     "/v1/queues/{name}",
     "Pause, resume or limit a queue",
     need=OPERATE_QUEUE,
-    problems=("feature_level",),
+    problems=("feature_level", "spans_shards"),
 )
 async def change_queue(call: ApiRequest[wire.QueueChange, Query]) -> wire.QueueView:
     name, jobs_max = name_of(call), call.body.jobs_max
@@ -136,6 +137,7 @@ async def change_queue(call: ApiRequest[wire.QueueChange, Query]) -> wire.QueueV
         )
     new_jobs_max = None if jobs_max is UNSET else jobs_max or 0
     subject = LimitSubject("queue", name)
+    require_explicit_cell(call, subject)
     limit_command(
         call.services, subject, call.body, **extra_settings
     )  # validates before any change

@@ -27,6 +27,7 @@ from cluster.api.job_rendering import time_field
 from cluster.api.jobs.declared_task_defaults import (
     DEFAULT_QUEUE,
     FOLLOW_UPS,
+    NO_JOB_OPTIONS,
     DeclaredVariant,
     DeclaredVariants,
     declared_variants,
@@ -36,7 +37,7 @@ from cluster.api.jobs.declared_task_defaults import (
 from cluster.api.jobs.name_validation import check_label, validation_error
 from cluster.api.jobs.request_to_job_groups import callback_of
 from cluster.api.schedules.task_defaults_sync import sync_schedules_now
-from cluster.machine.base.feature_levels import LEVEL_15
+from cluster.machine.base.feature_levels import LEVEL_15, LEVEL_17
 from cluster.machine.command_results import Rejected
 from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.state import State
@@ -159,6 +160,8 @@ def validated_options(
         return options
     if options.key_paths is not None:
         require_level(services.raft.feature_level, LEVEL_15, "limit keys from arguments need")
+    if options.shard_by is not None:
+        require_level(services.raft.feature_level, LEVEL_17, "`shard_by` needs")
     try:
         for key in options.key_paths or ():
             check_label(key, "/key_paths")
@@ -184,7 +187,8 @@ def validated_options(
         costs = {key: cost for key, cost in (options.costs or {}).items() if key in keys}
         first_queue = served_queues(request.queues[:1])[0].removeprefix(PRINCIPAL.get().prefix)
         fields = {**asdict(options), "queue": first_queue, "costs": costs}
-        del fields["key_paths"]
+        for name in NO_JOB_OPTIONS:
+            del fields[name]
         explicit_options = {name: value for name, value in fields.items() if value is not None}
         callback_of(CallbackRequest(name=task, **explicit_options), "", services.settings)
     except ProblemError as problem:

@@ -24,6 +24,7 @@ from cluster.api.limits import ExtraLimitSettings, breaker_fields, limit_command
 from cluster.api.pagination import NamesQuery, page_by_name
 from cluster.api.queues import limit_fields, pause_note, set_control
 from cluster.api.schedules.task_defaults_sync import sync_schedules_now
+from cluster.api.shard_limits import require_explicit_cell
 from cluster.api.task_declarations import declared_views, effective_queue
 from cluster.machine import views
 from cluster.machine.access import views as access_views
@@ -142,11 +143,12 @@ async def forget_task_options(call: ApiRequest[None, Query]) -> None:
     "/v1/tasks/{name}",
     "Pause, resume or limit all jobs of this name, whatever their queue",
     need=OPERATE_TENANT,
-    problems=("feature_level",),
+    problems=("feature_level", "spans_shards"),
 )
 async def change_task(call: ApiRequest[wire.NameChange, Query]) -> wire.TaskNameView:
     name = stored_task_name(call)
     subject = LimitSubject("task", name)
+    require_explicit_cell(call, subject)
     limit_command(
         call.services, subject, call.body, **_extra_settings(call.body)
     )  # validates before any change

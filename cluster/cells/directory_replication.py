@@ -32,10 +32,11 @@ from cluster.machine.access.api_keys import Key
 from cluster.machine.access.tenant_records import TenantRecord
 from cluster.machine.access.tenants import CopyTenants
 from cluster.machine.access.trusted_sso_issuers import SignOn
-from cluster.machine.base.feature_levels import LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_14, LEVEL_17
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.cells import HOME, Cell, CopyDirectory, Placement, PutCell, Urls
 from cluster.machine.commands import Command
+from cluster.machine.shards import ShardMap, ShardMaps, StoreShardMap
 from cluster.machine.state import State
 
 LONG_POLL_SECONDS = 1.0  # Short, so that a cell soon notices a node of `home` that has gone silent.
@@ -103,7 +104,7 @@ class DirectoryPublisher:
             progressed.set()
         changed = self._changed
         answer = await self._build_answer(request)
-        if answer.buckets or answer.receipt != request.receipt:
+        if answer.buckets or answer.shard_map or answer.receipt != request.receipt:
             return answer
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LONG_POLL_SECONDS):
@@ -116,6 +117,7 @@ class DirectoryPublisher:
             await TimeSlicer(self._clock).run(self._directory.refresh(self._state()))
             receipt = f"{self._publisher_id}:{self._directory.generation}"
             answer = self._directory.answer(request, receipt)
+            answer.shard_map = _shard_map_for(self._state(), request)
         answer.is_confirmed = is_confirmed
         return answer
 
@@ -140,6 +142,15 @@ class DirectoryPublisher:
                 while any(silence_s < ABSENT_SECONDS for silence_s in behind().values()):
                     await self._progressed.wait()
         return list(behind())
+
+
+def _shard_map_for(state: State, request: SyncRequest) -> ShardMap | None:
+    """Return the shard map if the polling cell can store it, and has another."""
+    own = state.tables[ShardMaps].latest
+    theirs = request.shard_map
+    if own is None or theirs is None or own == theirs or own.version < theirs.version:
+        return None
+    return own
 
 
 def unregistered_reason(state: State, request: SyncRequest) -> str:
@@ -209,10 +220,14 @@ class DirectorySubscriber:
             tenants=tenants,
             tenant_checksums=self._directory.tenant_checksums,
         )
+        if state.level >= LEVEL_17:
+            request.shard_map = state.tables[ShardMaps].latest or ShardMap(0)
         answer = await self._send_request(request)
         difference = self._directory.difference(answer)
         for command in difference.commands:
             await self._propose(command)
+        if answer.shard_map is not None:
+            await self._propose(StoreShardMap(answer.shard_map, is_copy=True))
         self._newer_cells, self._newer_placements = difference.cells, difference.placements
         self._newer_tenants = difference.tenants
         has_progressed = any(astuple(difference))
@@ -249,7 +264,8 @@ class DirectorySubscriber:
 # the higher version wins, and the cell returns its newer rows with its next request.
 #
 # Each cell has its own feature level. The records of tenants therefore have separate checksums, and
-# are compared only if both sides have reached level 14.
+# are compared only if both sides have reached level 14. The shard map is a single row, which each
+# request carries whole from level 17 on.
 
 BUCKETS = 256
 ANSWER_ROWS = 5_000  # An answer takes no further bucket once it has this many rows.
@@ -277,6 +293,7 @@ class SyncRequest(Struct):
     clusters: KnownClusters | None = None  # None from an earlier release.
     tenants: Annotated[list[TenantRecord], Meta(max_length=COMMAND_ROWS)] = []
     tenant_checksums: Checksums | None = None  # None below feature level 14.
+    shard_map: ShardMap | None = None  # None below level 17. Without a map, its version is 0.
 
 
 class SyncResponse(Struct):
@@ -295,6 +312,7 @@ class SyncResponse(Struct):
     clusters: KnownClusters | None = None
     is_replaced: bool = False  # The cell that asked must stop serving, and gets no directory.
     tenants: list[TenantRecord] | None = None  # None if the records were not compared.
+    shard_map: ShardMap | None = None  # Only if the cell's copy differs.
 
 
 class DirectoryDiff(Struct):
@@ -501,4 +519,7 @@ def commands_for_newer_rows(state: State, request: SyncRequest) -> list[Command]
     newer = tuple(row for row in request.tenants if _supersedes(row, records.find(row.name)))
     if newer and state.level >= LEVEL_14:
         commands.append(CopyTenants(newer))
+    is_ahead = request.shard_map and request.shard_map.version > state.tables[ShardMaps].version
+    if request.shard_map and is_ahead and state.level >= LEVEL_17:
+        commands.append(StoreShardMap(request.shard_map, is_copy=True))
     return commands

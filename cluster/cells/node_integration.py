@@ -28,6 +28,7 @@ from cluster.api.endpoint_framework import Endpoint, EndpointHandler
 from cluster.api.errors import PROBLEM_TYPE, ProblemError, problem_from_exception
 from cluster.api.http.cluster_identity import ExpectedCluster
 from cluster.api.http.minimal_http import INDEX_HEADER
+from cluster.api.jobs.shard_placement import InOtherCellError
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.cells.cluster_registry import ClusterRegistry, KnownClusters
 from cluster.cells.directory_replication import (
@@ -191,11 +192,22 @@ class CellRuntime:
             return partial(self._name_omitted_cells, handler)
         if endpoint.path == ENCRYPTION_ROUTE and self._raft.is_leader:  # A follower only forwards.
             return partial(self._share_encryption, handler)
-        if self.publisher is None or not changes_directory(endpoint):
+        if not changes_directory(endpoint):
+            return partial(self._forward_to_shard, endpoint, handler)
+        if self.publisher is None:
             return handler
         if endpoint.path == TENANT_ROUTE:
             return partial(self._delete_tenant, handler)
         return partial(self._publish, handler)
+
+    async def _forward_to_shard(
+        self, endpoint: Endpoint, handler: Handler, request: web.Request
+    ) -> web.StreamResponse:
+        try:
+            return await handler(request)
+        except InOtherCellError as error:
+            cell = error.cell
+        return await self._router.send_to_shard(request, endpoint, cell)
 
     async def _add_cell_header(self, handler: Handler, request: web.Request) -> web.StreamResponse:
         """Run the handler, and add a response header with this cell's name. It tells the dashboard,

@@ -39,19 +39,22 @@ from cluster.api.http.forwarding import (
     forward_to,
     relay_websocket,
 )
-from cluster.api.http.minimal_http import INDEX_HEADER
+from cluster.api.http.minimal_http import BATCH_PATH, INDEX_HEADER
 from cluster.api.http.request_body_decoding import MSGPACK_TYPES, NDJSON_TYPES, media_type
 from cluster.api.jobs.finished_job_peer_lookup import SAFE_METHODS
 from cluster.cells.cluster_registry import ClusterRegistry
 from cluster.cells.peer_cell_client import PeerCellClient, unreachable_problem
+from cluster.cells.shard_routing import cell_of_outbox_batch, shard_of_request
 from cluster.cells.stranded_work import holds_work_of
 from cluster.machine import cells as tables
 from cluster.machine.cells import HOME, ID_RANGE_BITS
+from cluster.machine.shards import shard_map
 from cluster.machine.state import State
 from quorate.wire import decoders
 from quorate.wire.cluster import CELL_HEADER
 from quorate.wire.cluster_identity import QUEUE_HEADER
 from quorate.wire.public_ids import cell_number_of
+from quorate.wire.shards import FORWARDED_HEADER
 
 ROUTED_TO = "X-Quorate-Routed-To"  # Each node that forwards a request adds the target cell.
 HOPS_MAX = 2
@@ -84,21 +87,37 @@ class CellRouter:
             raise ProblemError(
                 "unknown_cell", f"No cell is called {principal.cell:.40}. See `quorate cells list`."
             )
-        if _covers_all_cells(request, endpoint, principal):
+        if _covers_all_cells(state, request, endpoint, principal):
             if not hops:
                 endpoint_handler.require_body_size(request.content_length or 0)
                 return await self._send_to_all(request, endpoint)
             if hops == [own_cell]:
                 return None
             raise ProblemError("conflict", f"The cell {hops[0]:.40} runs an earlier release.")
-        cells = await targets_of(state, request, endpoint_handler, principal)
+        if shard_map(state) is None:
+            cells = await targets_of(state, request, endpoint_handler, principal)
+        else:
+            cells, is_shard = await self._targets_with_shards(request, endpoint_handler, principal)
+            if is_shard and cells != [own_cell]:
+                return await self.send_to_shard(request, endpoint, cells[0])
         if endpoint.method == "DELETE" and endpoint.path == TENANT_ROUTE:
             cells = cells if hops[-1:] == cells else [HOME]  # `home` leads a tenant's deletion.
         if hops and hops[-1] in cells:
             cells = hops[-1:]
         if cells == [own_cell]:
             return None
-        if len(hops) >= HOPS_MAX:
+        return await self._forward_to(cells, request, endpoint_handler, principal)
+
+    async def _forward_to(
+        self,
+        cells: list[str],
+        request: web.Request,
+        endpoint_handler: EndpointHandler,
+        principal: Principal,
+    ) -> web.StreamResponse | None:
+        endpoint = endpoint_handler.endpoint
+        own_cell = tables.own_cell(self._services.raft.state)
+        if len(request.headers.getall(ROUTED_TO, [])) >= HOPS_MAX:
             raise ProblemError(
                 "not_ready",
                 "The cells do not agree yet on where this request belongs. Nothing was applied. "
@@ -124,6 +143,41 @@ class CellRouter:
             )
         if cells[0] == principal.cell and not response.prepared:
             response.headers[CELL_HEADER] = principal.cell
+        return response
+
+    async def _targets_with_shards(
+        self, request: web.Request, handler: EndpointHandler, principal: Principal
+    ) -> tuple[list[str], bool]:
+        """Like `targets_of`, and also return whether the shard map has chosen the cell. If this
+        cell is the caller's usual one, its handler decides, so that the body is decoded once."""
+        services = self._services
+        try:
+            cells = await targets_of(services.raft.state, request, handler, principal)
+        except ProblemError as problem:
+            if problem.code != "spans_cells":
+                raise
+            if shard := await shard_of_request(services, request, handler, spans_cells=True):
+                return [shard], True
+            raise
+        if cells != [tables.own_cell(services.raft.state)] and (
+            shard := await shard_of_request(services, request, handler, spans_cells=False)
+        ):
+            return [shard], True
+        return cells, False
+
+    async def send_to_shard(
+        self, request: web.Request, endpoint: Endpoint, cell: str
+    ) -> web.StreamResponse:
+        """Forward a request to the cell of its jobs, and tell the client that it has missed it."""
+        if len(request.headers.getall(ROUTED_TO, [])) >= HOPS_MAX:
+            raise ProblemError(
+                "not_ready",
+                "The cells do not agree on the shard of this job. Nothing was applied. Try again, "
+                "and check that `quorate apps list` shows the same release in all cells.",
+            )
+        response = await self._send(request, endpoint, cell)
+        if not response.prepared:
+            response.headers[FORWARDED_HEADER] = cell
         return response
 
     async def _send_to_all(self, request: web.Request, endpoint: Endpoint) -> web.StreamResponse:
@@ -261,11 +315,14 @@ class CellRouter:
 # * Any other name allows the caller's cell, which is `home` unless the key ends with `@cell`.
 # * An id allows the cell that issued it, and the cells that were split from that cell.
 #
-# If no cell remains, the request would span cells and is refused.
+# If no cell remains, the request would span cells and is refused. For the jobs of a sharded
+# application, the shard map overrides this choice (see `shard_routing`).
 
 # These routes read or change the directory.
 HOME_ROUTES = ("/v1/keys", "/v1/sign-on", "/v1/access/", "/v1/placements")
+SHARDS_ROUTE = "/v1/shards"
 CELL_ROUTE = "/v1/cells/{name}"
+CHANGED_IN_HOME = (CELL_ROUTE, SHARDS_ROUTE)
 SPLIT_ROUTE = "/v1/cells/{name}/split"
 TENANT_ROUTE = "/v1/tenants/{name}"
 ENCRYPTION_ROUTE = "/v1/tenants/{name}/encryption"
@@ -277,6 +334,7 @@ DISCOVERY_ROUTES = ("/v1/cluster", "/v1/cluster/members")
 UNPREFIXED_ROUTES = ("/v1/tasks/", "/v1/calendars/")
 TASK_SWITCHES = ("/v1/tasks/{name}/pause", "/v1/tasks/{name}/resume")
 QUEUE_SWITCHES = ("/v1/queues/{name}/pause", "/v1/queues/{name}/resume")
+KEY_LIMITS = "/v1/limits/{key}"
 # These routes change the jobs that match a filter.
 FILTER_ROUTES = (
     "/v1/jobs/cancel",
@@ -443,7 +501,7 @@ def changes_directory(endpoint: Endpoint) -> bool:
     is_write = endpoint.method != "GET" or endpoint.path == "/v1/access/return"
     is_deletion = endpoint.method == "DELETE" and endpoint.path == TENANT_ROUTE
     return is_deletion or (
-        is_write and (endpoint.path.startswith(HOME_ROUTES) or endpoint.path == CELL_ROUTE)
+        is_write and (endpoint.path.startswith(HOME_ROUTES) or endpoint.path in CHANGED_IN_HOME)
     )
 
 
@@ -455,12 +513,18 @@ def is_about_cluster(endpoint: Endpoint) -> bool:
     )  # fmt: skip
 
 
-def _covers_all_cells(request: web.Request, endpoint: Endpoint, principal: Principal) -> bool:
-    """Return whether the request pauses or resumes a task or all queues, for every tenant."""
+def _covers_all_cells(
+    state: State, request: web.Request, endpoint: Endpoint, principal: Principal
+) -> bool:
+    """Return whether the request pauses or resumes a task or all queues, for every tenant, or
+    changes a limit of the shard key."""
     path = endpoint.path
     is_wide = path in TASK_SWITCHES or (
         path in QUEUE_SWITCHES and request.match_info["name"] == "*"
     )
+    if path.startswith(KEY_LIMITS) and endpoint.method != "GET":
+        shards = shard_map(state)
+        is_wide = shards is not None and shards.key == request.match_info["key"]
     return is_wide and not (principal.tenant or principal.is_pinned)
 
 
@@ -475,9 +539,12 @@ async def targets_of(
         principal.cell or HOME,
     )
     path = endpoint.path
-    if (endpoint.local and endpoint.need.is_open) or path in ("/v1/access", "/v1/cells"):
+    is_copy = path in ("/v1/access", "/v1/cells") or (
+        path.startswith(SHARDS_ROUTE) and endpoint.method == "GET"
+    )
+    if is_copy or (endpoint.local and endpoint.need.is_open):
         return [own_cell]
-    if path.startswith(HOME_ROUTES) or (path == CELL_ROUTE and endpoint.method != "GET"):
+    if path.startswith(HOME_ROUTES) or (path in CHANGED_IN_HOME and endpoint.method != "GET"):
         return [HOME]
     if endpoint.need.is_open:
         return _open_route_targets(state, request)
@@ -498,6 +565,19 @@ async def targets_of(
         return [
             default if (principal.is_pinned or is_discovery) and path != CELL_ROUTE else own_cell
         ]
+    if path == BATCH_PATH and (cell := cell_of_outbox_batch(state, request)):
+        return [cell]
+    return await _targets_by_names(state, request, endpoint_handler, principal)
+
+
+async def _targets_by_names(
+    state: State, request: web.Request, endpoint_handler: EndpointHandler, principal: Principal
+) -> list[str]:
+    """Return the cells that the names and ids in a request allow."""
+    endpoint = endpoint_handler.endpoint
+    path = endpoint.path
+    own_cell = tables.own_cell(state)
+    default = principal.cell or HOME
     choice = CellChoice(state, default, is_pinned=principal.is_pinned)
     if principal.is_pinned:
         if default != own_cell:

@@ -370,7 +370,7 @@ async def confirm_cell(call: ApiRequest[Empty, Query]) -> CellView:
     return await _own_view(call.services)
 
 
-def _decode_body(call: ApiRequest[None, Query], kind: Any) -> Any:
+def decode_cell_request(call: ApiRequest[None, Query], kind: Any) -> Any:
     try:
         return decoders.decode_msgpack(call.raw, type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -380,14 +380,14 @@ def _decode_body(call: ApiRequest[None, Query], kind: Any) -> Any:
         ) from None
 
 
-def _msgpack_response(answer: Struct) -> web.Response:
+def msgpack_response(answer: Struct) -> web.Response:
     return web.Response(body=msgspec.msgpack.encode(answer), content_type=MSGPACK)
 
 
 @routes.add("POST", "/v1/cells/join", "Become a cell (called by home)", need=ADMIN, **BETWEEN_CELLS)
 async def join_cells(call: ApiRequest[None, Query]) -> web.Response:
     services, raft = call.services, call.services.raft
-    request: JoinRequest = _decode_body(call, JoinRequest)
+    request: JoinRequest = decode_cell_request(call, JoinRequest)
     require_level(raft.feature_level, LEVEL_12, "a new cell needs")
     identity, activation = tables.identity(raft.state), views.access_activation(raft.state)
     has_same_node_secret = activation is not None and hmac.compare_digest(
@@ -418,7 +418,7 @@ async def join_cells(call: ApiRequest[None, Query]) -> web.Response:
         await registry.learn(request.clusters)
     number = 0 if identity is None else identity.number
     parent = (tables.cells(raft.state).find(request.cell.name) or request.cell).parent
-    return _msgpack_response(JoinResponse(own_urls(raft), number, registry.known(), parent))
+    return msgpack_response(JoinResponse(own_urls(raft), number, registry.known(), parent))
 
 
 @routes.add(
@@ -426,13 +426,13 @@ async def join_cells(call: ApiRequest[None, Query]) -> web.Response:
     **BETWEEN_CELLS,
 )  # fmt: skip
 async def exchange_clusters(call: ApiRequest[None, Query]) -> web.Response:
-    known: KnownClusters = _decode_body(call, KnownClusters)
+    known: KnownClusters = decode_cell_request(call, KnownClusters)
     if (runtime := _runtime(call.services)) is None:
         raise ProblemError("conflict", "This cluster is not a cell.")
     await runtime.registry.learn(known)
     handovers = splits(call.services.raft.state).handed_over()
     origin = next((row for row in handovers if row.cell == runtime.name), None)
-    return _msgpack_response(replace(runtime.registry.known(), origin=origin))
+    return msgpack_response(replace(runtime.registry.known(), origin=origin))
 
 
 @routes.add(
@@ -441,7 +441,7 @@ async def exchange_clusters(call: ApiRequest[None, Query]) -> web.Response:
 )  # fmt: skip
 async def sync_cell(call: ApiRequest[None, Query]) -> web.Response:
     services = call.services
-    request: SyncRequest = _decode_body(call, SyncRequest)
+    request: SyncRequest = decode_cell_request(call, SyncRequest)
     if tables.own_cell(services.raft.state) != HOME or request.cell.name == HOME:
         raise ProblemError(
             "conflict",
@@ -452,7 +452,7 @@ async def sync_cell(call: ApiRequest[None, Query]) -> web.Response:
     runtime = _runtime(services)
     if runtime is None or runtime.publisher is None:
         raise ProblemError("not_ready", "This node is not the leader of the home cell. Try again.")
-    return _msgpack_response(await runtime.answer_poll(runtime.publisher, request))
+    return msgpack_response(await runtime.answer_poll(runtime.publisher, request))
 
 
 @routes.add("GET", "/v1/placements", "List the tenants with their cells", need=READ)

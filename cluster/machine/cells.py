@@ -33,6 +33,7 @@ from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Count
 from cluster.machine.base.snapshot_record_splitting import DictRows, rows_of_sequence
 from cluster.machine.command_results import DONE, Rejected, Result
+from cluster.machine.shards import ShardMaps, shard_map
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
@@ -278,6 +279,8 @@ def is_unused(state: State) -> bool:
     """Return whether this cluster has nothing that it would lose by becoming a cell."""
     tables = state.tables
     has_work = state.totals.submitted or tables.schedules or len(tables.workflows)
+    if len(tables[ShardMaps]):
+        return False
     return not (has_work or tenant_names(state) or identity(state) or state.first_id_after_restore)
 
 
@@ -311,6 +314,8 @@ def put_cell(state: State, command: PutCell, effects: Effects) -> Result:
         if old is None or not old.urls:
             return Rejected.UNKNOWN
         if name == HOME or any(row.cell == name for row in placements(state).rows()):
+            return Rejected.IN_USE
+        if (shards := shard_map(state)) is not None and name in shards.cells:
             return Rejected.IN_USE
     elif (old is None or not old.urls) and len(table.active()) >= CELLS_MAX:
         return Rejected.FULL
@@ -450,8 +455,8 @@ RESOURCE_TYPE = ResourceType(
         Rejected.UNKNOWN: ("unknown_cell", "No cell has this name. See `quorate cells list`."),
         Rejected.IN_USE: (
             "in_use",
-            "This cell cannot be removed, because it is `home` or tenants live in it. Delete its "
-            "tenants first.",
+            "This cell cannot be removed, because it is `home`, tenants live in it, or the shard "
+            "map lists it. Delete its tenants, or run `quorate cells shard` without it.",
         ),
         Rejected.NOT_READY: (
             "conflict",

@@ -40,6 +40,7 @@ MODULES = (
     "event_rules",
     "schedules.resource_type",
     "limits.rate_limiters",
+    "shards",
     "cell_split_table",
     "templates",
     "undo.resource_type",

@@ -33,6 +33,7 @@ REPORTED = frozenset({
     "DeleteDeclaration", "PutRecord", "DeleteRecords",
     "StoreTemplate", "ActivateTemplate", "TagTemplate", "ShareTemplate", "DeleteTemplate",
     "PutCell", "PlaceTenant", "JoinCells", "BeginSplit", "CancelSplit", "SplitOff",
+    "StoreShardMap",
     "SetTimeBack", "PinVersion", "DeleteApplication",
     "DeployRelease", "PromoteRelease", "AdmitCanary", "RetireReleases",
 })  # fmt: skip

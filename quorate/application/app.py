@@ -105,6 +105,8 @@ class Scheduler:
         children_must_finish: The default of the task option of that name.
         save_defaults: The default of the task option of that name.
         http_outages: The default of the task option of that name.
+        shard_by: A limit key. Once the cluster has a shard map, each job of a task with that key
+            lives in the cell of its value, and the application's other work lives in `home`.
     """
 
     def __init__(
@@ -122,6 +124,7 @@ class Scheduler:
         children_must_finish: bool = False,
         save_defaults: bool = True,
         http_outages: bool = False,
+        shard_by: str | None = None,
     ) -> None:
         if children_must_finish not in (True, False):
             raise TypeError(
@@ -136,6 +139,11 @@ class Scheduler:
         self._counts_http_outages = http_outages
         if name is not None and not (isinstance(name, str) and re.match(APPLICATION_NAME, name)):
             raise ValueError(f"{name!r} is not a valid name: write {APPLICATION_NAME_RULE}")
+        if shard_by is not None:
+            from .shard_key import check_shard_by
+
+            check_shard_by(shard_by, name)
+        self._shard_by = shard_by
         self._is_named = name is not None
         self.strict = self._is_named if strict is None else strict
         self._behaves_as = "" if self._is_named else plain_mode().release
@@ -184,8 +192,8 @@ class Scheduler:
         return sorted(named | self.queues | {"default"})
 
     def _new_client(self) -> Client:
-        client = Client(
-            self.nodes,
+        return self._client_with(
+            nodes=self.nodes,
             retry_seconds=self._retry_seconds,
             key=self.key,
             large_outputs=self._large_outputs,
@@ -193,6 +201,14 @@ class Scheduler:
             tls_cert=self._tls_cert,
             tls_key=self._tls_key,
         )
+
+    def _client_with(self, **options: Any) -> Client:
+        if self._shard_by is None:
+            client = Client(**options)
+        else:
+            from .shard_key import sharded_client
+
+            client = sharded_client(self, self._shard_by, options)
         client._mode = client.transport._mode = self._mode
         return client
 
@@ -322,6 +338,10 @@ class Scheduler:
                 batch=batch,
             )
             check_task(task.name, options)
+            if self._shard_by is not None:
+                from .shard_key import check_shard_key
+
+                check_shard_key(task, self._shard_by)
             if clean_up not in (True, False):
                 raise TaskDefinitionError(
                     f"task {task.name}: clean_up must be True or False, not {clean_up!r}"
@@ -539,7 +559,7 @@ class Scheduler:
         outbox = options.pop("outbox", None)
         if outbox is not None and self.client.has_outbox:
             request = job_request(name, with_items(payload, self._mode), options)
-            return (await submit_to_outbox([request], outbox))[0]
+            return (await submit_to_outbox([request], outbox, self))[0]
         return await self.client.submit(name, payload, **options)
 
     def submit_sync(
@@ -552,7 +572,7 @@ class Scheduler:
         outbox = options.pop("outbox", None)
         if outbox is not None and self.client.has_outbox:
             request = job_request(name, with_items(payload, self._mode), options)
-            return submit_to_outbox_sync([request], outbox)[0]
+            return submit_to_outbox_sync([request], outbox, self)[0]
         client, thread = self.sync_parts()
         return SyncHandle(thread.call(client.submit(name, payload, **options)), thread)
 
@@ -572,7 +592,7 @@ class Scheduler:
         """
         requests = [self._request(job) for job in jobs]
         if outbox is not None and self.client.has_outbox:
-            return await submit_to_outbox(requests, outbox)
+            return await submit_to_outbox(requests, outbox, self)
         return await self.client.submit_many(requests)
 
     def submit_many_sync(
@@ -581,7 +601,7 @@ class Scheduler:
         """Submits like `submit_many`, for code without an event loop."""
         requests = [self._request(job) for job in jobs]
         if outbox is not None and self.client.has_outbox:
-            return submit_to_outbox_sync(requests, outbox)
+            return submit_to_outbox_sync(requests, outbox, self)
         client, thread = self.sync_parts()
         handles = thread.call(client.submit_many(requests))
         return [SyncHandle(handle, thread) for handle in handles]

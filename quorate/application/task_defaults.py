@@ -35,6 +35,7 @@ def declarable_options(task: Task[Any]) -> TaskOptions:
         keys = task.options.get("keys", {}).items()
         paths = {key: payload_paths(task, each) for key, each in keys if isinstance(each, Argument)}
         fields.key_paths = paths or None
+    fields.shard_by = task.app._shard_by
     return fields
 
 

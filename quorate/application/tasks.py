@@ -490,7 +490,8 @@ class Task(Undoable, MaybeAsync, Generic[R]):
 
     async def _submit_later(self, requests: Sequence[JobRequest], outbox: Any) -> list[Handle[R]]:
         if not isinstance(outbox, AfterCommit):
-            return await submit_to_outbox(requests, outbox)
+            return await submit_to_outbox(requests, outbox, self.app)
+        await _check_shards(self.app, requests)
         submit = extension_registry.hook("after_commit.submit")
         handles: list[Handle[R]] = await submit(self.app, requests, outbox.transaction)
         return handles or await self._submit_requests(self.app.client, requests)
@@ -499,7 +500,8 @@ class Task(Undoable, MaybeAsync, Generic[R]):
         self, requests: Sequence[JobRequest], outbox: Any
     ) -> list[SyncHandle[R]]:
         if not isinstance(outbox, AfterCommit):
-            return submit_to_outbox_sync(requests, outbox)
+            return submit_to_outbox_sync(requests, outbox, self.app)
+        _check_shards_sync(self.app, requests)
         submit = extension_registry.hook("after_commit.submit_sync")
         return submit(self.app, requests, outbox.transaction) or self._submit_requests_sync(
             requests
@@ -622,8 +624,25 @@ class Task(Undoable, MaybeAsync, Generic[R]):
 # The option `outbox=` of a submission, which the outbox extension implements.
 
 
-async def submit_to_outbox(requests: Sequence[JobRequest], connection: Any) -> list[Handle[Any]]:
+async def _check_shards(app: Scheduler | None, requests: Sequence[JobRequest]) -> None:
+    """Refuses what would cross a shard while the caller can still roll its transaction back."""
+    if app is not None and app._shard_by is not None:
+        for refusal in app.client._refusals_for_outbox(requests):
+            await refusal
+
+
+def _check_shards_sync(app: Scheduler | None, requests: Sequence[JobRequest]) -> None:
+    if app is not None and app._shard_by is not None:
+        client, thread = app.sync_parts()
+        for refusal in client._refusals_for_outbox(requests):
+            thread.call(refusal)
+
+
+async def submit_to_outbox(
+    requests: Sequence[JobRequest], connection: Any, app: Scheduler | None = None
+) -> list[Handle[Any]]:
     """Writes the jobs in the open transaction of an async or blocking database connection."""
+    await _check_shards(app, requests)
     handles: list[Handle[Any]] = await extension_registry.hook("outbox.submit")(
         requests, connection
     )
@@ -631,8 +650,11 @@ async def submit_to_outbox(requests: Sequence[JobRequest], connection: Any) -> l
     return handles
 
 
-def submit_to_outbox_sync(requests: Sequence[JobRequest], connection: Any) -> list[SyncHandle[Any]]:
+def submit_to_outbox_sync(
+    requests: Sequence[JobRequest], connection: Any, app: Scheduler | None = None
+) -> list[SyncHandle[Any]]:
     """Writes the jobs in the open transaction of a blocking database connection."""
+    _check_shards_sync(app, requests)
     handles: list[SyncHandle[Any]] = extension_registry.hook("outbox.submit_sync")(
         requests, connection
     )

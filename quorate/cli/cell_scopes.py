@@ -53,7 +53,7 @@ _DECLARED = {
     """,
     Scope.SHARED: """
         access init status list create rotate login sign-on revoke
-        cells list add remove place split tenants stranded
+        cells list add remove place split shard tenants stranded
     """,
     Scope.NAMED: """
         submit .
@@ -263,7 +263,7 @@ def _name_omitted_cells(args: Namespace, scope: Scope) -> None:
         cells = with_client(args, lambda client: asyncio.wait_for(_look_up(client), LOOKUP_SECONDS))
     except (QuorateError, TimeoutError):
         return  # The command's own result stands.
-    if len(cells.names) < 2:
+    if len(cells.names) < 2 or _changes_shard_key(args):
         return
     advice = "--cell NAME or --cell all" if scope is Scope.EACH else "--cell NAME"
     subject = getattr(args, "key" if _group(args) == "limits" else "name", None) or ""
@@ -274,6 +274,20 @@ def _name_omitted_cells(args: Namespace, scope: Scope) -> None:
         omitted = ", ".join(each for each in cells.names if each != covered)
         text = f"only the cell {covered}, and not {omitted}"
     complain(f"this command covers {text}: choose with {advice}")
+
+
+def _changes_shard_key(args: Namespace) -> bool:
+    """A node applies such a change of a limit in all cells."""
+    from ..errors import QuorateError
+
+    is_change = _group(args) == "limits" and command_name(args) != "limits list"
+    if not (is_change and getattr(args, "key", None)):
+        return False
+    try:
+        shards = with_client(args, lambda client: client.cells.shard_map())
+    except QuorateError:
+        return False
+    return bool(shards.key == args.key)
 
 
 def _run_with_all(command: Run, args: Namespace, scope: Scope) -> int:

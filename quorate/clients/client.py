@@ -5,12 +5,12 @@ The client adds failover, idempotency keys and batching of submissions to the pl
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Coroutine, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Self, Unpack
 
 from msgspec import UNSET
 
-from ..errors import BatchRefused, NotFound
+from ..errors import BatchRefused, ClientClosed, NotFound
 from ..wire.cluster import TransferRequest, UpgradeRequest
 from ..wire.compatibility import plain_mode
 from ..wire.fork_safety import import_module
@@ -135,6 +135,7 @@ class Client:
     problems: Problems
 
     has_outbox = True  # False for the in-memory client, which stores submissions at once.
+    _transport_class = Transport
 
     def __init__(
         self,
@@ -149,7 +150,7 @@ class Client:
         tls_cert: TlsPath = None,
         tls_key: TlsPath = None,
     ) -> None:
-        self.transport = Transport(
+        self.transport = self._transport_class(
             nodes,
             retry_seconds=retry_seconds,
             consistency=consistency,
@@ -167,6 +168,7 @@ class Client:
         self._waiters = LoopLocal(lambda: JobWaiter(self.jobs))
         self._blocking_waiter = BlockingJobWaiter(self._waiters.get, self.jobs)
         self._submitters = LoopLocal(lambda: BatchingSubmitter(self.transport))
+        self._chosen_cells: dict[tuple[str, ...], Client] = {}
 
     if not TYPE_CHECKING:  # Type checkers use the annotations above.
 
@@ -197,6 +199,43 @@ class Client:
     async def close(self) -> None:
         """Closes the connections. Every later call raises ClientClosed."""
         await self.transport.close()
+
+    def in_cell(self, name: str, nodes: Sequence[str] = ()) -> Client:
+        """Returns a client whose requests go to the cell `name`, as with `--cell`. It is closed
+        together with this client. It begins with `nodes`, or else with this client's nodes."""
+        choice = name, *nodes
+        if choice not in self._chosen_cells:
+            self._chosen_cells[choice] = self._client_in(name, nodes or self.transport.nodes)
+        return self._chosen_cells[choice]
+
+    def _client_in(
+        self, cell: str, nodes: Sequence[str], kind: type[Client] | None = None
+    ) -> Client:
+        own = self.transport
+        if own._is_closed:
+            raise ClientClosed
+        if not cell:
+            raise ValueError("in_cell() needs the name of a cell. See `quorate cells list`.")
+        client = (kind or Client)(
+            nodes,
+            retry_seconds=own.retry_seconds,
+            consistency=own.consistency,
+            follow_members=own._follow_members,
+            key=own.credentials.key(),
+            large_outputs=self.large_outputs.address,
+            **own.credentials.tls.options(),
+        )
+        client.transport.credentials.replace_cell(cell, own.credentials)
+        client._mode = client.transport._mode = self._mode
+        client.transport.acts_for_jobs = own.acts_for_jobs
+        own._cell_transports += (client.transport,)
+        return client
+
+    def _refusals_for_outbox(
+        self, requests: Sequence[JobRequest]
+    ) -> Iterable[Coroutine[Any, Any, None]]:
+        """Lets the client of a sharded application refuse jobs before they are written."""
+        return ()
 
     async def submit(
         self, name: str, payload: Any = UNSET, **options: Unpack[SubmitOptions]

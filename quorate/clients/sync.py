@@ -650,6 +650,15 @@ class SyncClient(_SyncView, _Calls):
         """Returns a handle for an existing job; see `Client.handle`."""
         return SyncHandle(self._own.client.handle(job_id, public_id=public_id), self._own.thread)
 
+    def in_cell(self, name: str, nodes: Sequence[str] = ()) -> SyncClient:
+        """Returns a client whose requests go to the cell `name`; see `Client.in_cell`. Closing
+        either client closes both."""
+        own = self._own
+        view = SyncClient.__new__(SyncClient)
+        borrowed = _BorrowedClient(lambda: (own.client.in_cell(name, nodes), own.thread))
+        _SyncView.__init__(view, borrowed)
+        return view
+
     def __enter__(self) -> Self:
         return self
 

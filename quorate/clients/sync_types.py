@@ -51,6 +51,7 @@ from quorate.wire.scaling import PoolView, ReleasedView
 from quorate.wire.schedules import Backfill, BackfillOrder, BackfillProgress, Forecast, RunDates, ScheduleChange, ScheduleDiff, ScheduleEvent, ScheduleResumed, ScheduleView, SkippedDates, StaleRerun
 from quorate.wire.scrubs import ScrubStatus
 from quorate.wire.secrets import SecretView
+from quorate.wire.shards import ShardChangeView, ShardMapView
 from quorate.wire.tasks import DeclareAnswer, TaskNameView
 from quorate.wire.templates import ActivatedTemplate, ComparedTemplates, FilledAnswer, TemplateContent, TemplateDiff, TemplateHistory, TemplateView
 from quorate.wire.tenants import Quotas, TenantView
@@ -382,6 +383,15 @@ class SyncCells:
         ...
     def placements(self) -> Sequence[TenantCellView]:
         """Returns all tenants with their cells."""
+        ...
+    def shard(self, key: str, cells: Sequence[str], *, accept: Sequence[str]=...) -> ShardChangeView:
+        """Divides the values of a limit key among cells. No job moves."""
+        ...
+    def shard_map(self) -> ShardMapView:
+        """Returns the shard map. Its `key` is None if there is none."""
+        ...
+    def remove_shard_map(self) -> None:
+        """Removes a shard map that lists only `home`."""
         ...
 
 class SyncCheckins:

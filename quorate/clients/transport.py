@@ -149,6 +149,7 @@ class Transport:
     _key_meanings = ""  # If set, it replaces the meanings of unique keys that the mode gives.
     _hedges = True  # The test kit, which has no network, turns this off.
     _detour: spreading.Detour | None = None
+    _cell_transports: tuple[Transport, ...] = ()  # They are closed together with this one.
     _omits_contracts_until = 0.0  # It is set after a cluster has refused the contract of a job.
 
     def __init__(
@@ -234,6 +235,8 @@ class Transport:
         self._sockets.close()
         if self._discovery_thread is not None:
             self._discovery_thread.end()
+        for other in self._cell_transports:
+            other.close_sockets()
 
     async def close(self) -> None:
         """Permanently closes the connections. This is idempotent."""
@@ -242,6 +245,8 @@ class Transport:
 
     async def close_loop_connections(self) -> None:
         """Closes the connections of all event loops. A later request opens new ones."""
+        for other in self._cell_transports:
+            await other.close_loop_connections()
         current_loop = asyncio.get_running_loop()
         for loop, connections in self._connections_by_loop.take_all():
             if loop is current_loop or loop.is_closed():

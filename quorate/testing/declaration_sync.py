@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from ..application import declaration_sync
-from ..application.task_defaults import declarable_options
-from ..errors import QuorateError
+from ..application.manifest import manifest_of
+from ..application.task_defaults import declarable_options, manifest_options
+from ..errors import QuorateError, TaskDefinitionError
 from ..wire.parsing.job_fields import TaskOptions
+from ..wire.shard_rules import SPANS_SHARDS, manifest_faults
 from ..worker.task_declarations import NO_OPTIONS, TASKS_AT_ONCE
 
 if TYPE_CHECKING:
@@ -24,6 +26,8 @@ async def sync_declarations(app: Scheduler, client: Client) -> None:
     """Stores the application's task options, event rules and templates in the cluster. A refused
     declaration is logged, as on a worker. Declared schedules are left out, so that they never add
     jobs to an unrelated test."""
+    if app._shard_by is not None:
+        _require_within_shards(app, app._shard_by)
     options: list[tuple[str, TaskOptions]] = []
     for name, task in app.tasks.items():
         try:
@@ -50,3 +54,10 @@ async def sync_declarations(app: Scheduler, client: Client) -> None:
                 error,
             )
     await declaration_sync._sync_templates(app, client)
+
+
+def _require_within_shards(app: Scheduler, key: str) -> None:
+    """Raises what a cluster with a shard map would tell the application's workers."""
+    tasks = {name: manifest_options(task) for name, task in app.tasks.items()}
+    for subject, fault in manifest_faults(manifest_of(app, None), tasks, key):
+        raise TaskDefinitionError(f"{subject}: {fault}", code=SPANS_SHARDS)

@@ -15,15 +15,19 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 import msgspec
+from msgspec import Raw
 
 from ..application.attempts.exception_reports import exception_message
 from ..application.context import current
 from ..application.durable.calls_from_sync_functions import finish_from_thread
+from ..application.durable.step_store_interface import DurableRequest
 from ..application.durable.task_scope import call_unowned
 from ..clients import payloads
 from ..errors import BeginAgain
 from ..executors import Tools, executor_in_process
+from ..wire.durable import MoveAnswer
 from ..wire.parsing.encoded_attributes import mark_explicit_null
+from ..wire.shard_rules import SPANS_SHARDS
 from ..worker.report_queue import ReportQueue
 from ..worker.runner import Runner
 from ..worker.running_attempt import SUSPENDED, RunningAttempt
@@ -34,10 +38,8 @@ from .stub_context import ContextStub
 
 if TYPE_CHECKING:
     from ..application.durable.child_calls import PreparedCall
-    from ..application.durable.step_store_interface import DurableRequest
     from ..application.tasks import Task
     from ..clients.job_request_builder import JobRequest
-    from ..wire.durable import MoveAnswer
     from ..wire.frames.from_node import Assignment
     from ..wire.questions import Asked
     from .eager_mailbox import NodeMailbox
@@ -136,6 +138,7 @@ class FailedAttempt(NamedTuple):
 
 
 EagerOutcome = CompletedAttempt | FailedAttempt | None  # None: the attempt was stopped
+ShardFault = Callable[[DurableRequest], str]
 
 
 class Run:
@@ -166,6 +169,7 @@ class Run:
         self._early_events = [*events]
         self._runner: EagerRunner | None = None
         self._is_dead_letter = False
+        self.shard_fault: ShardFault | None = None  # It is set if the application has shards.
         self.error: BaseException | None = None  # of the latest attempt
         self.is_away = False  # The function is suspended until an event or an answer arrives.
 
@@ -227,7 +231,11 @@ class Run:
         if not isinstance(error, BeginAgain):
             return None
         payload = self._task._checked_payload(error.payload)
-        self._payload = mark_explicit_null(payloads.encode_payload(payload))
+        text = mark_explicit_null(payloads.encode_payload(payload))
+        restart = DurableRequest("again", value=Raw(text))
+        if self.shard_fault and (fault := self.shard_fault(restart)):
+            return FailedAttempt(SPANS_SHARDS, fault, False, context.log_text())
+        self._payload = text
         self._store, self.undos = EagerStepStore.after(self._store), []
         self._mailbox.begin_again()
         message, log = exception_message(error), context.log_text()
@@ -254,6 +262,7 @@ class Run:
         context.recorder.running_task = self._task
         context.recorder.non_retryable = self._task.non_retryable
         self._store.mailbox = self._mailbox
+        self._store.shard_fault = self.shard_fault
         context.recorder.store, self._store.run_call = self._store, self._run_call
         while self._early_events:
             self._store.send(*self._early_events.pop(0))
@@ -301,6 +310,7 @@ class EagerStepStore(MemoryStepStore):
         super().__init__()
         self._loop: asyncio.AbstractEventLoop | None = None  # None while the function is suspended.
         self.away_seconds = 0.0  # The time from the last suspension until the first wait times out.
+        self.shard_fault: ShardFault | None = None
 
     def time(self) -> float:
         """Returns the store's monotonic time in seconds. Unlike the base method, this needs no
@@ -321,6 +331,8 @@ class EagerStepStore(MemoryStepStore):
         self._loop = asyncio.get_running_loop()
 
     async def send_move(self, move: DurableRequest) -> MoveAnswer:
+        if self.shard_fault and move.kind == "wait" and (fault := self.shard_fault(move)):
+            return MoveAnswer(SPANS_SHARDS, fault)
         if move.kind == "leave":
             first_timeout = min((self.due_of(wait) for wait in self.waiting), default=math.inf)
             is_for_event = first_timeout <= self.time() + move.seconds + CLOCK_SECONDS

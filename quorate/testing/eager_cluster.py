@@ -28,6 +28,9 @@ import msgspec
 
 from ..application.attempts.exception_reports import exception_message
 from ..application.durable.calls_from_sync_functions import current_thread_wait, in_thread
+from ..application.durable.child_calls import _encode_call
+from ..application.durable.step_result_encoding import StepRefused
+from ..application.durable.step_store_interface import DurableRequest
 from ..application.find_scheduler_in_app import FrameworkScheduler
 from ..application.lifecycle_hooks import HookFailed
 from ..clients import payloads, secret_reference
@@ -39,9 +42,10 @@ from ..clients.response_types import FINISHED, EndedJob
 from ..clients.submission_batching import submit_all
 from ..clients.texts.secret_masking import SecretMask
 from ..clients.transport import error_from_response
-from ..errors import BatchRefused, NonRetryable, QuorateError, ReplayDiverged
+from ..errors import BatchRefused, NonRetryable, QuorateError, ReplayDiverged, TaskDefinitionError
 from ..wire.bulk_operations import TAKES_HEADER
 from ..wire.contracts import FitCheck
+from ..wire.durable import Move
 from ..wire.locks import TTL_SECONDS_MAX
 from ..wire.parsing.encoded_attributes import split_traceparent
 from ..wire.parsing.stored_secret_references import EXPLICIT_SECRET, secret_names_in
@@ -68,9 +72,10 @@ RESOURCES = frozenset(
     (
         *("jobs", "dlq", "workflows", "events", "questions", "locks", "limits", "queues", "tasks"),
         *("rules", "hooks", "templates", "schedules", "calendars", "secrets", "store", "undo"),
-        "messages",
+        *("messages", "shards"),
     )
 )
+IN_MEMORY: dict[str, Any] = {"follow_members": False, "large_outputs": ""}
 USE_A_NODE = "use `local_node` or the fixture `quorate_worker`"
 RAN_EARLY = (
     "job %s has already run, because `eager` skips delays. To keep it pending, submit it inside "
@@ -214,7 +219,16 @@ class FakeCluster:
         self.client = self._connect()
 
     def _connect(self) -> Client:
-        client = Client("http://in.memory", follow_members=False, large_outputs="")
+        client = self._app._client_with(nodes="http://in.memory", **IN_MEMORY)
+        return self._in_memory(client)
+
+    def _client_in(self, cell: str, *_: object) -> Client:
+        """The only cell stands for every cell."""
+        client = Client("http://in.memory", **IN_MEMORY)
+        client.transport.credentials.replace_cell("home")
+        return self._in_memory(client)
+
+    def _in_memory(self, client: Client) -> Client:
         client.has_outbox = False
         client._mode = client.transport._mode = self._mode
         patches = (
@@ -226,6 +240,7 @@ class FakeCluster:
             (client, "submit_request", self._submit_request),
             (client, "submit_many", self._submit_many),
             (client, "_submitters", DirectSubmitter(client)),
+            (client, "_client_in", self._client_in),
         )
         for owner, name, value in patches:
             setattr(owner, name, value)
@@ -247,6 +262,9 @@ class FakeCluster:
                 if self._has_store:
                     limits |= {"payload_max_bytes": BYTES_MAX, "request_max_bytes": 2 * BYTES_MAX}
                 self._started_node = MemoryNode(encryption_key=os.urandom(32).hex(), **limits)
+                if self._app._shard_by is not None:
+                    node = self._started_node
+                    node.call(node.store_shard_map(self._app._shard_by))
             return self._started_node
 
     def close(self) -> None:
@@ -377,7 +395,11 @@ class FakeCluster:
             self._node.call(self._node.offer(self._offered_tasks))
         from .declaration_sync import sync_declarations
 
-        await _without_running_jobs(sync_declarations(app, self.client))
+        try:
+            await _without_running_jobs(sync_declarations(app, self.client))
+        except TaskDefinitionError:
+            self._declaration_counts = (0, 0, 0)  # Every later request reports it too.
+            raise
 
     # -- requests that need more than the node ---------------------------------------------------
 
@@ -744,6 +766,8 @@ class FakeCluster:
             )
             secret = self._node.state.public_id_secret
             run = Run(task, job, events, self._run_child_call, mailbox, secret)
+            if self._app._shard_by is not None:
+                run.shard_fault = partial(self._shard_fault, job.job_id)
             self._runs[job.job_id] = run
         with self._lock:
             if job.name in self._called_tasks or self._node.feeds_job(job.job_id):
@@ -776,8 +800,17 @@ class FakeCluster:
             logger.warning(TEXT_REFERENCE, job.job_id, job.name, error)
             return payload
 
+    def _shard_fault(self, job_id: int, move: DurableRequest) -> str:
+        asked = Move(str(job_id), 1, 1, move.kind, value=move.value, events=[*move.events])
+        with self._lock:
+            return self._node.call(self._node.shard_fault(job_id, asked))
+
     async def _run_child_call(self, caller: Run, call: PreparedCall) -> Any:
         """Runs the job of a `ctx.call` to its end, inside a step of the caller."""
+        if caller.shard_fault is not None:
+            move = DurableRequest("call", value=await _encode_call(call))
+            if fault := caller.shard_fault(move):
+                raise StepRefused(f"the cluster refused the call: {fault}")
         self._called_tasks.append(call.request.name)
         try:
             return await self._result_of_call(caller, call)

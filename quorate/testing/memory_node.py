@@ -31,10 +31,13 @@ from cluster.api.app import build_app
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.lookup_and_listing import find_job
 from cluster.api.jobs.output_limits import OutputChecker
+from cluster.api.jobs.shards_of_stored_jobs import check_move
 from cluster.machine.base.schedule_timing_types import KEY_BUCKET_MS
+from cluster.machine.cells import HOME
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
+from cluster.machine.shards import ShardMap, StoreShardMap
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.time.replicated_timers import DUE
@@ -49,7 +52,9 @@ from cluster.machine.workflows.table import RUNNING, WAIT_TIMER_PREFIX, wait_tim
 from cluster.settings import Settings
 
 from ..clients.connection.http1 import Response
+from ..wire.durable import Move
 from ..wire.frames.from_node import Assignment
+from ..wire.shards import BUCKETS
 from .hidden_mocks import mocks_hidden, wall_time
 from .node_without_raft import SingleNode
 from .simulation.node import MemoryHistory, RightClock
@@ -232,6 +237,19 @@ class MemoryNode(SingleNode):
         """Returns the name and status of a workflow."""
         view = workflow_views.workflow(self.state, workflow_id)
         return None if view is None else (view.name, view.status)
+
+    # -- shards ----------------------------------------------------------------------------------
+
+    async def store_shard_map(self, key: str) -> None:
+        """Makes the node refuse what would cross a shard, like a cluster with several cells."""
+        await self.proposer.propose(StoreShardMap(ShardMap(1, key, (HOME,), bytes(BUCKETS))))
+
+    async def shard_fault(self, job_id: int, move: Move) -> str:
+        """Returns why the node would refuse a function's call, wait or restart, or ""."""
+        try:
+            return check_move(self.services, job_id, move)
+        except ProblemError as problem:
+            return problem.detail
 
     # -- workers ---------------------------------------------------------------------------------
 

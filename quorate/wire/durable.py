@@ -224,6 +224,7 @@ class MoveAnswer(Answer, omit_defaults=True):
     number: int = 0
     room_pause_seconds: RoomPause = 0.0
     uses_no_retry: bool = False
+    warning: Annotated[str, Meta(description="Why a shard map would refuse the move.")] = ""
 
 
 class MovesAnswer(Answer):

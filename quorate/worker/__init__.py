@@ -125,7 +125,8 @@ def _credentials_of(
     if app is None:
         return Credentials(key, TlsFiles(ca, cert, tls_key))
     inherited = app.client.transport.credentials
-    if key is None and not (ca or cert or tls_key):
+    # The client of a sharded application ignores the worker's cell.
+    if key is None and not (ca or cert or tls_key) and app._shard_by is None:
         return inherited
     return Credentials(app.key if key is None else key, inherited.tls.replace(ca, cert, tls_key))
 

@@ -22,6 +22,7 @@ from ..application.attempts.exception_reports import exception_message
 from ..application.durable.step_store_interface import JOB_LOST_CODES, DurableRequest, Store
 from ..clients.connection.credentials import Credentials
 from ..clients.response_types import read
+from ..clients.strict_mode import warn_once
 from ..errors import (
     AccessDenied,
     ClientClosed,
@@ -381,7 +382,7 @@ class StepLink:
         while True:
             try:
                 answer = await self._transport.request("POST", "/v1/steps", body)
-                return read(answer.body, MovesAnswer).moves
+                return _with_warnings_logged(read(answer.body, MovesAnswer).moves)
             except QuorateError as error:
                 if not _is_transient(error):
                     if len(moves) == 1:
@@ -411,6 +412,13 @@ class StepLink:
         for task in self._requests:
             task.cancel()
         await self._transport.close()
+
+
+def _with_warnings_logged(answers: list[MoveAnswer]) -> list[MoveAnswer]:
+    for answer in answers:
+        if answer.warning:
+            warn_once(answer.warning, once_per=answer.warning)
+    return answers
 
 
 def _is_transient(error: QuorateError) -> bool:

@@ -1,4 +1,4 @@
-"""Follows the recipe in docs/run/shards.md that divides one application by customer."""
+"""Follows the recipe in docs/reference/tenant-shards.md that divides customers among tenants."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from quorate.cli.command_line import run
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
 pytestmark = pytest.mark.slow
 
-PAGE = (Path(__file__).parents[2] / "docs/run/shards.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/reference/tenant-shards.md").read_text(encoding="utf-8")
 COMMANDS, ROUTING = re.findall(r"(?ms)^```\w+\n(.*?)^```", PAGE)
 COMMAND = re.compile(r"(?:QUORATE_KEY=\$\(cat (\S+)\) )?quorate (.*?)(?: > (\S+))?")
 CELL_OF_SHARD = ("home", "c2", "home", "c2")

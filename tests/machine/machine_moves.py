@@ -79,6 +79,7 @@ from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.lowered_limits import LowerLimits
 from cluster.machine.limits.table import NO_RATE, rate_of
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
+from cluster.machine.shards import ShardMap, StoreShardMap
 from cluster.machine.state import State
 from cluster.machine.task_declarations import (
     Declaration,
@@ -94,6 +95,7 @@ from cluster.machine.upgrade_restore_clock_commands import (
 from cluster.machine.workers.job_requirements import Wants
 from cluster.machine.workers.table import ReclaimAttempts
 from quorate.wire.parsing.app_release_label import RELEASE_LABEL
+from quorate.wire.shards import BUCKETS
 
 BASE_MS = 1_000
 KEYS = ("", "a", "b", "c")
@@ -420,6 +422,10 @@ def _cells(state: State, m: Move) -> c.Command:
     name, urls = ("home", "c2", "c3")[m.a % 3], ("http://n",) * (m.c % 4 > 0)
     cell = cells.Cell(name, m.a % 3, urls, version=m.d)
     match m.b % 6:
+        case 1 if state.level >= 17 and m.c % 2:
+            names = ("home", "c2")[: m.a % 3]
+            buckets = bytes((0, 1)) * (BUCKETS // 2) if names else b""
+            return StoreShardMap(ShardMap(m.d, "customer", names, buckets), m.c % 4 == 1)
         case 0 | 1:
             return cells.PutCell(name, urls, m.d == 0)
         case 2:

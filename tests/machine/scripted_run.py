@@ -38,6 +38,7 @@ from cluster.machine.mailboxes.resource_type import SendMessage
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
 from cluster.machine.published_event_table import PublishEvent
 from cluster.machine.schedules.commands import PutPipelineSchedule, ScheduledWorkflow
+from cluster.machine.shards import ShardMap, StoreShardMap
 from cluster.machine.shared_value_types import JobChanges, JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.undo.commands import BeginUndo, Undo
@@ -46,6 +47,7 @@ from cluster.machine.workflows import commands as flows
 from cluster.machine.workflows.table import Workflow
 from quorate.wire.durable import REPLAY_DIVERGED
 from quorate.wire.frames import ONCE_LABEL
+from quorate.wire.shards import BUCKETS
 
 WORKER_ID = 1
 WORK = JobSpec("work", max_retries=0)
@@ -291,6 +293,10 @@ def use_and_revoke_key(run: Run) -> None:
     run.tell(RevokeKey("revoked"))
 
 
+def store_shard_map(run: Run) -> None:
+    run.tell(StoreShardMap(ShardMap(1, "customer", ("home",), bytes(BUCKETS), 7)))
+
+
 def scripted_run() -> tuple[State, list[bytes]]:
     run = Run()
     retry_from_first_step(run)
@@ -306,4 +312,5 @@ def scripted_run() -> tuple[State, list[bytes]]:
     evict_session(run)
     adapt_limit(run)
     use_and_revoke_key(run)
+    store_shard_map(run)
     return run.state, run.log

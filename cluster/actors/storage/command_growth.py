@@ -199,6 +199,7 @@ GROWTH: dict[str, Growth | str] = {
     "StartDatedBackfill": Growth("schedules"),
     "StopBackfill": NOTHING,
     "StoreKeyUses": UPKEEP,
+    "StoreShardMap": UPKEEP,
     "StoreTemplate": Growth("definitions"),
     "StoreVersion": Growth("definitions", is_essential=True),
     "SubmitDated": Growth("jobs", _jobs_of_groups),

@@ -14,6 +14,7 @@ from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.applications.manifest import outline_of, read_declared, version_without_outline
 from cluster.api.applications.other_pools import Pool, read_pools
+from cluster.api.applications.shard_declarations import require_shard_by
 from cluster.api.applications.stored_manifests import stored_manifest
 from cluster.api.applications.switch import Switch, runs_in_this_cell
 from cluster.api.applications.task_defaults import queues_to_record
@@ -41,6 +42,8 @@ async def announce(services: Services, name: str, request: wire.AnnounceRequest)
     version, deployments = version_without_outline(name, request), services.registry.deployments
     known = services.raft.state.tables.versions.find(version.name)
     warnings = await store(services, version, request.manifest)
+    if request.starts_worker:
+        require_shard_by(services, version, request.manifest)
     await _share_queues(services, version)
     state = services.raft.state
     if request.starts_worker or (known is None and not has_workers(state, version.application)):

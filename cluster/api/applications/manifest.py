@@ -19,6 +19,7 @@ from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL, prefix_for_tenant
 from cluster.api.access.queue_scope import served_queues
 from cluster.api.access.tenant_name_prefixes import with_tenant
+from cluster.api.applications.shard_declarations import shard_warnings
 from cluster.api.applications.stored_manifests import stored_manifest
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.http.request_body_decoding import BodyDecoder, escape_pointer_segment
@@ -149,7 +150,8 @@ async def outline_of(
         for name, task in manifest.tasks.items()
     }
     schedules = await _call_digests(services, version, manifest)
-    graphs, warnings = dict[str, dict[str, StepCode]](), list[str]()
+    graphs = dict[str, dict[str, StepCode]]()
+    warnings = shard_warnings(services, version, manifest)
     for name, workflow in manifest.workflows.items():
         try:
             plans = await plans_of(services, version, workflow)

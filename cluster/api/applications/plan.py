@@ -37,6 +37,7 @@ from cluster.api.applications.plan_warnings import (
     schedule_warnings,
     workflow_warnings,
 )
+from cluster.api.applications.shard_declarations import shard_findings
 from cluster.api.applications.stored_manifests import stored_manifest
 from cluster.api.applications.switch import Switch
 from cluster.api.applications.unstarted_runs import Graphs
@@ -114,7 +115,10 @@ async def plan_deploy(
     await slicer.run(survey.run())
     worker_ids = _worker_ids(state, row, current_versions(state, row.name))
     before = await read_declared(services, wire.ManifestRequest(rules=current_manifest.rules))
-    warnings = [*schedule_warnings(state, row, changes)]
+    warnings = [
+        *schedule_warnings(state, row, changes),
+        *shard_findings(services, row, request.manifest),
+    ]
     strict: list[wire.FindingView] = []
     if current is not None:
         # Reverting a release that has never had a worker leaves all results as they are.

@@ -32,6 +32,7 @@ from cluster.api.applications.manifest import (
     version_without_outline,
 )
 from cluster.api.applications.release_readiness import ReadyRelease, ready_release
+from cluster.api.applications.shard_declarations import require_accepted_shards
 from cluster.api.applications.stored_manifests import stored_manifest
 from cluster.api.applications.switch import Switch
 from cluster.api.errors import ProblemError
@@ -58,6 +59,7 @@ async def promote(
         version = version_without_outline(without_tenant(row.name), wire.VersionRequest(manifest))
         declared = await read_declared(services, manifest)
         outline, _ = await outline_of(services, version, manifest, declared)
+        require_accepted_shards(services, row, manifest, accepted)
         version = replace(version, served=reduce(widened, ready.pools).served)
         outlined = replace(version, outline=outline)
         trial = Switch(services, row, outlined)

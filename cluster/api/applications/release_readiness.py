@@ -22,6 +22,7 @@ from cluster.api.applications.definitions import (
     definitions_of,
     describe,
 )
+from cluster.api.applications.shard_declarations import shard_key_of, sharded_tasks
 from cluster.api.applications.stored_manifests import stored_manifest
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.declared_task_defaults import DEFAULT_QUEUE
@@ -63,14 +64,29 @@ def ready_release(
     definitions = yield from _united(services, release, pools)
     absent = {DefinitionKey("task", name) for each in versions for name in each.outline.tasks}
     absent |= yield from _of_absent_pools(services, row, definitions)
+    sharded = _only_tasks_of_cell(services, row, versions)
+    if sharded is not None:
+        absent = {key for key in absent if key.kind == "task" and key.name in sharded}
     gaps = [
         _Gap(f"absent:{key.name}", f"no worker declares {describe([key])}")
         for key in sorted(absent - definitions.keys())
     ]
-    gaps += _unserved_queues(state, row, pools)
+    gaps += _unserved_queues(state, row, pools, sharded)
     if gaps := [each for each in gaps if each.id not in accepted]:
         raise _with_gaps(release, gaps)
     return ReadyRelease(pools, definitions)
+
+
+def _only_tasks_of_cell(
+    services: Services, row: Application, versions: list[Version]
+) -> set[str] | None:
+    """Returns the sharded tasks if this cell runs no other work without a tenant, or else None."""
+    if cells.own_cell(services.raft.state) == cells.HOME or prefix_owner(row.name):
+        return None
+    manifests = [stored_manifest(services, each) for each in versions[:POOLS_MAX]]
+    if not (key := max(map(shard_key_of, manifests))):
+        return None
+    return {task for each in manifests for task in sharded_tasks(each, key)}
 
 
 def _united(services: Services, release: str, pools: list[Version]) -> Yielding[Definitions]:
@@ -121,7 +137,9 @@ def _of_absent_pools(
     return absent.intersection(DefinitionKey(each.kind, each.name) for each in running)
 
 
-def _unserved_queues(state: State, row: Application, pools: list[Version]) -> Iterator[_Gap]:
+def _unserved_queues(
+    state: State, row: Application, pools: list[Version], sharded: set[str] | None
+) -> Iterator[_Gap]:
     workers = state.tables.workers
     specs = [workers[each].spec for pool in pools for each in active_workers(state, pool)]
     offers = {(spec.queues, spec.tasks) for spec in specs}
@@ -133,6 +151,10 @@ def _unserved_queues(state: State, row: Application, pools: list[Version]) -> It
     for queue, tasks in sorted(needed.items()):
         if cells.owner_of(state, queue) not in (None, "", cells.own_cell(state)):
             continue
+        if sharded is not None and cells.owner_of(state, queue) is None:
+            tasks.intersection_update(sharded)
+            if not tasks:
+                continue
         name = without_tenant(queue)
         offered = (names for queues, names in offers if queue in queues or ANY in queues)
         if missing := tasks.difference(*offered):

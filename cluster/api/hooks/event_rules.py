@@ -44,10 +44,12 @@ from cluster.api.jobs.declared_task_defaults import (
 from cluster.api.jobs.description_and_metadata import keys_and_notes_of
 from cluster.api.jobs.name_validation import check_label
 from cluster.api.jobs.request_to_job_groups import single_job_group
+from cluster.api.jobs.shard_placement import Shards, home_task_in
 from cluster.api.jobs.write_route_helpers import IdempotencyKey, propose, submitted_ids
 from cluster.api.pagination import NamesQuery, page_of_rows, row_named_in_url
 from cluster.machine.access import views as access_views
 from cluster.machine.base.tenant_row_quotas import prefix_owner
+from cluster.machine.cells import HOME
 from cluster.machine.event_rules import DeleteRule, PutRule, Rule, event_rule_table
 from cluster.machine.published_event_table import Event
 from cluster.machine.workflows.output_conditions import Condition, unmet_conditions
@@ -56,6 +58,7 @@ from quorate.wire.event_rules import RuleRequest, RuleView
 from quorate.wire.parsing.encoded_attributes import RULE_TAG, queue_scoped_key
 from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX, Label, LogicalTimeRequest
 from quorate.wire.schedule_logical_time import quote_placeholders
+from quorate.wire.shard_rules import decoded_definition
 from quorate.wire.workflows import Condition as ConditionView
 
 # The prefix of idempotency keys for retained events. Users' keys are printable, so they cannot
@@ -235,6 +238,13 @@ async def start_jobs(
     matched_rules = [
         decrypted(services, row) for row in match_rules(services, matched_rules, payload)
     ]
+    if (shards := Shards.of(services)) is not None and shards.own_cell != HOME:
+        # Every cell stores the rules of a sharded application, and only `home` applies them.
+        matched_rules = [
+            row
+            for row in matched_rules
+            if row.tenant or not home_task_in(shards, decoded_definition(row.job))
+        ]
     if not matched_rules:
         return []
     principal, body, groups, keys = PRINCIPAL.get(), msgspec.Raw(payload), [], []

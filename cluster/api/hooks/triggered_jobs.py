@@ -22,6 +22,7 @@ from cluster.api.jobs.attach_keys_and_metadata import KeysOrNotes
 from cluster.api.jobs.description_and_metadata import keys_and_notes_of
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import single_job_group
+from cluster.api.jobs.shard_placement import require_unsharded
 from cluster.api.jobs.write_route_helpers import IdempotencyKey, earlier_result_if_full, submit
 from cluster.machine.command_results import Submitted
 from cluster.machine.commands import JobGroup
@@ -57,6 +58,7 @@ def validated_definition(services: Services, job: StartedRequest, tag: str) -> b
     enforce_rules(request, "/job")
     single_job_group(request, services.clock.now_ms(), services.settings)
     keys_and_notes_of(request)
+    require_unsharded(services, request)
     default = StartedRequest(name="")
     set_fields = {
         name: value

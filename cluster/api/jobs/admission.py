@@ -51,6 +51,8 @@ def admission_errors(
     problems: dict[str, ProblemError] = {}
     for number, (queue, count) in enumerate(jobs_by_queue.items(), 1):
         if (problem := admission_error(services, queue, count)) is not None:
+            if problem.code == "not_ready":
+                raise problem  # Clients repeat a request, but not one job of a batch.
             problems[queue] = problem
         if not number % QUEUES_AT_ONCE:
             yield

@@ -56,7 +56,8 @@ from quorate.wire.parsing.job_fields import (
 R = TypeVar("R", bound=LaterRequest)
 
 DEFAULT_QUEUE = "default"
-OPTIONS = tuple(name for name in TaskOptions.__struct_fields__ if name != "key_paths")
+NO_JOB_OPTIONS = ("key_paths", "shard_by")
+OPTIONS = tuple(name for name in TaskOptions.__struct_fields__ if name not in NO_JOB_OPTIONS)
 FOLLOW_UPS = ("on_success", "on_failure")
 CHAIN_MAX = 3  # a follow-up job this many links from the first job gets no declared follow-ups
 JOBS_AT_ONCE = 100
@@ -108,6 +109,10 @@ def without_defaults() -> Iterator[None]:
         yield
     finally:
         _IS_OFF.reset(token)
+
+
+def are_defaults_off() -> bool:
+    return _IS_OFF.get()
 
 
 def find_declaration(services: Services, tenant: str, task: str) -> Declaration | None:
@@ -218,6 +223,14 @@ def _resolve_declaration(
     if variant is None and tenant:  # a worker of the whole cluster may serve all queues
         variant = variant_for_queue(declared_variants(services, "", task), ANY)
     return tenant, name, variant
+
+
+def declared_options_of(
+    services: Services, task: str, queue: str | None
+) -> tuple[str, TaskOptions | None]:
+    """Returns the tenant of a job in this queue, and the options that its task declares there."""
+    tenant, _, variant = _resolve_declaration(services, task, queue)
+    return tenant, None if variant is None else variant.options
 
 
 def queue_with_key(
@@ -388,8 +401,8 @@ def _declared_options(variant: DeclaredVariant, prefix: str = "") -> dict[str, A
     """Returns the declared options of a variant by name, except its queue. Do not change the
     result."""
     options = {name: value for name, value in asdict(variant.options).items() if value is not None}
-    options.pop("queue", None)
-    options.pop("key_paths", None)
+    for name in ("queue", *NO_JOB_OPTIONS):
+        options.pop(name, None)
     return options | _prefixed(variant.options, prefix) if prefix else options
 
 

@@ -35,6 +35,7 @@ from cluster.api.jobs.job_options import to_ms
 from cluster.api.jobs.lookup_and_listing import find_job, parse_job_id, parse_worker_id
 from cluster.api.jobs.request_to_job_groups import payload_of
 from cluster.api.jobs.secret_reference_escaping import with_data_quoted
+from cluster.api.jobs.shards_of_stored_jobs import LINKING_MOVES, check_move
 from cluster.api.jobs.step_journal_queries import (
     decode_step_name,
     find_step_journal,
@@ -95,6 +96,8 @@ routes = Routes("jobs")
 
 PAGE_BYTES_MAX = 4 << 20
 TRIES_MAX = 1_000_000
+# The workers' protocol lacks these codes, and a worker would take them for permanent.
+PASSING_ERRORS = ("disk_full", "not_ready")
 FAR_DEADLINE_ROUNDING_MS = 30 * 86_400_000
 KINDS = {
     "completed": records.COMPLETED,
@@ -172,6 +175,7 @@ async def save_steps(call: ApiRequest[wire.MovesRequest, Query]) -> wire.MovesAn
                 command, pause_ms, quotas = await _prepare_move(services, job_id, move, now_ms)
                 if outages is not None and isinstance(command, Save):
                     command, pause_ms = await outages.count(move, command, pause_ms)
+                warning = check_move(services, job_id, move) if move.kind in LINKING_MOVES else ""
                 if quotas:
                     if not services.quota_reservations.has_room(quotas):
                         await propose_so_far()  # Otherwise it may wait for quota that it holds.
@@ -182,15 +186,14 @@ async def save_steps(call: ApiRequest[wire.MovesRequest, Query]) -> wire.MovesAn
                 if problem.code not in CAPACITY_ERRORS or not _is_already_saved(
                     services, job_id, move
                 ):
-                    # The workers' protocol lacks `disk_full`, and would take it for permanent.
-                    refusal = "overloaded" if problem.code == "disk_full" else problem.code
+                    refusal = "overloaded" if problem.code in PASSING_ERRORS else problem.code
                     answers[position] = wire.MoveAnswer(refusal, problem.detail)
                     rejected_jobs.add(job_id)
                 continue
             if job_id in rejected_jobs:
                 answers[position] = rejected_move_answer(Rejected.AFTER_REFUSED)
                 continue
-            answers[position] = wire.MoveAnswer(seconds=pause_ms / 1000)
+            answers[position] = wire.MoveAnswer(seconds=pause_ms / 1000, warning=warning)
             proposed.append((position, command))
         await propose_so_far()
     saved = dict[int, list[int]]()  # the positions of the saved records, by job

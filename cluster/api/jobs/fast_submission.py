@@ -32,15 +32,18 @@ from cluster.api.jobs.description_and_metadata import KeysAndNotes
 from cluster.api.jobs.dropped_fields import dropped_fields
 from cluster.api.jobs.many.batch_body import GroupedBatch, decode_batch
 from cluster.api.jobs.request_to_job_groups import group_jobs
+from cluster.api.jobs.shard_placement import Shards
 from cluster.api.jobs.submission_warnings import warnings_of
 from cluster.api.jobs.uncontested_keys import uncontested_keys
 from cluster.api.jobs.write_route_helpers import fingerprint_of
 from cluster.machine.base.yielding_generators import run_if_no_yield, run_to_end
+from cluster.machine.cells import HOME
 from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.jobs.single_submissions import SingleJob
 from quorate.wire.parsing.stored_secret_references import EXPLICIT_SECRET
+from quorate.wire.shard_rules import IN_HOME
 
 if TYPE_CHECKING:
     Submitting = asyncio.Future[Submitted | Rejected]
@@ -132,7 +135,11 @@ def _has_dropped_field(services: Services, group: JobGroup) -> bool:
 def _fill_defaults(services: Services, batch: GroupedBatch) -> bool:
     """Fills in the options that the jobs' tasks declare. Returns False if only the ordinary route
     can do so. Raises KeyMissing."""
+    shards = Shards.of(services)
+    checks_home_tasks = shards is not None and (shards.own_cell != HOME or bool(batch.keys))
     for position, (group, head) in enumerate(zip(batch.groups, batch.heads, strict=True)):
+        if checks_home_tasks and shards and shards.of_request(head).placement == IN_HOME:
+            return False
         spec = spec_with_defaults(services, group.spec, given_options(head))
         if spec is None or (group.unique_keys and variants_for_unique_key(services, head)):
             return False

@@ -67,6 +67,7 @@ from cluster.api.jobs.lookup_and_listing import (
     require_visible,
 )
 from cluster.api.jobs.request_to_job_groups import check_payload, payload_of, single_job_group
+from cluster.api.jobs.shard_placement import Shards
 from cluster.api.jobs.step_journal_queries import (
     add_waited_event,
     find_step_journal,
@@ -140,7 +141,7 @@ TIME_DEPENDENT_ERRORS = CAPACITY_ERRORS | {"validation"}
         ExtraResponse(200, ForgottenJob, "The job that took `unique_key` is no longer kept"),
     ),
     headers=(IDEMPOTENCY_KEY, KEY_TTL, FROM_JOB),
-    problems=("queue_full", "conflict", "idempotency_mismatch"),
+    problems=("queue_full", "conflict", "idempotency_mismatch", "spans_shards"),
 )
 async def submit_job(call: ApiRequest[JobRequest, Query]) -> web.StreamResponse:
     request, services = call.body, call.services
@@ -148,6 +149,8 @@ async def submit_job(call: ApiRequest[JobRequest, Query]) -> web.StreamResponse:
         key = request_key(call.request, call.raw, services)
         return await schedule_routes.create_from_job(call, request, key)
     request = placed(services, request)
+    if (shards := Shards.of(services)) is not None:
+        await shards.require_job_here(request)
     warnings = warnings_of(services, request)
     warnings += run_to_end(payload_warnings(services, [request]))
     result = await _submit_placed(call, request, services.settings)
@@ -211,6 +214,8 @@ async def list_jobs(call: ApiRequest[None, JobsQuery]) -> Page[wire.JobView]:
     notes_search = build_notes_search(query.metadata, query.description)
     queue = query.queue
     if query.unique_key and query.name:
+        if (shards := Shards.of(services)) is not None and not PRINCIPAL.get().is_pinned:
+            shards.require_here(shards.cell_of_unique_key(query.name, queue, query.unique_key))
         queue = await resolve_address(services, query.name, query.unique_key, queue)
     job_filter = JobFilter(
         query.status,

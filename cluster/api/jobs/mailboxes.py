@@ -40,6 +40,7 @@ from cluster.api.jobs.lookup_and_listing import (
 )
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import payload_of, single_job_group
+from cluster.api.jobs.shard_placement import Shards
 from cluster.api.jobs.tenant_placement import placed, resolve_address
 from cluster.api.jobs.unique_key_scoping import queue_of_finished, unique_key_holders
 from cluster.api.jobs.write_route_helpers import (
@@ -81,7 +82,7 @@ SEND_ROUTE_OPTIONS: dict[str, Any] = {
     "forward_timeout_s": 330.0,
     "problems": (
         "unknown_job", "job_ended", "mailbox_closed", "mailbox_full", "feature_level",
-        "idempotency_mismatch",
+        "idempotency_mismatch", "spans_shards",
     ),
 }  # fmt: skip
 
@@ -121,6 +122,13 @@ async def send_by_key(call: ApiRequest[wire.AddressedMessageRequest, SendQuery])
     """Give either `task` and `unique_key`, or `job`."""
     services, body = call.services, call.body
     job = body.job and placed(services, body.job, is_mailbox=True)
+    if (shards := Shards.of(services)) is not None:
+        if job is not None:
+            await shards.require_job_here(job)
+        elif body.task and body.unique_key:
+            shards.require_here(
+                shards.cell_of_unique_key(body.task, body.queue or "", body.unique_key)
+            )
     if body.task and body.unique_key:
         queue = await resolve_address(services, body.task, body.unique_key, body.queue or "")
         body = replace(body, queue=queue or None)

@@ -23,6 +23,7 @@ from cluster.api.jobs.keys_of_changed_payloads import with_key_changes
 from cluster.api.jobs.lookup_and_listing import find_job, job_response, parse_job_id
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import due_ms
+from cluster.api.jobs.shards_of_stored_jobs import require_same_shard
 from cluster.api.jobs.submission_warnings import change_warnings
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.command_results import Rejected
@@ -31,6 +32,7 @@ from cluster.machine.feature_level_support import LEVEL_6, LEVEL_10
 from cluster.machine.jobs import wait_reasons
 from cluster.machine.jobs.commands import ChangeJob
 from cluster.machine.jobs.description_and_metadata import decode_notes
+from cluster.machine.jobs.keys.argument_keys import changed_keys
 from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.shared_value_types import JobChanges
 from cluster.machine.views import JobView
@@ -142,7 +144,7 @@ def _patched_notes(patch: JobPatchRequest, old: JobView) -> bytes | None:
     answer=wire.JobView,
     is_partial_update=True,
     headers=(IF_MATCH,),
-    problems=("conflict", "version_mismatch", "feature_level"),
+    problems=("conflict", "version_mismatch", "feature_level", "spans_shards"),
 )
 async def change_job(call: ApiRequest[JobPatchRequest, Query]) -> web.Response:
     services, patch, job_id = call.services, call.body, parse_job_id(call.path("job_id"))
@@ -155,6 +157,8 @@ async def change_job(call: ApiRequest[JobPatchRequest, Query]) -> web.Response:
     changes_needs = _changes_needs(patch) or (patch.payload is not UNSET and _avoids_versions(old))
     keys = _patched_key_set(patch, old) if changes_needs else None
     changes = _with_argument_keys(services, changes, patch, old)
+    patched_keys = (keys.keys if keys else ()) if changes_needs else old.keys
+    require_same_shard(services, old, changes.queue, changed_keys(patched_keys, changes.keys))
     warnings = [] if patch.keys else change_warnings(services, old, changes)
     notes = _patched_notes(patch, old)
     if notes is not None:

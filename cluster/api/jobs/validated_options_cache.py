@@ -43,11 +43,13 @@ from cluster.api.jobs.request_to_job_groups import (
     definition_payload,
     empty_group_for,
 )
+from cluster.api.jobs.shard_placement import Shards
 from cluster.api.jobs.submission_warnings import warnings_of
 from cluster.api.jobs.write_route_helpers import fingerprint_of
 from cluster.machine.commands import JobGroup
 from cluster.machine.jobs.keys.limit_key_table import JobKey
 from cluster.machine.jobs.single_submissions import SingleJob
+from cluster.machine.shards import ShardMap
 from cluster.machine.task_declarations import Declarations
 from quorate.wire import decoders
 from quorate.wire.jobs import JobRequest
@@ -57,6 +59,8 @@ from quorate.wire.parsing.job_fields import KeyPaths
 from quorate.wire.parsing.name_validation import is_label
 from quorate.wire.parsing.nesting_depth import SHALLOW_BYTES
 from quorate.wire.parsing.stored_secret_references import EXPLICIT_SECRET
+from quorate.wire.shard_rules import SHARDED
+from quorate.wire.shards import value_in_unique_key
 
 PLANS_MAX = 1_024
 OPTIONS_BYTES_MAX = 2_048  # With PLANS_MAX, it bounds the memory.
@@ -65,6 +69,21 @@ _FINGERPRINTS = {path: fingerprint_of(f"POST {path}", b"") for path in SUBMISSIO
 _decode_batch = decoders.decoder(tuple[JobRequest]).decode
 _decode_job = decoders.decoder(JobRequest).decode
 _encode = msgspec.msgpack.Encoder().encode
+
+
+class OwnShards(Struct, frozen=True, eq=False):
+    """Decides whether this cell may store a job of a sharded task. The plan has no other key."""
+
+    map: ShardMap
+    cell: str
+    checks_unique_keys: bool
+
+    def has(self, job: SingleJob) -> bool:
+        value = job.keys[0].value
+        unique_key = job.unique_key if self.checks_unique_keys else ""
+        if "/" in value or (unique_key and value_in_unique_key(unique_key) != value):
+            return False
+        return self.map.cell_of(value) == self.cell
 
 
 class ValidatedOptions(Struct, frozen=True, eq=False):
@@ -80,6 +99,7 @@ class ValidatedOptions(Struct, frozen=True, eq=False):
     variants: DeclaredVariants  # If there are any, the job's queue depends on its unique key.
     key_paths: KeyPaths  # the limit keys that come from each job's payload
     dropped_fields: re.Pattern[bytes] | None
+    shards: OwnShards | None  # if the task is sharded
 
 
 class ValidatedOptionsCache:
@@ -154,6 +174,8 @@ class ValidatedOptionsCache:
                 if not is_label(value := keys[plan.key_names[at]]):
                     return None
                 job.keys += (JobKey(key.name, value, key.cost),)
+        if plan.shards is not None and not plan.shards.has(job):
+            return None  # The ordinary route refuses or forwards the job.
         if metadata is not None or description is not None:
             job.notes = encode_notes(
                 plan.request.description if description is None else description,
@@ -179,6 +201,14 @@ class ValidatedOptionsCache:
             or warnings_of(services, request)
         ):
             return None
+        own_shards = None
+        if (shards := Shards.of(services)) is not None:
+            shard = shards.of_request(request)
+            is_here = shards.cell_of(shard) in ("", shards.own_cell)
+            if not is_here or shards.fault_of(request, shard):
+                return None
+            if shard.placement == SHARDED:
+                own_shards = OwnShards(shards.map, shards.own_cell, request.on_conflict != "cache")
         plan = ValidatedOptions(
             options,
             quotas_of(services, 1, {queue: 1}),
@@ -190,6 +220,7 @@ class ValidatedOptionsCache:
             variants_for_unique_key(services, given),
             {name: paths for name, paths in absent_keys(services, given).items() if paths},
             None if request.contract else dropped_fields(services, options.spec.name, queue),
+            own_shards,
         )
         if (
             not (given.run_at or options.run_at_ms or options.expires_at_ms or options.deadline_ms)

@@ -207,6 +207,8 @@ class _Stream:
             part.notes,
             part.jobs[part.sample],
         )
+        if plan.shards is not None and not all(map(plan.shards.has, part.jobs)):
+            return None
         return plan if is_same else None
 
     def _store_keys(

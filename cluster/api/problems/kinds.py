@@ -191,6 +191,13 @@ KINDS = {
         "the circuit breaker of {subject}{value} is open: probing with one job at a time",
         "Repair the service that the jobs call. The breaker closes when a probe succeeds.",
     ),
+    "misplaced_jobs": Kind(
+        "warning", READ_QUEUE, "jobs", "misplaced-jobs",
+        "task {subject} has {jobs} here whose {key} belongs to another cell, so unique keys, "
+        "order and limits do not hold between them and new jobs",
+        "After `quorate cells shard`, let these jobs finish. If new ones appear, find their source "
+        "with `quorate jobs show {job}`.",
+    ),
     "queue_paused": Kind(
         "warning", READ_QUEUE, "jobs", "stuck-queue",
         "{jobs} of {subject} in {queue}: the queue is paused",

@@ -20,6 +20,7 @@ from cluster.api.problems.kinds import KINDS
 from cluster.api.problems.limits import open_breakers, refusing_limits
 from cluster.api.problems.nodes import all_warnings, node_problems
 from cluster.api.problems.overdue_jobs import overdue_jobs
+from cluster.api.problems.shards import misplaced_jobs
 from cluster.api.problems.waiting_jobs import WaitingJobs
 from cluster.api.problems.workers import resting_workers, worker_problems
 
@@ -102,6 +103,7 @@ async def _find_all(services: Services, *further: Findings) -> list[Finding]:
         application_problems(services),
         WaitingJobs(services, due_ms).problems(held),
         refusing_limits(services),
+        misplaced_jobs(services),
         *further,
     )
     slicer = TimeSlicer(services.clock)

@@ -21,6 +21,8 @@ from cluster.api.jobs.many.replay_payload_patch import (
     check_and_group,
     replay_merged,
 )
+from cluster.api.jobs.shard_placement import Shards
+from cluster.api.jobs.shards_of_stored_jobs import require_same_shard
 from cluster.api.jobs.write_route_helpers import for_jobs, partly_refused, propose_in_parts
 from cluster.api.repairs.alternatives import alternatives_of
 from cluster.api.repairs.job_plans import JobPlan, Options, command_of, plan_job
@@ -38,11 +40,13 @@ from cluster.api.repairs.workflow_plans import (
     keeps_changing,
     kept_rows,
 )
+from cluster.machine import views
 from cluster.machine.base.cold_values import encode_with_values
 from cluster.machine.base.feature_levels import LEVEL_16
 from cluster.machine.command_results import Rejected
 from cluster.machine.durable.repair_decisions import related_jobs
 from cluster.machine.jobs.dead_letters import RetryFunctions
+from cluster.machine.jobs.keys.argument_keys import changed_keys
 from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.workers.job_requirements import with_release
 from quorate.wire.repairs import IF_UNMARKED, UNCONFIRMED, RepairAlternative, RepairedWork
@@ -73,6 +77,7 @@ class JobRepairs:
         if options.merge:
             changes = options.command.changes
             await check_and_group(self._services, job_ids, changes, options.merge, self._slicer)
+        await self._require_same_shards()
         for job_id in dict.fromkeys(job_ids):
             plan = await self._plan(job_id)
             if plan.decision is not None:
@@ -81,6 +86,18 @@ class JobRepairs:
         await self._describe_workflow_steps()
         if self._confirm is not None and self.accepted():
             (await self.preview()).confirmed(self._confirm)
+
+    async def _require_same_shards(self) -> None:
+        services, options = self._services, self._options
+        asked = options.command.changes
+        if not (options.has_new_payload or asked.queue) or Shards.of(services) is None:
+            return
+        for job_id in options.command.job_ids:
+            await self._slicer.step()
+            if (view := views.job(services.raft.state, job_id)) is not None:
+                changes, _ = changes_of(services, job_id, asked, options.merge or {})
+                keys = changed_keys(view.keys, changes.keys)
+                require_same_shard(services, view, asked.queue, keys)
 
     def accepted(self) -> list[JobPlan]:
         return [each for each in self.plans.values() if each.problem is None]

@@ -27,6 +27,7 @@ from cluster.api.jobs.lookup_and_listing import (
     parse_job_id,
     require_visible,
 )
+from cluster.api.jobs.shards_of_stored_jobs import require_same_shard
 from cluster.api.jobs.step_journal_queries import (
     copy_steps_command,
     find_step_journal,
@@ -73,7 +74,7 @@ routes = Routes("jobs")
     answer=wire.JobView,
     headers=(UNDO_REQUEST_HEADER,),
     response_headers=(UNDO,),
-    problems=("not_retryable", "unconfirmed"),
+    problems=("not_retryable", "unconfirmed", "spans_shards"),
 )
 async def retry_job(call: ApiRequest[JobRetryRequest, Query]) -> web.Response:
     services = call.services
@@ -148,7 +149,7 @@ async def _resume_diverged(services: Services, job_id: int, body: JobRetryReques
     status=201,
     other_responses=(ExtraResponse(200, wire.JobView, "A dry run: the original job"),),
     headers=(IDEMPOTENCY_KEY, KEY_TTL),
-    problems=("queue_full", "idempotency_mismatch", "not_retryable", "unconfirmed"),
+    problems=("queue_full", "idempotency_mismatch", "not_retryable", "unconfirmed", "spans_shards"),
 )
 async def clone_job(call: ApiRequest[wire.RepeatRequest, Query]) -> web.Response:
     services = call.services
@@ -165,6 +166,8 @@ async def clone_job(call: ApiRequest[wire.RepeatRequest, Query]) -> web.Response
         copied = (move.trim or Trim()).remaining(move.records)
     changes = retry_command(services, [], body, view).changes
     changes = with_key_changes(services, changes, view, view.keys)
+    keys = changed_keys(view.keys, changes.keys)
+    require_same_shard(services, view, changes.queue, keys, is_copy=True)
     warnings = change_warnings(services, view, changes)
     described = Preview()
     await NewJobs(services, described.add).add_clone(view, copied)
@@ -173,7 +176,7 @@ async def clone_job(call: ApiRequest[wire.RepeatRequest, Query]) -> web.Response
         return respond(_with_preview(job_response(services, view), preview, warnings))
     is_repeated = body.confirm is not None and await earlier_result(services, key) is not None
     preview = described.confirmed(None if is_repeated else body.confirm)
-    extras = extras_of_clone(replace(view, keys=changed_keys(view.keys, changes.keys)), body)
+    extras = extras_of_clone(replace(view, keys=keys), body)
     result = await submit(services, [group], key, [extras], steps)
     warnings += preview.warnings
     return await submission_response(services, result, warnings=warnings, preview=preview)

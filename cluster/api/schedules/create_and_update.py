@@ -45,6 +45,7 @@ from cluster.api.jobs.request_to_job_groups import (
     definition_payload,
     to_epoch_ms,
 )
+from cluster.api.jobs.shard_placement import require_unsharded
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.schedules.callback_and_lock_conversion import (
     decrypt_schedule,
@@ -330,6 +331,7 @@ async def work_of(
             raise validation_error(
                 f"/{name}", f"`{name}` belongs to a template: give `template` too"
             )
+    require_unsharded(services, request)
     if starts_workflow(request):
         from cluster.api.schedules.scheduled_workflows import build
 

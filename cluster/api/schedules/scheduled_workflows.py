@@ -31,6 +31,7 @@ from cluster.api.jobs.declared_task_defaults import (
 from cluster.api.jobs.job_options import request_fields, spec_of, to_ms
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import check_payload
+from cluster.api.jobs.shard_placement import require_unsharded
 from cluster.api.templates import validation_and_filling as template_content
 from cluster.api.templates.lookup import find, version_of
 from cluster.api.workflows.failure_rule_below_level_14 import (
@@ -167,6 +168,7 @@ async def _steps_of(services: Services, workflow: WorkflowRequest) -> tuple[Step
                 f"the workflow is started by a schedule, so all runs would share this `{name}`: "
                 "leave it out",
             )
+    require_unsharded(services, workflow)
     slicer = TimeSlicer(services.clock)
     steps = await slicer.run(
         build_step_plans(workflow, services.settings, partial(with_defaults, services))

@@ -28,6 +28,7 @@ from cluster.api.jobs.job_options import PRIORITIES, request_fields
 from cluster.api.jobs.keys_and_worker_requirements import keys_of
 from cluster.api.jobs.lookup_and_listing import live_ids, matching_specs
 from cluster.api.jobs.request_to_job_groups import check_payload, single_job_group
+from cluster.api.jobs.shard_placement import require_unsharded
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.schedules.callback_and_lock_conversion import decrypt_schedule
 from cluster.api.schedules.create_and_update import VersionPrecondition, partial_update, update
@@ -462,6 +463,7 @@ class RequestConverter:
                 if TEXT not in payload:
                     return cached._replace(payload=payload)
         given: JobRequest = decode_request("job", self.convert_request(fields, settings))
+        require_unsharded(services, given, is_template=True)
         request = with_defaults(services, given)
         group = single_job_group(request, now_ms, settings)
         notes = notes_of(request) if self._has_notes else None

@@ -20,6 +20,7 @@ from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import BodyDecoder, encode_json, escape_pointer_segment
 from cluster.api.jobs.description_and_metadata import keys_and_notes_of
 from cluster.api.jobs.request_to_job_groups import single_job_group
+from cluster.api.jobs.shard_placement import require_unsharded
 from cluster.api.schedules.create_and_update import draft_command
 from cluster.api.schedules.request_to_plan import schedule_request
 from cluster.api.workflows.failure_rule_below_level_14 import (
@@ -262,6 +263,7 @@ def _require_short_samples(content: TemplateContent, settings: Settings) -> None
 async def validate_request(services: Services, kind: str, request: Any) -> tuple[StepPlan, ...]:
     """Runs all checks of a submission on the request, without submitting it. Returns the steps of
     a workflow."""
+    require_unsharded(services, request, is_template=True)
     if kind == "workflow":
         plans = await TimeSlicer(services.clock).run(build_step_plans(request, services.settings))
         require_supported_features(

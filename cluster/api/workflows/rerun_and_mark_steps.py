@@ -24,6 +24,7 @@ from cluster.api.job_rendering import time_field
 from cluster.api.jobs.admission import reserve_job_quota
 from cluster.api.jobs.declared_task_defaults import with_defaults
 from cluster.api.jobs.name_validation import validation_error
+from cluster.api.jobs.shard_placement import require_unsharded
 from cluster.api.repairs.step_selection import steps_of_rerun
 from cluster.api.repairs.workflow_plans import TRIES_MAX, WorkflowPlan, keeps_changing
 from cluster.api.schedules.create_and_update import find as find_schedule
@@ -395,6 +396,7 @@ async def _rerun_command(
         wire.WorkflowRequest("rerun", request.graph),
         partial(with_defaults, services),
     )
+    require_unsharded(services, definition)
     try:
         building = build_step_plans(definition, services.settings, fill)
         plans = with_requested_waits(services, await TimeSlicer(services.clock).run(building))

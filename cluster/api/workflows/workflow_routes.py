@@ -41,6 +41,7 @@ from cluster.api.jobs.lookup_and_listing import (
     truncated_text,
 )
 from cluster.api.jobs.request_to_job_groups import logical_time_of
+from cluster.api.jobs.shard_placement import require_unsharded
 from cluster.api.jobs.submission_warnings import definition_warnings
 from cluster.api.jobs.tenant_placement import placed
 from cluster.api.jobs.write_route_helpers import (
@@ -115,12 +116,13 @@ class WorkflowsQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
         ExtraResponse(200, wire.WorkflowView, "The existing workflow that already has this `key`"),
     ),
     headers=(IDEMPOTENCY_KEY, KEY_TTL, FROM_JOB),
-    problems=("queue_full", "idempotency_mismatch", "feature_level"),
+    problems=("queue_full", "idempotency_mismatch", "feature_level", "spans_shards"),
 )
 async def submit_workflow(call: ApiRequest[wire.WorkflowRequest, Query]) -> web.Response:
     request, services = call.body, call.services
     require_links_level(services)
     quote_event_data(services, request)
+    require_unsharded(services, request)
     fill = partial(placed, services)
     plans = await TimeSlicer(services.clock).run(build_step_plans(request, services.settings, fill))
     plans = storable_plans(services.raft.feature_level, with_requested_waits(services, plans))

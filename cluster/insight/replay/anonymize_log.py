@@ -53,12 +53,18 @@ UNMASKED_TYPE_FIELDS = {("CorrectCost", "key"), ("MoveIncident", "to"), ("Schedu
     *((kind, "parent") for kind in ("Cell", "PutCell")),
     *((kind, "cell") for kind in ("Placement", "PlaceTenant")),
     *((kind, "cell") for kind in ("Split", "BeginSplit", "CancelSplit")),
+    *(("ShardMap", field) for field in ("key", "cells")),
     ("Split", "stage"),
     ("ReplanSchedule", "reason"),
     ("PutOpenSchedule", "reason"),
     ("PutPipelineSchedule", "reason"),
 }
-NUMERIC_FIELDS = {*NUMBER_FIELDS, ("MixedGroup", "priorities"), ("ResultPage", "offsets")}
+NUMERIC_FIELDS = {
+    *NUMBER_FIELDS,
+    ("MixedGroup", "priorities"),
+    ("ResultPage", "offsets"),
+    ("ShardMap", "buckets"),
+}
 # Prefixes of audit targets whose names stay unmasked.
 UNMASKED_TARGET_PREFIXES = (
     "limit of queue ",

@@ -333,6 +333,7 @@ KEPT_SECTIONS = {
             "sign_ons",
             "cell_identity",
             "cells",
+            "shard_map",
             "cell_clusters",
             "placements",
             "tenant_records",

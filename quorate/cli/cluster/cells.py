@@ -1,4 +1,4 @@
-"""`quorate cells`: add cells and place tenants in them."""
+"""`quorate cells`: add cells, place tenants in them, and divide a shard key among them."""
 
 from __future__ import annotations
 
@@ -27,6 +27,7 @@ from ..output import complain, print_rows, wants_json
 if TYPE_CHECKING:
     from ...clients.client import Client
     from ...wire.cells import CellView, SplitView
+    from ...wire.shards import ShardMapView
 
 POLL_SECONDS = 0.25
 COLUMNS = ("name", "status", "tenants", "pending", "running", "dead", "workers", "leader")
@@ -74,6 +75,23 @@ def add(verbs: Subparsers) -> None:
     )
     text = "how long to wait; the cluster continues the split afterwards (default: 3600)"
     option(split, "--timeout", scope="split", type=seconds, default=3600.0, help=text)
+    sharding = add_client_command(
+        verbs, "shard", run_shard, "divide a limit key's values among cells, or show the shard map"
+    )
+    sharding.add_argument("key", nargs="?", help="the limit key that applications name in shard_by")
+    sharding.add_argument(
+        "cells", nargs="?", help="all cells that get a share, separated by commas"
+    )
+    sharding.add_argument(
+        "--accept",
+        action="append",
+        default=[],
+        metavar="TASK",
+        help="let this task's stored work finish in its old cell; can be repeated",
+    )
+    sharding.add_argument(
+        "--remove", action="store_true", help="remove a shard map that lists only home"
+    )
     text = "list the jobs that a cell holds for tenants that live in another cell"
     add_subcommand(verbs, "stranded", run_stranded, text).add_argument(
         "--export",
@@ -122,6 +140,35 @@ async def run_place(client: Client, args: Namespace) -> Printer:
     """Runs `quorate cells place`."""
     placed = await client.cells.place(args.tenant, args.name)
     return text_printer(f"The tenant {placed.tenant} lives in the cell {placed.cell}.", placed)
+
+
+async def run_shard(client: Client, args: Namespace) -> Printer:
+    """Runs `quorate cells shard`."""
+    if args.remove and (args.key or args.accept):
+        raise UsageError("Give --remove alone.")
+    if args.remove:
+        await client.cells.remove_shard_map()
+    if args.key is None and not args.accept:
+        shards = await client.cells.shard_map()
+        return text_printer(_described(shards), shards)
+    if args.cells is None:
+        raise UsageError(
+            "Give the key and its cells, as in `quorate cells shard customer home,c2`."
+        )
+    cells = [*filter(None, map(str.strip, args.cells.split(",")))]
+    change = await client.cells.shard(args.key, cells, accept=args.accept)
+    lines = [_described(change.map), f"{change.moved_buckets:,} buckets have changed their cell."]
+    if change.tasks:
+        lines.append(f"The sharded tasks are {', '.join(change.tasks)}.")
+    lines += [f"{each.description}." for each in change.stored_work]
+    return text_printer("\n".join([*lines, *change.warnings]), change)
+
+
+def _described(shards: ShardMapView) -> str:
+    if shards.key is None:
+        return "There is no shard map." if shards.covers_caller else "Shards do not cover tenants."
+    shares = ", ".join(f"{cell.name} has {cell.buckets:,}" for cell in shards.cells)
+    return f"The shard key is {shards.key}. Of its {len(shards.buckets):,} buckets, {shares}."
 
 
 async def run_split(client: Client, args: Namespace) -> Printer:

@@ -109,6 +109,7 @@ class DevCluster:
         self._cell_size = len(http) // args.cells
         self._home_urls = self._urls[: self._cell_size]
         self._tenant_keys: dict[str, Path] = {}  # The key file of the tenant in each further cell.
+        self._shard_cells: list[str] = []  # The further cells, if the application has shards.
         self._nodes: dict[str, Process] = {}
         self._workers: dict[str, Process] = {}
         self._output_tasks: list[asyncio.Task[None]] = []
@@ -159,6 +160,8 @@ class DevCluster:
         if access_flags and not await self._unless_stopped(self._add_cells()):
             return
         await self._start_workers()
+        if self._args.app and not await self._unless_stopped(self._shard()):
+            return
         nodes, workers = (
             format_count(len(self._urls), "node"),
             format_count(len(self._workers), "worker"),
@@ -194,6 +197,26 @@ class DevCluster:
                     )
         return True
 
+    async def _shard(self) -> bool:
+        """Divides the application's shard key among all cells, if its workers declare one."""
+        cells = ["home", *self._tenant_keys]
+        async with Client(self._home_urls, retry_seconds=5) as client:
+            try:
+                await _await_workers(client, self._args.workers)
+                if (key := await _declared_shard_key(client)) is None:
+                    return True
+                self._shard_cells = cells[1:]
+                await self._start_workers()
+                for cell in self._shard_cells:
+                    await _await_workers(client.in_cell(cell), 2 * self._args.workers)
+                tasks = [each.name for each in await client.task_names.list()]
+                await client.cells.shard(key, cells, accept=tasks)
+            except QuorateError as error:
+                print(f"quorate: the shard map was not stored: {error}", file=sys.stderr)
+            else:
+                print(f"the shard key {key} is divided among the cells {', '.join(cells)}")
+        return True
+
     def _cells_message(self) -> str:
         if not self._tenant_keys:
             return ""
@@ -222,10 +245,14 @@ class DevCluster:
         return None
 
     async def _start_workers(self) -> None:
+        """Starts the workers that have not been started yet."""
         key_flag_lists = [[], *(["--key-file", str(file)] for file in self._tenant_keys.values())]
+        key_flag_lists += [["--cell", cell] for cell in self._shard_cells]
         for index, key_flags in enumerate(
             (key_flags for key_flags in key_flag_lists for _ in range(self._args.workers)), 1
         ):
+            if f"w{index}" in self._workers:
+                continue
             command = [
                 sys.executable,
                 "-m",
@@ -363,13 +390,22 @@ async def first_steps(urls: list[str], workers: int, job: str | None) -> str:
     lines = []
     async with Client(urls, retry_seconds=5) as client:
         # Wait for the workers, or their startup logs would scroll this message away.
-        with suppress(QuorateError, TimeoutError):
-            async with asyncio.timeout(WORKER_START_SECONDS):
-                while len(await client.workers.list()) < workers:  # noqa: ASYNC110
-                    await asyncio.sleep(0.1)
+        await _await_workers(client, workers)
         if job:
             lines.append(await _run_first_job(client, task, payload))
     return "\n".join([*lines, *_next_steps(urls[0], task, payload)])
+
+
+async def _await_workers(client: Client, count: int) -> None:
+    with suppress(QuorateError, TimeoutError):
+        async with asyncio.timeout(WORKER_START_SECONDS):
+            while len(await client.workers.list()) < count:  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+
+
+async def _declared_shard_key(client: Client) -> str | None:
+    declared = (each for task in await client.task_names.list() for each in task.declared)
+    return next(filter(None, (each.options.get("shard_by") for each in declared)), None)
 
 
 async def _run_first_job(client: Client, task: str, payload: str) -> str:

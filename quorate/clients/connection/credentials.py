@@ -39,16 +39,19 @@ class Credentials:
             None  # The file's modification time and size.
         )
         self._cell = strip_quotes(os.environ.get("QUORATE_CELL", ""))
+        self._replaces_cell = False  # The cell at the end of the key does not count.
         if self._key is not None:
             self._key = self._with_cell(
                 _validated_key(self._key, "the value of key= or QUORATE_KEY")
             )
         elif self._file is not None:
             self._reload()
-        elif self._cell:
+        elif self._cell not in ("", "home"):
             raise ValueError("Choosing a cell needs an API key. Set QUORATE_KEY as well.")
 
     def _with_cell(self, key: str) -> str:
+        if self._replaces_cell:
+            key = key.partition("@")[0]
         if not self._cell or "@" in key:
             return key
         if not re.fullmatch("[a-z0-9_-]{1,40}", self._cell):
@@ -58,7 +61,18 @@ class Credentials:
     @property
     def cell(self) -> str:
         """The cell to which the key directs its requests, or "" if none was chosen."""
-        return (self._key or "").partition("@")[2]
+        return self._cell if self._key is None else self._key.partition("@")[2]
+
+    def replace_cell(self, cell: str, source: Credentials | None = None) -> None:
+        """Directs all further requests to `cell`, or with "" to no particular one, whatever was
+        chosen before. With `source`, they use its key or its key file."""
+        source = source or self
+        if source._key is None and cell not in ("", "home"):
+            raise ValueError("Choosing a cell needs an API key. Set QUORATE_KEY as well.")
+        self._cell = cell
+        self._replaces_cell = True
+        self._file = source._file
+        self._key = source._key and self._with_cell(source._key)
 
     def choose_cell(self, cell: str) -> None:
         """Directs all further requests to `cell`, unless a cell was already chosen."""

@@ -13,9 +13,10 @@ from ...wire.cells import (
     TenantCellRequest,
     TenantCellView,
 )
+from ...wire.shards import ShardChangeView, ShardMapRequest, ShardMapView
 from ..connection.url_paths import path_of
 from ..transport import parse_node_urls
-from .base import Readable
+from .base import MANY_SECONDS, Readable
 
 ADD_SECONDS = 30.0
 
@@ -82,3 +83,30 @@ class Cells(Readable[CellView]):
     async def placements(self) -> Sequence[TenantCellView]:
         """Returns all tenants with their cells."""
         return (await self._request(Items[TenantCellView], "GET", "/v1/placements")).items
+
+    async def shard(
+        self, key: str, cells: Sequence[str], *, accept: Sequence[str] = ()
+    ) -> ShardChangeView:
+        """Divides the values of a limit key among cells. No job moves.
+
+        Args:
+            key: The limit key that applications name in `shard_by`.
+            cells: All cells that get a share of the values.
+            accept: The tasks whose stored work may finish in its old cell.
+
+        Raises:
+            Conflict: Stored work, a definition or a limit stands in the way.
+        """
+        names = cells.split(",") if isinstance(cells, str) else [*cells]
+        body = ShardMapRequest(key, names, [*accept])
+        return await self._request(
+            ShardChangeView, "PUT", "/v1/shards", body, answer_seconds=MANY_SECONDS
+        )
+
+    async def shard_map(self) -> ShardMapView:
+        """Returns the shard map. Its `key` is None if there is none."""
+        return await self._request(ShardMapView, "GET", "/v1/shards")
+
+    async def remove_shard_map(self) -> None:
+        """Removes a shard map that lists only `home`."""
+        await self._transport.request("DELETE", "/v1/shards")

@@ -7,10 +7,12 @@ from typing import TypeVar
 
 from msgspec import UNSET, UnsetType
 
+from ...wire.cluster import CELL_HEADER
 from ...wire.limits import BreakerRequest
 from ...wire.parsing.job_fields import TaskOptions
 from ...wire.queues import PurgedQueue, PurgeQueueRequest, QueueChange, QueuePauseRequest, QueueView
 from ...wire.tasks import DeclareAnswer, DeclareRequest, NameChange, TaskNameView
+from ..transport import Transport
 from .base import MANY_SECONDS, Listable, Pageable, Readable
 
 __all__ = ["QueueView", "Queues", "TaskNameView", "TaskNames"]
@@ -59,7 +61,9 @@ class Queues(Pageable[QueueView], Readable[QueueView]):
             rate=rate, burst=burst, fair_by=fair_by, weight=weight, aging_seconds=aging_seconds,
             by_deadline=by_deadline, sticky_by=sticky_by,
         )  # fmt: skip
-        return await self._request(QueueView, "PATCH", self._item_path(name), body)
+        return await self._request(
+            QueueView, "PATCH", self._item_path(name), body, headers=_chosen_cell(self._transport)
+        )
 
     async def pause(self, name: str, *, note: str | None = None) -> QueueView:
         """Stops starting jobs from the queue. Running jobs continue."""
@@ -123,7 +127,13 @@ class TaskNames(Listable[TaskNameView], Readable[TaskNameView]):
             rate=rate, burst=burst, breaker=breaker, probe_seconds=probe_seconds,
             adaptive=_none_to_unset(adaptive),
         )  # fmt: skip
-        return await self._request(TaskNameView, "PATCH", self._item_path(name), body)
+        return await self._request(
+            TaskNameView,
+            "PATCH",
+            self._item_path(name),
+            body,
+            headers=_chosen_cell(self._transport),
+        )
 
     async def pause(self, name: str, *, note: str | None = None) -> TaskNameView:
         """Stops starting jobs of this task. Running jobs continue."""
@@ -165,3 +175,9 @@ class TaskNames(Listable[TaskNameView], Readable[TaskNameView]):
 
 def _none_to_unset(value: T | None) -> T | UnsetType:
     return UNSET if value is None else value
+
+
+def _chosen_cell(transport: Transport) -> dict[str, str] | None:
+    """Without an API key, only this header tells a node that a limit is meant for one cell."""
+    credentials = transport.credentials
+    return {CELL_HEADER: credentials.cell} if credentials.cell and not credentials.key() else None

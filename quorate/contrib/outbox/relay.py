@@ -27,6 +27,7 @@ from ...extend import ThreadPool, Transport
 from ...wire import decoders
 from ...wire.bulk_operations import BatchAnswer
 from ...wire.cluster_identity import QUEUE_HEADER
+from ...wire.shards import OTHER_CELL
 from . import relay_wakeup
 from .database_drivers import database_at
 from .insert_in_transaction import undo_ascii_escapes
@@ -36,6 +37,7 @@ from .row_contracts import with_contract_field
 
 if TYPE_CHECKING:
     from ...application.app import Scheduler
+    from .cell_batches import CellBatches
 
 
 T = TypeVar("T")
@@ -88,6 +90,7 @@ class Relay:
         self._name, self._batch_number = uuid4().hex, 0
         self._backlog_logged_at = self._takeover_check_at = 0.0
         self._omits_contracts_until = 0.0
+        self._cells: CellBatches | None = None  # It is set once a cell has refused a batch.
         self._in_flight_batch = (
             ""  # a batch that this relay may have claimed, and has no outcome for
         )
@@ -105,11 +108,16 @@ class Relay:
         tls = {} if self._app is None else self._app.client.transport.credentials.tls.options()
         client = Client(nodes, key=key, retry_seconds=RETRY_SECONDS, **tls)
         client.transport.acts_for_jobs = False  # A relay in a worker runs outside of jobs.
+        if self._app is not None and not (self._key or self._app.client.transport.credentials.cell):
+            # A sharded application ignores its worker's cell, which may be new and would then keep
+            # the jobs of tasks that it lacks.
+            client.transport.credentials.replace_cell("")
         return client
 
     async def run(self) -> None:
         """Relays jobs until `stop` is called."""
         client, threads = self._client(), ThreadPool(threads_max=1)
+        self._cells = self._claims.part_of = None
         loop = asyncio.get_running_loop()
         relay_wakeup.listen(self, partial(loop.call_soon_threadsafe, self._is_woken.set))
         try:
@@ -197,6 +205,8 @@ class Relay:
                     await in_thread(self._claims.record_outcome, outcome)
                     outcome = None
                     continue
+                if is_takeover_due and self._cells is not None:
+                    await self._cells.keep_current()
                 if is_takeover_due:
                     claim = await self._take_over(in_thread)
                 if claim is None:
@@ -226,7 +236,7 @@ class Relay:
                 ):
                     last_busy_at = loop.time()
                 continue
-            outcome = await self._submit_batch(client, claim, outage_log)
+            outcome = await self._submit_parts(client, claim, outage_log)
             self._in_flight_batch = ""
             if outcome.needs_smaller_batch:
                 rows_max = len(claim.rows) // 2
@@ -251,6 +261,44 @@ class Relay:
             self._takeover_check_at = 0.0  # There may be more abandoned batches.
         return claim
 
+    async def _submit_parts(
+        self, client: Client, claim: ClaimedBatch, outage_log: RelayOutageLog
+    ) -> Outcome:
+        """Submits the parts of a batch at the same time, until each cell has given an outcome."""
+        if not claim.parts:
+            outcomes = [await self._submit_batch(client, claim, outage_log)]
+        else:
+            sends = (self._submit_batch(client, part, RelayOutageLog(self)) for part in claim.parts)
+            outcomes = await asyncio.gather(*sends)
+        if any(each.is_misplaced for each in outcomes):
+            outcomes = await self._after_misplaced(client, outcomes)
+        for each in outcomes:
+            self._log_waiting(each)
+        if not claim.parts:
+            return outcomes[0]
+        return Outcome(
+            claim,
+            needs_smaller_batch=any(each.needs_smaller_batch for each in outcomes),
+            is_atomic=all(each.is_atomic for each in outcomes),
+            parts=outcomes,
+        )
+
+    async def _after_misplaced(self, client: Client, outcomes: list[Outcome]) -> list[Outcome]:
+        """Learns where the refused rows belong. Rows that would go to the same cell again wait like
+        those of a full queue, because the cells disagree for now."""
+        from .cell_batches import CellBatches
+
+        cells = self._cells = self._cells or CellBatches(client)
+        self._claims.part_of = cells.name_for
+        with suppress(QuorateError):
+            await cells.learn([each.claim for each in outcomes if each.is_misplaced])
+        return [
+            each._replace(no_room="")
+            if each.is_misplaced and cells.is_divided_otherwise(each.claim)
+            else each
+            for each in outcomes
+        ]
+
     async def _submit_batch(
         self, client: Client, claim: ClaimedBatch, outage_log: RelayOutageLog
     ) -> Outcome:
@@ -259,7 +307,10 @@ class Relay:
         sends_contracts = loop.time() >= self._omits_contracts_until
         while True:
             try:
-                outcome = await hand_over(client.transport, claim, sends_contracts)
+                transport = client.transport
+                if self._cells is not None:
+                    transport = self._cells.transport_for(claim.batch)
+                outcome = await hand_over(transport, claim, sends_contracts)
             except Exception as error:  # A proxy may respond with anything.
                 await self._back_off(outage_log.record_error("the cluster", error))
                 continue
@@ -269,13 +320,15 @@ class Relay:
             for row_id, reason in outcome.refused.items():
                 message = "%r: the cluster refused job %d of the outbox, which is kept there: %s"
                 logger.error(message, self, row_id, reason)
-            if outcome.no_room and len(claim.rows) == 1:
-                route = ordering_key_of(claim.rows[0].job)
-                if route.lane not in self._full_queues:
-                    self._full_queues[route.lane] = route.queue
-                    message = "%r: jobs for queue %r wait in the outbox: %s"
-                    logger.warning(message, self, route.queue, outcome.no_room)
             return outcome
+
+    def _log_waiting(self, outcome: Outcome) -> None:
+        if outcome.no_room and len(outcome.claim.rows) == 1:
+            route = ordering_key_of(outcome.claim.rows[0].job)
+            if route.lane not in self._full_queues:
+                self._full_queues[route.lane] = route.queue
+                message = "%r: jobs for queue %r wait in the outbox: %s"
+                logger.warning(message, self, route.queue, outcome.no_room)
 
     def _log_drained(self) -> None:
         for lane in [each for each in self._full_queues if not self._claims.is_waiting(each)]:
@@ -418,6 +471,8 @@ def _is_contract(pointer: str | None) -> bool:
 def _after_refusal(claim: ClaimedBatch, error: QuorateError, is_invalid: bool) -> Outcome:
     """Returns the outcome of a batch that the cluster, or a proxy, has refused as a whole."""
     first, ids = claim.rows[0], [row.id for row in claim.rows]
+    if error.code == OTHER_CELL:
+        return Outcome(claim, {}, ids, no_room=str(error), is_misplaced=True)
     is_forbidden = error.status == FORBIDDEN and not _forbids_queue(str(error), first)
     if len(ids) == 1 and (is_invalid or is_forbidden):
         return Outcome(claim, {first.id: str(error)})

@@ -17,7 +17,7 @@ import logging
 import re
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from hashlib import blake2b
 from math import inf
@@ -38,6 +38,7 @@ from .table import MYSQL, REFUSED, TABLE
 #
 #     ''                      not examined yet
 #     '<relay>.<number>'      claimed; the name of a relay is hexadecimal
+#     '<relay>-cell<N>.<number>'  claimed, in the part of that batch for the cell number N
 #     'refused'               refused by the cluster
 #     'refused.<key>'         refused, and later jobs of its key wait for it
 #     'serial.<key>'          waiting for an earlier job of its key
@@ -182,11 +183,13 @@ class OutboxRow(NamedTuple):
 
 
 class ClaimedBatch(NamedTuple):
-    """The rows of one batch, in order. `lane` is the lane that they came from, if any."""
+    """The rows of one batch, in order. `lane` is the lane that they came from, if any. If the
+    rows were divided among cells, the table and the cluster know only the batches in `parts`."""
 
     batch: str
     rows: Sequence[OutboxRow]
     lane: str = ""
+    parts: Sequence[ClaimedBatch] = ()
 
 
 class Outcome(NamedTuple):
@@ -197,6 +200,8 @@ class Outcome(NamedTuple):
     * `is_atomic`: the cluster accepts batches atomically, as it does from feature level 10 on.
     * `no_room`: why the cluster accepts none of the jobs for now. The refusal took `seconds`.
     * `refuses_contracts`: the cluster is too old for contracts, so the next batch must omit them.
+    * `is_misplaced`: some jobs belong to another cell, so the cell has accepted none.
+    * `parts`: the outcomes of a divided batch.
     """
 
     claim: ClaimedBatch
@@ -207,6 +212,8 @@ class Outcome(NamedTuple):
     no_room: str = ""
     seconds: float = 0.0
     refuses_contracts: bool = False
+    is_misplaced: bool = False
+    parts: Sequence[Outcome] = ()
 
 
 class RowClaimer:
@@ -221,6 +228,8 @@ class RowClaimer:
         self._reviewed_key = SERIAL
         self._review_at = self._review_earliest_at = 0.0
         self.has_moved = False  # whether the last turn moved rows aside, so that more may follow
+        # Returns the name of the part of a batch to which a row belongs.
+        self.part_of: Callable[[str, OutboxRow], str] | None = None
 
     def close(self) -> None:
         self._connection.close()
@@ -231,7 +240,7 @@ class RowClaimer:
 
     def turn(self, outcome: Outcome | None, batch: str, rows_max: int) -> ClaimedBatch | None:
         """Records the outcome of the last batch and claims the next one, in one transaction."""
-        if outcome is not None and outcome.again:
+        if outcome is not None and any(each.again for each in outcome.parts or (outcome,)):
             self._full_scan_at = 0.0  # these rows come first
         if outcome is None and not self._has_work():
             self.has_moved = False
@@ -284,11 +293,15 @@ class RowClaimer:
 
     def abandon(self, batch: str) -> None:
         """Lets any relay take this batch over without waiting for the claim to expire."""
+        mark = self._dialect.mark
+        release = f"UPDATE {TABLE} SET claimed_at = '{LONG_AGO}' WHERE"
+        relay = batch.rpartition(".")[0]
         with self._connection.transaction():
-            self._execute(
-                f"UPDATE {TABLE} SET claimed_at = '{LONG_AGO}' WHERE batch = {self._dialect.mark}",
-                batch,
-            )
+            self._execute(f"{release} batch = {mark}", batch)
+            if self.part_of is not None:  # A dash sorts right before a dot.
+                self._execute(
+                    f"{release} batch > {mark} AND batch < {mark}", f"{relay}-", f"{relay}."
+                )
 
     def take_over(self) -> ClaimedBatch | None:
         """Returns a batch whose claim has expired, and renews the claim."""
@@ -364,6 +377,10 @@ class RowClaimer:
     # -- outcomes --------------------------------------------------------------------------------
 
     def _record(self, outcome: Outcome) -> None:
+        for each in outcome.parts or (outcome,):
+            self._record_batch(each)
+
+    def _record_batch(self, outcome: Outcome) -> None:
         claim, placeholder = outcome.claim, self._dialect.mark
         if any(KEY_FIELD in row.job for row in claim.rows):
             self._review_soon()
@@ -439,14 +456,25 @@ class RowClaimer:
                 rows = self._choose(self._new_rows(scan_max), rows_max, source)
             if rows:
                 self._was_lane = bool(source)
-                self._execute(
-                    f"UPDATE {TABLE} SET batch = {self._dialect.mark}, claimed_at = "
-                    f"{self._dialect.now}, "
-                    f"error = NULL WHERE id IN ({_id_list(row.id for row in rows)})",
-                    batch,
-                )
-                return ClaimedBatch(batch, rows, source)
+                claim = self._divided(ClaimedBatch(batch, rows, source))
+                for part in claim.parts or (claim,):
+                    self._execute(
+                        f"UPDATE {TABLE} SET batch = {self._dialect.mark}, claimed_at = "
+                        f"{self._dialect.now}, "
+                        f"error = NULL WHERE id IN ({_id_list(row.id for row in part.rows)})",
+                        part.batch,
+                    )
+                return claim
         return None
+
+    def _divided(self, claim: ClaimedBatch) -> ClaimedBatch:
+        if self.part_of is None:
+            return claim
+        rows_by_name: dict[str, list[OutboxRow]] = {}
+        for row in claim.rows:
+            rows_by_name.setdefault(self.part_of(claim.batch, row), []).append(row)
+        parts = [ClaimedBatch(name, rows, claim.lane) for name, rows in rows_by_name.items()]
+        return claim._replace(parts=parts)
 
     def _due_lane(self) -> str:
         """Returns the lane that is due for a retry, or an empty string."""

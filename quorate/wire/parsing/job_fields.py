@@ -271,7 +271,8 @@ class CallbackRequest(LaterRequest, forbid_unknown_fields=True, gc=False, kw_onl
 
 
 class TaskOptions(CommonOptions, omit_defaults=True):
-    """The defaults of a task's jobs. Except for `key_paths`, they are fields of POST /v1/jobs."""
+    """The defaults of a task's jobs. Except for `key_paths` and `shard_by`, they are fields of
+    POST /v1/jobs. `shard_by` is the shard key of the task's application."""
 
     queue: QueueName | None = None
     priority: Priority | None = None
@@ -279,3 +280,4 @@ class TaskOptions(CommonOptions, omit_defaults=True):
     on_success: CallbackRequest | None = None
     on_failure: CallbackRequest | None = None
     key_paths: KeyPaths | None = None
+    shard_by: PrintableLabel | None = None

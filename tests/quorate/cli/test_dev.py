@@ -18,7 +18,8 @@ import pytest
 from chaos.live.processes import free_range
 from cluster.consensus.log.data_folder_lock_and_checks import IDENTITY_FILE
 from cluster.consensus.members.data_folder_identity import encode_identity, new_identity
-from quorate import Client
+from cluster.machine.cells import ID_RANGE_BITS
+from quorate import Client, Conflict
 from quorate.cli.options import UsageError
 from quorate.cli.processes import dev_cluster
 from quorate.cli.processes.dev_cluster import lines_of
@@ -122,6 +123,53 @@ async def test_dev_starts_works_and_ends_all_its_children(tmp_path: Path, number
     assert "handing back 1 unfinished" in seen  # A killed worker would cost the job an attempt.
     assert "did not stop" not in seen
     assert not [pid for pid in children if Path(f"/proc/{pid}").exists()]
+
+
+SHARDED = """
+from quorate import Argument, Scheduler
+
+app = Scheduler(name="shop", shard_by="customer")
+
+@app.task(keys={"customer": Argument("customer")})
+async def ship(customer: str) -> str:
+    return customer
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.slow
+@pytest.mark.real
+@pytest.mark.parametrize("cells", [1, 2])
+async def test_dev_divides_a_shard_key_among_its_cells(tmp_path: Path, cells: int) -> None:
+    (tmp_path / "shop.py").write_text(SHARDED)
+    http, raft = free_range(cells), free_range(cells)
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "quorate", "dev", "shop:app", "--nodes", "1", "--workers", "1"),
+        *("--http-base", str(http), "--raft-base", str(raft), "--data", str(tmp_path)),
+        *("--cells", str(cells)),
+        stdout=PIPE,
+        stderr=STDOUT,
+        env={**os.environ, "PYTHONPATH": str(ROOT)},
+        cwd=tmp_path,
+    )
+    assert process.stdout is not None
+    seen = ""
+    try:
+        async with asyncio.timeout(100):
+            while "the shard key customer is divided" not in seen:
+                line = (await process.stdout.readline()).decode()
+                assert line and "was not stored" not in line, seen + line
+                seen += line
+            key = (tmp_path / "admin.key").read_text().strip() if cells > 1 else None
+            async with Client(f"http://127.0.0.1:{http}", key=key) as client:
+                jobs = [await client.submit("ship", {"customer": each}) for each in "abcdefgh"]
+                assert [await each.result() for each in jobs] == [*"abcdefgh"]
+                assert len({int(each.id) >> ID_RANGE_BITS for each in jobs}) == cells
+                with pytest.raises(Conflict, match="sharded by customer"):
+                    await client.submit("ship", {"customer": "ann"}, key="order-7")
+    finally:
+        process.terminate()
+        await process.communicate()
 
 
 CRASHES = """

@@ -154,7 +154,7 @@ def _bulk_answer(
     "Run dead letters again, optionally changed",
     need=OPERATE_QUEUE,
     needs_idempotency=lambda body: not body.dry_run,
-    problems=("unconfirmed",),
+    problems=("unconfirmed", "spans_shards"),
     forward_timeout_s=BULK_TIMEOUT_S,
 )
 async def replay(call: ApiRequest[ReplayRequest, Query]) -> DeadAnswer:

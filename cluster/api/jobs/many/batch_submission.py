@@ -40,6 +40,7 @@ from cluster.api.jobs.many.batch_body import (
     decode_batch,
 )
 from cluster.api.jobs.request_to_job_groups import group_jobs
+from cluster.api.jobs.shard_placement import Batch, Shards
 from cluster.api.jobs.submission_warnings import batch_warnings, payload_warnings
 from cluster.api.jobs.write_route_helpers import (
     FROM_JOB,
@@ -73,6 +74,7 @@ from quorate.wire.bulk_operations import (
     BatchMinimal,
     BatchRequest,
 )
+from quorate.wire.shards import OTHER_CELL
 
 routes = Routes("jobs")
 
@@ -110,7 +112,7 @@ class BatchQuery(Query, forbid_unknown_fields=True, frozen=True):
     ),
     media=("application/json", "application/x-ndjson", "application/msgpack"),
     headers=(IDEMPOTENCY_KEY, KEY_TTL, FROM_JOB, KEY_NUMBER, PREFER),
-    problems=("queue_full", "idempotency_mismatch", "feature_level"),
+    problems=("queue_full", "idempotency_mismatch", "feature_level", "spans_cells", OTHER_CELL),
 )
 async def submit_batch(call: ApiRequest[None, BatchQuery]) -> web.Response:
     services, request = call.services, call.request
@@ -127,6 +129,7 @@ async def submit_batch(call: ApiRequest[None, BatchQuery]) -> web.Response:
         items = await slicer.run(placed_batch(services, items))
     elif has_declarations(services):
         items = await slicer.run(batch_with_defaults(services, items))
+    items = await _within_shard(services, items, is_from_relay=KEY_NUMBER.name in request.headers)
     heads = [items.head] if isinstance(items, CompactBatch) else items
     warnings = await slicer.run(batch_warnings(services, heads))
     warnings += await slicer.run(payload_warnings(services, items))
@@ -167,6 +170,23 @@ async def submit_batch(call: ApiRequest[None, BatchQuery]) -> web.Response:
         headers, body = accepted_response(result, minimal, services.raft.feature_level)
         return respond(body, 201, headers)
     return await slicer.run(_answer(call, grouped, result, len(items), pointer, minimal, warnings))
+
+
+async def _within_shard(services: Services, items: Batch, *, is_from_relay: bool) -> Batch:
+    """An outbox batch is never forwarded, because only this cell knows whether it is a repeat."""
+    if (shards := Shards.of(services)) is None:
+        return items
+    try:
+        return await shards.checked_batch(items)
+    except ProblemError as problem:
+        if problem.code != "spans_cells" or not is_from_relay:
+            raise
+    raise ProblemError(
+        OTHER_CELL,
+        f"This batch of an outbox has a job that does not belong to the cell {shards.own_cell}. A "
+        "relay of release 0.6.0 or earlier cannot submit sharded jobs: upgrade the relay, and run "
+        "`quorate outbox retry`. A later relay waits until all cells have the same release.",
+    )
 
 
 def _wants_public_ids(call: ApiRequest[None, BatchQuery]) -> bool:

@@ -19,6 +19,7 @@ from cluster.api.jobs.lookup_and_listing import (
     encode_cursor,
     list_jobs_page,
 )
+from cluster.api.jobs.shards_of_stored_jobs import require_same_shard
 from cluster.api.jobs.write_route_helpers import (
     IDEMPOTENCY_KEY,
     KEY_TTL,
@@ -74,6 +75,7 @@ async def clone_jobs(call: ApiRequest[ClonesRequest, Query]) -> ClonesAnswer:
     described = Preview()
     new_jobs = NewJobs(services, described.add)
     for view in originals:
+        require_same_shard(services, view, None, view.keys, is_copy=True)
         await new_jobs.add_clone(view)
     is_repeated = request.confirm is not None and await earlier_result(services, key) is not None
     preview = described.confirmed(None if is_repeated else request.confirm)

@@ -175,6 +175,15 @@ class KeyTable(Generic[R]):
         paged = chain.from_iterable(map(self._live_items, self.pages.values()))
         return chain(self.plain.items(), paged, self._sorted_buffer())
 
+    def items_in_parts(self) -> Iterator[list[tuple[str, R]]]:
+        """Like `items`, for a reader that pauses between parts. It sees the keys as of its start,
+        except some that have been removed since."""
+        pages = [*self.pages.values()]
+        unpacked = [*self.plain.items(), *self._buffer.items()]
+        for start in range(0, len(unpacked), BUFFER_WEIGHT):
+            yield unpacked[start : start + BUFFER_WEIGHT]
+        yield from map(self._live_items, pages)
+
     def values(self) -> Iterator[R]:
         return (record for _, record in self.items())
 

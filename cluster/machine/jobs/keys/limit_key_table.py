@@ -248,6 +248,9 @@ class JobKeys:
         values = self._values.get(subject.name) if subject.kind == "key" else None
         return values.get(subject.value) if values is not None else None
 
+    def values_in_use(self, name: str) -> list[str]:
+        return [*self._values.get(name, ())]
+
     def is_in_use(self, keys: Iterable[JobKey]) -> bool:
         """Return whether a live job or a dead letter has one of these key values."""
         for key in keys:  # noqa: SIM110  (a generator would cost as much as the rest)

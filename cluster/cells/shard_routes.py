@@ -1,0 +1,309 @@
+"""Changing the shard map. `home` first asks every cell what the change would affect."""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+
+import msgspec
+from aiohttp import web
+from msgspec.structs import astuple
+
+from cluster.actors.services_for_api import Services
+from cluster.actors.time_slicing import TimeSlicer
+from cluster.api.access.principals import ANYBODY, PRINCIPAL, Keyring
+from cluster.api.access.role_permissions import ADMIN, NODE
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes
+from cluster.api.errors import ProblemError, require_level
+from cluster.api.jobs.name_validation import check_label, validation_error
+from cluster.api.jobs.write_route_helpers import BULK_TIMEOUT_S, propose
+from cluster.api.shards import map_view
+from cluster.cells.node_integration import CellRuntime
+from cluster.cells.routes import BETWEEN_CELLS, decode_cell_request, msgpack_response
+from cluster.cells.shard_survey import Survey, SurveyRequest, survey_cell
+from cluster.machine import cells as tables
+from cluster.machine.base.feature_levels import LEVEL_17
+from cluster.machine.cells import HOME
+from cluster.machine.shards import ShardMap, ShardMaps, StoreShardMap
+from cluster.policy.shard_buckets import assign_buckets
+from quorate.wire import decoders
+from quorate.wire.shards import BUCKETS, ShardChangeView, ShardMapRequest, StoredWorkView
+
+routes = Routes("cells")
+
+SURVEY_PATH = "/v1/cells/shard-survey"
+SURVEY_SECONDS = 25.0
+SHOWN_MAX = 10
+CONSEQUENCES = (
+    "Stored jobs finish in their old cell. Unique keys, order and limits do not hold between them "
+    "and new jobs. A submission that is in flight may be stored twice."
+)
+
+Surveys = Mapping[str, Survey]  # by cell
+
+
+@routes.add(
+    "PUT",
+    "/v1/shards",
+    "Divide the values of a limit key among cells",
+    need=ADMIN,
+    problems=("conflict", "feature_level", "unknown_cell"),
+    forward_timeout_s=BULK_TIMEOUT_S,
+)
+async def put_shard_map(call: ApiRequest[ShardMapRequest, Query]) -> ShardChangeView:
+    """No job moves, and as few buckets as possible get another cell. All cells must be running.
+    Repeating the request changes nothing."""
+    services = call.services
+    require_level(services.raft.feature_level, LEVEL_17, "shards need")
+    table = services.raft.state.tables[ShardMaps]
+    old = table.active
+    _require_valid(services, call.body, old)
+    new = _next_map(services, call.body, old)
+    before = old or ShardMap(0, new.key, (HOME,), bytes(BUCKETS))
+    moved = sum(
+        before.cells[was] != new.cells[now]
+        for was, now in zip(before.buckets, new.buckets, strict=True)
+    )
+    if old is not None and not moved:
+        own = await _survey(services, HOME, SurveyRequest(old, "misplaced"))
+        return ShardChangeView(map_view(services.raft.state), 0, tuple(sorted(own.tasks)))
+    request = SurveyRequest(new, "all" if moved else "refused")
+    surveys = await _survey_all(services, request)
+    work = _total_work(surveys)
+    obstacles = [
+        *_forbidden(surveys),
+        *_differences(surveys, new),
+        *_common_limits(surveys, new, is_first=old is None),
+        *_stranded(work, new.key, has_moved=moved > 0),
+    ]
+    if moved and not obstacles:
+        obstacles += _unaccepted(work, call.body.accept)
+    if obstacles:
+        raise ProblemError("conflict", f"The shard map was not changed. {' '.join(obstacles)}")
+    await propose(services, StoreShardMap(new))
+    tasks = tuple(sorted(surveys[HOME].tasks))
+    warnings = [CONSEQUENCES] if moved and work else []
+    warnings += await _await_copies(services)
+    if moved:
+        warnings += await _begun_meanwhile(services, new)
+    if not tasks:
+        warnings.append(f'No task is sharded yet. Deploy an application with shard_by="{new.key}".')
+    return ShardChangeView(map_view(services.raft.state), moved, tasks, work, tuple(warnings))
+
+
+def _require_valid(services: Services, request: ShardMapRequest, old: ShardMap | None) -> None:
+    check_label(request.key, "/key")
+    if len({*request.cells}) < len(request.cells):
+        raise validation_error("/cells", "Name each cell once.")
+    known = {HOME, *(row.name for row in tables.cells(services.raft.state).active())}
+    for name in request.cells:
+        if name not in known:
+            raise ProblemError(
+                "unknown_cell", f"No cell is called {name}. Add it with `quorate cells add` first."
+            )
+    if old is not None and old.key != request.key:
+        raise ProblemError(
+            "conflict",
+            f"The shard key is {old.key}, and there can be only one. Nothing was changed. To "
+            "change the key, give the list `home`, and then run `quorate cells shard --remove`.",
+        )
+
+
+def _next_map(services: Services, request: ShardMapRequest, old: ShardMap | None) -> ShardMap:
+    state = services.raft.state
+    owners = [HOME] * BUCKETS if old is None else [old.cells[each] for each in old.buckets]
+    return ShardMap(
+        version=state.tables[ShardMaps].version + 1,
+        key=request.key,
+        cells=tuple(request.cells),
+        buckets=assign_buckets(owners, request.cells),
+        first_job_id=state.next_job_id if old is None else old.first_job_id,
+    )
+
+
+async def _survey_all(services: Services, request: SurveyRequest) -> Surveys:
+    names = [row.name for row in tables.cells(services.raft.state).active()] or [HOME]
+    found = await asyncio.gather(*(_survey(services, name, request) for name in names))
+    return dict(zip(names, found, strict=True))
+
+
+async def _survey(services: Services, cell: str, request: SurveyRequest) -> Survey:
+    runtime = services.cells
+    if cell == HOME or not isinstance(runtime, CellRuntime):
+        return await TimeSlicer(services.clock).run(survey_cell(services, request))
+    try:
+        reply = await runtime.peers.call(
+            cell,
+            runtime.urls_of(cell),
+            ("POST", SURVEY_PATH),
+            key=Keyring.of(services).node_token() or "",
+            body=msgspec.msgpack.encode(request),
+            headers=runtime.headers_for(cell),
+            seconds=SURVEY_SECONDS,
+        )
+    except ProblemError:
+        advice = "It does not answer. Start it, or remove it if it is gone for good."
+    else:
+        if reply.status == 200:
+            return decoders.decode_msgpack(reply.body, type=Survey)
+        is_older = reply.status in (404, 405)
+        advice = "It runs an earlier release. Upgrade it." if is_older else reply.problem[1]
+    raise ProblemError(
+        "conflict",
+        f"The shard map was not changed, because the cell {cell} was not checked. {advice}",
+    )
+
+
+def _total_work(surveys: Surveys) -> tuple[StoredWorkView, ...]:
+    by_task: dict[str, list[tuple[int, ...]]] = {}
+    for survey in surveys.values():
+        for each in survey.stored_work:
+            by_task.setdefault(each.task, []).append(astuple(each)[1:])
+    return tuple(
+        StoredWorkView(task, *map(sum, zip(*counts, strict=True)))
+        for task, counts in sorted(by_task.items())
+    )
+
+
+def _forbidden(surveys: Surveys) -> Iterator[str]:
+    cell_by_text: dict[str, str] = {}
+    for cell, survey in surveys.items():
+        for text in survey.forbidden:
+            cell_by_text.setdefault(text, cell)
+    for text, cell in [*cell_by_text.items()][:SHOWN_MAX]:
+        yield f"In the cell {cell}, {text}"
+    if len(cell_by_text) > SHOWN_MAX:
+        yield f"{len(cell_by_text) - SHOWN_MAX:,} more definitions would cross a shard."
+
+
+def _differences(surveys: Surveys, new: ShardMap) -> Iterator[str]:
+    home = surveys[HOME]
+    if differing := [cell for cell in new.cells if surveys[cell].tasks != home.tasks]:
+        yield (
+            f"The sharded tasks of {_listed(differing)} differ from those of home. Deploy the "
+            "application again, so that every cell has its current release."
+        )
+    if differing := [cell for cell in new.cells if surveys[cell].key_limits != home.key_limits]:
+        yield (
+            f"The limits of the key {new.key} in {_listed(differing)} differ from those in home. "
+            "Compare them with `quorate limits list --cell all`, and repeat each `limits set` or "
+            "`limits pause` with `--cell all`."
+        )
+
+
+def _common_limits(surveys: Surveys, new: ShardMap, *, is_first: bool) -> Iterator[str]:
+    """A limit from before the first map was meant for all jobs. A later one is a cell's share."""
+    for subject in sorted({each for survey in surveys.values() for each in survey.limited}):
+        if is_first:
+            yield (
+                f"The {subject} has a rate or concurrency limit, which each cell would apply by "
+                f"itself. Replace it with a limit on the key {new.key}. Or remove it now, and give "
+                "each cell its share with `--cell all` afterwards."
+            )
+        elif lacking := [cell for cell in new.cells if subject not in surveys[cell].limited]:
+            yield (
+                f"The {subject} has a rate or concurrency limit, but not in {_listed(lacking)}. "
+                "Give each cell its share with `--cell all`."
+            )
+
+
+def _stranded(work: Sequence[StoredWorkView], key: str, *, has_moved: bool) -> Iterator[str]:
+    for each in work:
+        if not each.stranded:
+            continue
+        subject = (
+            f"The task {each.task} has unfinished jobs with a unique key and with saved steps or a "
+            f"mailbox ({each.stranded:,})."
+        )
+        if has_moved:
+            yield (
+                f"{subject} Messages and repeated submissions would no longer find them, so this "
+                "cannot be accepted. Let these jobs end, or leave the task in home."
+            )
+        else:
+            yield (
+                f"{subject} Their keys do not end with their {key}, so messages and repeated "
+                "submissions would be refused. Let these jobs end, or leave the task in home."
+            )
+
+
+def _unaccepted(work: Sequence[StoredWorkView], accepted: Sequence[str]) -> Iterator[str]:
+    missing = [each for each in work if each.task not in accepted]
+    for each in missing:
+        yield f"{each.description}."
+    if missing:
+        flags = " ".join(f"--accept {shlex.quote(each.task)}" for each in missing)
+        yield f"{CONSEQUENCES} To go ahead, add {flags}"
+
+
+async def _await_copies(services: Services) -> list[str]:
+    runtime = services.cells
+    if not isinstance(runtime, CellRuntime) or runtime.publisher is None:
+        return []
+    return [
+        f"The cell {cell} has not copied the map yet, and uses the earlier one until it has."
+        for cell in await runtime.publisher.await_copies()
+    ]
+
+
+async def _begun_meanwhile(services: Services, new: ShardMap) -> list[str]:
+    """Warns of the functions that began in their old cell after the first survey."""
+    try:
+        surveys = await _survey_all(services, SurveyRequest(new, "misplaced"))
+    except ProblemError:
+        return ["A cell has stopped answering. Run `quorate problems` when it is back."]
+    return [
+        f"In the cell {cell}, the task {each.task} has begun jobs with a unique key during this "
+        f"command ({each.stranded:,}). That key may no longer find them. See `quorate problems`."
+        for cell, survey in surveys.items()
+        for each in survey.stored_work
+        if each.stranded
+    ]
+
+
+def _listed(cells: Sequence[str]) -> str:
+    return f"the cell {cells[0]}" if len(cells) == 1 else f"the cells {', '.join(cells)}"
+
+
+@routes.add(
+    "DELETE",
+    "/v1/shards",
+    "Remove a shard map that lists only home",
+    need=ADMIN,
+    problems=("conflict",),
+)
+async def delete_shard_map(call: ApiRequest[None, Query]) -> None:
+    """Work that would cross a shard is then accepted again."""
+    table = call.services.raft.state.tables[ShardMaps]
+    if table.active is None:
+        return
+    if table.active.cells != (HOME,):
+        raise ProblemError(
+            "conflict",
+            "The shard map lists other cells than home. Nothing was changed. Run `quorate cells "
+            f"shard {shlex.quote(table.active.key)} home` first.",
+        )
+    await propose(call.services, StoreShardMap(ShardMap(table.version + 1)))
+
+
+@routes.add(
+    "POST",
+    SURVEY_PATH,
+    "Find the work that a shard map would affect (called by home)",
+    need=NODE,
+    forward_timeout_s=SURVEY_SECONDS,
+    **BETWEEN_CELLS,
+)
+async def survey_for_shards(call: ApiRequest[None, Query]) -> web.Response:
+    services = call.services
+    request: SurveyRequest = decode_cell_request(call, SurveyRequest)
+    if services.raft.feature_level < LEVEL_17 or not (request.map.cells and request.map.is_valid):
+        raise ProblemError(
+            "conflict",
+            f"Shards need feature level {LEVEL_17}. Run `quorate cluster upgrade --cell all`.",
+        )
+    if isinstance(services.cells, CellRuntime) and (problem := services.cells.unready()):
+        raise problem
+    PRINCIPAL.set(ANYBODY)
+    return msgpack_response(await TimeSlicer(services.clock).run(survey_cell(services, request)))

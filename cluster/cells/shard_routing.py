@@ -1,0 +1,84 @@
+"""Finds the shard of a request that the router would otherwise send to the caller's usual cell.
+
+The handlers make the same decision for the requests that reach them. Deciding here too lets a
+request go straight to its shard, also while `home` is down.
+"""
+
+from __future__ import annotations
+
+from aiohttp import web
+from msgspec import Struct
+
+from cluster.actors.services_for_api import Services
+from cluster.actors.time_slicing import TimeSlicer
+from cluster.api.access.principals import PRINCIPAL
+from cluster.api.endpoint_framework import EndpointHandler
+from cluster.api.errors import ProblemError
+from cluster.api.http.minimal_http import BATCH_PATH, JOBS_PATH
+from cluster.api.http.request_body_decoding import BodyDecoder
+from cluster.api.jobs.many.batch_body import CompactBatch, check_batch_size, decode_batch
+from cluster.api.jobs.shard_placement import Shards
+from cluster.api.jobs.write_route_helpers import KEY_NUMBER
+from cluster.machine import cells as tables
+from cluster.machine.state import State
+from quorate.wire.jobs import JobRequest
+from quorate.wire.mailboxes import AddressedMessageRequest
+from quorate.wire.shards import cell_number_in
+
+MESSAGES_PATH = "/v1/messages"
+_DECODERS: dict[str, BodyDecoder[Struct]] = {
+    JOBS_PATH: BodyDecoder(JobRequest, False),
+    MESSAGES_PATH: BodyDecoder(AddressedMessageRequest, False),
+}
+
+
+def cell_of_outbox_batch(state: State, request: web.Request) -> str:
+    """Returns the cell for which a relay has named this batch, or "". Only that cell knows whether
+    the batch was accepted before, so it gets every copy, whichever relay sends it."""
+    if KEY_NUMBER.name not in request.headers:
+        return ""
+    number = cell_number_in(request.headers.get("Idempotency-Key", ""))
+    return next((row.name for row in tables.cells(state).active() if row.number == number), "")
+
+
+async def shard_of_request(
+    services: Services, request: web.Request, handler: EndpointHandler, *, spans_cells: bool
+) -> str:
+    """Returns the cell of a request's sharded or home jobs, or "" if it has none. If its names and
+    ids span cells, only dependencies get a cell, whose handler refuses them one by one. Raises
+    ProblemError for a batch whose jobs belong to several cells."""
+    path = handler.endpoint.path
+    if path not in (BATCH_PATH, *_DECODERS) or (shards := Shards.of(services)) is None:
+        return ""
+    if handler.endpoint.method == "GET":
+        query = request.query
+        if not (query.get("name") and query.get("unique_key")) or PRINCIPAL.get().is_pinned:
+            return ""
+        return shards.cell_of_unique_key(query["name"], query.get("queue", ""), query["unique_key"])
+    if KEY_NUMBER.name in request.headers:
+        return ""
+    handler.require_body_size(request.content_length or 0)
+    try:
+        body = await _decoded(services, request, path)
+    except ProblemError:
+        return ""  # The handler reports the error.
+    if isinstance(body, AddressedMessageRequest):
+        if body.job is None:
+            return shards.cell_of_unique_key(
+                body.task or "", body.queue or "", body.unique_key or ""
+            )
+        body = body.job
+    jobs = body if isinstance(body, list) else [body]
+    if spans_cells and not any(getattr(each, "depends_on", None) for each in jobs):
+        return ""
+    return await shards.cell_of_batch(jobs)
+
+
+async def _decoded(services: Services, request: web.Request, path: str) -> object:
+    raw = await request.read()
+    content_type = request.headers.get("Content-Type")
+    if path != BATCH_PATH:
+        return await _DECODERS[path].read(raw, content_type, services.clock)
+    items, pointer = await TimeSlicer(services.clock).run(decode_batch(raw, content_type, len(raw)))
+    check_batch_size(len(items), pointer)
+    return items.as_requests() if isinstance(items, CompactBatch) else items

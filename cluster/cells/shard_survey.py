@@ -1,0 +1,216 @@
+"""Finds what one cell stores that a new shard map would affect: work, definitions and limits."""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter
+from collections.abc import Iterator
+from typing import Literal
+
+import msgspec
+from msgspec import Struct
+
+from cluster.actors.applications.live_versions import active_workers
+from cluster.actors.applications.stored_work import Kind, jobs_by_lane, stored_work
+from cluster.actors.payloads.tenant_key_cache import NO_TENANT
+from cluster.actors.services_for_api import Services
+from cluster.api.applications.shard_declarations import shard_key_of
+from cluster.api.applications.stored_manifests import readable_manifest
+from cluster.api.jobs.shard_placement import Shards
+from cluster.api.shard_limits import declared_with_shards, sharded_subjects
+from cluster.machine import views
+from cluster.machine.base.yielding_generators import Yielding
+from cluster.machine.cells import HOME
+from cluster.machine.event_rules import Rules
+from cluster.machine.incoming_webhooks import Hooks
+from cluster.machine.jobs.links.commands import Callback
+from cluster.machine.shards import ShardMap
+from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.templates import templates
+from quorate.wire import shard_rules as rules
+from quorate.wire.parsing.encoded_attributes import CACHE_KEY_SUFFIX, SCOPE_SEPARATOR, given_key
+from quorate.wire.shard_rules import SHARDED
+from quorate.wire.shards import StoredWorkView
+
+ITEMS_PER_STEP = 200
+
+
+class SurveyRequest(Struct):
+    """`stranded` selects among the jobs with a unique key and saved steps or a mailbox: all, those
+    whose key the map would refuse, or those whose value belongs to another cell."""
+
+    map: ShardMap
+    stranded: Literal["all", "refused", "misplaced"]
+
+
+class Survey(Struct):
+    """`tasks` has the paths to the value in each sharded task's payloads. `forbidden` describes the
+    definitions and workers that would cross a shard. `limited` names the sharded tasks and queues
+    with a rate or concurrency limit, and `key_limits` is a digest of the shard key's limits."""
+
+    tasks: dict[str, list[list[str]]]
+    forbidden: list[str]
+    limited: list[str]
+    key_limits: bytes
+    stored_work: list[StoredWorkView]
+
+
+def survey_cell(services: Services, request: SurveyRequest) -> Yielding[Survey]:
+    shards = Shards(services, request.map)
+    state = services.raft.state
+    tasks = {
+        task: [[*path] for path in paths]
+        for task, variant in declared_with_shards(services, shards.key)
+        if (paths := rules.sharded_paths(variant.options, shards.key))
+    }
+    forbidden = []
+    for subject, fault in _faults_of_definitions(services, shards):
+        if fault:
+            forbidden.append(f"{subject}: {fault}")
+        yield
+    forbidden += _workers_without_shards(services, shards)
+    limits = (views.limit(state, each) for each in sorted(sharded_subjects(services, shards.key)))
+    limited = [f"{each.kind} {each.name}" for each in limits if each.concurrency or each.rate.count]
+    key_limits = yield from _digest_of_key_limits(services, shards.key)
+    work = yield from _stored_work(services, shards, sorted(tasks), request.stranded)
+    return Survey(tasks, forbidden, limited, key_limits, work)
+
+
+def _faults_of_definitions(services: Services, shards: Shards) -> Iterator[tuple[str, str]]:
+    tables = services.raft.state.tables
+
+    def fault_of(definition: object) -> str:
+        return rules.definition_fault(definition, shards.key, shards.placement_of)
+
+    def decoded(text: bytes) -> object:
+        return rules.decoded_definition(services.data_keys.decrypt(text, ""))
+
+    for task, variant in declared_with_shards(services, shards.key):
+        if rules.sharded_paths(variant.options, shards.key):
+            yield f"the task {task}", rules.task_fault(task, variant.options, shards.key)
+        else:
+            yield f"the task {task}", fault_of(variant.options)
+    for schedule in [*tables.schedules.values()]:
+        if not schedule.ended:
+            yield f"the schedule {schedule.id}", fault_of([*_scheduled(services, schedule.id)])
+    for kind, rows in (("rule", [*tables[Rules].rows()]), ("webhook", [*tables[Hooks].rows()])):
+        for row in rows:
+            if not row.tenant:
+                yield f"the {kind} {row.name}", fault_of(decoded(row.job))
+    for template in [*templates(services.raft.state).rows()]:
+        if (version := template.version(template.active)) is not None:
+            yield f"the template {template.name}", fault_of(decoded(version.content))
+
+
+def _scheduled(services: Services, schedule_id: str) -> Iterator[JobSpec]:
+    """Yields the jobs that a schedule starts."""
+    tables = services.raft.state.tables
+    if (schedule := tables.schedules.get(schedule_id)) is None:
+        return
+    workflow = tables.schedule_workflows.find(schedule_id)
+    if workflow is None:
+        yield schedule.spec
+    for step in () if workflow is None else workflow.steps:
+        if step.has_job:
+            yield step.spec
+            yield from _follow_ups(step.undo, step.on_success, step.on_failure)
+    if (links := tables.schedule_links.find(schedule_id)) is not None:
+        yield from _follow_ups(links.on_success, links.on_failure)
+
+
+def _follow_ups(*callbacks: Callback | None) -> Iterator[JobSpec]:
+    for each in filter(None, callbacks):
+        yield each.spec
+        yield from _follow_ups(each.on_success, each.on_failure)
+
+
+def _workers_without_shards(services: Services, shards: Shards) -> Iterator[str]:
+    if shards.own_cell == HOME or shards.own_cell not in shards.map.cells:
+        return
+    state = services.raft.state
+    owners = {variant.application for _, variant in declared_with_shards(services, shards.key)}
+    for application in sorted(owners):
+        for version in state.tables.versions.of(application):
+            is_live = any(active_workers(state, version))
+            if is_live and shard_key_of(readable_manifest(services, version)) != shards.key:
+                yield (
+                    f"the workers of {application}, release {version.release_name}: Their code "
+                    "lacks shard_by. Stop them."
+                )
+
+
+def _digest_of_key_limits(services: Services, key: str) -> Yielding[bytes]:
+    digest = 0
+    for count, row in enumerate([*services.raft.state.tables.limits.rows()], 1):
+        if row.kind == "key" and row.name == key:
+            settings = msgspec.structs.replace(row, paused_ms=min(row.paused_ms, 1), note="")
+            digest ^= int.from_bytes(hashlib.sha256(msgspec.msgpack.encode(settings)).digest())
+        if count % ITEMS_PER_STEP == 0:
+            yield
+    return digest.to_bytes(32)
+
+
+def _stored_work(
+    services: Services, shards: Shards, tasks: list[str], selection: str
+) -> Yielding[list[StoredWorkView]]:
+    state = services.raft.state
+
+    def is_sharded(queue: str, task: str) -> bool:
+        return shards.placement_of(task, queue) == SHARDED
+
+    jobs = Counter[str]()
+    for (queue, task), count in jobs_by_lane(state).items():
+        jobs[task] += count * is_sharded(queue, task)
+    for work in stored_work(state, services.ready, Kind.RUN, Kind.STEP, Kind.FOLLOW_UP):
+        if work is not None and work.kind is not Kind.RUN and is_sharded(*work.call.lane):
+            jobs[work.call.lane[1]] += len(work.job_ids) or 1
+        yield
+    dead = Counter[str]()
+    for count, letter in enumerate([*state.tables.dead.values()], 1):
+        spec = letter.job.spec_row.spec
+        dead[spec.name] += is_sharded(spec.queue, spec.name)
+        if count % ITEMS_PER_STEP == 0:
+            yield
+    kept_keys = yield from _kept_keys(services, {*tasks})
+    stranded = yield from _stranded_jobs(services, shards, selection)
+    found = (
+        StoredWorkView(task, jobs[task], dead[task], kept_keys[task], stranded[task])
+        for task in tasks
+    )
+    return [each for each in found if each != StoredWorkView(each.task)]
+
+
+def _kept_keys(services: Services, tasks: set[str]) -> Yielding[Counter[str]]:
+    """Counts the unique keys that have outlived their jobs."""
+    counts = Counter[str]()
+    if not tasks:
+        return counts
+    for part in services.raft.state.tables.uniques.items_in_parts():
+        for stored, record in part:
+            task = stored.rpartition("\n")[2]
+            if record.expires_ms and task in tasks:
+                queue, is_scoped, _ = stored.partition(SCOPE_SEPARATOR)
+                counts[task] += not (is_scoped and services.data_keys.owner_of(queue) != NO_TENANT)
+        yield
+    return counts
+
+
+def _stranded_jobs(services: Services, shards: Shards, selection: str) -> Yielding[Counter[str]]:
+    """Counts the jobs with saved steps or a mailbox that their unique key may no longer find."""
+    state = services.raft.state
+    tables = state.tables
+    counts = Counter[str]()
+    for job_id in {*tables.functions.by_job, *tables.mailboxes.by_job}:
+        yield
+        view = views.job(state, job_id) if job_id in tables.jobs else None
+        if view is None or not view.unique_key or view.unique_key.endswith(CACHE_KEY_SUFFIX):
+            continue
+        shard = shards.of_stored(view.spec, view.keys)
+        if shard.placement != SHARDED:
+            continue
+        unique_key = given_key(view.spec.queue, view.unique_key)
+        if selection == "refused":
+            counts[view.spec.name] += bool(rules.value_fault("", "", shard.value, unique_key))
+        else:
+            counts[view.spec.name] += selection == "all" or shards.cell_of(shard) != shards.own_cell
+    return counts

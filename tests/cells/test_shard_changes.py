@@ -1,0 +1,211 @@
+"""Adopting shards, adding cells, deploying and restoring name the stored work that they affect."""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+
+import pytest
+from cell_rig import ADMIN, until
+from sharded_shop import Shop, cell_of_job, running_shop
+
+from cluster.machine.shards import shard_map
+from quorate import ByKey, Conflict, QuorateError, Worker
+from quorate.cli.command_line import run
+
+pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
+
+Quorate = Callable[[str], Awaitable[tuple[int, str]]]
+
+
+@pytest.fixture
+async def shop(tmp_path: Path) -> AsyncIterator[Shop]:
+    async with running_shop(tmp_path, "c2", "c3", is_sharded=False) as running:
+        yield running
+
+
+@pytest.fixture
+def quorate(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> Quorate:
+    monkeypatch.setenv("QUORATE_NODES", shop.cells.url("home"))
+    monkeypatch.setenv("QUORATE_KEY", ADMIN)
+    monkeypatch.setenv("QUORATE_JSON", "0")
+
+    async def run_line(line: str) -> tuple[int, str]:
+        monkeypatch.setenv("QUORATE_CELL", "")
+        code = await asyncio.to_thread(run, shlex.split(line))
+        printed = capsys.readouterr()
+        return code, printed.out + printed.err
+
+    return run_line
+
+
+def maps(shop: Shop) -> set[object]:
+    return {shard_map(node.raft.state) for node in shop.cells.nodes.values()}
+
+
+async def test_the_command_stores_shows_and_removes_the_map(shop: Shop, quorate: Quorate) -> None:
+    assert await quorate("cells shard") == (0, "There is no shard map.\n")
+    for line, message in (
+        ("customer", "Give the key and its cells"),
+        ("customer home,c9", "No cell is called c9"),
+        ("customer home,home", "each cell once"),
+    ):
+        code, text = await quorate(f"cells shard {line}")
+        assert code and message in text
+    code, text = await quorate("cells shard customer home,c2")
+    assert not code and "home has 512, c2 has 512" in text and "checkout, refer, ship." in text
+    assert len(maps(shop)) == 1
+    assert "\n341 buckets have changed" in (await quorate("cells shard customer home,c2,c3"))[1]
+    assert "\n0 buckets have changed" in (await quorate("cells shard customer c3,c2,home"))[1]
+    for line, message in (
+        ("cells shard region home", "there can be only one"),
+        ("cells shard --remove", "cells shard customer home"),
+        ("cells remove c3", "the shard map lists it"),
+    ):
+        code, text = await quorate(line)
+        assert code and message in text
+    assert not (await quorate("cells shard customer home"))[0]
+    assert await quorate("cells shard --remove") == (0, "There is no shard map.\n")
+    assert maps(shop) == {None}
+
+
+async def test_stored_work_is_named_and_finishes_in_its_old_cell(
+    shop: Shop, quorate: Quorate
+) -> None:
+    customers = [f"customer{number}" for number in range(9)]
+    await shop.web.app.submit_many([shop.web.ship.job(each, 1, delay="10m") for each in customers])
+    await (await shop.web.ship.submit("ann", 2, key="ann", key_ttl="1h")).result()
+    await (await shop.web.bounce.submit("bob")).wait()
+    code, text = await quorate("cells shard customer home,c2,c3 --accept bounce")
+    assert code and maps(shop) == {None}
+    assert "The task ship has 9 unfinished jobs, 1 kept unique key." in text
+    assert text.rstrip().endswith("add --accept ship")
+
+    code, text = await quorate("cells shard customer home,c2,c3 --accept bounce --accept ship")
+    assert not code and "The task bounce has 1 dead letter." in text
+    misplaced = sum(shop.cell_of(each) != "home" for each in customers)
+    assert f"task ship has {misplaced} unfinished jobs here" in (await quorate("problems"))[1]
+    await asyncio.sleep(610)
+    assert {cell for *_, cell in shop.effects("shipped")} == {"home"}
+    assert "unfinished jobs here" not in (await quorate("problems"))[1]
+
+
+async def test_no_change_strands_a_waiting_function(shop: Shop) -> None:
+    messages, account = shop.web.app.messages, shop.web.account
+    await messages.request(account.job("ann", key="old-key"), 1)
+    with pytest.raises(Conflict, match="keys do not end with their customer"):
+        await shop.shard("home", accept=["account"])
+    await messages.send(ByKey(account, "old-key"), 0)
+    await messages.request(account.job("ann", key="ann"), 1)
+    await shop.settle()
+    await shop.shard("home")
+
+    with pytest.raises(Conflict, match="cannot be accepted"):
+        await shop.shard(accept=["account"])
+    assert await messages.request(ByKey(account, "ann"), 1) == 2
+    await messages.send(ByKey(account, "ann"), 0)
+    await shop.settle()
+    assert (await shop.shard(accept=["account"])).moved_buckets == 682
+
+
+async def test_a_function_from_before_the_map_still_gets_its_event(shop: Shop) -> None:
+    await shop.admin.task_names.pause("checkout")
+    handle = await shop.web.checkout.submit("ann", "event")
+    change = await shop.shard(accept=["checkout"])
+    assert [(each.task, each.unfinished_jobs) for each in change.stored_work] == [("checkout", 1)]
+    await shop.admin.task_names.resume("checkout")
+    await asyncio.sleep(1)
+    await shop.web.app.client.events.send("paid", {})
+    assert await handle.result() is True
+
+
+async def test_forbidden_limits_and_definitions_stop_the_change(shop: Shop) -> None:
+    await shop.admin.limits.set("customer", concurrency=1)
+    await shop.admin.task_names.change("ship", concurrency=5)
+    body = {"id": "nightly", "name": "ship", "schedule": "0 0 * * *"}
+    await shop.cells.must("home", "POST", "/v1/schedules", body)
+    with pytest.raises(Conflict) as refusal:
+        await shop.shard()
+    for reason in (
+        "the schedule nightly",
+        "limits of the key customer in the cells c2, c3",
+        "The task ship has a rate",
+    ):
+        assert reason in str(refusal.value)
+
+    await shop.admin.schedules.delete("nightly")
+    await shop.admin.task_names.change("ship", concurrency=None)
+    for cell in ("c2", "c3"):
+        await shop.admin.in_cell(cell).limits.set("customer", concurrency=1)
+    await shop.shard()
+
+
+async def test_a_cell_without_the_release_or_without_an_answer_stops_the_change(shop: Shop) -> None:
+    await shop.cells.add("c4")
+    with pytest.raises(Conflict, match="sharded tasks of the cell c4 differ"):
+        await shop.shard()
+    await shop.cells.nodes["c4"].stop()
+    with pytest.raises(Conflict, match="the cell c4 was not checked"):
+        await shop.shard("home", "c2")
+    assert maps(shop) == {None}
+
+
+async def test_a_running_client_follows_a_new_cell_after_one_forwarded_job(shop: Shop) -> None:
+    await shop.shard("home", "c2")
+    await (await shop.web.ship.submit("ann", 1)).result()
+    await shop.shard()
+    before, customer = shop.forwarded(), shop.customer_in("c3")
+    handles = [await shop.web.ship.submit(customer, order) for order in range(10)]
+    assert {cell_of_job(each.id) for each in handles} == {"c3"}
+    assert shop.forwarded() == before + 1
+
+
+async def test_a_change_of_a_tasks_key_stops_a_deploy_and_a_rollback(shop: Shop) -> None:
+    await shop.shard()
+    far = shop.customer_in("c2")
+    with pytest.raises(Conflict, match="shard:receipt"):
+        await shop.deploy("2", shards_receipts=True)
+    await shop.deploy("2", accept=["shard:receipt"], shards_receipts=True)
+    body = {"name": "receipt", "payload": {"customer": far}}
+    assert cell_of_job((await shop.cells.must("home", "POST", "/v1/jobs", body))["id"]) == "c2"
+    with pytest.raises(Conflict, match="shard:receipt"):
+        await shop.deploy("1")
+    with pytest.raises(Conflict, match="shard:ship"):
+        await shop.deploy("3", shard_by=None, shards_receipts=True)
+
+
+async def test_a_worker_without_shard_by_may_run_only_in_home(shop: Shop) -> None:
+    await shop.shard()
+    await shop.start_worker("home", "0", shard_by=None)
+    worker = Worker(shop.load(key=f"{ADMIN}@c2", shard_by=None).app, release="0")
+    with pytest.raises(QuorateError, match="lacks shard_by"):
+        await asyncio.wait_for(worker.run(), 60)
+
+
+async def test_a_promotion_outside_home_waits_only_for_the_sharded_tasks(shop: Shop) -> None:
+    await shop.shard()
+    app = shop.load(key=f"{ADMIN}@c2").app
+    del app.tasks["audit"]
+    async with Worker(app, release="2") as worker:
+        await worker.registered.wait()
+        view = await shop.admin.in_cell("c2").apps.promote("shop", "2")
+    assert view.release == "2"
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("cell", ["home", "c2"])
+async def test_a_cell_that_is_restored_from_before_the_map_gets_it_back(
+    shop: Shop, cell: str
+) -> None:
+    backup = await shop.cells.backup(cell)
+    await shop.shard()
+    (stored,) = maps(shop)
+    await shop.cells.restore(cell, backup)
+    await until(lambda: maps(shop) == {stored})
+    for each in shop.cells.nodes:
+        handle = await shop.admin.submit("ship", {"customer": shop.customer_in(each), "order": 1})
+        assert cell_of_job(handle.id) == each
