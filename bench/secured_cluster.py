@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from chaos.live.processes import LocalCluster, NodeChild, loopback_places
-from quorate.cli.access.certificates import issue, make_authority
+from quorate.cli.access.certificates import Pair, issue, make_authority
 
 DAY = timedelta(days=1)
 
@@ -17,9 +17,9 @@ DAY = timedelta(days=1)
 class SecuredCluster(LocalCluster):
     """Its three nodes share one certificate. `tls` is the context for their clients."""
 
-    def __init__(self, folder: Path, flags: Sequence[str]) -> None:
+    def __init__(self, folder: Path, flags: Sequence[str], authority: Pair | None = None) -> None:
         places = loopback_places(3)
-        authority = make_authority(730 * DAY)
+        authority = authority or make_authority(730 * DAY)
         pair = issue(authority, [place.raft for place in places], ["127.0.0.1"], 365 * DAY)
         files = {
             "CA": authority.certificate_pem(),
