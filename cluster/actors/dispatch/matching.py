@@ -144,7 +144,7 @@ class Matcher:
         """Start the jobs whose reserved workers have room now, so that no resources stay idle."""
         for session, (line, _) in list(self.resources.reserved.items()):
             head = line.head() if self._pools.fitting(line.wants, session.bit) else None
-            if head is None or not self._rested((head, line), session.bit):
+            if head is None or not self._without_resting((head, line), session.bit):
                 continue
             if self._room((head, line)):
                 jobs = self._runs.take((head, line), self._orders_for(session), Viewpoint(), 1, {})
@@ -256,13 +256,13 @@ class Matcher:
 
         def fits(line: Line, head: HeadKey) -> Workers:
             self._budget -= 1
-            fitting = self._rested((head, line), self._pools.fitting(line.wants, workers))
-            return self.resources.allowed(line, head, fitting)
+            fitting = self._pools.fitting(line.wants, workers)
+            return self.resources.allowed(line, head, self._without_resting((head, line), fitting))
 
         return self._index.first(orders, viewpoint, lambda _: Search(fits, RESTING_LOOKAHEAD_MAX))
 
-    def _rested(self, found: Found, workers: Workers) -> Workers:
-        """Return those of the workers that no rest keeps from the job."""
+    def _without_resting(self, found: Found, workers: Workers) -> Workers:
+        """Return the workers, without those that rest from the job and may not probe with it."""
         head, line = found
         resting = workers & self._pools.resting(line.key, line.wants)
         if not resting:
@@ -300,7 +300,7 @@ class Matcher:
         if self.resources.reserved:
             workers = self.resources.allowed(line, head, workers)
         if line.key in pools.rests:
-            workers = self._rested(found, workers)
+            workers = self._without_resting(found, workers)
         if not workers & (workers - 1):
             return workers
         last = self._last_choice(head[2]) if workers & pools.superseded else None

@@ -1,5 +1,5 @@
 """What the leader remembers about a task that has recently failed. Times are monotonic
-milliseconds."""
+milliseconds, unless a comment says otherwise."""
 
 from __future__ import annotations
 
@@ -21,8 +21,20 @@ SLOWED_WINDOW_MS = 600_000
 EVIDENCE_MIN_MS = 20_000
 EVIDENCE_MAX_MS = 600_000
 COMPLETIONS_KEPT = 32
+
+# A task is flaky if a success has recently ended a streak of three. A rest then needs a streak that
+# is FLAKY_FACTOR times as long as that one, and has only short pauses.
+FLAKY_RECOVERY_MIN = 2.5
+FLAKY_FACTOR = 3
 RECOVERY_HALF_LIFE_MS = 60_000
 RECOVERY_ABOVE_SLOTS_MAX = 50  # A longer streak was an outage, and says nothing about chance.
+
+
+class Run(NamedTuple):
+    """A successful attempt, in the log's time."""
+
+    started_ms: int
+    finished_ms: int
 
 
 class Completion(NamedTuple):
@@ -38,6 +50,7 @@ class Streak:
     """The failures of one task on one worker since its last success there."""
 
     began_ms: int
+    first_started_ms: int  # When the first failed attempt started, in the log's time.
     failed_ms: int = 0
     failures: int = 0
     error_type: str = ""
@@ -84,32 +97,45 @@ class TaskHealth:
     recovered: float = 0
     recovered_ms: int = 0
 
-    def add_failure(self, worker_id: int, error_type: str, now_ms: int) -> Streak:
-        streak = self.streaks.setdefault(worker_id, Streak(now_ms))
+    def add_failure(self, worker_id: int, error_type: str, started_ms: int, now_ms: int) -> Streak:
+        streak = self.streaks.setdefault(worker_id, Streak(now_ms, started_ms))
         streak.failures += 1
         streak.error_type = error_type
         streak.failed_ms = self.failed_ms = now_ms
         return streak
 
-    def add_completion(self, worker_id: int, slots: int, ran_ms: int, now_ms: int) -> None:
+    def add_completion(self, worker_id: int, slots: int, run: Run, now_ms: int) -> None:
+        ran_ms = run.finished_ms - run.started_ms
         lasts_ms = min(max(2 * ran_ms, EVIDENCE_MIN_MS), EVIDENCE_MAX_MS)
         self.completions.pop(worker_id, None)
         self.completions[worker_id] = Completion(now_ms, now_ms + lasts_ms)
         if len(self.completions) > COMPLETIONS_KEPT:
             del self.completions[next(iter(self.completions))]
-        if (streak := self.streaks.pop(worker_id, None)) is not None:
+        if (streak := self.streaks.get(worker_id)) is None:
+            return
+        # A worker that has just broken still completes the jobs that it had started. Unless the
+        # task is known to be flaky, such a success is no recovery, and does not end a rest.
+        has_recovered = self.is_flaky(now_ms) or run.started_ms > streak.first_started_ms
+        if has_recovered:
             failures = min(streak.failures, slots + RECOVERY_ABOVE_SLOTS_MAX)
             self.recovered = max(failures, self._recovered_at(now_ms))
             self.recovered_ms = now_ms
+        if has_recovered or streak.failures < REST_AFTER_FAILURES:
+            del self.streaks[worker_id]
 
     def _recovered_at(self, now_ms: int) -> float:
         halvings = (now_ms - self.recovered_ms) / RECOVERY_HALF_LIFE_MS
         return self.recovered * math.pow(0.5, halvings)
 
+    def is_flaky(self, now_ms: int) -> bool:
+        """Return whether the task has long streaks by chance, as recent recoveries show."""
+        return self._recovered_at(now_ms) >= FLAKY_RECOVERY_MIN
+
     def suspects(self, now_ms: int) -> dict[int, Streak]:
-        """Return the streaks that call for a rest. A flaky task has long streaks by chance, so a
-        streak must be twice as long as those from which workers have recently recovered."""
-        failures_min = max(2 * self._recovered_at(now_ms), REST_AFTER_FAILURES)
+        """Return the streaks that call for a rest."""
+        failures_min: float = REST_AFTER_FAILURES
+        if self.is_flaky(now_ms):
+            failures_min = FLAKY_FACTOR * self._recovered_at(now_ms)
         return {
             worker_id: streak
             for worker_id, streak in self.streaks.items()

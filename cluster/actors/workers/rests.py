@@ -28,6 +28,7 @@ from cluster.actors.workers.failure_streaks import (
     REST_AFTER_FAILURES,
     SHORT_PAUSE_MAX_MS,
     SLOWED_MAX_MS,
+    Run,
     Streak,
     TaskHealth,
 )
@@ -99,7 +100,8 @@ class WorkerRests:
                 continue
             lane = job.spec_row.lane
             if error.retryable and not error.postpones and not error.shares_call:
-                streak = self._watch(lane).add_failure(job.worker_id, error.error_type, now_ms)
+                health = self._watch(lane)
+                streak = health.add_failure(job.worker_id, error.error_type, job.started_ms, now_ms)
                 if streak.failures >= REST_AFTER_FAILURES:
                     changed[lane] = None
             elif (probed := self.streak_of(lane, job.worker_id)) and probed.probe_id == job.id:
@@ -122,17 +124,17 @@ class WorkerRests:
         tasks = self._tasks
         if not tasks:
             return
-        ran_ms: dict[tuple[LaneKey, int], int] = {}
+        runs: dict[tuple[LaneKey, int], Run] = {}
         for entries, lazy_run in effects.jobs_finished.segments():
             # The jobs of a lazy run have the same task and worker.
             ended = [lazy_run.first()] if isinstance(lazy_run, EndedRun) else entries
             for each in ended:
                 job = each.job
                 if job.spec_row.lane in tasks and job.state == lifecycle.COMPLETED:
-                    ran_ms[job.spec_row.lane, job.worker_id] = each.finished_ms - job.started_ms
+                    runs[job.spec_row.lane, job.worker_id] = Run(job.started_ms, each.finished_ms)
         now_ms = self._clock.monotonic_ms()
         changed: dict[LaneKey, None] = {}
-        for (lane, worker_id), run_ms in ran_ms.items():
+        for (lane, worker_id), run in runs.items():
             if (worker := self._raft.state.tables.workers.get(worker_id)) is None:
                 continue
             health = tasks[lane]
@@ -140,7 +142,7 @@ class WorkerRests:
             is_news = worker_id in health.streaks or lane not in self._pools.rests
             if is_news and lane in self._with_suspects:
                 changed[lane] = None
-            health.add_completion(worker_id, worker.spec.slots, run_ms, now_ms)
+            health.add_completion(worker_id, worker.spec.slots, run, now_ms)
         if changed:
             self._request_reviews([*changed])
         oldest = next(iter(tasks))
@@ -239,7 +241,8 @@ class WorkerRests:
             if gate.witnessed.peers and witnessed_ms >= streak.began_ms:
                 health.slowed.pop(session.worker_id, None)
                 gate.witnessed.workers |= session.bit
-                streak.follow_failures(PAUSE_MAX_MS)
+                is_flaky = health.is_flaky(now_ms)
+                streak.follow_failures(SHORT_PAUSE_MAX_MS if is_flaky else PAUSE_MAX_MS)
             else:
                 if runners is None:
                     runners = self._runners(lane, sum([each.bit for each in failing]))

@@ -6,6 +6,7 @@ import asyncio
 import errno
 from collections import Counter
 from collections.abc import Callable
+from itertools import count
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -22,17 +23,19 @@ SEEDS = first(1, range(50))
 Record = Callable[[str, object], None]
 
 
-def shop(seed: int, broken: int = 1, **options: Any) -> Scheduler:
-    """The first `broken` workers fail `export` at once. Odd seeds vary the run times."""
+def shop(seed: int, broken: int = 1, good_jobs: int = 0, **options: Any) -> Scheduler:
+    """The first `broken` workers fail `export` at once, after they have started `good_jobs` jobs.
+    Odd seeds vary the run times."""
     app, rng = Scheduler(name="shop"), Random(seed)
     names = [f"worker{number + 1}" for number in range(broken)]
+    starts = count()
 
     async def work() -> None:
         await asyncio.sleep(rng.uniform(5, 15) if seed % 2 else 10)
 
     @app.task(**options)
     async def export() -> None:
-        if PROCESS.get().name in names:
+        if PROCESS.get().name in names and next(starts) >= good_jobs:
             raise OSError(errno.ENOSPC, "No space left on device")
         await work()
 
@@ -87,6 +90,16 @@ async def test_few_jobs_without_retries_die(seed: int, record_property: Record) 
         await world.settle()
     record_property("dead", statuses(world)["failed"])
     assert statuses(world)["failed"] <= 25
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", first(1, sorted(range(50), key=lambda seed: seed != 1)))
+async def test_a_worker_breaks_while_it_runs_jobs(seed: int) -> None:
+    app = shop(seed, good_jobs=16)
+    async with simulated(app, seed=seed, workers=4, slots=8) as world:
+        await submit(app, seed, ["export"] * 200)
+        await world.settle()
+    assert statuses(world) == {"completed": 200}
 
 
 @pytest.mark.slow

@@ -311,6 +311,35 @@ async def test_a_flaky_task_needs_a_longer_streak() -> None:
 
 
 @virtual
+async def test_a_flaky_task_has_only_short_pauses() -> None:
+    async with leader() as rig:
+        peer = await join(rig, 8)
+        await submit(rig, 100)
+        await peer.fail()
+        await peer.complete_one()
+        worker = await join(rig, 8)
+        for _ in range(3):
+            await worker.fail()
+        completing = asyncio.create_task(keep_completing(peer))
+        for _ in range(8):
+            assert 0 < await worker.seconds_until_job() < 2.4
+            await worker.fail()
+        completing.cancel()
+
+
+@virtual
+async def test_a_job_that_started_before_the_failures_ends_no_rest() -> None:
+    async with leader() as rig:
+        await join(rig, 1)
+        await submit(rig, 100)
+        broken = await join(rig, 1)
+        await broken.grant(5)
+        await broken.fail([*broken.running][1:])
+        await broken.complete_one()
+        assert not broken.running
+
+
+@virtual
 async def test_the_leader_forgets_a_task_that_no_longer_fails() -> None:
     async with leader() as rig:
         broken, peer = await broken_and_peer(rig)
