@@ -385,12 +385,17 @@ class Scheduler:
 
         return Lock(self.client.locks, name, ttl, wait, self.sync_parts)
 
-    def workflow(self, name: str) -> Flow:
+    def workflow(self, name: str, *, continue_runs: bool = False) -> Flow:
         """Returns a new workflow, a DAG of tasks. Add steps with `@flow.task(after=...)`, and start
-        a run with `flow.submit`."""
+        a run with `flow.submit`.
+
+        Args:
+            continue_runs: Once this release of a named application is current, it may run the
+                unchanged steps of earlier runs. Those runs keep their graph, and skip new steps.
+        """
         from .workflow_functions import Flow
 
-        return Flow(self, name)
+        return Flow(self, name, continue_runs=continue_runs)
 
     def chain(self, *links: Link) -> Chain:
         """Returns a workflow that runs the links one after the other.

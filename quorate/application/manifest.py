@@ -116,7 +116,9 @@ def older_parameters(app: Scheduler, name: str) -> list[wire.ParameterRequest]:
 def _workflow(flow: Flow) -> wire.DeclaredWorkflowRequest:
     definition = {"name": flow.name, "steps": flow._definition(UNSET, ANY_INPUT)}
     return wire.DeclaredWorkflowRequest(
-        _raw(with_rule(flow._app._mode, definition)), [*_fixed_steps(flow, "")]
+        _raw(with_rule(flow._app._mode, definition)),
+        [*_fixed_steps(flow, "")],
+        flow._continues_runs,
     )
 
 

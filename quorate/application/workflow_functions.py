@@ -251,8 +251,9 @@ ANY_INPUT = RunInput(None)  # stands for the input of every run, in a manifest
 class Flow:
     """A workflow: a DAG of tasks. The tasks belong to the application, so its workers run them."""
 
-    def __init__(self, app: Scheduler, name: str) -> None:
+    def __init__(self, app: Scheduler, name: str, *, continue_runs: bool = False) -> None:
         self.name = name
+        self._continues_runs = continue_runs
         self.steps: dict[str, FlowNode] = {}
         self._app = app
         self._is_scheduled = False

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import TypeVar
 
 from msgspec import UNSET, Raw, json
@@ -44,8 +45,27 @@ def has_contracts(request: VersionRequest) -> bool:
     return any(task.contract for task in request.manifest.tasks.values())
 
 
+async def _send_continuing(send: Callable[[V], Awaitable[T]], request: V) -> T:
+    """Sends a version. Below feature level 17, it sends it again without `continue_runs`."""
+    workflows = request.manifest.workflows
+    try:
+        return await send(request)
+    except QuorateError as error:
+        is_too_new = error.code in ("validation", "feature_level") and "continue_runs" in str(error)
+        if not is_too_new:
+            raise
+    warn_once(
+        "the cluster is below feature level 17, so continue_runs has no effect: upgrade the "
+        "cluster, and deploy again",
+        once_per=("no continued runs",),
+    )
+    workflows = {name: replace(each, continue_runs=False) for name, each in workflows.items()}
+    return await send(replace(request, manifest=replace(request.manifest, workflows=workflows)))
+
+
 async def send_exact(send: Callable[[V], Awaitable[T]], request: V) -> T:
     """Sends a version. Below feature level 16, it sends it again without its exact contracts."""
+    send = partial(_send_continuing, send)
     try:
         return await send(request)
     except QuorateError as error:

@@ -67,10 +67,12 @@ class DeclaredTaskRequest(Request):
 
 class DeclaredWorkflowRequest(Request):
     """A workflow. `definition` is a body for `POST /v1/workflows`. `fixed` lists the steps whose
-    payload or wait is written in the code, and so is the same in every run."""
+    payload or wait is written in the code, and so is the same in every run. With `continue_runs`,
+    the current release may run the unchanged steps of runs that have an earlier graph."""
 
     definition: Raw
     fixed: Annotated[list[str], Meta(max_length=10_000)] = []
+    continue_runs: bool = False
 
 
 class ManifestRequest(Request):

@@ -1,7 +1,8 @@
 """Decides whether a version of an application may run a job that the cluster has started.
 
 * A scheduled job goes to a version that calls its task as the current version does.
-* A workflow's step goes to a version in which the rest of the run's graph is unchanged.
+* A workflow's step goes to a version in which the rest of the run's graph is unchanged. With
+  `continue_runs`, the current release also takes each unchanged step of an earlier run.
 * A spare release writes no input for a step with other parameters: see `mixed_inputs`.
 * The workers of a deployed release run the payloads of its deploy, even if they declare others.
 * The job of a schedule, rule or workflow stays with its application, even if another one has a task
@@ -28,14 +29,14 @@ from cluster.actors.applications.graph_differences import (
     expects_other_inputs,
 )
 from cluster.actors.applications.mixed_inputs import changed_reader, is_spare
-from cluster.actors.applications.outdated_graphs import awaits_current_graph
+from cluster.actors.applications.outdated_graphs import awaits_current_graph, outdated_graph
 from cluster.actors.applications.unfit_arguments import UNFIT, ArgumentChecks
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, DataKeys
 from cluster.machine.applications.assigned_contracts import lane_owner
-from cluster.machine.applications.standing import declaring_version
-from cluster.machine.applications.tables import ChosenGraphs, Owned, StepCode, Version
+from cluster.machine.applications.standing import Standing, declaring_version, standing_of
+from cluster.machine.applications.tables import Application, ChosenGraphs, Owned, StepCode, Version
 from cluster.machine.base.tenant_row_quotas import prefix_owner
-from cluster.machine.schedules.following_runs import has_progress
+from cluster.machine.schedules.following_runs import has_no_results, has_progress
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workers.capability_labels import VALUE, version_label
@@ -58,15 +59,19 @@ class _Index(NamedTuple):
 
 
 class CodeFit:
-    """Answers with the reason why a version must not run a job, or with "" if it may."""
+    """Answers with the reason why a version must not run a job, or with "" if it may. With
+    `as_current`, it answers as if the version's release were the current one."""
 
     def __init__(
         self,
         state: Callable[[], State],
         data_keys: DataKeys,
         is_connected: Callable[[int], bool] | None = None,
+        *,
+        as_current: bool = False,
     ) -> None:
         self.is_connected = is_connected
+        self._as_current = as_current
         self._state, self._data_keys = state, data_keys
         self._comparisons: dict[tuple[int, str], tuple[tuple[StepPlan, ...], Differences]] = {}
         self._cached_index = _Index(None, {}, False, {})
@@ -275,7 +280,10 @@ class CodeFit:
             return "its run is about to get the current graph"
         is_chosen = flow.id in self._state().tables[ChosenGraphs].by_id
         if plan.teardown_of is None and not is_chosen:
-            return self.run_problem(version, flow)
+            continued = self.continued_differences(version, flow)
+            if continued is not None and not self._may_take_graph(flow):
+                return continued.changed.get(index, "")
+            return self._whole_run_problem(version, flow)
         graph = version.outline.graphs.get(flow.name)  # A teardown is owed, whatever else changes.
         if graph is None or (is_chosen and not expects_other_inputs(graph, flow.plans, plan)):
             return ""
@@ -285,6 +293,49 @@ class CodeFit:
         """Compare the rest of a run with the graph in a version of its own application."""
         if flow.id in self._state().tables[ChosenGraphs].by_id:
             return ""
+        if (continued := self.continued_differences(version, flow)) is not None:
+            return continued.in_unfinished_steps(flow)
+        return self._whole_run_problem(version, flow)
+
+    def continued_differences(self, version: Version, flow: Workflow) -> Differences | None:
+        """Return how a run differs from a version, if that version may run its unchanged steps."""
+        state = self._state()
+        declaring = version
+        if flow.name not in version.outline.graphs:  # Another pool may declare the workflow.
+            current = self.current_version(version.application)
+            if current is not None and current.release_name == version.release_name:
+                declaring = current
+        graph = declaring.outline.graphs.get(flow.name)
+        if graph is None or flow.name not in declaring.outline.continuing:
+            return None
+        is_current = standing_of(state, {VERSION_LABEL: version.name}) is Standing.CURRENT
+        if not (is_current or self._as_current):
+            return None
+        found = self._release_differences(declaring, flow, graph)
+        return found if not found or self._is_earlier_run(declaring, flow) else None
+
+    def _is_earlier_run(self, version: Version, flow: Workflow) -> bool:
+        """The run of a canary, or of code that is not announced yet, needs that newer code."""
+        if flow.schedule_id or flow.created_ms <= version.created_ms:
+            return True
+        tables = self._state().tables
+        row = tables.applications.find(version.application) or Application(version.application)
+        earlier = {each.release or each.version_id for each in row.deploys}
+        earlier.update(each.name for each in row.releases if each.state != "canary")
+        return any(
+            not self.differences(each, flow, each.outline.graphs[flow.name])
+            for each in tables.versions.of(row.name)
+            if each.release_name in earlier and flow.name in each.outline.graphs
+        )
+
+    def _may_take_graph(self, flow: Workflow) -> bool:
+        """A run that has not started gets the new steps, instead of skipping them."""
+        state = self._state()
+        if flow.id in state.tables.outdated_runs.by_id:
+            return has_no_results(state, flow.id)
+        return outdated_graph(state, self, flow) is not None
+
+    def _whole_run_problem(self, version: Version, flow: Workflow) -> str:
         if (graph := version.outline.graphs.get(flow.name)) is None:
             # A later run may come from another program, to which the workflow has moved.
             is_removed = flow.schedule_id or flow.created_ms <= version.created_ms

@@ -71,14 +71,16 @@ class Differences(NamedTuple):
     def __bool__(self) -> bool:
         return bool(self.changed or self.added)
 
+    def in_unfinished_steps(self, flow: Workflow) -> str:
+        """Describe the first changed step that has not ended, or return ""."""
+        texts = (text for index, text in self.changed.items() if not flow.steps[index].is_over)
+        return next(texts, "")
+
     def in_rest_of(self, flow: Workflow, graph: Graph) -> str:
         """Describe the first difference in the part of the run that is still to come, or return
         "". A new step does not count if it only leads to a step that has ended."""
-        for index, text in self.changed.items():
-            if not flow.steps[index].is_over:
-                return text
-        if not self.added:
-            return ""
+        if (text := self.in_unfinished_steps(flow)) or not self.added:
+            return text
         pairs = zip(flow.plans, flow.steps, strict=True)
         past = _with_ancestors(graph, [plan.id for plan, step in pairs if step.is_over])
         return next(

@@ -1,8 +1,11 @@
-"""Explains why no live version of an application can run a step, for `MissingStepMonitor`."""
+"""Explains why no live version of an application can run a step, and how the run can go on."""
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from cluster.actors.applications.code_fit import CodeFit
 from cluster.actors.applications.footprint import Footprint
@@ -11,7 +14,11 @@ from cluster.actors.applications.outdated_graphs import outdated_graph
 from cluster.machine.applications.standing import Standing, has_accepted, is_deployed, standing_of
 from cluster.machine.applications.tables import Version
 from cluster.machine.state import State
-from cluster.machine.workflows.table import Workflow
+from cluster.machine.workers.job_requirements import release_of
+from cluster.machine.workflows.commands import StepPlan
+from cluster.machine.workflows.table import Step, Workflow
+from quorate.wire.parsing.app_release_label import RELEASE_LABEL
+from quorate.wire.workers import BUILT_IN_TASKS
 
 
 class Mismatch(NamedTuple):
@@ -19,8 +26,77 @@ class Mismatch(NamedTuple):
     is_replaced: bool  # The deployed code is newer than the run. Otherwise its code may yet come.
 
 
-def rerun_advice(flow: Workflow) -> str:
-    return f"`quorate workflows rerun {flow.id} --failed` continues the run with the current graph"
+def advice_for_step(
+    state: State, fit: CodeFit, version: Version, flow: Workflow, index: int
+) -> str:
+    """Say how a run gets past a waiting step that this version may not run."""
+    graph = version.outline.graphs.get(flow.name)
+    if graph is None:
+        return f"`quorate workflows cancel {flow.id}` ends the run"
+    differences, plan = fit.differences(version, flow, graph), flow.plans[index]
+    has_code = plan.spec.name in BUILT_IN_TASKS or version.has_lane(plan.spec.queue, plan.spec.name)
+    if has_code and not _has_moved(state, version, plan) and index not in differences.changed:
+        return f'a current release with `workflow("{flow.name}", continue_runs=True)` can run it'
+    pairs = zip(flow.plans, flow.steps, strict=True)
+    unfinished = (each.id for each, step in pairs if not step.is_over)
+    start = next((each for each in (plan.id, *differences.added, *unfinished) if each in graph), "")
+    if not start:
+        return f"`quorate workflows mark {flow.id} {plan.id} skipped` skips the step"
+    command = f"quorate workflows rerun {flow.id} --from {start}"
+    return f"`{command}` continues the run from there with the current graph"
+
+
+def _has_moved(state: State, version: Version, plan: StepPlan) -> bool:
+    """A task may have moved to another pool, although the code still names its old queue."""
+    queue, task = plan.spec.queue, plan.spec.name
+    code = version.outline.tasks.get(task)
+    offers = state.tables.workers.active.offers
+    return code is not None and not offers(queue, task) and offers(code.queue, task)
+
+
+def retry_warning(state: State, fit: CodeFit, flow: Workflow, repeated: Collection[int]) -> str:
+    """Warn if a retry of these steps would wait, because the code of no live worker can run one of
+    the steps that are then unfinished. Otherwise return ""."""
+    versions = [*filter(None, map(fit.current_version, fit.owners_of(flow)))]
+    if not versions:
+        return ""
+    steps = [Step() if index in repeated else step for index, step in enumerate(flow.steps)]
+    has_results = any(each.is_over for each in steps) or any(
+        each.completed or each.bad for each in flow.steps
+    )
+    may_take_graph = not (flow.schedule_id or has_results) and all(
+        flow.name in each.outline.graphs for each in versions
+    )
+    flow = replace(flow, steps=steps)
+    for index, (plan, step) in enumerate(zip(flow.plans, steps, strict=True)):
+        if step.is_over or not plan.has_job:
+            continue
+        release = release_of(plan.needs.keys.wants) if plan.needs and plan.needs.keys else ""
+        if release and release not in state.tables.workers.labels.values(RELEASE_LABEL):
+            return (
+                f"Run {flow.id} will wait at step {plan.id}: it requires release {release}, which "
+                "has no worker."
+            )
+        if may_take_graph:  # It starts again like a new run, with the current graph.
+            continue
+        problems = [_code_problem(state, fit, each, flow, index) for each in versions]
+        if all(_has_moved(state, each, plan) for each in versions):
+            problems = [f"the task {plan.spec.name} has moved to another queue"]
+        if all(problems) and not has_fitting_worker(state, fit, flow, index):
+            advice = advice_for_step(state, fit, versions[0], flow, index)
+            return (
+                f"Run {flow.id} will wait at step {plan.id}, which no live worker can run: "
+                f"{problems[0]}. The step runs when a worker of the run's own release is started, "
+                f"or {advice}."
+            )
+    return ""
+
+
+def _code_problem(state: State, fit: CodeFit, current: Version, flow: Workflow, index: int) -> str:
+    spec = flow.plans[index].spec
+    return fit.step_problem(current, flow, index) or Footprint(state, current.application).problem(
+        current.outline, current.served, spec.queue, spec.name, is_bound=True
+    )
 
 
 def stuck_step(state: State, fit: CodeFit, flow: Workflow, index: int) -> Mismatch | None:
@@ -44,20 +120,20 @@ def stuck_step(state: State, fit: CodeFit, flow: Workflow, index: int) -> Mismat
 def _mismatch(
     state: State, fit: CodeFit, flow: Workflow, index: int, owner: str
 ) -> Mismatch | None:
-    current, spec = fit.current_version(owner), flow.plans[index].spec
+    current = fit.current_version(owner)
     if current is None or not has_workers(state, owner):
         return None
     if is_deployed(state, owner) and not has_accepted(state, owner, f"run:{flow.name}"):
         return None
-    problem = fit.step_problem(current, flow, index) or Footprint(state, owner).problem(
-        current.outline, current.served, spec.queue, spec.name, is_bound=True
-    )
-    if not problem:
+    if not (problem := _code_problem(state, fit, current, flow, index)):
         return None
     message = f"version {current.id} cannot continue this run: {problem}"
     was_deployed = any(_declares(fit, each, flow) for each in state.tables.versions.of(owner))
     is_replaced = was_deployed or flow.created_ms <= current.created_ms
-    return Mismatch(f"{message}. {rerun_advice(flow)}", is_replaced)
+    advice = (
+        f"`quorate workflows rerun {flow.id} --failed` continues the run with the current graph"
+    )
+    return Mismatch(f"{message}. {advice}", is_replaced)
 
 
 def has_fitting_worker(state: State, fit: CodeFit, flow: Workflow, index: int) -> bool:

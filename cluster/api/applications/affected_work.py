@@ -87,7 +87,7 @@ class Survey:
         last_worker_id = self._state.tables[WorkerVersions].last_worker_id
         started = ([each] for each in also_running if last_worker_id(each.name))
         self._able_to_refuse = [self._running[0], *started]
-        self._fit = CodeFit(lambda: self._state, services.data_keys)
+        self._fit = CodeFit(lambda: self._state, services.data_keys, as_current=True)
         footprint = Footprint(self._state, row.name, version.outline)
         # The new version may have the current one's name and other queues, so it has its own judge.
         self._after = Judge(self._state, self._fit, footprint, self._tasks_of, callers)
@@ -108,6 +108,7 @@ class Survey:
         self._old_harm: Found = {}
         self._lanes: dict[Lane, wire.PlannedLaneView] = {}
         self.refused: list[str] = []
+        self.skipped_steps: dict[str, set[str]] = {}  # by workflow, in the runs that will continue
         self.following: list[str] = []
         self.moving: list[str] = []
 
@@ -267,6 +268,8 @@ class Survey:
             return
         is_own = self._row.name in owners or is_kept
         is_own |= not owners and not flow.schedule_id and flow.name in version.outline.graphs
+        if is_own and (continued := self._fit.continued_differences(version, flow)):
+            self.skipped_steps.setdefault(flow.name, set()).update(continued.added)
         if is_own and self._problem(work):
             self._check(work, AffectedWorkView("run", flow.name, ids=[str(flow.id)]))
         else:

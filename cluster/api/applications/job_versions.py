@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from cluster.actors.applications.footprint import Footprint
 from cluster.actors.applications.live_versions import active_workers
-from cluster.actors.applications.stuck_steps import rerun_advice
+from cluster.actors.applications.stuck_steps import advice_for_step
 from cluster.actors.applications.unfit_arguments import UNFIT
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.tenant_name_prefixes import without_tenant
-from cluster.machine.applications.tables import WorkerVersions
+from cluster.machine.applications.tables import Version, WorkerVersions
 from cluster.machine.views import JobView
 from cluster.machine.workers.capability_labels import version_label
 from cluster.machine.workflows.table import Workflow
@@ -40,7 +40,8 @@ def why_no_version(services: Services, view: JobView) -> str:
                 footprint = Footprint(state, row.name)
                 problem = footprint.problem(version.outline, version.served, *job.spec_row.lane)
             if problem:
-                advice = "".join(_advice(problem, flow) for flow, _ in fit.steps_of(job.id))
+                steps = fit.steps_of(job.id)
+                advice = "".join(_advice(services, version, problem, *each) for each in steps)
                 return (
                     f"version {version.id} of {name} cannot run it: {problem}. It runs when a "
                     f"worker of a version that can is started{advice}"
@@ -48,7 +49,9 @@ def why_no_version(services: Services, view: JobView) -> str:
     return ""
 
 
-def _advice(problem: str, flow: Workflow) -> str:
+def _advice(services: Services, version: Version, problem: str, flow: Workflow, index: int) -> str:
     if problem != UNFIT:
-        return f", or {rerun_advice(flow)}"
+        fit = services.registry.code_fit
+        current = fit.current_version(version.application) or version
+        return f", or {advice_for_step(services.raft.state, fit, current, flow, index)}"
     return f", or `quorate workflows rerun {flow.id} --from STEP` computes its input again"

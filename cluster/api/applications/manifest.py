@@ -28,7 +28,7 @@ from cluster.api.jobs.name_validation import check_label
 from cluster.api.schedules.inherited_task_options import acting_as_author
 from cluster.api.workflows.validate_and_plan_steps import build_step_plans
 from cluster.machine.applications.tables import Outline, Parameter, StepCode, TaskCode, Version
-from cluster.machine.base.feature_levels import LEVEL_15, LEVEL_16
+from cluster.machine.base.feature_levels import LEVEL_15, LEVEL_16, LEVEL_17
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.schedules.commands import Omissions
 from cluster.machine.workflows.commands import StepPlan
@@ -138,6 +138,9 @@ async def outline_of(
         raise ProblemError("feature_level", detail, pointer="/manifest/tasks")
     if wire.has_exact_contracts(manifest):
         require_level(services.raft.feature_level, LEVEL_16, "exact contracts need")
+    continuing = tuple(sorted(n for n, each in manifest.workflows.items() if each.continue_runs))
+    if continuing:
+        require_level(services.raft.feature_level, LEVEL_17, "continue_runs needs")
     if any(each.key_paths is not None for each in declared.tasks.values()):
         require_level(services.raft.feature_level, LEVEL_15, "limit keys from arguments need")
     tasks = {
@@ -164,7 +167,8 @@ async def outline_of(
         for plan in plans:
             graphs[name][plan.id] = step_code(plans, plan, bytes, is_fixed=plan.id in fixed)
             await slicer.step()
-    return Outline(tuple(map(with_tenant, manifest.queues)), tasks, schedules, graphs), warnings
+    queues = tuple(map(with_tenant, manifest.queues))
+    return Outline(queues, tasks, schedules, graphs, continuing), warnings
 
 
 def _has_contract(task: wire.DeclaredTaskRequest) -> bool:

@@ -60,6 +60,7 @@ from quorate.wire.applications import PlannedChangeView
 NEXT_RUNS = 3
 DETAILS_MAX = 5  # for each changed declaration
 TENANTS_NAMED_MAX = 50
+STEPS_NAMED_MAX = 50
 OTHER_SDK = (
     "only one of the two versions has contracts, so their parameters were not compared, and only "
     "readable payloads were checked"
@@ -137,8 +138,12 @@ async def plan_deploy(
     worker_ids += _worker_ids(state, row, [each.name for each in protected])
     if not all(are_comparable(task, current_tasks.get(key, task)) for key, task in tasks.items()):
         notes.append(OTHER_SDK)
-    notes += [*switch.warnings, *shared_task_warnings(state, row.name, outline)]
-    notes += _when_it_takes_effect(services, row, version, current)
+    notes += [
+        *switch.warnings,
+        *shared_task_warnings(state, row.name, outline),
+        *_skipped_step_notes(current, outline, survey.skipped_steps),
+        *_when_it_takes_effect(services, row, version, current),
+    ]
     tenants = _tenants_with_application(state, name)
     if tenants:
         notes.append(_unchecked_tenants_note(tenants))
@@ -168,6 +173,21 @@ async def plan_deploy(
         ],
         unchecked_tenants=tenants,
     )
+
+
+def _skipped_step_notes(
+    current: Version | None, new: Outline, in_stored_runs: Mapping[str, set[str]]
+) -> Iterator[str]:
+    """A run of the current graph may still start, or be retried, so that graph always counts."""
+    for name in new.continuing:
+        graph = new.graphs.get(name, {})
+        before = graph if current is None else current.outline.graphs.get(name, graph)
+        skipped = [e for e in graph if e not in before or e in in_stored_runs.get(name, ())]
+        if skipped:
+            names = ", ".join(skipped[:STEPS_NAMED_MAX])
+            if more := skipped[STEPS_NAMED_MAX:]:
+                names += f" and {len(more):,} more"
+            yield f"earlier runs of {name} continue with their own graph, and skip: {names}"
 
 
 def _tenants_with_application(state: State, name: str) -> list[str]:
@@ -316,7 +336,7 @@ def _code_changes(old: Outline, new: Outline, retyped: set[str]) -> Iterator[Pla
         "workflow",
         {*old.graphs},
         {*new.graphs},
-        lambda name: _step_changes(old.graphs[name], new.graphs[name]),
+        partial(_workflow_changes, old, new),
     )
 
 
@@ -342,6 +362,12 @@ def _task_changes(old: Outline, new: Outline, retyped: set[str], name: str) -> I
         yield f"queue: {without_tenant(before.queue)} -> {without_tenant(after.queue)}"
     elif before.options != after.options:
         yield "options"
+
+
+def _workflow_changes(old: Outline, new: Outline, name: str) -> Iterator[str]:
+    if (name in old.continuing) != (name in new.continuing):
+        yield f"continue_runs={name in new.continuing}"
+    yield from _step_changes(old.graphs[name], new.graphs[name])
 
 
 def _step_changes(old: Mapping[str, StepCode], new: Mapping[str, StepCode]) -> Iterator[str]:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from msgspec.structs import asdict, replace
 
 from cluster.actors.applications.stopped_functions import resuming
+from cluster.actors.applications.stuck_steps import retry_warning
 from cluster.actors.errors import NoRoom, NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals.audit_context import single_audit_entry
 from cluster.actors.services_for_api import Services
@@ -68,6 +69,7 @@ class JobRepairs:
         self._later: set[int] = set()  # The repair of an earlier job changes what these have read.
         self._alternatives: dict[int, list[RepairAlternative]] = {}
         self._workflow_steps: list[RepairedWork] = []
+        self._waits: list[str] = []
         self.plans: dict[int, JobPlan] = {}
 
     async def decide(self) -> None:
@@ -112,6 +114,8 @@ class JobRepairs:
             else:
                 preview.refused += 1
         preview.add(self._workflow_steps)
+        for text in self._waits:
+            preview.warn_of_wait(text)
         return preview
 
     async def _plan(self, job_id: int) -> JobPlan:
@@ -155,6 +159,8 @@ class JobRepairs:
             if (flow := tables.workflows.by_id.get(workflow_id)) is None:
                 continue
             reset = steps_reset_by_replay(flow, indexes)
+            state, fit = self._services.raft.state, self._services.registry.code_fit
+            self._waits.append(retry_warning(state, fit, flow, reset | indexes))
             if has_run_handler(flow, reset | indexes):
                 for index, step in enumerate(flow.plans):
                     if index not in reset and PRINCIPAL.get().sees(step.spec.queue):

@@ -53,6 +53,7 @@ class Preview:
 
     def __init__(self, work: Iterable[RepairedWork] = ()) -> None:
         self.refused = 0
+        self._waits: list[str] = []
         self._actions = Counter[str]()
         self._risks = Counter[str]()
         self._examples: dict[str, list[RepairedWork]] = {}
@@ -84,6 +85,11 @@ class Preview:
                 if len(examples := self._examples.setdefault(risk, [])) < EXAMPLES_MAX:
                     examples.append(each)
 
+    def warn_of_wait(self, text: str) -> None:
+        """Adds a warning that the repaired work will not run. It needs no confirmation."""
+        if text and len(self._waits) < EXAMPLES_MAX:
+            self._waits.append(text)
+
     def offer(self, alternatives: Iterable[RepairAlternative]) -> None:
         for each in alternatives:
             if len(self._alternatives) < ALTERNATIVES_MAX:
@@ -98,7 +104,7 @@ class Preview:
             refused=self.refused,
             work=shown,
             omitted=self._actions.total() - sum(each.count for each in shown),
-            warnings=[*self._warnings()],
+            warnings=[*self._warnings(), *self._waits],
             alternatives=[*self._alternatives.values()],
             needs_confirmation=any(risk in self._risks for risk in NEED_CONFIRMATION),
             digest=self._hash.hexdigest(),

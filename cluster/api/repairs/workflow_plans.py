@@ -7,6 +7,7 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from cluster.actors.applications.stuck_steps import retry_warning
 from cluster.actors.schedules.reason_texts import name_of
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
@@ -89,6 +90,9 @@ class WorkflowPlan:
         safer = [*self._safer_retry(flow, restarted)] if failed_only else []
         repeated = restarted | continued
         is_handled = has_run_handler(flow, repeated)
+        unfinished = repeated.union(self._retry.unskipped)
+        fit = self._services.registry.code_fit
+        self.preview.warn_of_wait(retry_warning(state, fit, flow, unfinished))
         flow = self._copy(flow)
         for index, step in enumerate(flow.steps):
             if index in restarted:

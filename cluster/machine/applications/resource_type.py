@@ -17,7 +17,7 @@ from cluster.machine.applications.tables import (
     Versions,
     WorkerVersions,
 )
-from cluster.machine.base.feature_levels import LEVEL_14, LEVEL_15, LEVEL_16
+from cluster.machine.base.feature_levels import LEVEL_14, LEVEL_15, LEVEL_16, LEVEL_17
 from cluster.machine.base.named_resources import Delete, ResourceName
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Count
@@ -181,6 +181,7 @@ RESOURCE_TYPE = ResourceType(
             "Version.crashes",
         ),
         LEVEL_16: (PromoteRelease,),
+        LEVEL_17: ("Outline.continuing",),
     },
     counts_as="definitions",
     tables=(Applications, Versions, WorkerVersions, ChosenGraphs),

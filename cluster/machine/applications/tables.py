@@ -60,12 +60,14 @@ class StepCode(Struct, array_like=True, frozen=True, gc=False):
 
 class Outline(Struct, array_like=True, frozen=True, gc=False):
     """The part of a manifest with which stored work is compared. It holds names and digests, so it
-    is not encrypted. `schedules` has a digest of what each schedule's job is called with."""
+    is not encrypted. `schedules` has a digest of what each schedule's job is called with.
+    `continuing` names the workflows that are declared with `continue_runs`."""
 
     queues: tuple[str, ...] = ()
     tasks: dict[str, TaskCode] = {}
     schedules: dict[str, str] = {}
     graphs: dict[str, dict[str, StepCode]] = {}
+    continuing: tuple[str, ...] = ()
 
 
 class Version(Struct, array_like=True, frozen=True, gc=False):

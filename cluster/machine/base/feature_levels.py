@@ -113,7 +113,8 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     "jobs and workflows can be erased, and a tenant's deleted schedules go with the tenant; "
     "rate limiters record the jobs of a block one by one; "
     "a durable function that a rerun continues keeps its events",
-    LEVEL_17: "the directory of cells has a shard map; a concurrency limit can be adaptive; "
+    LEVEL_17: "a workflow can continue its earlier runs; "
+    "the directory of cells has a shard map; a concurrency limit can be adaptive; "
     "the last uses of API keys, and the digests of revoked keys; "
     "an alert can watch overdue jobs",
 }

@@ -15,7 +15,7 @@ from msgspec.structs import astuple
 from cluster.machine.access.api_keys import AddKey
 from cluster.machine.alerts.table import DescribeIncident, Incident, MoveIncident
 from cluster.machine.applications.resource_type import StoreVersion, SwitchVersion
-from cluster.machine.applications.tables import Owned, TaskCode, Version
+from cluster.machine.applications.tables import Outline, Owned, TaskCode, Version
 from cluster.machine.base.cold_values import encode_with_values
 from cluster.machine.broker_records import DeleteRecords, PutRecord
 from cluster.machine.durable import step_journal
@@ -119,6 +119,7 @@ ALWAYS_ENCODED: dict[type[Struct], str] = {
     SendMessage: "job_id queue topic payload expects_reply request_key fingerprint request_ttl_ms "
     "groups keys notes",
     MeasureJobs: "worker_id job_ids attempts cpu_us memory_bytes slotless_ms",
+    Outline: "queues tasks schedules graphs",
     Use: "attempt cpu_us memory_bytes slotless_ms",
     SwitchVersion: "name expected_version to served owned read changes",
     FailByOutage: "worker_id failures",

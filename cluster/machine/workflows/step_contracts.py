@@ -16,6 +16,7 @@ from cluster.machine.base.feature_levels import LEVEL_15
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import StepPlan
+from cluster.machine.workflows.outline import input_names
 from cluster.machine.workflows.table import Step, Workflow
 from quorate.wire.contracts import assigned_text
 
@@ -45,9 +46,34 @@ def spec_of_step(state: State, flow: Workflow, plan: StepPlan) -> JobSpec:
     spec = plan.spec
     if spec.contract or not state.tables.applications.by_name:
         return spec
-    contract = _contract_in(state, writers_of_inputs(flow, plan), spec.name)
+    writers = writers_of_inputs(flow, plan)
+    fitting = [each for each in writers if not _has_continued_for_others(state, each, flow, plan)]
+    if writers and not fitting:
+        return spec
+    contract = _contract_in(state, fitting, spec.name)
     contract = contract or _current_contract(state, flow, plan)
     return replace(spec, contract=contract) if contract else spec
+
+
+def _has_continued_for_others(
+    state: State, version_name: str, flow: Workflow, plan: StepPlan
+) -> bool:
+    """With `continue_runs`, a release may write the input of a step that has other inputs in its
+    own code. Its contract would then keep the step from the only code that can run it."""
+    if (version := state.tables.versions.find(version_name)) is None:
+        return False
+    outline = version.outline
+    if flow.name not in outline.graphs:  # Another pool of its release may declare the workflow.
+        pools = state.tables.versions.of(version.application)
+        outlines = (each.outline for each in pools if each.release_name == version.release_name)
+        outline = next((each for each in outlines if flow.name in each.graphs), outline)
+    if flow.name not in outline.continuing:
+        return False
+    code = outline.graphs.get(flow.name, {}).get(plan.id)
+    return code is None or (code.task, code.inputs) != (
+        plan.spec.name,
+        input_names(flow.plans, plan),
+    )
 
 
 def _contract_in(state: State, version_names: Iterable[str], task: str) -> str:

@@ -1,0 +1,290 @@
+"""`continue_runs=True`: the current release runs the unchanged steps of earlier runs."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from typing import Any
+
+import pytest
+
+from quorate import Scheduler, Worker
+from quorate.application.workflow_functions import Flow
+from quorate.clients.resources.workflows import Run
+from quorate.deploys.plan import plan_deploy
+from quorate.testing import local_node
+from tests.quorate.application.application_site import Site, site
+from tests.quorate.application.pipeline_steps import admit, replace_workers, roll_out
+
+__all__ = ["site"]  # a fixture
+pytestmark = pytest.mark.slow
+
+OPTION = 'workflow("billing", continue_runs=True)'
+
+
+def billing(
+    site: Site, release: str, /, *later: str, continues: bool = False, **options: Any
+) -> tuple[Scheduler, Flow]:
+    """A fan-out whose second item fails in release 1, and the `later` steps after it."""
+    app = site.app()
+    flow = app.workflow("billing", continue_runs=continues)
+
+    @flow.task(each=[1, 2, 3], max_retries=0, **options)
+    async def charge(item: int) -> None:
+        if (release, item) == ("1", 2):
+            raise ValueError("declined")
+        site.ran.append((release, item))
+
+    last: Any = charge
+    for step in later:
+        last = flow.add(plain_task(site, app, step, release), step, after=last)
+    return app, flow
+
+
+def plain_task(site: Site, app: Scheduler, name: str, release: str) -> Any:
+    async def run() -> None:
+        site.ran.append(f"{name} on {release}")
+
+    return app.task(name, queue="later")(run)
+
+
+async def failed_run(site: Site, **options: Any) -> Run:
+    app, flow = billing(site, "1", "report", **options)
+    await roll_out(site, "1", app)
+    run = await flow.submit()
+    assert (await run.wait(30)).status == "failed"
+    site.ran.clear()
+    return run
+
+
+async def why_it_waits(site: Site) -> str:
+    await asyncio.sleep(5)
+    (job,) = (await site.client.jobs.list(status="pending")).items
+    return (await site.client.jobs.why(job.job_id)).explanation
+
+
+@pytest.mark.parametrize("repair", ["workflow", "job"])
+async def test_a_failed_item_continues_on_code_with_a_new_step(site: Site, repair: str) -> None:
+    run = await failed_run(site)
+    new, _ = billing(site, "2", "report", "archive", continues=True)
+    plan = await plan_deploy(new, site.client, release="2")
+    assert plan.notes == [
+        "earlier runs of billing continue with their own graph, and skip: archive"
+    ]
+    await roll_out(site, "2", new)
+    assert not await retry(site, run, repair)
+    assert (await run.wait(30)).status == "completed"
+    assert site.ran == [("2", 2), "report on 2"]
+
+
+async def retry(site: Site, run: Run, repair: str) -> list[str]:
+    """Returns the warnings."""
+    path = f"/v1/workflows/{run.id}/retry"
+    if repair == "job":
+        (letter,) = (await site.client.jobs.list(status="failed")).items
+        path = f"/v1/jobs/{letter.job_id}/retry"
+    answer = await site.client.transport.json("POST", path, {})
+    assert not answer["preview"]["needs_confirmation"]
+    return answer.get("warnings", [])
+
+
+@pytest.mark.parametrize("repair", ["workflow", "job"])
+async def test_without_the_option_a_retry_warns_and_waits_for_it(site: Site, repair: str) -> None:
+    run = await failed_run(site)
+    await roll_out(site, "2", billing(site, "2", "report", "archive")[0])
+    (warning,) = await retry(site, run, repair)
+    for text in (warning, await why_it_waits(site)):
+        assert "the code has a new step archive" in text
+        assert OPTION in text
+        assert "--failed" not in text
+    await asyncio.sleep(40)
+    assert [each.kind for each in await site.client.problems.list()].count("work_stranded") == 1
+    assert not site.ran
+    await roll_out(site, "3", billing(site, "3", "report", "archive", continues=True)[0])
+    assert (await run.wait(30)).status == "completed"
+
+
+async def test_a_retry_does_not_warn_if_fitting_code_runs_or_is_only_down(site: Site) -> None:
+    run = await failed_run(site)
+    await site.stop(site.workers[0])
+    assert not (await run.retry(dry_run=True)).preview.warnings
+    await roll_out(site, "2", billing(site, "2", "report", "archive")[0])
+    await site.start(billing(site, "1", "report")[0], release="1")
+    assert not await retry(site, run, "workflow")
+
+
+@pytest.mark.parametrize("repair", ["workflow", "job"])
+async def test_a_run_without_results_takes_the_new_graph(site: Site, repair: str) -> None:
+    def sales(release: str, *steps: str) -> tuple[Scheduler, Flow]:
+        app = site.app()
+        flow = app.workflow("sales")
+
+        @flow.task(max_retries=0)
+        async def extract() -> int:
+            return 1 // (release == "2")
+
+        for step in steps:
+            flow.add(plain_task(site, app, step, release), step, after=extract)
+        return app, flow
+
+    old, flow = sales("1")
+    await roll_out(site, "1", old)
+    run = await flow.submit()
+    await run.wait(30)
+    await roll_out(site, "2", sales("2", "report")[0])
+    warnings = await retry(site, run, repair)
+    await asyncio.sleep(15)
+    assert (warnings, (await run.view()).status) == ([], "completed")
+
+
+async def test_a_renamed_step_waits_and_the_advised_rerun_charges_nobody_again(site: Site) -> None:
+    run = await failed_run(site)
+    await roll_out(site, "2", billing(site, "2", "summary", continues=True)[0])
+    (warning,) = await retry(site, run, "workflow")
+    assert "will wait at step report" in warning
+    for text in (warning, await why_it_waits(site)):
+        assert f"`quorate workflows rerun {run.id} --from summary`" in text
+    assert site.ran == [("2", 2)]
+    await run.rerun("summary")
+    assert (await run.wait(30)).status == "completed"
+    assert site.ran == [("2", 2), "summary on 2"]
+
+
+async def test_a_retry_warns_if_its_task_has_moved_to_another_pool(site: Site) -> None:
+    run = await failed_run(site)
+    moved, _ = billing(site, "2", "report", continues=True, queue="money")
+    await admit(site.client, moved, "2")
+    await site.stop(site.workers[0])
+    await site.start(moved, release="2", queues=["money", "later"])
+    await site.client.apps.promote("shop", "2")
+    (warning,) = await retry(site, run, "workflow")
+    assert "billing.charge has moved to another queue" in warning
+    assert f"rerun {run.id} --from charge" in warning
+
+
+async def test_a_removed_last_step_can_be_skipped_as_advised(site: Site) -> None:
+    run = await failed_run(site)
+    await roll_out(site, "2", billing(site, "2", continues=True)[0])
+    await run.retry()
+    assert re.search(f"workflows mark {run.id} report skipped`", await why_it_waits(site))
+    await run.mark("report", "skipped")
+    assert (await run.wait(30)).status == "completed"
+
+
+async def test_a_step_with_another_predecessor_needs_its_own_release(site: Site) -> None:
+    run = await failed_run(site)
+    await roll_out(site, "2", billing(site, "2", "audit", "report", continues=True)[0])
+    await run.retry()
+    assert "step report follows charge in the run, and audit in" in await why_it_waits(site)
+    await site.start(billing(site, "1", "report")[0], release="1")
+    assert (await run.wait(30)).status == "completed"
+    assert site.ran == [("2", 2), "report on 1"]
+
+
+async def test_a_changed_step_gets_its_promised_input_from_the_new_code(site: Site) -> None:
+    def sales(release: str) -> tuple[Scheduler, Flow]:
+        app = site.app()
+        flow = app.workflow("sales", continue_runs=True)
+
+        @flow.task()
+        async def connect() -> None: ...
+
+        @flow.task(max_retries=0, after=connect)
+        async def extract() -> int:
+            return 1 // (release == "2")
+
+        if release == "2":
+
+            @flow.task()
+            async def dedupe(extract: int) -> int:
+                return -extract
+
+            async def load(dedupe: int) -> int:
+                return dedupe
+        else:
+
+            async def load(extract: int) -> int:
+                return extract
+
+        flow.task()(load)
+        return app, flow
+
+    old, flow = sales("1")
+    await roll_out(site, "1", old)
+    run = await flow.submit()
+    await run.wait(30)
+    await roll_out(site, "2", sales("2")[0])
+    await run.retry()
+    assert "step load follows extract in the run" in await why_it_waits(site)
+    await site.start(old, release="1")
+    assert await run.result(30) == 1
+
+
+async def test_a_named_release_still_binds(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("QUORATE_RELEASE", "1")
+    run = await failed_run(site, release="same")
+    await roll_out(site, "2", billing(site, "2", "report", "archive", continues=True)[0])
+    (warning,) = await retry(site, run, "workflow")
+    assert "it requires release 1" in warning
+    assert not await site.during(10)
+
+
+async def test_only_the_current_release_continues_runs_and_only_earlier_ones(site: Site) -> None:
+    run = await failed_run(site)
+    second, _ = billing(site, "2", "report", "archive", continues=True)
+    await admit(site.client, second, "2")
+    await replace_workers(site, "2", second)
+    await run.retry()
+    assert not await site.during(10)
+    await site.client.apps.promote("shop", "2")
+    assert (await run.wait(30)).status == "completed"
+    third, flow = billing(site, "3", "report", "export")
+    await admit(site.client, third, "3")
+    await flow.submit()
+    assert not await site.during(10)
+
+
+@pytest.mark.parametrize("start", ["schedule", "submission"])
+async def test_a_run_that_has_not_started_gets_the_new_step(site: Site, start: str) -> None:
+    old, before = billing(site, "0", "report")
+    new, after = billing(site, "2", "report", "archive", continues=True)
+    for app, flow in ((old, before), (new, after)):
+        app.cron("0 2 1 1 *")(flow)
+    await roll_out(site, "0", old)
+    await site.stop(site.workers[0])
+    await (site.client.schedules.trigger("billing") if start == "schedule" else before.submit())
+    await roll_out(site, "2", new)
+    await asyncio.sleep(15)
+    assert site.ran[-2:] == ["report on 2", "archive on 2"]
+
+
+async def test_another_pool_of_the_release_runs_its_steps(site: Site) -> None:
+    run = await failed_run(site)
+    main, _ = billing(site, "2", "report", "archive", continues=True)
+    only_tasks = site.app()
+    for name in ("report", "archive"):
+        plain_task(site, only_tasks, name, "2")
+    await admit(site.client, main, "2")
+    await replace_workers(site, "2", only_tasks)
+    await site.start(main, release="2", queues=["default"])
+    await site.client.apps.promote("shop", "2")
+    await run.retry()
+    assert (await run.wait(30)).status == "completed"
+
+
+async def test_below_the_level_the_worker_runs_and_says_what_is_missing(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async with local_node(feature_level_max=16) as url:
+        app = Scheduler(url, name="shop")
+        flow = app.workflow("billing", continue_runs=True)
+
+        @flow.task()
+        async def charge() -> int:
+            return 1
+
+        async with Worker(app):
+            assert await (await flow.submit()).result(30) == 1
+        assert (await app.client.apps.get("shop")).current
+        await app.close()
+    assert "continue_runs has no effect" in caplog.text
