@@ -185,4 +185,5 @@ def _print_outcome(args: Namespace, app: AppView, deployed: set[str]) -> None:
             print(f"Release {release.name} has no worker. Start its workers now.")
         if release.name in deployed and release.state == "canary":
             command = shlex.join(["quorate", "apps", "promote", app.name, release.name])
+            command += " --strict" * args.is_strict
             print(f"After the rollout, apply its definitions with `{command}`.")

@@ -17,6 +17,14 @@ if TYPE_CHECKING:
     from ..clients.client import Client
     from ..wire.applications import FindingView, PromotionView
 
+UNFIT_EXIT_CODE = 3
+NOT_CHECKED = "The leader runs a release that does not check stored work after a promotion."
+UNFIT_ADVICE = (
+    "The release was promoted, but the work marked with ! waits for code that fits. Keep or start "
+    "a worker of the previous release until that work has ended, and run this command again. "
+    "To leave the work waiting, add --let-wait."
+)
+
 
 def add(verbs: Subparsers) -> None:
     """Adds the subcommand to the parser."""
@@ -39,6 +47,18 @@ def add(verbs: Subparsers) -> None:
         help="promote without some workers, as in unserved:video, or accept a finding of the plan, "
         "such as arguments:ship, which drops the values that do not fit; can be repeated",
     )
+    parser.add_argument(
+        "--strict",
+        dest="is_strict",
+        action="store_true",
+        help=f"exit {UNFIT_EXIT_CODE} if stored work fits the previous release, and no worker of "
+        "this one; the release is promoted anyway",
+    )
+    parser.add_argument(
+        "--let-wait",
+        action="store_true",
+        help="with --strict, succeed despite such work; it waits for code that fits",
+    )
 
 
 def run_promote(args: Namespace) -> int:
@@ -47,6 +67,7 @@ def run_promote(args: Namespace) -> int:
 
     deadline = time.monotonic() + args.wait
     left_behind: list[FindingView] = []
+    unfit: list[FindingView] = []
 
     async def send(client: Client, *, dry_run: bool) -> PromotionView:
         request = PromoteRequest(args.promoted, args.accept, dry_run)
@@ -61,7 +82,11 @@ def run_promote(args: Namespace) -> int:
         done = with_client(args, partial(send, dry_run=False))
         lines = [line for change in done.changes for line in change_lines(change)]
         lines.append(f"Release {done.release} of {done.application} is current.")
+        lines += _unfit_lines(done.unfit or [])
         print_done(args, "\n".join(lines), to_dicts(done))
+        if done.unfit is None and args.is_strict:
+            complain(NOT_CHECKED)
+        unfit.extend(each for each in done.unfit or [] if each.stops_deploy)
         left_behind.extend(done.findings)
 
     cells = _cells_with_application(args)
@@ -71,10 +96,17 @@ def run_promote(args: Namespace) -> int:
     exit_code = run_in_cells(cells, record, args)
     for finding in left_behind:
         complain(f"{finding.text} [{finding.id}]")
-    if left_behind:
+    if unfit and args.is_strict and not args.let_wait:
+        complain(UNFIT_ADVICE)
+        exit_code = exit_code or UNFIT_EXIT_CODE
+    elif left_behind:
         complain("The release was promoted. If you run this command again, it ignores these jobs.")
-        return 1
-    return exit_code
+    return 1 if left_behind else exit_code
+
+
+def _unfit_lines(unfit: list[FindingView]) -> list[str]:
+    lines = [f"  {'!' if each.stops_deploy else '-'} {each.text} [{each.id}]" for each in unfit]
+    return lines and ["", "Stored work that fits no worker of this release:", *lines]
 
 
 def _cells_with_application(args: Namespace) -> list[str]:

@@ -688,7 +688,7 @@ class SyncApps:
         """Returns the JSON Schemas of each task's payload and result. `version` is an id or a release, and defaults to the current version."""
         ...
     def promote(self, name: str, release: str, *, accept: Sequence[str]=..., timeout: Duration=300) -> PromotionView:
-        """Waits until a release's workers serve its tasks and queues, and makes their definitions current. No release is retired. After `timeout`, it raises Conflict, which says what is missing. `accept` has ids from that message, or of the plan's findings."""
+        """Waits until a release's workers serve its tasks and queues, and makes their definitions current. No release is retired. After `timeout`, it raises Conflict, which says what is missing. `accept` has ids from that message, or of the plan's findings. `unfit` in the result names the stored work that fits no worker of the release."""
         ...
     def retire(self, name: str, release: str | None=None) -> AppView:
         """Limits a release to the work that does not fit the current one. The default is all earlier releases. Raises Conflict for the current release, and before the first deploy."""

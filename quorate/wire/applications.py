@@ -304,13 +304,18 @@ class FindingView(Answer):
 
 class PromotionView(Answer):
     """A promoted release, its current version, and the changes to schedules, rules and
-    templates. `findings` names the queues in which the promotion has left jobs without a worker."""
+    templates. `findings` names the queues in which the promotion has left jobs without a worker.
+
+    `unfit` names the stored work that is known not to fit any worker of the release, and the
+    schedules that it blocks. The severity is `info` if the work did not fit the previous release
+    either, or was accepted. The field is null in a dry run."""
 
     application: str
     release: str = ""
     version: str = ""
     changes: list[PlannedChangeView] = []
     findings: list[FindingView] = []
+    unfit: list[FindingView] | None = None
 
 
 class PlannedLaneView(Answer):

@@ -4,6 +4,7 @@ Every report on stored work walks it with `stored_work.stored_work`, and asks `f
 whether a release fits it. The reports differ only in the releases that they ask about:
 
 * The plan asks about the new and the current release. Work that fits only the latter is new harm.
+* `apps promote` asks the same about the new release's live pools, and about the previous release.
 * `apps show` and `retire` list the work that fits another release, and maybe not the current one.
 * The problems and the alert list the work that no live release fits: see `stranded_work`.
 

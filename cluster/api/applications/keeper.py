@@ -49,6 +49,7 @@ LEADER_MODULES = (
 POLL_S = 0.5
 SLOW_ROUND_MS = 10_000  # for counts, stranded work, and switches that have failed
 JOBS_AT_ONCE = 1_000
+FOLLOW_ROUNDS_MAX = 20
 CHANGES = frozenset(("changed", "paused"))  # the events of a schedule that outdate its runs
 ALERT_NAME = "stranded-work"
 ALERT_AFTER_MS = 30_000
@@ -139,6 +140,17 @@ async def _reconcile_all(services: Services, *, retries: bool) -> None:
             async with deployments.lock:
                 await reconcile(services, name)
         await slicer.step()
+
+
+async def follow_definitions(services: Services) -> None:
+    """Moves the unstarted runs to their new definitions now, instead of in the next rounds."""
+    with suppress(NotLeader, OutcomeUnknown, Overloaded):
+        for _ in range(FOLLOW_ROUNDS_MAX):
+            commands = await _run_updates(services)
+            commands += await _graph_updates(services, checks_all=True)
+            if not commands:
+                return
+            await services.proposer.propose_all(commands)
 
 
 async def _run_updates(services: Services) -> list[Command]:

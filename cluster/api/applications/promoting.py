@@ -25,6 +25,7 @@ from cluster.api.applications.definitions import (
     definitions_of,
     manifest_with,
 )
+from cluster.api.applications.keeper import follow_definitions
 from cluster.api.applications.manifest import (
     acting_for,
     outline_of,
@@ -35,6 +36,7 @@ from cluster.api.applications.release_readiness import ReadyRelease, ready_relea
 from cluster.api.applications.shard_declarations import require_accepted_shards
 from cluster.api.applications.stored_manifests import stored_manifest
 from cluster.api.applications.switch import Switch
+from cluster.api.applications.unfit_after_promotion import unfit_work
 from cluster.api.errors import ProblemError
 from cluster.machine.applications.reducers import widened
 from cluster.machine.applications.resource_type import PromoteRelease
@@ -76,8 +78,13 @@ async def promote(
     if previous is not None:  # Only the switch stops more jobs from arriving, so it comes first.
         left = await TimeSlicer(services.clock).run(jobs_left_behind(services, previous, outlined))
     findings = [each for each in left if each.id not in accepted]
+    unfit = None
+    if not request.dry_run:
+        await follow_definitions(services)
+        report = unfit_work(services, row.name, ready.pools, accepted)
+        unfit = await TimeSlicer(services.clock).run(report)
     return wire.PromotionView(
-        without_tenant(row.name), release, version.id, trial.described, findings
+        without_tenant(row.name), release, version.id, trial.described, findings, unfit
     )
 
 

@@ -127,8 +127,9 @@ async def deploy_release(call: ApiRequest[wire.DeployRequest, Query]) -> wire.Ap
 )
 async def promote_release(call: ApiRequest[wire.PromoteRequest, Query]) -> wire.PromotionView:
     """Until the release's workers serve its tasks and queues, the answer is `release_not_ready`,
-    and nothing changes: repeat the request to wait for them. No release is retired, and stored
-    work is not checked. Repeating a successful request changes nothing."""
+    and nothing changes: repeat the request to wait for them. No release is retired. Stored
+    work that does not fit is listed in `unfit`, and waits. Repeating a successful request changes
+    nothing."""
     require_level(call.services.raft.feature_level, LEVEL_16, "promoting a release needs")
     async with call.services.registry.deployments.lock:
         return await promoting.promote(call.services, _row(call), call.body)

@@ -50,7 +50,8 @@ class Apps(Listable[AppView], Readable[AppView], Deletable[AppView]):
     ) -> PromotionView:
         """Waits until a release's workers serve its tasks and queues, and makes their definitions
         current. No release is retired. After `timeout`, it raises Conflict, which says what is
-        missing. `accept` has ids from that message, or of the plan's findings."""
+        missing. `accept` has ids from that message, or of the plan's findings. `unfit` in the
+        result names the stored work that fits no worker of the release."""
         await switch_to_loop()
         ids = [accept] if isinstance(accept, str) else [*accept]
         return await self._promote(name, PromoteRequest(release, ids), to_seconds(timeout))
