@@ -305,7 +305,7 @@ def _merge_beside_applications(
     taken.update(queue.removeprefix(prefix) for queue in home_queues(state, task))
     if not (queues := tuple(queue for queue in new.queues if queue not in taken)):
         return None
-    unowned = tuple(each for each in old if not _is_owned(state, each))
+    unowned = tuple(each for each in old if not _is_owned(state, each) and not each.canary_of)
     merged = _merge_variants(unowned, replace(new, queues=queues), replaces=replaces)
     return merged and (*owned, *merged)
 

@@ -105,6 +105,8 @@ class Deployments:
     problems: dict[str, str] = field(default_factory=dict)
     # A cache of `api.jobs.dropped_fields`.
     dropped_fields: dict[object, re.Pattern[bytes] | None] = field(default_factory=dict)
+    # By application, what `api.applications.canary_defaults` has last stored.
+    canary_defaults: dict[str, object] = field(default_factory=dict)
     _starting_until_ms: dict[str, int] = field(default_factory=dict)  # by version
     _expecting_worker: set[str] = field(default_factory=set)  # the starting versions that said so
     _returning_since_ms: dict[str, int] = field(default_factory=dict)  # by application
@@ -137,8 +139,7 @@ class Deployments:
             is_pool = other.name in unreplaced or _may_be_pool(version, other, releases)
             if other.name == version.name or not is_pool:
                 continue
-            is_expected = other.name in self._expecting_worker and self._is_starting(other, now_ms)
-            if is_expected or any(active_workers(state, other)):
+            if self.expects_worker(other, now_ms) or any(active_workers(state, other)):
                 pools.append(other)
             elif {other.name, version.name} <= in_force:
                 since_ms = left_ms.get(other.name, now_ms)
@@ -146,6 +147,10 @@ class Deployments:
                 if now_ms < since_ms + POOL_RESTART_MS:
                     pools.append(other)
         return pools[:POOLS_MAX]
+
+    def expects_worker(self, version: Version, now_ms: int) -> bool:
+        """Return whether a worker has announced the version, and is about to register."""
+        return version.name in self._expecting_worker and self._is_starting(version, now_ms)
 
     def _is_starting(self, version: Version, now_ms: int) -> bool:
         return self._starting_until_ms.get(version.name, 0) > now_ms

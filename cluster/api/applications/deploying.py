@@ -12,6 +12,7 @@ from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, TenantsMixe
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.tenant_name_prefixes import without_tenant
+from cluster.api.applications.canary_defaults import sync_canary_defaults
 from cluster.api.applications.manifest import outline_of, read_declared, version_without_outline
 from cluster.api.applications.other_pools import Pool, read_pools
 from cluster.api.applications.shard_declarations import require_shard_by
@@ -168,6 +169,12 @@ def _pools(services: Services, row: Application, version: Version) -> list[Versi
 
 
 async def reconcile(services: Services, name: str) -> None:
+    """Brings an application's definitions, and the task defaults of its canaries, up to date."""
+    await _switch_if_due(services, name)
+    await sync_canary_defaults(services, name)
+
+
+async def _switch_if_due(services: Services, name: str) -> None:
     """Switches an application to the version that should be current. If that version cannot be
     stored, the current one stays, and the problem is recorded and logged."""
     row = services.raft.state.tables.applications.find(name)

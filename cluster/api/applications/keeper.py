@@ -96,6 +96,8 @@ class ApplicationKeeper(Actor):
     async def on_start(self) -> None:
         self._slow_round_ms = 0
         self._waiting_functions = None
+        if self._has_work:  # Another leader may have stored other defaults meanwhile.
+            self._services().registry.deployments.canary_defaults.clear()
         if live_versions := self._raft.state.tables.workers.labels.values(VERSION_LABEL):
             self._services().registry.recent_calls.begin(live_versions)
         self._wake()

@@ -18,6 +18,7 @@ from cluster.api.access.principals import PRINCIPAL, prefix_for_tenant
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.applications import deploying
 from cluster.api.applications.abandoned_queues import jobs_left_behind
+from cluster.api.applications.canary_defaults import sync_canary_defaults
 from cluster.api.applications.definitions import (
     DefinitionKey,
     Definitions,
@@ -80,6 +81,7 @@ async def promote(
     findings = [each for each in left if each.id not in accepted]
     unfit = None
     if not request.dry_run:
+        await sync_canary_defaults(services, row.name)
         await follow_definitions(services)
         report = unfit_work(services, row.name, ready.pools, accepted)
         unfit = await TimeSlicer(services.clock).run(report)

@@ -13,6 +13,7 @@ from cluster.actors.applications.stored_work import Lane
 from cluster.actors.services_for_api import Services
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.applications import deploying
+from cluster.api.applications.canary_defaults import sync_canary_defaults
 from cluster.api.applications.manifest import version_without_outline
 from cluster.api.applications.shard_declarations import require_accepted_shards, shard_warnings
 from cluster.api.errors import ProblemError, require_level
@@ -48,6 +49,7 @@ async def deploy(services: Services, name: str, request: wire.DeployRequest) -> 
     elif (stored := services.raft.state.tables.versions.find(version.name)) is not None:
         await deploying.switch_to(services, stored, tuple(sorted({*request.accept})))
     services.registry.deployments.problems.pop(version.application, None)
+    await sync_canary_defaults(services, version.application)
 
 
 def _inherited_queues(
@@ -78,6 +80,7 @@ async def retire(services: Services, row: Application, wanted: str | None) -> No
     if changing := tuple(name for name in names if row.state_of(name) != "retired"):
         _require_other_workers(services.raft.state, row, changing)
         await propose(services, RetireReleases(row.name, changing))
+        await sync_canary_defaults(services, row.name)
 
 
 def _require_other_workers(state: State, row: Application, retiring: tuple[str, ...]) -> None:

@@ -19,6 +19,7 @@ from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import OPERATE_TENANT, READ_QUEUE, READ_TENANT, WORK
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.applications import deploying, promoting, releasing
+from cluster.api.applications.canary_defaults import store_canary_defaults
 from cluster.api.applications.contract_views import contracts_view
 from cluster.api.applications.plan import plan_deploy
 from cluster.api.applications.release_views import bound_runs, release_views
@@ -30,7 +31,7 @@ from cluster.api.job_rendering import time_field
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.pagination import NamesQuery, page_of_rows, row_named_in_url
-from cluster.machine.applications.reducers import workers_of
+from cluster.machine.applications.reducers import is_in_use, workers_of
 from cluster.machine.applications.resource_type import DeleteApplication, PinVersion
 from cluster.machine.applications.tables import Application, Version, WorkerVersions
 from cluster.machine.base.feature_levels import LEVEL_14, LEVEL_15, LEVEL_16
@@ -177,6 +178,9 @@ async def delete_app(call: ApiRequest[None, Query]) -> None:
     async with deployments.lock:
         if commands := await list_private_queues(call.services, _row(call)):
             await call.services.proposer.propose_all(commands)
+        if not is_in_use(call.services.raft.state, name):
+            await store_canary_defaults(call.services, _row(call), [])
+            deployments.canary_defaults.pop(name, None)
         await propose(call.services, DeleteApplication(name))
         deployments.problems.pop(name, None)
 

@@ -44,6 +44,37 @@ from quorate.wire.parsing.job_fields import TaskOptions
 from quorate.wire.tasks import DeclareRequest, NotDeclared
 
 
+class AnnouncedOptions:
+    """Turns a version's task options into variants. Use it inside `acting_for`."""
+
+    def __init__(
+        self, services: Services, version: Version, tasks: Mapping[str, TaskOptions]
+    ) -> None:
+        principal = PRINCIPAL.get()
+        visible = dict.fromkeys(filter(principal.sees, (*version.served, *version.outline.queues)))
+        queues = [name.removeprefix(principal.prefix) for name in visible] or [DEFAULT_QUEUE]
+        self._services = services
+        self._version = version
+        self._request = DeclareRequest({**tasks}, queues, version.release or None)
+        self._queues_by_tenant = unnamed.queues_by_tenant(services, queues) if visible else {}
+
+    def variants(self, task: str) -> Iterator[tuple[str, DeclaredVariant]]:
+        """Yields a variant for each tenant whose queues the version has. Raises ProblemError."""
+        if not self._queues_by_tenant:
+            return
+        services, request = self._services, self._request
+        with problems_of("task", task):
+            refused = list[NotDeclared]()
+            given = request.tasks[task]
+            options = unnamed.validated_options(services, request, task, given, refused)
+            if refused:
+                raise ProblemError(refused[0].code, refused[0].detail)
+        for tenant, names in self._queues_by_tenant.items():
+            keeps_default = options.queue is None or _serves_default(self._version, tenant)
+            claimed = tuple(name for name in names if keeps_default or name != DEFAULT_QUEUE)
+            yield tenant, unnamed.variant_of(services, request, tenant, claimed, options)
+
+
 async def default_changes(
     services: Services,
     row: Application,
@@ -55,25 +86,14 @@ async def default_changes(
     """Returns the changes from the current version's defaults to this one's. The defaults of other
     tasks are deleted, unless they are in `kept`, or `kept` is None. Call it inside
     `acting_for`. Raises ProblemError."""
-    state, principal, slicer = services.raft.state, PRINCIPAL.get(), TimeSlicer(services.clock)
-    stored_names = dict.fromkeys(filter(principal.sees, (*version.served, *version.outline.queues)))
-    queues = [name.removeprefix(principal.prefix) for name in stored_names] or [DEFAULT_QUEUE]
-    request = DeclareRequest({**tasks}, queues, version.release or None)
-    by_tenant = unnamed.queues_by_tenant(services, queues) if stored_names else {}
+    state, slicer = services.raft.state, TimeSlicer(services.clock)
+    announced = AnnouncedOptions(services, version, tasks)
     obsolete = (
         [] if kept is None else [key for key in _declared_now(services, row) if key[1] not in kept]
     )
     new = dict[tuple[str, str], DeclaredVariant | None].fromkeys(obsolete)
-    for task, given in tasks.items() if by_tenant else ():
-        with problems_of("task", task):
-            refused = list[NotDeclared]()
-            options = unnamed.validated_options(services, request, task, given, refused)
-            if refused:
-                raise ProblemError(refused[0].code, refused[0].detail)
-        for tenant, names in by_tenant.items():
-            keeps_default = options.queue is None or _serves_default(version, tenant)
-            claimed = tuple(name for name in names if keeps_default or name != DEFAULT_QUEUE)
-            variant = unnamed.variant_of(services, request, tenant, claimed, options)
+    for task in tasks:
+        for tenant, variant in announced.variants(task):
             new[tenant, task] = replace(variant, application=row.name)
         await slicer.step()
     changes = list[tuple[ReadRow, Change]]()
@@ -194,6 +214,7 @@ def _merged(
     ]
     if own is None:
         return tuple(others)
+    others = [each for each in others if each.canary_of != application]
     home = own.options.queue or DEFAULT_QUEUE
     homes = {each.removeprefix(prefix) for each in unnamed.home_queues(state, task, application)}
     held = unnamed.queues_of_applications(state, others)

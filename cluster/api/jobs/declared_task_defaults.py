@@ -81,6 +81,7 @@ class DeclaredVariant(Struct, frozen=True, eq=False, omit_defaults=True):
     that it declared get no follow-ups from other declarations. `in_private_queues`: the options
     also apply in the private queues of the application, which `declared_variants` adds to `queues`.
     Only a task's sole variant is stored in that way, and only from feature level 15.
+    `canary_of`: the options come from a canary of this application, and yield to all others.
     """
 
     queues: tuple[str, ...]
@@ -91,6 +92,7 @@ class DeclaredVariant(Struct, frozen=True, eq=False, omit_defaults=True):
     declared_ms: int = 0
     application: str = ""  # the named application that owns these options
     in_private_queues: bool = False
+    canary_of: str = ""
 
 
 DeclaredVariants = tuple[DeclaredVariant, ...]  # oldest first; no queue is in two of them
@@ -198,6 +200,8 @@ def default_queue(services: Services, tenant: str, task: str, variants: Declared
         queue = variant.options.queue
         if queue is None or not variant.routes or variant_for_queue(variants, queue) is None:
             continue
+        if variant.canary_of and not _is_served(services, prefix + queue, task):
+            continue
         if in_default is None and is_or_was_served(
             services.raft.state, prefix + DEFAULT_QUEUE, task
         ):
@@ -205,6 +209,10 @@ def default_queue(services: Services, tenant: str, task: str, variants: Declared
         if PRINCIPAL.get().sees(prefix + queue):
             return queue
     return DEFAULT_QUEUE
+
+
+def _is_served(services: Services, queue: str, task: str) -> bool:
+    return services.raft.state.tables.workers.active.offers(queue, task)
 
 
 def _resolve_declaration(
@@ -537,7 +545,8 @@ def are_defaults_cacheable(services: Services, request: JobRequest) -> bool:
         return bool(tenant) or "." not in request.queue
     variants = declared_variants(services, tenant, request.name or "")
     is_routed = any(variant.routes and variant.options.queue is not None for variant in variants)
-    return not is_routed or variant_for_queue(variants, DEFAULT_QUEUE) is not None
+    in_default = variant_for_queue(variants, DEFAULT_QUEUE)
+    return not is_routed or (in_default is not None and not in_default.canary_of)
 
 
 def variants_for_unique_key(services: Services, request: JobRequest) -> DeclaredVariants:
