@@ -25,6 +25,7 @@ from cluster.machine.access.tenants import Tenants
 from cluster.machine.access.trusted_sso_issuers import SignOns
 from cluster.machine.alerts.channels import Channels
 from cluster.machine.alerts.table import Alerts, Incidents
+from cluster.machine.applications.own_calls import OwnCalls
 from cluster.machine.applications.tables import Applications, Versions
 from cluster.machine.audit.deleted_definitions import AuditDefinitions
 from cluster.machine.audit.trail import Audit, AuditShares
@@ -339,6 +340,7 @@ class Tables:
         self.schedule_workflows, self.run_index = self[ScheduleWorkflowTable], self[RunIndex]
         self.ledgers, self.outdated_runs = self[Ledgers], self[OutdatedRuns]
         self.applications, self.versions = self[Applications], self[Versions]
+        self.own_calls = self[OwnCalls]
         # A table enters the digest only from its own level on, so that a release with more tables
         # computes the same digests as older ones until the level is raised.
         self.by_level = [*zip(_FIRST_LEVELS, tables, strict=True)][SEPARATELY_COUNTED:]

@@ -138,6 +138,8 @@ def run_deploy(args: Namespace) -> int:
     manifest = manifest_of(code.app, code.release)
     request = DeployRequest(manifest, code.queues, args.canary, args.accept)
     stopping: list[FindingView] = []
+    silent: list[FindingView] = []  # A schedule runs in one cell, whose record then decides.
+    excused: set[str] = set()
     deployed: set[str] = set()  # Without a release, each cell names the version.
 
     def check(args: Namespace) -> None:
@@ -154,7 +156,10 @@ def run_deploy(args: Namespace) -> int:
                 client, plan, args.accept, let_wait=args.let_wait, strict=args.is_strict
             ),
         )
-        stopping.extend(each for each in plan.findings if each.stops_deploy and each.id in ids)
+        excused.update(plan.excused_findings)
+        for finding in plan.findings:
+            if finding.stops_deploy and finding.id in ids:
+                (silent if finding.id in plan.silent_findings else stopping).append(finding)
 
     def record(args: Namespace) -> None:
         app = with_client(args, lambda client: client.apps._deploy(code.app.name, request))
@@ -164,6 +169,7 @@ def run_deploy(args: Namespace) -> int:
     if run_in_cells(cells, check, args):
         complain("Nothing was deployed, because the plan did not run in every cell.")
         return 1
+    stopping += (each for each in silent if each.id not in excused)
     if stopping:
         complain(refusal(stopping))
         return 1

@@ -23,6 +23,7 @@ SECTIONS = (
 INTERNAL_FIELDS = (
     *("lanes", "following_job_ids", "moving_job_ids", "calls", "live_releases"),
     *("refused_job_ids", "current_worker_ids", "also_running"),
+    *("excused_findings", "silent_findings"),
 )
 ACCEPT_WARNING = (
     "With --accept arguments:TASK, jobs do not wait: values that the new code lacks will be "

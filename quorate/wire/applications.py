@@ -362,6 +362,9 @@ class DeployPlanView(Answer):
     `before_promotion` has the findings that apply only if the release is admitted as a canary.
     `strict_findings` stop only a deploy with `--strict`. Their texts are also in `notes`.
     `unchecked_tenants` have their own application of this name, which only their keys can plan.
+    `excused_findings` are only notes, because just the application itself has started their task
+    or workflow. For `silent_findings`, nothing has started it in this cell, so the record of
+    another cell decides.
     """
 
     application: str
@@ -386,3 +389,5 @@ class DeployPlanView(Answer):
     before_promotion: list[FindingView] = []
     strict_findings: list[FindingView] = []
     unchecked_tenants: list[str] = []
+    excused_findings: list[str] = []
+    silent_findings: list[str] = []

@@ -44,7 +44,7 @@ async def test_a_release_is_planned_deployed_and_rolled_back(
 
     monkeypatch.setenv("QUORATE_NODES", site.url)
     monkeypatch.setenv("QUORATE_KEY", admin_key := (await site.client.access.init()).key)
-    first, second = re.findall(r"(?ms)^```python\n(.*?)^```", PAGE)
+    first, second, _ = re.findall(r"(?ms)^```python\n(.*?)^```", PAGE)
     ((plan, shown),) = PLAN.findall(PAGE)
     (create_key,) = re.findall(r"(?m)^quorate access create .*", PAGE)
 
@@ -70,7 +70,8 @@ async def test_a_release_is_planned_deployed_and_rolled_back(
             return (await client.schedules.get("cleanup")).schedule
 
         (admit,) = re.findall(r"(?m)^quorate apps deploy .* --canary --strict$", PAGE)
-        promote, roll_back = re.findall(r"(?m)^quorate apps promote shop v\d$", PAGE)
+        (promote,) = re.findall(r"(?m)^quorate apps promote shop v2 --strict$", PAGE)
+        (roll_back,) = re.findall(r"(?m)^quorate apps promote shop v1$", PAGE)
         (retire,) = re.findall(r"(?m)^quorate apps retire shop v2$", PAGE)
         assert (await run(admit))[0] == 0
         new_worker = await site.start(new.app, release="v2")

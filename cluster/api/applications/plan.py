@@ -22,6 +22,7 @@ from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.applications.affected_work import Survey
+from cluster.api.applications.caller_record import CallerRecord
 from cluster.api.applications.deploying import shared_task_warnings
 from cluster.api.applications.future_calls import (
     FutureCalls,
@@ -121,19 +122,20 @@ async def plan_deploy(
         *shard_findings(services, row, request.manifest),
     ]
     strict: list[wire.FindingView] = []
+    record = CallerRecord(state, row.name)
     if current is not None:
         # Reverting a release that has never had a worker leaves all results as they are.
         earlier = {} if worker_ids else _manifest_of(services, _predecessor(state, row)).tasks
-        compare = partial(_task_warnings, state, current, version, earlier)
+        compare = partial(_task_warnings, state, record, current, version, earlier)
         stopping, strict = await slicer.run(_stopping_and_strict(compare, current_tasks, tasks))
         warnings += stopping
-        warnings += await workflow_warnings(graphs, current, version)
+        warnings += await workflow_warnings(graphs, record, current, version)
         warnings += await slicer.run(event_warnings(before.rules, declared.rules))
         warnings += alert_warnings(state, current, version)
     for other in others:
         if other.release_name != version.release_name:
             known_findings = {(each.id, each.can_wait) for each in (*warnings, *strict)}
-            found = await _warnings_for_other(services, graphs, other, version, tasks)
+            found = await _warnings_for_other(services, graphs, record, other, version, tasks)
             strict += [each for each in found if (each.id, each.can_wait) not in known_findings]
     worker_ids += _worker_ids(state, row, [each.name for each in protected])
     if not all(are_comparable(task, current_tasks.get(key, task)) for key, task in tasks.items()):
@@ -142,10 +144,10 @@ async def plan_deploy(
         *switch.warnings,
         *shared_task_warnings(state, row.name, outline),
         *_skipped_step_notes(current, outline, survey.skipped_steps),
+        *record.notes,
         *_when_it_takes_effect(services, row, version, current),
     ]
-    tenants = _tenants_with_application(state, name)
-    if tenants:
+    if tenants := _tenants_with_application(state, name):
         notes.append(_unchecked_tenants_note(tenants))
     return wire.DeployPlanView(
         application=name,
@@ -172,6 +174,8 @@ async def plan_deploy(
             *await slicer.run(removed_rule_warnings(before.rules, declared.rules)),
         ],
         unchecked_tenants=tenants,
+        excused_findings=record.excused_ids,
+        silent_findings=record.silent_ids,
     )
 
 
@@ -254,23 +258,34 @@ def _basic_forms(tasks: Tasks) -> Yielding[Tasks]:
 
 
 def _task_warnings(
-    state: State, old: Version, new: Version, earlier: Tasks, old_tasks: Tasks, new_tasks: Tasks
+    state: State,
+    record: CallerRecord,
+    old: Version,
+    new: Version,
+    earlier: Tasks,
+    old_tasks: Tasks,
+    new_tasks: Tasks,
 ) -> Yielding[list[wire.FindingView]]:
-    callers = yield from caller_warnings(state, old, old_tasks, new, new_tasks)
+    callers = yield from caller_warnings(state, record, old, old_tasks, new, new_tasks)
     results = yield from result_warnings(old, old_tasks, new_tasks, earlier)
     return callers + results
 
 
 async def _warnings_for_other(
-    services: Services, graphs: Graphs, other: Version, version: Version, tasks: Tasks
+    services: Services,
+    graphs: Graphs,
+    record: CallerRecord,
+    other: Version,
+    version: Version,
+    tasks: Tasks,
 ) -> list[wire.FindingView]:
     """Checks the callers of a release that runs without being current."""
     slicer = TimeSlicer(services.clock)
     old_tasks = _manifest_of(services, other).tasks
     found = await slicer.run(
-        _task_warnings(services.raft.state, other, version, {}, old_tasks, tasks)
+        _task_warnings(services.raft.state, record, other, version, {}, old_tasks, tasks)
     )
-    found += await workflow_warnings(graphs, other, version)
+    found += await workflow_warnings(graphs, record, other, version)
     context = f"release {other.release_name} is running, so it counts as current"
     return [replace(each, text=f"{each.text} ({context})") for each in found]
 

@@ -19,6 +19,7 @@ from cluster.actors.applications.footprint import Footprint
 from cluster.actors.applications.unnoticed_changes import may_go_unnoticed
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.tenant_name_prefixes import without_tenant
+from cluster.api.applications.caller_record import CallerRecord
 from cluster.api.applications.unstarted_runs import Graphs
 from cluster.machine.applications.tables import Application, Version
 from cluster.machine.base.yielding_generators import Yielding
@@ -31,23 +32,45 @@ SETTINGS_ADVICE = "If the code is unchanged, run this command with the workers' 
 
 
 def caller_warnings(
-    state: State, old: Version, old_tasks: Tasks, new: Version, new_tasks: Tasks
+    state: State,
+    record: CallerRecord,
+    old: Version,
+    old_tasks: Tasks,
+    new: Version,
+    new_tasks: Tasks,
 ) -> Yielding[list[FindingView]]:
     """Finds what the old version's processes may submit, and the new version could not run."""
     footprint = Footprint(state, new.application, new.outline)
+    unchanged_steps = _tasks_of_unchanged_steps(old, new)
     found = []
     for name, task in sorted(old.outline.tasks.items()):
         problem = footprint.problem(new.outline, new.served, task.queue, name)
         can_wait = True
+        change = ""
         if name in old_tasks and name in new_tasks:
             both = new_tasks[name], old_tasks[name]
             change = call_problem(*both, trusts_annotations=True) or position_problem(*both)
             problem = "; ".join(filter(None, (problem, change)))
             can_wait = not (change and may_go_unnoticed(*both))
         if problem and PRINCIPAL.get().sees(task.queue):
-            found.append(_caller_warning(name, problem, can_wait=can_wait))
+            finding = _caller_warning(name, problem, can_wait=can_wait)
+            if change and name in unchanged_steps:
+                record.keep(finding)
+                found.append(finding)
+            elif not record.excuses("task", name, finding):
+                found.append(finding)
         yield
     return found
+
+
+def _tasks_of_unchanged_steps(old: Version, new: Version) -> set[str]:
+    """No graph keeps such a step on the old release, so an old step may still write its input."""
+    return {
+        code.task
+        for name, graph in old.outline.graphs.items()
+        for step_id, code in graph.items()
+        if new.outline.graphs.get(name, {}).get(step_id) == code
+    }
 
 
 def result_warnings(
@@ -77,17 +100,21 @@ def _result_change(new: DeclaredTaskRequest, old: DeclaredTaskRequest) -> str:
     )
 
 
-async def workflow_warnings(graphs: Graphs, old: Version, new: Version) -> list[FindingView]:
+async def workflow_warnings(
+    graphs: Graphs, record: CallerRecord, old: Version, new: Version
+) -> list[FindingView]:
     """Finds the workflows whose runs from the old version's processes could not take the new
     graph."""
     found = []
     for name, graph in old.outline.graphs.items():
         if graph == new.outline.graphs.get(name):
             continue
-        if name not in new.outline.graphs:
-            found.append(_caller_warning(name, f"the code has no workflow {name}"))
-        elif problem := await graphs.input_problem(name, old, new):
-            found.append(_caller_warning(name, problem))
+        problem = f"the code has no workflow {name}"
+        if name in new.outline.graphs:
+            problem = await graphs.input_problem(name, old, new)
+        finding = _caller_warning(name, problem)
+        if problem and not record.excuses("workflow", name, finding):
+            found.append(finding)
     return found
 
 

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from cluster.machine import templates as template_limits
 from cluster.machine.applications import releases
+from cluster.machine.applications.own_calls import follow_versions
 from cluster.machine.applications.resource_type import (
     AdmitCanary,
     Change,
@@ -37,7 +38,7 @@ from cluster.machine.applications.tables import (
     Deploy,
     Version,
 )
-from cluster.machine.base.feature_levels import LEVEL_15, LEVEL_16
+from cluster.machine.base.feature_levels import LEVEL_15, LEVEL_16, LEVEL_17
 from cluster.machine.base.named_resources import NamedTable
 from cluster.machine.base.reducer_registry import REDUCERS, reduces
 from cluster.machine.base.tenant_row_quotas import prefix_owner
@@ -95,11 +96,14 @@ def store_version(state: State, command: StoreVersion, effects: Effects) -> Resu
     row = applications.find(new.application) or Application(new.application)
     ranks = dict(row.dropped_ranks)
     rank = ranks.pop(new.id, row.last_rank + 1)
+    before = versions.of(row.name)
     for dropped in _versions_to_drop(state, row):
         versions.drop(dropped.name)
         if state.level >= LEVEL_15:
             ranks[dropped.id] = dropped.rank
     versions.put(replace(new, rank=rank, created_ms=state.now_ms))
+    if state.level >= LEVEL_17:
+        follow_versions(state, before, versions.of(row.name))
     row = replace(row, dropped_ranks=tuple(ranks.items())[-RANKS_REMEMBERED:])
     applications.put(replace(row, last_rank=max(rank, row.last_rank), version=row.version + 1))
     return DONE
@@ -227,6 +231,11 @@ def admit_canary(state: State, command: AdmitCanary, effects: Effects) -> Result
     states = _release_states(state, row)
     if states.get(command.release) == "current" or (not states and state.level < LEVEL_16):
         return Rejected.CONFLICT
+    if state.level >= LEVEL_17:
+        versions = state.tables.versions.of(row.name)
+        current = (each for each in versions if states.get(each.release_name) == "current")
+        staffed = tuple(each.name for each in current if workers_of(state, each.name))
+        row = replace(row, staffed=staffed or row.staffed)
     return _record_releases(state, row, releases.after_canary(states, command.release))
 
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from msgspec import Struct
 
+from cluster.machine.applications.own_calls import OwnCalls, follow_versions
 from cluster.machine.applications.tables import (
     BYTES_MAX,
     BYTES_SHARE,
@@ -139,6 +140,7 @@ class ChooseGraphs(Struct, array_like=True, frozen=True, gc=False, tag=355):
 
 def forget_application(state: State, name: str) -> None:
     tables = state.tables
+    follow_versions(state, tables.versions.of(name), [])
     for version in tables.versions.of(name):
         tables.versions.drop(version.name)
     tables[WorkerVersions].forget(name)
@@ -181,10 +183,10 @@ RESOURCE_TYPE = ResourceType(
             "Version.crashes",
         ),
         LEVEL_16: (PromoteRelease,),
-        LEVEL_17: ("Outline.continuing",),
+        LEVEL_17: ("Outline.continuing", "Application.staffed", OwnCalls),
     },
     counts_as="definitions",
-    tables=(Applications, Versions, WorkerVersions, ChosenGraphs),
+    tables=(Applications, Versions, WorkerVersions, ChosenGraphs, OwnCalls),
     commands=(StoreVersion, CountAttempts, ChooseGraphs),
     audited={
         SwitchVersion: "deploy",

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
+from cluster.machine.applications.own_calls import note_scheduled
 from cluster.machine.commands import JobGroup
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.feature_level_support import LEVEL_9
@@ -14,7 +15,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.cancel_while_running import cancel_running
 from cluster.machine.jobs.storage import create_delay_discard
 from cluster.machine.jobs.storage.rows import NO_TIMING, JobTiming
-from cluster.machine.jobs.storage.submit_commands import MixedGroup
+from cluster.machine.jobs.storage.submit_commands import MixedGroup, StepGroup
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job, JobEntry, JobExtra, SpecRow
@@ -28,6 +29,8 @@ def create_job(state: State, options: JobGroup, payload: bytes, effects: Effects
     """Create one job with the spec and times of a group."""
     tables, now_ms, job_id = state.tables, state.now_ms, state.next_job_id
     spec_row = tables.intern_spec(options.spec)
+    if options.spec.name in tables.own_calls.tasks:
+        _note_caller(state, options)
     state.next_job_id = job_id + 1
     state.totals.submitted += 1
     spec_row.jobs += 1
@@ -46,6 +49,11 @@ def create_job(state: State, options: JobGroup, payload: bytes, effects: Effects
     return job
 
 
+def _note_caller(state: State, group: JobGroup) -> None:
+    if not isinstance(group, StepGroup):
+        state.tables.own_calls.note("task", group.spec.name, group.spec.queue)
+
+
 def create_group(
     state: State, group: JobGroup, effects: Effects, extras: Iterable[JobExtra | None] | None = None
 ) -> range:
@@ -56,6 +64,8 @@ def create_group(
     ids = range(first_id, first_id + count)
     if not count:
         return ids
+    if group.spec.name in tables.own_calls.tasks:
+        _note_caller(state, group)
     if isinstance(group, MixedGroup) and group.priorities:
         return _create_mixed(state, group, ids, effects)
     if count == 1:
@@ -120,6 +130,8 @@ def create_schedule_run(
     schedules may be due in the same second."""
     tables, now_ms, job_id = state.tables, state.now_ms, state.next_job_id
     spec_row = tables.intern_spec(spec)
+    if spec.name in tables.own_calls.tasks:
+        note_scheduled(state, "task", spec.name, spec.queue, schedule_id)
     state.next_job_id = job_id + 1
     state.totals.submitted += 1
     spec_row.jobs += 1

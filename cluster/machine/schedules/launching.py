@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from cluster.machine.applications.assigned_contracts import with_current_contract
+from cluster.machine.applications.own_calls import note_scheduled
 from cluster.machine.base.feature_levels import LEVEL_14, LEVEL_15
 from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.base.yielding_generators import run_to_end
@@ -183,6 +184,7 @@ def _create_workflow(state: State, row: ScheduleRow, logical: LogicalTime) -> Wo
     workflow = add_workflow(state, request)
     workflow.schedule_id, workflow.logical = row.id, logical
     state.tables.add_run(row.id, workflow.id)
+    note_scheduled(state, "workflow", workflow.name, row.spec.queue, row.id)
     return workflow
 
 

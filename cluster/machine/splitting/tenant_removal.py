@@ -305,6 +305,7 @@ REMOVAL_STEPS: dict[Callable[[TenantRemoval], Iterator[None]], tuple[str, ...]] 
     ),
     TenantRemoval.applications: (
         *("applications", "application_versions", "worker_versions", "chosen_graphs"),
+        "own_calls",
     ),
     TenantRemoval.named_rows: (
         *("locks", "events", "alerts", "channels", "checkins", "hooks", "rules", "past_events"),

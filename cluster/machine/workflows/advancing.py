@@ -10,6 +10,7 @@ import msgspec
 from msgspec import Raw
 from msgspec.structs import replace
 
+from cluster.machine.applications.own_calls import note_step
 from cluster.machine.base.cold_values import (
     ColdBytes,
     ValuePage,
@@ -45,7 +46,7 @@ from cluster.machine.jobs.links.notify_dependents_of_job_end import (
     on_revival,
 )
 from cluster.machine.jobs.storage.create_delay_discard import payloads_in_parts
-from cluster.machine.jobs.storage.submit_commands import JobGroup
+from cluster.machine.jobs.storage.submit_commands import StepGroup
 from cluster.machine.schedules.lineage import on_step_reset, on_workflow_restarted
 from cluster.machine.schedules.run_outcome_tracking import on_workflow_ended, on_workflow_reopened
 from cluster.machine.state import State
@@ -395,7 +396,9 @@ def _create_jobs(
     state: State, flow: Workflow, plan: StepPlan, payloads: Iterable[bytes], effects: Effects
 ) -> range:
     now_ms, queue_timeout_ms = state.now_ms, plan.queue_timeout_ms
-    options = JobGroup(
+    if plan.spec.name in state.tables.own_calls.tasks:
+        note_step(state, flow.name, plan.id, plan.spec.name, plan.spec.queue)
+    options = StepGroup(
         with_workflow_tags(spec_of_step(state, flow, plan), flow, plan),
         [],
         expires_at_ms=now_ms + queue_timeout_ms if queue_timeout_ms else 0,

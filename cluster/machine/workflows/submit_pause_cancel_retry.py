@@ -74,6 +74,7 @@ def submit_workflow(state: State, command: SubmitWorkflow, effects: Effects) -> 
     if not table.has_room(state, command.steps):
         return Rejected.FULL
     flow = add_workflow(state, command)
+    state.tables.own_calls.note("workflow", flow.name, flow.plans[0].spec.queue)
     yield from advance(state, flow, effects)
     result = Submitted(flow.id, 1)
     if command.request_key:

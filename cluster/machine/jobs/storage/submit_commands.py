@@ -51,6 +51,10 @@ class JobGroup(Struct, array_like=True, frozen=True, gc=False):
         return self.run_at_ms > 0
 
 
+class StepGroup(JobGroup, array_like=True, frozen=True, gc=False):
+    """The jobs of a workflow's step, whose origin the workflow records. It is in no command."""
+
+
 class MixedGroup(JobGroup, array_like=True, frozen=True, gc=False):
     """A group whose jobs differ in priority. `priorities` has one byte per job, or is empty if all
     jobs have the spec's priority."""
