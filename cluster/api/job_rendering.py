@@ -157,7 +157,8 @@ def _warnings(view: JobView) -> list[str] | msgspec.UnsetType:
 def _cost(view: JobView) -> Any:
     spent = view.spent or Spent()
     measured = [use for use in view.uses if use.cpu_us or use.memory_bytes]
-    if view.spent is None and not measured and view.uses[-1].killed_children:
+    has_only_facts = any(use.killed_children or use.read_public_id for use in view.uses[-1:])
+    if view.spent is None and not measured and has_only_facts:
         return None
     uses = [wire.UseAnswer(e.attempt, e.cpu_us / 1e6, e.memory_bytes or None) for e in measured]
     return wire.CostAnswer(to_micros(spent.paid), to_micros(spent.wasted), uses)

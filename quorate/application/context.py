@@ -226,8 +226,15 @@ class Context(DurableMethods):
                 "nodes, and run `quorate cluster upgrade`",
                 code="feature_level",
             )
-        self._has_read_public_id = True
+        if not self._has_read_public_id:
+            self._note_public_id_read()
         return public_id
+
+    def _note_public_id_read(self) -> None:
+        """Tells the cluster, whose previews of repairs then count the public id as a key."""
+        self._has_read_public_id = True
+        if (report := getattr(self._port, "report_public_id_read", None)) is not None:
+            report(self)
 
     def find_public_id(self) -> str | None:
         """Returns `public_id`, or None if the cluster has none."""

@@ -129,6 +129,9 @@ class Port:
     def report_killed_children(self, context: Context) -> None:
         self.send(wire.KilledChildren())
 
+    def report_public_id_read(self, context: Context) -> None:
+        self.send(wire.PublicIdRead())
+
     def store_of(self, context: Context) -> Store:
         self.store = PipeStepStore(context, self.send)
         return self.store

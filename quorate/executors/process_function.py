@@ -222,3 +222,5 @@ async def _forward_report(message: wire.ToWorker, context: Context) -> None:
         context.has_used(message.cpu_us, message.memory_bytes)
     elif isinstance(message, wire.KilledChildren):
         context._report_killed_children()
+    elif isinstance(message, wire.PublicIdRead):
+        context._note_public_id_read()

@@ -163,6 +163,10 @@ class KilledChildren(msgspec.Struct, array_like=True, tag="killed_children"):
     """The processes that the function left running could not finish."""
 
 
+class PublicIdRead(msgspec.Struct, array_like=True, tag="public_id_read"):
+    """The function has read its job's public id."""
+
+
 class ChildWait(msgspec.Struct, array_like=True, tag="child_wait"):
     """The function has started or stopped waiting for a child that may have its own session, and
     would then outlive the pool process."""
@@ -211,6 +215,7 @@ ToWorker = (
     | CostReport
     | UsageReport
     | KilledChildren
+    | PublicIdRead
     | StoreRequest
     | Suspended
     | Returned

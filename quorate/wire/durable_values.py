@@ -72,7 +72,8 @@ RANDOM_RESULT = 1  # It is a random value.
 # undo, it says that the step followed a random value, and ran before it had that undo.
 KEYLESS_RESULT = 2
 NO_KEY_READ = 3  # Its step has not read its step key, and the job has not read its public id.
-KEY_READ = 4
+KEY_READ = 4  # Its step has read its step key. Release 0.6.0 also sends it for the next case.
+PUBLIC_ID_READ = 5  # Its step has not read its step key, but the job has read its public id.
 
 
 class RetryState(msgspec.Struct):

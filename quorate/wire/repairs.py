@@ -16,6 +16,7 @@ MARKS = {
     "key_read": "has read its key",
     "key_unknown": "may have used a key",
     "key_may_change": "its new job may get other keys",
+    "key_stays": "its key may be the job's public id, which stays",
     "path_may_change": "the code may take another path",
     "maybe_compensated": "a handler may have compensated it",
     "after_undo": "followed undone work",
@@ -41,6 +42,8 @@ class RepairedWork(Answer):
 
     `job_id` is the job whose journal has the step, call or value, or else the job itself. `count`
     exceeds 1 for items or runs that are listed together. `value` is a saved random value.
+    `attempt` is that job's latest attempt, if the repair continues the job. `error` says why the
+    work has failed or has not finished.
     """
 
     name: str = ""
@@ -52,6 +55,8 @@ class RepairedWork(Answer):
     workflow_id: str | None = None
     count: int = 1
     value: str | None = None
+    attempt: int | None = None
+    error: str | None = None
 
 
 class RepairAlternative(Answer):

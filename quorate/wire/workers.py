@@ -292,6 +292,9 @@ class EndRequest(Request, kw_only=True):
     killed_children: Annotated[
         bool, Meta(description="The function returned, but its child processes could not finish.")
     ] = False
+    read_public_id: Annotated[
+        bool, Meta(description="The attempt may have used `public_id` as an idempotency key.")
+    ] = False
 
 
 class CompleteRequest(EndRequest):

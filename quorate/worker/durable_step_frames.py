@@ -59,6 +59,7 @@ class StepOutbox:
     def __init__(self, wake: asyncio.Event, mask: SecretMask = NO_MASK) -> None:
         self.mask = mask
         self.is_supported = False  # whether the node takes steps
+        self.takes_public_id_reads = True  # False if a node is known not to record them
         self.hold = JobLease()
         self._wake = wake
         self._ready: dict[WorkerStepStore, None] = {}  # stores with unsent moves

@@ -16,6 +16,7 @@ from ..wire.frames import (
     NULLS,
     ORIGINS,
     PIECES,
+    PUBLIC_ID_READS,
     PUBLIC_IDS,
     RETURNS,
     SECRETS,
@@ -30,6 +31,7 @@ from ..wire.parsing.trace_ids import TRACES
 
 CAPABILITIES = [
     COLUMNS, NULLS, MEMBERS, CHECKPOINTS, WHOLE_LOGS, TRACES, ORIGINS, WAKING, PIECES, MEASURES,
+    PUBLIC_ID_READS,
     STEPS, CAP_USAGE, SECRETS, STORED, PUBLIC_IDS, RETURNS,
 ]  # fmt: skip
 

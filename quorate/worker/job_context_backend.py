@@ -102,6 +102,16 @@ class JobPort:
         """Queues the fact that the attempt's child processes could not finish."""
         self._reports.measures.put_killed_children(context.key)
 
+    def report_public_id_read(self, context: Context) -> None:
+        """Queues the fact that the attempt has read its public id; from any thread."""
+        self._on_loop(partial(self._send_public_id_read, context.key))
+
+    def _send_public_id_read(self, key: AttemptKey) -> None:
+        """The fact goes out at once, because a cancelled attempt reports no outcome."""
+        if key in self.running and self._reports.takes_public_id_reads:
+            self._reports.measures.put_public_id_read(key)
+            self._reports.wake.set()
+
     def report_log(self, context: Context, text: str) -> None:
         """Queues a live log line; from any thread."""
         self._on_loop(partial(self._reports.log, context.key, text))

@@ -456,6 +456,7 @@ class PollLink:
             slotless_seconds=usage.slotless_ms / 1e3 or None,
             took_seconds=usage.took_ms / 1e3 or None,
             killed_children=usage.killed_children,
+            read_public_id=usage.read_public_id,
         )
 
     async def _report_live(self, job_id: int, report: Report) -> None:
@@ -525,6 +526,8 @@ def _report_of(result: Result, worker_id: str | None) -> Ending:
 
 def _for_older_node(report: Ending) -> Ending:
     """Returns the report without its newest fields, which an older node refuses."""
+    if report.read_public_id:
+        return replace(report, read_public_id=False)
     if isinstance(report, FailRequest) and report.shares_call:
         return replace(report, shares_call=False)
     if report.killed_children:

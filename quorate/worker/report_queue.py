@@ -95,6 +95,7 @@ class ReportQueue:
         self._has_report_timer = False
         self.checkpoints = CheckpointOutbox(self.wake)
         self.takes_checkpoints = False  # whether the node supports checkpoints
+        self.takes_public_id_reads = True  # False if a node is known not to record them
         self.stream_chunks = ChunkOutbox(self.wake)
         self.measures = UsageOutbox(has_price)
         self.steps = StepOutbox(self.wake, self.mask)
@@ -430,9 +431,9 @@ class ReportQueue:
 
 
 def _trimmed(item: MeasuredItem) -> tuple[int, ...]:
-    """Returns the item's fields, without the rare last one if that is unset."""
+    """Returns the item's fields, without the rare last ones if they are unset."""
     fields = astuple(item)
-    return fields if item.killed_children else fields[:-1]
+    return fields if item.killed_children or item.read_public_id else fields[:-2]
 
 
 class UsageOutbox:
@@ -466,6 +467,9 @@ class UsageOutbox:
 
     def put_killed_children(self, key: AttemptKey) -> None:
         self._unsent_item(key).killed_children = True
+
+    def put_public_id_read(self, key: AttemptKey) -> None:
+        self._unsent_item(key).read_public_id = True
 
     def _unsent_item(self, key: AttemptKey) -> MeasuredItem:
         """Returns the attempt's measurement for a change, which the next frame will send."""

@@ -44,6 +44,7 @@ from ..wire.durable import (
     MovesRequest,
     StepsAnswer,
 )
+from ..wire.durable_values import KEY_READ, PUBLIC_ID_READ
 from ..wire.jobs import JobView
 from .durable_step_frames import PendingMove, StepOutbox
 from .frame_decoding import AttemptKey
@@ -188,6 +189,9 @@ class WorkerStepStore(Store):
                 answer.set_result(MoveAnswer())
                 return answer
             move = promise
+        follows_public_id = move.known == PUBLIC_ID_READ and move.kind == "completed"
+        if follows_public_id and not self._link.outbox.takes_public_id_reads:
+            move = replace(move, known=KEY_READ)
         self.waiting.append((move, answer))
         if not self.is_busy:
             self._link.wake(self)

@@ -245,6 +245,8 @@ class WebSocketLink:
         parts.reports.columns = frames.COLUMNS in answer.speaks
         parts.reports.takes_checkpoints = frames.CHECKPOINTS in answer.speaks
         parts.reports.measures.is_supported = frames.MEASURES in answer.speaks
+        parts.reports.takes_public_id_reads = frames.PUBLIC_ID_READS in answer.speaks
+        parts.reports.steps.takes_public_id_reads = parts.reports.takes_public_id_reads
         self._node_supports_usage = frames.CAP_USAGE in answer.speaks
         parts.reports.stream_chunks.is_supported = frames.PIECES in answer.speaks
         parts.reports.steps.is_supported = frames.STEPS in answer.speaks

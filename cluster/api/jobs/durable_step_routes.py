@@ -45,7 +45,7 @@ from cluster.api.jobs.step_journal_queries import (
 from cluster.api.jobs.step_outages import StepOutages, with_free_try
 from cluster.api.jobs.worker_mailbox_operations import MAILBOX_KINDS, mailbox_operation
 from cluster.api.jobs.write_route_helpers import CAPACITY_ERRORS, propose
-from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13, LEVEL_14, LEVEL_15
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13, LEVEL_14, LEVEL_15, LEVEL_17
 from cluster.machine.command_results import PerJobCodes, Rejected
 from cluster.machine.durable import step_journal as records
 from cluster.machine.durable.step_journal import (
@@ -86,6 +86,7 @@ from quorate.wire.durable_values import (
     KEY_USED,
     KEYLESS_RESULT,
     NO_KEY_READ,
+    PUBLIC_ID_READ,
     RANDOM_RESULT,
     RENAMED,
     SKIPPED,
@@ -126,6 +127,7 @@ MARKS_OF_RESULTS = {
     KEYLESS_RESULT: records.KEYLESS_MARK,
     NO_KEY_READ: records.NO_KEY_READ_MARK,
     KEY_READ: records.KEY_READ_MARK,
+    PUBLIC_ID_READ: records.PUBLIC_ID_MARK,
 }
 MARKS = {
     wire.UNDO: records.UNDO_MARK,
@@ -367,6 +369,8 @@ def mark_of(name: bytes, level: int, known: int = 0) -> int:
         return mark
     if mark == records.UNDO_MARK and known == KEYLESS_RESULT:
         return records.KEYLESS_UNDO_MARK
+    if known == PUBLIC_ID_READ and level < LEVEL_17:
+        known = KEY_READ
     return mark or MARKS_OF_RESULTS.get(known, 0)
 
 

@@ -12,6 +12,7 @@ from cluster.api.errors import ProblemError, problem_from_rejection, require_lev
 from cluster.api.jobs.durable_step_routes import last_interruption
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.step_journal_queries import has_diverged, records_before_step
+from cluster.api.repairs.attempt_facts import last_error
 from cluster.api.repairs.failed_handlers import is_only_obstacle, with_marked_failures
 from cluster.api.repairs.journal_preview import describe_trim
 from cluster.api.repairs.keys_after_retry import records_with_new_keys
@@ -132,9 +133,10 @@ def _decide(services: Services, plan: JobPlan, options: Options) -> None:
         if has_handled_job(state, job.id):
             plan.work = [*map(maybe_compensated, plan.work)]
     if not plan.work:
-        plan.work = [
-            RepairedWork(job.spec_row.spec.name, "job", "failed", OLD_KEY, [], str(job.id))
-        ]
+        view = views.job(state, job.id)
+        error = None if view is None else last_error(services, view)
+        work = RepairedWork(job.spec_row.spec.name, "job", "failed", OLD_KEY, [], str(job.id))
+        plan.work = [replace(work, attempt=job.attempt, error=error)]
     if letter is not None and (rejection := own_replay_refusal(state, letter)):
         raise problem_from_rejection(rejection)
     if plan.obstacle is not None:

@@ -8,7 +8,9 @@ from msgspec.structs import replace
 
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
+from cluster.api.repairs.attempt_facts import last_error
 from cluster.api.repairs.recorded_work import RecordedWork, Work, key_round_of, value_of
+from cluster.machine import views
 from cluster.machine.base.feature_levels import LEVEL_14, LEVEL_15
 from cluster.machine.durable.retry_obstacles import (
     function_to_continue,
@@ -16,7 +18,9 @@ from cluster.machine.durable.retry_obstacles import (
     obstacle_of_child,
 )
 from cluster.machine.durable.step_journal import (
+    COMPLETED,
     JOB_UNSUCCESSFUL,
+    KEYLESS_MARK,
     TRIED,
     Function,
     Record,
@@ -29,6 +33,7 @@ from cluster.machine.durable.steps_kept_on_retry import (
     REPEAT,
     calls_of,
     has_unfinished_undo,
+    is_key_use,
     is_keyless,
     is_lasting,
     plan_trim,
@@ -73,6 +78,7 @@ class JournalComparison:
         self._row = row
         self._trim = trim
         self._depth = depth
+        self._job = views.job(self._state, row.job_id)  # None if it is only in the history
         self._before = RecordedWork(services, row, row.records)
         self._after = RecordedWork(services, row, left)
         self._only_cleans_up = self._after.undoing_from < len(left)
@@ -126,18 +132,50 @@ class JournalComparison:
                 "after_undo": has_no_new_effect and work.record.began > first_redone,
                 "outlasts_undo": is_value and action == KEPT and work.index < last_redone,
             }
-            yield self._row_of(work, action, [mark for mark, applies in marks.items() if applies])
+            shown = action
+            if action == NEW_KEY and self._keeps_public_id(work):
+                shown = OLD_KEY
+                marks["key_stays"] = work.status in ("completed", "undone") or bool(key_use)
+            yield self._row_of(work, shown, [mark for mark, applies in marks.items() if applies])
             if work.kind == "call" and action != KEPT:
                 yield from self._rows_of_failed_call(name, action, may_change_path)
 
     def _row_of(self, work: Work, action: str, marks: list[str]) -> RepairedWork:
         row = RepairedWork(HIDDEN, work.kind, work.status, action, marks, str(self._row.job_id))
+        if action != KEPT and self._job is not None:
+            row = replace(row, attempt=self._job.attempt)
+        if work.status in ("failed", "unfinished"):
+            row = replace(row, error=self._error(work))
         if not PRINCIPAL.get().sees_payloads:
             return row
         if work.kind == "value":
             value = value_of(self._services, work.record)[:VALUE_BYTES_MAX]
             row = replace(row, value=value.decode(errors="replace").strip('"'))
         return replace(row, name=work.name)
+
+    def _error(self, work: Work) -> str | None:
+        """Work that was cut short, as by a timeout, has only the error of its job."""
+        if (saved := self._before.error_of(work)) is not None:
+            return saved
+        job = self._job
+        if work.kind == "call":
+            job_id = self._failed_calls.get(self._before.identity(work.record.name), 0)
+            job = views.job(self._state, job_id)
+        if job is None or not PRINCIPAL.get().sees(job.spec.queue):
+            return None
+        return last_error(self._services, job)
+
+    def _keeps_public_id(self, work: Work) -> bool:
+        """Returns whether a step's only known key is the public id, and the job stays the same."""
+        if self._trim is None or work.kind != "step" or work.has_step_key:
+            return False
+        if work.follows_public_id:
+            return True
+        # The records of failed steps, and of steps after a random value, do not say it themselves.
+        has_failed = work.record.kind != COMPLETED and not is_key_use(work.record)
+        is_silent = has_failed or work.record.event_number == KEYLESS_MARK
+        uses = () if self._job is None else self._job.uses
+        return is_silent and any(each.read_public_id for each in uses)
 
     def _handler_index(self) -> int:
         """Returns the place of the last step that may have compensated for earlier work, or 0.

@@ -15,6 +15,7 @@ from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.lookup_and_listing import find_job, list_jobs_page
 from cluster.api.jobs.step_journal_queries import find_step_journal
+from cluster.api.repairs.attempt_facts import last_error, public_id_marks
 from cluster.api.repairs.journal_preview import describe_copy
 from cluster.api.repairs.recorded_work import key_round_of
 from cluster.history import HistoryError
@@ -22,6 +23,7 @@ from cluster.history.step_journals import RETENTION_MS
 from cluster.machine.durable.step_journal import Function, Record
 from cluster.machine.jobs import lifecycle
 from cluster.machine.views import JobFilter, JobView
+from cluster.machine.views import job as job_view
 from cluster.machine.workflows.job_tags import results_tag
 from cluster.machine.workflows.table import Step, Workflow
 from cluster.machine.workflows.unique_keys import holder
@@ -56,6 +58,19 @@ def _has_begun_again(function: Function) -> bool:
     return key_round_of(function.repair, function.restarts) > 0
 
 
+def _with_public_id(
+    steps: list[RepairedWork], job: RepairedWork, marks: list[str]
+) -> list[RepairedWork]:
+    """Adds the marks of a function's attempts, for which its completed steps cannot answer."""
+    repeated = [each for each in steps if each.action == NEW_KEY and each.job_id == job.job_id]
+    is_covered = any(each.marks for each in repeated)
+    is_open = any(each.status in ("failed", "unfinished") for each in repeated)
+    # Without an open step, only a lost attempt may have begun work that left no record.
+    if steps and (not marks or is_covered or not (is_open or marks == ["key_unknown"])):
+        return steps
+    return [*steps, replace(job, marks=marks)]
+
+
 class NewJobs:
     """Passes rows to `add`. Work beyond JOBS_READ_MAX jobs is marked without being read."""
 
@@ -76,7 +91,9 @@ class NewJobs:
         await self._slicer.step()
         row = replace(row, job_id=str(job_id))
         if self._is_plain_dead_letter(job_id):
-            self._add_plain(row, job_id)
+            letter = job_view(self._services.raft.state, job_id)
+            assert letter is not None
+            self._add_plain(row, letter)
             return
         if not self._reads_left:
             self.add_unknown(row)
@@ -152,7 +169,7 @@ class NewJobs:
         await self._slicer.step()
         row = replace(row, job_id=str(view.id))
         if (not view.attempt and not copied) or self._is_plain_dead_letter(view.id):
-            self._add_plain(row, view.id)
+            self._add_plain(row, view)
             return
         if not self._reads_left:
             self.add_unknown(row)
@@ -169,22 +186,26 @@ class NewJobs:
             if _has_begun_again(function) and not is_clone:  # A clone has the latest payload.
                 name = f"{row.name} (earlier rounds)"
                 self.add_unknown(replace(row, name=name, status="completed"))
-            work = describe_copy(self._services, function, copied) or [row]
+            work = describe_copy(self._services, function, copied)
+            work = _with_public_id(work, row, public_id_marks(view))
             self._add(replace(each, workflow_id=row.workflow_id) for each in work)
         elif self._has_lost_journal(view):
             self.add_unknown(row)
         else:
-            self._add_plain(row, view.id)
+            self._add_plain(row, view)
 
-    def _add_plain(self, row: RepairedWork, job_id: int) -> None:
-        """Marks a job whose id is the key of a later workflow, which a new job submits again."""
+    def _add_plain(self, row: RepairedWork, view: JobView) -> None:
+        """Marks a job that may have used its public id, or whose id is the key of a later
+        workflow, which a new job submits again."""
+        job_id = view.id
+        marks = public_id_marks(view)
         principal = PRINCIPAL.get()
         scope = namespace(principal.tenant, principal.queues) or SCOPE_SEPARATOR
         forms = (with_tenant(str(job_id)), f"{scope}{job_id}")
         if any(holder(self._services.raft.state, key) > job_id for key in forms):
-            self.add_unknown(row)
-        else:
-            self._add([row])
+            marks = marks or ["key_unknown"]
+        error = last_error(self._services, view) if view.state == lifecycle.FAILED else None
+        self._add([replace(row, marks=marks, attempt=view.attempt, error=error)])
 
     def _is_plain_dead_letter(self, job_id: int) -> bool:
         tables = self._services.raft.state.tables

@@ -29,6 +29,8 @@ WARNINGS = {
     "key_unknown": "Work that may have used a key runs again with new idempotency keys",
     "key_may_change": "A new job repeats a call. Its steps may get new keys, for example in the "
     "new branch of a patch, and so may charge again",
+    "key_stays": "Work runs again with the job's old public_id. If that is its idempotency key, "
+    "other systems ignore the repetition, even after a refund",
     "path_may_change": "The code may now take another path. If it repeats this work under another "
     "step name, that step has a new key, and so may charge again",
     "maybe_compensated": "A step has run after a failure. If that step was a refund, the job goes "
@@ -41,7 +43,9 @@ WARNINGS = {
     "new item does not run, and the step fails if the list has grown",
 }
 KEY_USES = ("key_read", "key_unknown")  # These marks matter only together with a new key.
-NEED_CONFIRMATION = (*KEY_USES, "key_may_change", "path_may_change", "maybe_compensated")
+NEED_CONFIRMATION = (
+    *KEY_USES, "key_may_change", "key_stays", "path_may_change", "maybe_compensated",
+)  # fmt: skip
 
 
 def risks_of(work: RepairedWork) -> list[str]:

@@ -12,6 +12,7 @@ from cluster.actors.payloads.tenant_key_cache import DataKeyMissing
 from cluster.actors.services_for_api import Services
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.jobs.step_journal_queries import decode_step_name
+from cluster.api.repairs.attempt_facts import error_text
 from cluster.history.step_journals import OmittedValue
 from cluster.machine.durable import step_journal as journal
 from cluster.machine.durable.step_journal import Function, Record, Repair
@@ -46,6 +47,8 @@ class Note(msgspec.Struct):
     key_round: int | None = None
     is_call: bool = False
     restarts: int = 0
+    type: str = ""  # of a saved error
+    message: str = ""
 
 
 @dataclass(slots=True)
@@ -60,6 +63,8 @@ class Work:
     key_use: str = ""  # "key_read", "key_unknown", or empty if it has used no key
     own_round: int | None = None  # The round of its key, if that is not the job's.
     undone_at: int | None = None
+    has_step_key: bool = False  # It is known to have read its `step_key`.
+    follows_public_id: bool = False  # The job had read its public id when the step completed.
     is_renewed: bool = False  # An earlier repair has given it a key that it has not used yet.
 
 
@@ -157,6 +162,7 @@ class RecordedWork:
             work = self._work(index, record, subject)
             work.status = "unfinished"
             work.key_use = "key_read"
+            work.has_step_key = True
             if isinstance(note.key, list) and note.key:
                 work.own_round = note.key[0]
         elif name[-1] == HAS_UNDO:
@@ -180,8 +186,10 @@ class RecordedWork:
         elif is_random(record):
             work.kind = "value"
             work.key_use = "key_unknown"
-        elif record.event_number == journal.KEY_READ_MARK:
+        elif record.event_number in journal.KEY_READ_MARKS:
             work.key_use = "key_read"
+            work.follows_public_id = record.event_number == journal.PUBLIC_ID_MARK
+            work.has_step_key |= not work.follows_public_id
         elif record.kind == journal.COMPLETED and record.event_number not in KEYLESS_MARKS:
             work.key_use = work.key_use or "key_unknown"  # Its worker did not say.
         elif work.key_use == "key_unknown" and work.own_round is None:
@@ -195,6 +203,13 @@ class RecordedWork:
         elif work.own_round is None and note.key_round is not None:
             work.own_round = note.key_round
             work.is_renewed = note.key_round > key_round_of(self._row.repair, self._row.restarts)
+
+    def error_of(self, work: Work) -> str | None:
+        """Returns the saved error of a step's last try."""
+        if work.kind != "step" or work.record.kind not in (journal.FAILED, journal.TRIED):
+            return None
+        note = self._note(work.record)
+        return error_text(note.type, note.message)
 
     def _note(self, record: Record) -> Note:
         try:

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from cluster.actors.errors import NotLeader, Overloaded
 from cluster.actors.proposals.proposer import Proposal
 from cluster.actors.services_for_api import Services
-from cluster.machine.base.feature_levels import LEVEL_16
+from cluster.machine.base.feature_levels import LEVEL_16, LEVEL_17
 from cluster.machine.feature_level_support import COMMAND_LEVELS
 from cluster.machine.jobs.attempt_cpu_and_memory import AMOUNT_MAX, MeasureJobs
 from cluster.raft_state import RaftState
@@ -40,6 +40,9 @@ class _MeasurementProposal:
         killed_children = []
         if self._raft.feature_level >= LEVEL_16:
             killed_children = [item.job_id for item in items if item.killed_children]
+        read_public_id = []
+        if self._raft.feature_level >= LEVEL_17:
+            read_public_id = [item.job_id for item in items if item.read_public_id]
         command = MeasureJobs(
             self._worker_id,
             [item.job_id for item in items],
@@ -48,6 +51,7 @@ class _MeasurementProposal:
             [min(item.memory_bytes, AMOUNT_MAX) for item in items],
             [min(i.slotless_ms + ms, AMOUNT_MAX) for i, ms in zip(items, delays_ms, strict=True)],
             tuple(killed_children),
+            tuple(read_public_id),
         )
         return [(command, None)]
 
@@ -55,8 +59,14 @@ class _MeasurementProposal:
         """Drops the measurements if the proposal fails. No job depends on them."""
 
 
+def _only_read_public_id(item: MeasuredItem) -> MeasuredItem:
+    return MeasuredItem(item.job_id, item.attempt, 0, read_public_id=True)
+
+
 def propose_measurements(services: Services, worker_id: int, items: Sequence[MeasuredItem]) -> None:
     """Proposes the measurements without waiting for the commit."""
+    if services.raft.feature_level < LEVEL_17:
+        items = [item for item in items if item != _only_read_public_id(item)]
     if services.raft.feature_level < COMMAND_LEVELS[MeasureJobs] or not items:
         return
     services.registry.completions.start_new_command()
@@ -97,7 +107,7 @@ def propose_final_measurement(
     """Proposes the measurements in an HTTP request that ends an attempt. A `worker_id` of 0 means
     the worker that runs the job."""
     is_unmeasured = request.cpu_seconds is request.memory_bytes is request.slotless_seconds is None
-    if is_unmeasured and not request.killed_children:
+    if is_unmeasured and not (request.killed_children or request.read_public_id):
         return
     job = services.raft.state.tables.jobs.row(job_id)
     if job is not None:
@@ -110,5 +120,6 @@ def propose_final_measurement(
             slotless_ms=round((request.slotless_seconds or 0) * 1e3),
             took_ms=round((request.took_seconds or 0) * 1e3),
             killed_children=request.killed_children,
+            read_public_id=request.read_public_id,
         )
         propose_measurements(services, worker_id or job.worker_id, [item])

@@ -24,7 +24,7 @@ from cluster.machine.durable.step_journal import (
     ENDED,
     ENDING_MARK,
     FAILED,
-    KEY_READ_MARK,
+    KEY_READ_MARKS,
     CallSeed,
     Function,
     Inheritance,
@@ -129,7 +129,7 @@ def _seed_of_function(caller: Function, name: bytes, job: Job, function: Functio
         seed,
         inheritance,
         needs_choice=has_lost_keys or _may_have_spent_key(function),
-        has_own_keys=marks == {KEY_READ_MARK},
+        has_own_keys=bool(marks) and marks.issubset(KEY_READ_MARKS),
     )
 
 
@@ -155,7 +155,7 @@ def _may_have_spent_key(function: Function) -> bool:
         records_before_first_key(function) : records_before_last_step(function)
     ]
     results = [each for each in function.records if each.is_result]
-    if any(each.event_number == KEY_READ_MARK for each in results[:-1]):
+    if any(each.event_number in KEY_READ_MARKS for each in results[:-1]):
         return True
     return any(map(is_failure, dropwhile(lambda each: not is_work(each), followed)))
 

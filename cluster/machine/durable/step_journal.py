@@ -69,7 +69,11 @@ UNDO_MARKS = (UNDO_MARK, KEYLESS_UNDO_MARK)
 NO_KEY_READ_MARK = 11
 KEY_READ_MARK = 12
 FREE_TRY_MARK = 13  # From level 17 on: an adaptive limit has excused this TRIED record.
-RESULT_MARKS = (0, KEYLESS_MARK, NO_KEY_READ_MARK, KEY_READ_MARK)
+# From level 17 on: a completed step had not read its key, but the job had read its public id. Only
+# previews tell it from KEY_READ_MARK.
+PUBLIC_ID_MARK = 14
+KEY_READ_MARKS = (KEY_READ_MARK, PUBLIC_ID_MARK)
+RESULT_MARKS = (0, KEYLESS_MARK, NO_KEY_READ_MARK, *KEY_READ_MARKS)
 CALL_TO_REPEAT = b'{"tries":0,"is_call":true}'  # The value of the TRIED record of a call.
 EVENTS_MAX = 20  # event names per wait
 LARGE_VALUE_BYTES = 256  # From this length on, a node keeps the value of a record on disk.

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 from msgspec import Meta, Struct
 
 from cluster.machine.base.column_validation import check_same_length
-from cluster.machine.base.feature_levels import LEVEL_16
+from cluster.machine.base.feature_levels import LEVEL_16, LEVEL_17
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.command_results import DONE, Result
 from cluster.machine.jobs import lifecycle
@@ -34,6 +34,7 @@ class MeasureJobs(Struct, array_like=True, frozen=True, gc=False, tag=191):
     memory_bytes: list[Amount]
     slotless_ms: list[Amount]
     killed_children: tuple[int, ...] = ()  # the jobs whose child processes could not finish
+    read_public_id: tuple[int, ...] = ()  # the jobs whose attempt has read its public id
 
     def __post_init__(self) -> None:
         used = self.cpu_us, self.memory_bytes, self.slotless_ms
@@ -46,6 +47,7 @@ def measure_jobs(state: State, command: MeasureJobs, effects: Effects) -> Result
     jobs, spending = state.tables.jobs, state.tables.spending
     used = zip(command.cpu_us, command.memory_bytes, command.slotless_ms, strict=True)
     killed_children = set(command.killed_children if state.level >= LEVEL_16 else ())
+    read_public_id = set(command.read_public_id if state.level >= LEVEL_17 else ())
     for job_id, attempt, amounts in zip(command.job_ids, command.attempts, used, strict=True):
         job = jobs.row(job_id)
         if (
@@ -53,5 +55,6 @@ def measure_jobs(state: State, command: MeasureJobs, effects: Effects) -> Result
             and job.state == lifecycle.RUNNING
             and (job.attempt, job.worker_id) == (attempt, command.worker_id)
         ):
-            spending.put_use(job_id, Use(attempt, *amounts, job_id in killed_children))
+            facts = job_id in killed_children, job_id in read_public_id
+            spending.put_use(job_id, Use(attempt, *amounts, *facts))
     return DONE

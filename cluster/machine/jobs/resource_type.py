@@ -140,7 +140,11 @@ RESOURCE_TYPE = ResourceType(
             "Use.killed_children",
             "FailByOutage.is_final",
         ),
-        LEVEL_17: ("FailByOutage.free_retries_ms",),
+        LEVEL_17: (
+            "FailByOutage.free_retries_ms",
+            "MeasureJobs.read_public_id",
+            "Use.read_public_id",
+        ),
     },
     counts_as="jobs",
     counted_apart={DeadLetters: "dead_letters", Relays: "keys"},

@@ -47,6 +47,7 @@ class Use(Struct, array_like=True, frozen=True, gc=False):
     memory_bytes: int = 0  # peak memory
     slotless_ms: int = 0  # time without a slot, which is not charged
     killed_children: bool = False  # The function returned, but its processes could not finish.
+    read_public_id: bool = False
 
 
 class WorkerPrice(NamedTuple):

@@ -13,7 +13,13 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from ...wire.durable import STEPS_MAX, StepView
-from ...wire.durable_values import KEY_READ, KEYLESS_RESULT, NO_KEY_READ, RANDOM_RESULT
+from ...wire.durable_values import (
+    KEY_READ,
+    KEYLESS_RESULT,
+    NO_KEY_READ,
+    PUBLIC_ID_READ,
+    RANDOM_RESULT,
+)
 from . import saved_errors, step_keys, stream_chunks
 from . import step_names as names
 from .calls_from_sync_functions import STOP_SECONDS
@@ -148,10 +154,10 @@ class StepRunner:
     def _completion(
         self, step: OpenCall, threads: StepThreads, text: bytes, began: int, seconds: float
     ) -> DurableRequest:
-        known = (
-            KEY_READ if threads.has_read_key or self._context._has_read_public_id else NO_KEY_READ
-        )
-        if step.has_undo and self.random_values and not threads.has_read_key:
+        known = PUBLIC_ID_READ if self._context._has_read_public_id else NO_KEY_READ
+        if threads.has_read_key:
+            known = KEY_READ
+        elif step.has_undo and self.random_values:
             known = KEYLESS_RESULT
         return DurableRequest("completed", step.key, Raw(text), began, seconds, known=known)
 

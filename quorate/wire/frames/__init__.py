@@ -29,6 +29,7 @@ STEPS = "steps"  # frames `begin`, `begun`, `steps` and `saved`
 WAKING = "waking"  # Frame `woken`. Only workers with this capability get durable functions.
 WHOLE_LOGS = "whole_logs"  # The last field of frame `log`, which replaces earlier lines.
 PUBLIC_IDS = "public_ids"  # frame `public_ids`
+PUBLIC_ID_READS = "public_id_reads"  # `read_public_id` in `measured`, and a step's PUBLIC_ID_READ
 SECRETS = "secrets"  # The worker resolves references to secrets in payloads.
 STORED = "stored"  # The worker resolves references to the external store in payloads.
 ALL_REPORTS = "all_reports"  # A polling worker reports the end of every attempt that it starts.
@@ -46,6 +47,7 @@ OF_NODES = (
     MEASURES,
     STEPS,
     CAP_USAGE,
+    PUBLIC_ID_READS,
 )  # The capabilities that a worker may use only if the node lists them.
 
 Attempt = tuple[int, int]  # job_id, attempt

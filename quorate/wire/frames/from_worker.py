@@ -209,6 +209,7 @@ class MeasuredItem(Struct, array_like=True, gc=False):
     slotless_ms: JobNumber = 0
     took_ms: JobNumber = 0
     killed_children: bool = False
+    read_public_id: bool = False
 
 
 class Measured(Struct, array_like=True, tag="measured"):
@@ -216,7 +217,8 @@ class Measured(Struct, array_like=True, tag="measured"):
     `memory_bytes` are 0 if unknown. `slotless_ms` is time spent waiting for other jobs or sharing a
     batched call, and is not billed. For a batched call, `took_ms` is the total time on the worker,
     so that network time is not billed either. `killed_children` says that the function returned,
-    but its child processes could not finish."""
+    but its child processes could not finish. `read_public_id` says that the attempt has read its
+    job's public id."""
 
     items: Annotated[list[MeasuredItem], ITEMS]
 

@@ -132,6 +132,8 @@ async def test_functions_run_in_warm_processes_and_fail_as_elsewhere(
     assert (final["error_type"], final["attempt"]) == ("NonRetryable", 1)
     for job in identified:
         assert await job.result(30) == await job.public_id()
+        clone = await module.app.client.jobs.clone(job.id, dry_run=True)
+        assert clone.preview.work[0].marks == ["key_read"]
     for job_id in inner:  # a step of a workflow, and a method
         assert (await observed.finished(job_id))["output"] == first["output"]["pid"]
     assert (await observed.finished(nodes_id))[

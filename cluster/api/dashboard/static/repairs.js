@@ -10,6 +10,7 @@ const MARKS = {
   key_read: "has read its key",
   key_unknown: "may have used a key",
   key_may_change: "its new job may get other keys",
+  key_stays: "its key may be the job's public id, which stays",
   path_may_change: "the code may take another path",
   maybe_compensated: "a handler may have compensated it",
   after_undo: "followed undone work",
