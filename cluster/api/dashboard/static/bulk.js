@@ -101,12 +101,33 @@ function Changed({ merge, payload, total }) {
   return html`<p>Changes in ${total > 1 ? "each job" : "the job"}: ${Object.entries(merge).map(([name, value]) => html`<code class="change">${name}${value === null ? " is removed" : `: ${JSON.stringify(value)}`}</code>`)}</p>`;
 }
 
+/** Returns the steps of a preview that a repair can start from. They stay while another preview is refused. */
+function useStepNames(preview) {
+  const names = useRef([]);
+  const work = preview?.work || [];
+  const own = work.filter((each) => each.job_id === work[0].job_id && ["step", "call"].includes(each.kind));
+  if (own.length && !names.current.length) names.current = [...new Set(own.map((each) => each.name))];
+  return names.current;
+}
+
+/** The choices for a durable function: where it starts, and what becomes of its saved steps. */
+function StepChoices({ names, choices, set, isChanged, isRefused }) {
+  const box = (name, text) => html`<label><input type="checkbox" name=${name} checked=${choices[name]}
+    onChange=${(event) => set({ ...choices, [name]: event.target.checked })} /> ${text}</label>`;
+  return html`<label class="line">Start <select name="from_step" value=${choices.from} onChange=${(event) => set({ ...choices, from: event.target.value })}>
+      <option value="">${isChanged && !choices.keep_steps ? "at the beginning" : "where it has failed"}</option>
+      ${names.map((name) => html`<option value=${name}>from ${name}</option>`)}</select></label>
+    ${!choices.from && isChanged && box("keep_steps", "Keep the completed steps")}
+    ${!choices.from && (isRefused || choices.repeat) && box("repeat", "Repeat the failed and undone steps")}`;
+}
+
 /** Replays failed jobs. One job's payload serves as an example: edits to it are applied to all jobs, and each job
  * keeps the rest of its own payload. */
 export function Replay({ ids, filter, total, exampleId, close, onDone }) {
   const [example, setExample] = useState(null);
   const [text, setText] = useState("");
   const [queue, setQueue] = useState("");
+  const [choices, setChoices] = useState({ from: "", keep_steps: false, repeat: false });
   const until = useMemo(() => new Date(now()).toISOString(), []);
   const area = useRef(null);
   useEffect(() => area.current?.focus(), [example]);
@@ -120,8 +141,13 @@ export function Replay({ ids, filter, total, exampleId, close, onDone }) {
   const body = ids ? { ids } : { filter: { ...bodyOf(filter), before: until } };
   if (merge) body.payload_merge = merge;
   if (payload !== undefined) body.payload = payload;
+  const isChanged = Boolean(merge) || payload !== undefined;
+  if (choices.from) body.from_step = choices.from;
+  if (!choices.from && choices.keep_steps && isChanged) body.keep_steps = true;
+  if (!choices.from && choices.repeat) body.failed_steps = "repeat";
   const dryRun = usePreview("/v1/dlq/replay", !error && { ...body, dry_run: true }).data;
   const refused = dryRun?.items.find((item) => item.preview);
+  const names = useStepNames(dryRun?.preview?.work.length ? dryRun.preview : refused?.preview);
   const act = async (report) => {
     await inParts((more) => repair("/v1/dlq/replay", { ...body, queue: queue || undefined, ...more }), total, report, !ids);
     onDone?.();
@@ -133,6 +159,7 @@ export function Replay({ ids, filter, total, exampleId, close, onDone }) {
       ${error ? html`<p class="trouble" role="alert">${error}</p>` : html`<${Changed} merge=${merge} payload=${payload} total=${total} />`}
       <label class="line">Queue <input name="queue" value=${queue} placeholder=${total > 1 ? "unchanged" : example.queue}
         onInput=${(event) => setQueue(event.target.value.trim())} /></label>`}
+    ${names.length > 0 && !example?.isHidden && html`<${StepChoices} names=${names} choices=${choices} set=${setChoices} isChanged=${isChanged} isRefused=${Boolean(refused)} />`}
     <${RepairPreview} preview=${dryRun?.preview} />
     ${refused && html`<p class="warning">The cluster refuses ${jobs(dryRun.preview.refused)}, such as job ${refused.id}:</p>
       <${RepairPreview} preview=${refused.preview} />`}

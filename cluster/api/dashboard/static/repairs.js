@@ -27,7 +27,8 @@ export function RepairPreview({ preview, hasWarnings = true }) {
       ${" "}Steps that have not run are not listed.</p>
     <ul class="again" tabindex="0">${preview.work.map((each) => html`<li>
       <b>${each.count > 1 && `${count(each.count)} × `}${each.name}</b>: ${ACTIONS[each.action]}
-      <span class="soft"> · ${[each.job_id && `job ${each.job_id}`, each.status, ...each.marks.map((mark) => MARKS[mark])].filter(Boolean).join(" · ")}</span></li>`)}</ul>
+      <span class="soft"> · ${[each.job_id && `job ${each.job_id}`, each.status, ...each.marks.map((mark) => MARKS[mark])].filter(Boolean).join(" · ")}</span>
+      ${each.error && html`<div class="why-failed">${each.error}</div>`}</li>`)}</ul>
     ${preview.omitted > 0 && html`<p class="soft">and ${count(preview.omitted)} more</p>`}
     ${preview.alternatives.map((each) => html`<p><code>${each.command}</code> ${each.effect}. <b>${each.warnings.join(" ")}</b></p>`)}</div>`;
 }

@@ -1,0 +1,123 @@
+"""The repairs of docs/use/repairs.md, made in the dashboard."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+from browser import IN_SHARED_BROWSER, Browsing, browsing, expect
+
+from quorate import Context, NonRetryable, Scheduler, Worker, current
+from quorate.testing import local_node
+
+pytestmark = [*IN_SHARED_BROWSER]
+
+
+@asynccontextmanager
+async def failed_order(
+    card: str, address: str, *, refunds: bool = False
+) -> AsyncIterator[tuple[Browsing, Any, list[str]]]:
+    """Opens the dialog of a failed job. The list has the key of each charge."""
+    keys: list[str] = []
+
+    def charge(card: str) -> None:
+        keys.append(current().step_key)
+        if card == "expired":
+            raise NonRetryable("the card was <b>declined</b>")
+
+    def ship(address: str) -> None:
+        if address == "nowhere" or (address == "outage" and current().attempt == 1):
+            raise NonRetryable("the carrier has refused")
+
+    async with local_node() as url, browsing(url) as at:
+        app = Scheduler(url, name="shop")
+
+        @app.task(max_retries=0)
+        async def order(card: str, address: str, ctx: Context) -> str:
+            options: dict[str, Any] = {"undo": lambda _: None} if refunds else {}
+            await ctx.with_options(**options).run("charge", charge, card)
+            await ctx.run("ship", ship, address)
+            return address
+
+        async with Worker(app):
+            job = await order.submit(card, address)
+            await at.open(f"#jobs?job={job.id}")
+            await at.click("Replay…")
+            await at.page.locator("dialog .again li", has_text="charge").wait_for()
+            yield at, job, keys
+        await app.close()
+
+
+async def correct(at: Browsing, **payload: str) -> None:
+    area = at.page.locator("dialog textarea")
+    await area.fill(json.dumps(json.loads(await area.input_value()) | payload))
+
+
+async def shows(at: Browsing, step: str, text: str) -> None:
+    await expect(at.page.locator("dialog .again li", has_text=step).last).to_contain_text(text)
+
+
+async def test_a_retry_keeps_the_charge() -> None:
+    async with failed_order("visa", "outage") as (at, job, keys):
+        await shows(at, "ship", "NonRetryable: the carrier has refused")
+        await at.click("Replay 1 job")
+        await at.closes_dialog()
+        assert (await job.result(30), len(keys)) == ("outage", 1)
+
+
+async def test_a_retry_after_a_refund_charges_with_a_new_key() -> None:
+    async with failed_order("visa", "outage", refunds=True) as (at, job, keys):
+        await at.page.get_by_label("Repeat the failed and undone steps").check()
+        await expect(at.page.locator("dialog")).not_to_contain_text("The cluster refuses")
+        await at.click("Replay 1 job")
+        await at.closes_dialog()
+        assert (await job.result(30), len({*keys})) == ("outage", 2)
+
+
+async def test_a_corrected_address_keeps_the_steps() -> None:
+    async with failed_order("visa", "nowhere") as (at, job, keys):
+        await correct(at, address="1 Main St")
+        await at.page.get_by_label("Keep the completed steps").check()
+        await shows(at, "charge", "kept")
+        await at.click("Replay 1 job")
+        await at.closes_dialog()
+        assert (await job.result(30), len(keys)) == ("1 Main St", 1)
+
+
+async def test_a_declined_card_is_repaired_from_the_charge() -> None:
+    async with failed_order("expired", "home") as (at, job, keys):
+        await correct(at, card="visa")
+        await at.page.locator("dialog select").select_option("charge")
+        await shows(at, "charge", "repeated, new key")
+        await at.click("Replay 1 job")
+        await at.sees("This repair may repeat or skip an effect")
+        await shows(at, "charge", "NonRetryable: the card was <b>declined</b>")
+        await at.click("Go ahead")
+        await at.closes_dialog()
+        assert (await job.result(30), len({*keys})) == ("home", 2)
+
+
+async def test_the_retry_of_a_workflow_asks_before_an_item_gets_another_public_id() -> None:
+    charges: list[str] = []
+    async with local_node() as url, browsing(url) as at:
+        app = Scheduler(url, name="shop")
+        flow = app.workflow("billing")
+
+        @flow.task(each=["ann"], max_retries=0, timeout=0.5)
+        async def charge(customer: str) -> None:
+            charges.append(current().public_id)
+            await asyncio.sleep(60)
+
+        async with Worker(app):
+            run = await flow.submit()
+            await at.open(f"#workflows?workflow={run.id}")
+            await at.click("Retry failed steps")
+            await at.sees("This repair may repeat or skip an effect")
+            await shows(at, "charge", "ran longer than its timeout")
+            await at.click("Back")
+            await at.closes_dialog()
+            assert ((await run.view()).status, len(charges)) == ("failed", 1)
+        await app.close()
