@@ -46,7 +46,8 @@ class TaskCode(NamedTuple):
 @dataclasses.dataclass(frozen=True, eq=False)
 class Release:
     """One state of the code. `fields` belong to the model `Box`, and `colors` to the enum `Color`.
-    `schedules` has periods in seconds, and `revision` is what the schedules pass."""
+    `schedules` has periods in seconds, and `revision` is what the schedules pass.
+    The last three fields are for `workflow_histories`. `graph` has the input of each step."""
 
     name: str
     tasks: dict[str, TaskCode]  # by role
@@ -57,6 +58,9 @@ class Release:
     schedules: dict[str, int] = dataclasses.field(default_factory=lambda: {"always": 4})
     revision: str = "first"
     event: str | None = EVENTS[0]
+    graph: tuple[tuple[str, str], ...] = (("extract", ""), ("load", "extract"))
+    continues_runs: bool = False
+    homes: tuple[str, str] = ("web", "web")  # the pools of the workflow, and of the task `remind`
 
     @property
     def model(self) -> Any:

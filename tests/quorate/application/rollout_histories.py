@@ -119,6 +119,7 @@ class Decision(NamedTuple):
 
 class Rollout:
     client: Client
+    durations_s: tuple[float, ...] = (0, 0, 0.3, 1)  # of the tasks
 
     def __init__(self, cluster: ObservedCluster, seed: int) -> None:
         self._cluster = cluster
@@ -216,7 +217,7 @@ class Rollout:
         attempt = Attempt(life, context.job_id, role, plain(received), self.now_s, due_s)
         self.attempts.append(attempt)
         self._tell(f"{life.release.name} runs job {context.job_id}: {role} {attempt.received}")
-        await asyncio.sleep(self._traffic_rng.choice([0, 0, 0.3, 1]))
+        await asyncio.sleep(self._traffic_rng.choice(self.durations_s))
         attempt.has_returned = True
 
     # -- workers -----------------------------------------------------------------------------------

@@ -6,11 +6,13 @@
 * A release that was never deployed runs nothing.
 * A retired release runs only what does not fit the current one, and drains under steady traffic.
 
+`workflow_histories` has its own checks, for strict pipelines that change workflows.
 A failure prints the history. `test_deploy_model` covers applications without `apps deploy`.
 """
 
 from __future__ import annotations
 
+import asyncio
 import math
 import re
 from collections import defaultdict
@@ -24,12 +26,14 @@ from tests.quorate.application.deploy_histories import SETTINGS
 from tests.quorate.application.pipeline_histories import Pipelines
 from tests.quorate.application.rollout_code import DEFAULTS, POOLS, Release
 from tests.quorate.application.rollout_histories import WHOLE, Attempt, Call, Decision, Rollout
+from tests.quorate.application.workflow_histories import WorkflowRollouts
 from tests.quorate.observed_nodes import ObservedCluster, simulation
 
 IN_FLIGHT_S = 1.5  # from a decision of the leader until a task begins, which may await a slot
 PICKED_UP_S = 8.0  # until a worker has a due job, even one that a killed worker had
 KILLED_IN_ROLLBACK = 173  # a seed in which the current release's last worker stays registered
 MANY_UNPROMOTED = 432  # one in which later versions would crowd out those of the current pools
+HISTORY_S_MAX = 1_200
 EXPLAINS = re.compile(r"cannot run it|not fit")
 
 
@@ -243,6 +247,20 @@ async def test_a_history_of_rollouts(cluster: ObservedCluster, seed: int) -> Non
 @simulation(nodes=3, **SETTINGS)
 async def test_a_history_of_pipelines(cluster: ObservedCluster, seed: int) -> None:
     await judge(cluster, Pipelines(cluster, seed))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", first(3, range(500)))
+async def test_a_history_of_changed_workflows(cluster: ObservedCluster, seed: int) -> None:
+    history = WorkflowRollouts(cluster, seed)
+    async with cluster.running(3, SETTINGS), asyncio.timeout(HISTORY_S_MAX):
+        try:
+            await history.play()
+        except BaseException:
+            print(*cluster.world.story, sep="\n")
+            raise
+    print(dict(history.counts))
+    assert history.counts["runs"]
 
 
 async def judge(cluster: ObservedCluster, history: Rollout) -> None:
