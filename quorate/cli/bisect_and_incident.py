@@ -10,6 +10,12 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from ..clients.texts.bisect_report import (
+    bisect_lines,
+    clock_of,
+    format_change,  # noqa: F401  `aliases` needs it here.
+    replay_lines,
+)
 from ..wire.parsing.timestamp_or_time_of_day import MomentError, parse_past_timestamp
 from ..wire.self_cleaning_temp_folders import LockedTempFolder
 from .options import Subparsers, UsageError, add_subcommand, command, option, with_client
@@ -101,9 +107,12 @@ def run_incident(args: argparse.Namespace) -> int:
 
 def show_replay(result: dict[str, Any]) -> None:
     """Prints the result of replaying an incident file."""
-    show_bisect(result)
-    if result["found"]:
-        print("\nThis is a replay of a recording. It does not show the cluster's current state.")
+    print(*replay_lines(result), sep="\n")
+
+
+def show_bisect(result: dict[str, Any]) -> None:
+    """Prints the result of `quorate bisect` as text."""
+    print(*bisect_lines(result), sep="\n")
 
 
 def _show_export(result: dict[str, Any]) -> None:
@@ -182,79 +191,3 @@ def _start_times(args: argparse.Namespace) -> list[datetime]:
 
 def _is_found(result: dict[str, Any]) -> bool:
     return bool(result["found"] if "found" in result else result["shows_it"])
-
-
-def show_bisect(result: dict[str, Any]) -> None:
-    """Prints the result of `quorate bisect` as text."""
-    if result.get("differs_from"):
-        print(
-            f"this release applies log entry {result['differs_from']} differently from "
-            f"{result['release']}, which made the file: the following may not be what "
-            "happened in that cluster"
-        )
-    problem = result["until"]
-    if not result["found"]:
-        _show_not_found(result)
-        return
-    for change in result["did"]:
-        print(format_change(change))
-    first_at = clock_of(result["first_at"])
-    recurrence_text = (
-        f": the last of {result['times']} times since {first_at}" if result["times"] > 1 else ""
-    )
-    print(
-        f"{clock_of(result['at'])}  {problem}, from log entry {result['index']} on{recurrence_text}"
-    )
-    _show_changes("Before that, newest first:", result["before"])
-    if result["submitted"]:
-        print("\nSubmitted in the 10 minutes before:")
-    for submission in result["submitted"]:
-        print(
-            f"{submission['jobs']} jobs of task {submission['task']}, by "
-            f"{_author_name(submission['by'])}"
-        )
-
-
-def _show_not_found(result: dict[str, Any]) -> None:
-    already_true_at, search_start = result["already_at"], result.get("looked_from")
-    since = clock_of(search_start or result["log_from"])
-    verdict = (
-        f"already true at {clock_of(already_true_at)}"
-        if already_true_at
-        else f"never true since {since}"
-    )
-    print(f"{result['until']}: {verdict}, where the {'search' if search_start else 'log'} begins")
-    if result["alike"]:
-        print(
-            "Nothing has that name at the end of the log. Similar names: "
-            f"{', '.join(result['alike'])}"
-        )
-    elif already_true_at and search_start:
-        print("Try an earlier --from")
-    elif already_true_at:
-        print("Try older backups with --data FOLDER")
-    _show_changes("Known changes, newest first:", result["before"])
-
-
-def _show_changes(title: str, changes: list[dict[str, Any]]) -> None:
-    if changes:
-        print(f"\n{title}")
-    for change in changes:
-        print(format_change(change))
-
-
-def format_change(act: dict[str, Any]) -> str:
-    """Formats one change as its time, its author and its description."""
-    return f"{clock_of(act['at'])}  {_author_name(act['by'])}: {act['what']}"
-
-
-def clock_of(at: str) -> str:
-    """Formats a timestamp. Within the last 24 hours it omits the date, as `--from` allows."""
-    day, _, time = at.partition("T")
-    is_recent = datetime.now(UTC) - datetime.fromisoformat(at) < timedelta(days=1)
-    return time[:8] if is_recent else f"{day} {time[:8]}Z"
-
-
-def _author_name(by: str | None) -> str:
-    """Returns the author's name without the key id that follows it."""
-    return by.rpartition(" (")[0] or by if by else "somebody without a key"

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import io
 import json
 import os
 import subprocess
-from contextlib import redirect_stdout
 
-from ..cli.bisect_and_incident import show_replay
+from ..clients.texts.bisect_report import replay_lines
 from ..run_installed_module import module_command_line
 
 
@@ -25,9 +23,8 @@ def check_incident(file: str | os.PathLike[str]) -> None:
     if completed.returncode and not completed.stdout:
         raise ValueError(completed.stderr.strip())
     if completed.returncode:
-        with redirect_stdout(io.StringIO()) as report:
-            show_replay(json.loads(completed.stdout))
+        report = "\n".join(replay_lines(json.loads(completed.stdout)))
         raise AssertionError(
             "the problem recorded by `quorate incident export` still occurs when its log is "
-            f"replayed:\n{report.getvalue()}"
+            f"replayed:\n{report}\n"
         )
