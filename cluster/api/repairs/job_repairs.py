@@ -59,11 +59,14 @@ OUTDATED = (Rejected.STALE_VERSION, Rejected.STEPS_FOLLOWED)
 class JobRepairs:
     """Call `decide`, and then `apply`. A plan without a problem is, or would be, carried out."""
 
-    def __init__(self, services: Services, options: Options, confirm: str | None) -> None:
+    def __init__(
+        self, services: Services, options: Options, confirm: str | None, *, hidden: int = 0
+    ) -> None:
         command_of(services, options)  # An unsupported option refuses the whole request.
         self._services = services
         self._options = options
         self._confirm = confirm
+        self._hidden = hidden  # further jobs that count as refused
         self._slicer = TimeSlicer(services.clock)
         self._is_decided_here = services.raft.feature_level >= LEVEL_16
         self._later: set[int] = set()  # The repair of an earlier job changes what these have read.
@@ -106,6 +109,7 @@ class JobRepairs:
 
     async def preview(self) -> Preview:
         preview = Preview()
+        preview.refused = self._hidden
         for plan in self.plans.values():
             await self._slicer.step()
             if plan.problem is None:

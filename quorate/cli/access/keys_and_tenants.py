@@ -290,24 +290,35 @@ def run_delete(args: Namespace) -> int:
     def delete(*, must_exist: bool) -> None:
         with_client(args, lambda client: client.access._delete_tenant(name, must_exist=must_exist))
 
-    try:
-        delete(must_exist=is_interactive(args))
-    except NotFound as error:
-        if error.code != "unknown_tenant":
-            raise
-        complain(f"no tenant is named {name}")
-        if not wait_for_abort(f"delete the dead letters, finished jobs and settings of {name}.*"):
-            print("nothing was changed")
-            return 1
-        delete(must_exist=False)
     message = (
         f"tenant {name} is deleted: if its payloads were encrypted, remove its "
         "line from encryption_key_file, so that they cannot be recovered from a backup. From "
         "feature level 16 on, the nodes scrub their disks (`quorate cluster scrub`), which "
         "shortens how far back `quorate bisect` reaches"
     )
+    try:
+        delete(must_exist=True)
+    except NotFound as error:
+        if error.code != "unknown_tenant":
+            raise
+        what = f"the dead letters, finished jobs and settings of {name}.*"
+        queues = with_client(args, lambda client: _queues_with_dead_letters(client, f"{name}."))
+        including = queues and f", including the dead letters of {', '.join(queues)}"
+        complain(f"no tenant is named {name}, so this command deletes {what}{including or ''}")
+        if is_interactive(args) and not wait_for_abort(f"delete {what}"):
+            print("nothing was changed")
+            return 1
+        delete(must_exist=False)
+        message = f"{what} are deleted"
     print_done(args, message, {"name": name, "deleted": True})
     return 0
+
+
+async def _queues_with_dead_letters(client: Client, prefix: str) -> list[str]:
+    """Returns the queues of the largest groups of dead letters, which are enough for a warning."""
+    groups = await client.transport.json("GET", "/v1/dlq/groups", params={"limit": 500})
+    queues = {queue for group in groups["items"] for queue in group["queues"]}
+    return sorted(each for each in queues if each.startswith(prefix))
 
 
 def run_rotate(args: Namespace) -> int:

@@ -19,7 +19,7 @@ from quorate import Client, Scheduler
 from quorate.cli import command_helpers as irreversible
 from quorate.cli import main
 from quorate.cli.schedules.definition_file import READ_ONLY_FIELDS
-from quorate.errors import NotFound
+from quorate.errors import NotFound, QuorateError
 from quorate.testing import local_node
 from quorate.wire.schedules import ScheduleRequest, ScheduleView
 from quorate.wire.tenants import Quotas
@@ -125,6 +125,23 @@ async def test_deleting_a_name_that_is_no_tenant_can_be_aborted(
         assert await delete("billing", "--yes") == 0
         with pytest.raises(NotFound):
             await client.jobs.get(job.id)
+
+
+async def test_a_script_is_warned_of_what_an_unknown_tenant_would_lose(
+    url: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async with Client(url) as client:
+        for queue in ("dead.mail", "deadly.mail"):
+            job = await client.submit("t", queue=queue, queue_timeout=0.01)
+            with pytest.raises(QuorateError):
+                await job.result(30)
+        argv = ["access", "delete", "dead", "--no-json", "--nodes", url]
+        assert await asyncio.to_thread(main, argv) == 0
+        printed = capsys.readouterr()
+        assert "no tenant is named dead" in printed.err
+        assert printed.err.endswith("including the dead letters of dead.mail\n")
+        assert "tenant" not in printed.out
+        assert [each.queue for each in (await client.dlq.list()).items] == ["deadly.mail"]
 
 
 async def test_only_a_named_application_refuses_to_delete_an_unknown_tenant(url: str) -> None:

@@ -31,6 +31,7 @@ from cluster.api.jobs.many.bulk_cancel_retry_status import (
     BulkSelection,
     per_job_results,
     repair_results,
+    repairable_by_ids,
     visible_by_ids,
 )
 from cluster.api.jobs.write_route_helpers import BULK_TIMEOUT_S, propose_in_parts
@@ -125,6 +126,8 @@ async def get_dead(call: ApiRequest[None, Query]) -> wire.JobView:
 async def _select_dead_letters(
     services: Services, request: ReplayRequest | PurgeRequest
 ) -> BulkSelection:
+    if request.ids is not None and isinstance(request, ReplayRequest):
+        return await repairable_by_ids(services, request.ids)
     if request.ids is not None:
         return visible_by_ids(services, request.ids)
     job_ids: list[int] = []
@@ -168,7 +171,7 @@ async def replay(call: ApiRequest[ReplayRequest, Query]) -> DeadAnswer:
         failed_steps=request.failed_steps,
         keep_steps=request.keep_steps,
     )
-    repairs = JobRepairs(services, options, request.confirm)
+    repairs = JobRepairs(services, options, request.confirm, hidden=selection.hidden)
     await repairs.decide()
     state = services.raft.state
     renewed = {i for i, plan in repairs.plans.items() if renews_all_keys(state, i, plan.command)}

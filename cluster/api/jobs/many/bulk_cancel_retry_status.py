@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from cluster.actors.chore_scheduler import next_slice
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import hide_invisible_ids, restrict_to_visible
 from cluster.api.access.role_permissions import READ_QUEUE, SUBMIT_QUEUE
 from cluster.api.endpoint_framework import ApiRequest, Query, ReadQuery, Routes
@@ -41,6 +42,7 @@ from cluster.api.jobs.write_route_helpers import BULK_TIMEOUT_S, PART_JOBS, prop
 from cluster.api.repairs.job_plans import Options
 from cluster.api.repairs.job_repairs import JobRepairs
 from cluster.api.undo.begin_undoable_operation import open_undo
+from cluster.history import HistoryError
 from cluster.machine import views
 from cluster.machine.command_results import Rejected
 from cluster.machine.commands import CancelJobs
@@ -178,11 +180,14 @@ async def cancel_jobs(call: ApiRequest[BulkCancelRequest, Query]) -> BulkAnswer:
 )
 async def retry_jobs(call: ApiRequest[BulkRetryRequest, Query]) -> BulkAnswer:
     services = call.services
-    selection = await select_jobs(services, call.body, dead_by_filter)
+    if call.body.filter is None:
+        selection = await repairable_by_ids(services, call.body.ids or [])
+    else:
+        selection = await select_jobs(services, call.body, dead_by_filter)
     job_ids = selection.valid_ids()
     command = retry_command(services, job_ids, JobChangesRequest())
     options = Options(command, failed_steps=call.body.failed_steps)
-    repairs = JobRepairs(services, options, call.body.confirm)
+    repairs = JobRepairs(services, options, call.body.confirm, hidden=selection.hidden)
     await repairs.decide()
     if call.body.dry_run:
         items = [ItemResult(str(each.job_id), True, "failed") for each in repairs.accepted()]
@@ -252,6 +257,7 @@ class BulkSelection(NamedTuple):
     ids: Sequence[int | None]  # None where the input is not a valid id
     id_texts: list[str]  # the ids as the client sent them
     more: bool = False
+    hidden: int = 0  # how many jobs a repair refuses because the caller may not see them
 
     def valid_ids(self) -> list[int]:
         return [job_id for job_id in self.ids if job_id is not None]
@@ -265,6 +271,27 @@ def visible_by_ids(services: Services, ids: Sequence[str | int]) -> BulkSelectio
     """Selects jobs by id, and treats jobs that the caller may not see as invalid ids."""
     selection = by_ids(ids)
     return selection._replace(ids=hide_invisible_ids(services, selection.ids))
+
+
+async def repairable_by_ids(services: Services, ids: Sequence[str | int]) -> BulkSelection:
+    """Like `visible_by_ids`. For a caller that is limited to some queues, it also hides the ids of
+    other callers' finished jobs, and those that never existed, so that all get the same answer."""
+    selection = by_ids(ids)
+    if not PRINCIPAL.get().queues:
+        return selection
+    hidden = set[int]()
+    slicer = TimeSlicer(services.clock)
+    for job_id in dict.fromkeys(selection.valid_ids()):
+        await slicer.step()
+        if (queue := views.queue_of(services.raft.state, job_id)) is None:
+            try:
+                await find_job(services, job_id)
+            except (ProblemError, HistoryError):
+                hidden.add(job_id)
+        elif not PRINCIPAL.get().sees(queue):
+            hidden.add(job_id)
+    visible = [None if each in hidden else each for each in selection.ids]
+    return selection._replace(ids=visible, hidden=len(hidden))
 
 
 async def live_by_filter(
