@@ -254,7 +254,7 @@ async def admitted_application(caller: Caller) -> Names:
     name = request.names["name"]
     version = request.body | {"manifest": request.body["manifest"] | {"release": "1"}}
     await caller.must("POST", f"/v1/apps/{name}/deploy", version | {"canary": True})
-    announced = await caller.must(request.method, request.path, version)
+    announced = await caller.must(request.method, request.path, version | {"starts_worker": True})
     labels = {VERSION_LABEL: announced["label"]}
     offer = {"queues": [caller.queue], "tasks": [name], "labels": labels}
     await caller.must("POST", "/v1/workers", offer)

@@ -166,6 +166,7 @@ NOT_FILLED: dict[str, str] = {
     "outdated_runs": "It has no limit of its own: a row belongs to an active run of a schedule.",
     "chosen_graphs": "It has no limit of its own: a row belongs to a workflow.",
     "worker_versions": "It refuses nothing, and its limit counts for each application by itself.",
+    "own_calls": "It has no limit of its own: a row belongs to a task or workflow of a version.",
     "starts": "It has no limit of its own: a row belongs to a limit or to a breaker.",
     "lowered_limits": "It refuses nothing, and evicts by tenant; see test_adaptive_concurrency.",
     "key_uses": "It has no limit of its own: a row belongs to an API key.",
