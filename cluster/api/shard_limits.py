@@ -14,7 +14,7 @@ from cluster.api.jobs.shard_placement import Shards
 from cluster.machine.limits.table import LimitSubject
 from cluster.machine.task_declarations import declarations, row_name
 from quorate.wire.cluster import CELL_HEADER
-from quorate.wire.shard_rules import SPANS_SHARDS, sharded_paths
+from quorate.wire.shard_rules import SHARDED, SPANS_SHARDS, sharded_paths
 
 
 def declared_with_shards(services: Services, key: str) -> Iterator[tuple[str, DeclaredVariant]]:
@@ -37,6 +37,14 @@ def sharded_subjects(services: Services, key: str) -> set[LimitSubject]:
             subjects.add(LimitSubject("task", task))
             subjects.add(LimitSubject("queue", variant.options.queue or DEFAULT_QUEUE))
     return subjects
+
+
+def has_sharded_jobs(services: Services, queue: str) -> bool:
+    """Returns whether the jobs of some task are sharded in this queue."""
+    if (shards := Shards.of(services)) is None:
+        return False
+    tasks = (task for task, _ in declared_with_shards(services, shards.key))
+    return any(shards.placement_of(task, queue) == SHARDED for task in tasks)
 
 
 def require_explicit_cell(call: ApiRequest[Any, Any], subject: LimitSubject) -> None:

@@ -44,7 +44,12 @@ from cluster.api.http.request_body_decoding import MSGPACK_TYPES, NDJSON_TYPES, 
 from cluster.api.jobs.finished_job_peer_lookup import SAFE_METHODS
 from cluster.cells.cluster_registry import ClusterRegistry
 from cluster.cells.peer_cell_client import PeerCellClient, unreachable_problem
-from cluster.cells.shard_routing import cell_of_outbox_batch, shard_of_request
+from cluster.cells.shard_routing import (
+    QUEUE_SWITCHES,
+    cell_of_outbox_batch,
+    shard_of_request,
+    switches_sharded_queue,
+)
 from cluster.cells.stranded_work import holds_work_of
 from cluster.machine import cells as tables
 from cluster.machine.cells import HOME, ID_RANGE_BITS
@@ -87,7 +92,7 @@ class CellRouter:
             raise ProblemError(
                 "unknown_cell", f"No cell is called {principal.cell:.40}. See `quorate cells list`."
             )
-        if _covers_all_cells(state, request, endpoint, principal):
+        if await _covers_all_cells(self._services, request, endpoint_handler, principal):
             if not hops:
                 endpoint_handler.require_body_size(request.content_length or 0)
                 return await self._send_to_all(request, endpoint)
@@ -333,7 +338,6 @@ DISCOVERY_ROUTES = ("/v1/cluster", "/v1/cluster/members")
 # The names in these paths never have a tenant's prefix.
 UNPREFIXED_ROUTES = ("/v1/tasks/", "/v1/calendars/")
 TASK_SWITCHES = ("/v1/tasks/{name}/pause", "/v1/tasks/{name}/resume")
-QUEUE_SWITCHES = ("/v1/queues/{name}/pause", "/v1/queues/{name}/resume")
 KEY_LIMITS = "/v1/limits/{key}"
 # These routes change the jobs that match a filter.
 FILTER_ROUTES = (
@@ -513,19 +517,23 @@ def is_about_cluster(endpoint: Endpoint) -> bool:
     )  # fmt: skip
 
 
-def _covers_all_cells(
-    state: State, request: web.Request, endpoint: Endpoint, principal: Principal
+async def _covers_all_cells(
+    services: Services, request: web.Request, handler: EndpointHandler, principal: Principal
 ) -> bool:
     """Return whether the request pauses or resumes a task or all queues, for every tenant, or
-    changes a limit of the shard key."""
-    path = endpoint.path
-    is_wide = path in TASK_SWITCHES or (
-        path in QUEUE_SWITCHES and request.match_info["name"] == "*"
-    )
-    if path.startswith(KEY_LIMITS) and endpoint.method != "GET":
-        shards = shard_map(state)
-        is_wide = shards is not None and shards.key == request.match_info["key"]
-    return is_wide and not (principal.tenant or principal.is_pinned)
+    concerns every shard."""
+    if principal.tenant or principal.is_pinned:
+        return False
+    path = handler.endpoint.path
+    if path in TASK_SWITCHES or (path in QUEUE_SWITCHES and request.match_info["name"] == "*"):
+        return True
+    shards = shard_map(services.raft.state)
+    if shards is None or handler.endpoint.method == "GET":
+        return False
+    if path.startswith(KEY_LIMITS):
+        return shards.key == request.match_info["key"]
+    is_sent_here = request.headers.getall(ROUTED_TO, []) == [tables.own_cell(services.raft.state)]
+    return await switches_sharded_queue(services, request, handler, is_sent_here=is_sent_here)
 
 
 async def targets_of(
@@ -621,6 +629,7 @@ def _narrow_by_url(
             "name",
             path_params.get("name") or path_params.get("key") or path_params.get("schedule_id"),
         )
+    choice.id(request.query.get("job_id"))
     choice.name("queue", request.query.get("queue"))
     choice.name("schedule", request.query.get("schedule_id") or request.query.get("schedule"))
 

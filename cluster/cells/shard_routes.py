@@ -17,11 +17,12 @@ from cluster.api.access.role_permissions import ADMIN, NODE
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.jobs.name_validation import check_label, validation_error
+from cluster.api.jobs.stranded_functions import stranded_text
 from cluster.api.jobs.write_route_helpers import BULK_TIMEOUT_S, propose
 from cluster.api.shards import map_view
 from cluster.cells.node_integration import CellRuntime
 from cluster.cells.routes import BETWEEN_CELLS, decode_cell_request, msgpack_response
-from cluster.cells.shard_survey import Survey, SurveyRequest, survey_cell
+from cluster.cells.shard_survey import Survey, survey_cell
 from cluster.machine import cells as tables
 from cluster.machine.base.feature_levels import LEVEL_17
 from cluster.machine.cells import HOME
@@ -66,16 +67,15 @@ async def put_shard_map(call: ApiRequest[ShardMapRequest, Query]) -> ShardChange
         for was, now in zip(before.buckets, new.buckets, strict=True)
     )
     if old is not None and not moved:
-        own = await _survey(services, HOME, SurveyRequest(old, "misplaced"))
+        own = await _survey(services, HOME, old)
         return ShardChangeView(map_view(services.raft.state), 0, tuple(sorted(own.tasks)))
-    request = SurveyRequest(new, "all" if moved else "refused")
-    surveys = await _survey_all(services, request)
+    surveys = await _survey_all(services, new)
     work = _total_work(surveys)
     obstacles = [
         *_forbidden(surveys),
         *_differences(surveys, new),
         *_common_limits(surveys, new, is_first=old is None),
-        *_stranded(work, new.key, has_moved=moved > 0),
+        *_stranded(work),
     ]
     if moved and not obstacles:
         obstacles += _unaccepted(work, call.body.accept)
@@ -84,6 +84,7 @@ async def put_shard_map(call: ApiRequest[ShardMapRequest, Query]) -> ShardChange
     await propose(services, StoreShardMap(new))
     tasks = tuple(sorted(surveys[HOME].tasks))
     warnings = [CONSEQUENCES] if moved and work else []
+    warnings += _missing_alerts(surveys, new)
     warnings += await _await_copies(services)
     if moved:
         warnings += await _begun_meanwhile(services, new)
@@ -122,28 +123,31 @@ def _next_map(services: Services, request: ShardMapRequest, old: ShardMap | None
     )
 
 
-async def _survey_all(services: Services, request: SurveyRequest) -> Surveys:
+async def _survey_all(services: Services, new: ShardMap) -> Surveys:
     names = [row.name for row in tables.cells(services.raft.state).active()] or [HOME]
-    found = await asyncio.gather(*(_survey(services, name, request) for name in names))
+    found = await asyncio.gather(*(_survey(services, name, new) for name in names))
     return dict(zip(names, found, strict=True))
 
 
-async def _survey(services: Services, cell: str, request: SurveyRequest) -> Survey:
+async def _survey(services: Services, cell: str, new: ShardMap) -> Survey:
     runtime = services.cells
     if cell == HOME or not isinstance(runtime, CellRuntime):
-        return await TimeSlicer(services.clock).run(survey_cell(services, request))
+        return await TimeSlicer(services.clock).run(survey_cell(services, new))
     try:
         reply = await runtime.peers.call(
             cell,
             runtime.urls_of(cell),
             ("POST", SURVEY_PATH),
             key=Keyring.of(services).node_token() or "",
-            body=msgspec.msgpack.encode(request),
+            body=msgspec.msgpack.encode(new),
             headers=runtime.headers_for(cell),
             seconds=SURVEY_SECONDS,
         )
     except ProblemError:
-        advice = "It does not answer. Start it, or remove it if it is gone for good."
+        advice = (
+            "It does not answer. Start it. If it is gone for good, restore its backup, or put an "
+            f"empty cluster in its place with `quorate cells add {cell} URL`."
+        )
     else:
         if reply.status == 200:
             return decoders.decode_msgpack(reply.body, type=Survey)
@@ -190,6 +194,26 @@ def _differences(surveys: Surveys, new: ShardMap) -> Iterator[str]:
             "Compare them with `quorate limits list --cell all`, and repeat each `limits set` or "
             "`limits pause` with `--cell all`."
         )
+    if lacking := _lacking({cell: surveys[cell].needs for cell in (HOME, *new.cells)}):
+        yield (
+            f"{lacking} Repeat `quorate queues pause`, or `quorate secrets set` with `--cell all`. "
+            "If no sharded task uses a secret, name its tasks with `quorate secrets bind` instead."
+        )
+
+
+def _missing_alerts(surveys: Surveys, new: ShardMap) -> Iterator[str]:
+    if lacking := _lacking({cell: surveys[cell].alerts for cell in (HOME, *new.cells)}):
+        yield f"{lacking} Repeat `quorate channels set` and `quorate alerts set` with `--cell all`."
+
+
+def _lacking(by_cell: Mapping[str, Sequence[str]]) -> str:
+    """Says which of the items of `home` another cell lacks, or returns ""."""
+    missing = {cell: {*by_cell[HOME]}.difference(items) for cell, items in by_cell.items()}
+    if not (names := sorted(set[str]().union(*missing.values()))):
+        return ""
+    more = f" and {len(names) - SHOWN_MAX:,} more" if len(names) > SHOWN_MAX else ""
+    cells = [cell for cell in missing if missing[cell]]
+    return f"Missing in {_listed(cells)}: {', '.join(names[:SHOWN_MAX])}{more}."
 
 
 def _common_limits(surveys: Surveys, new: ShardMap, *, is_first: bool) -> Iterator[str]:
@@ -208,24 +232,10 @@ def _common_limits(surveys: Surveys, new: ShardMap, *, is_first: bool) -> Iterat
             )
 
 
-def _stranded(work: Sequence[StoredWorkView], key: str, *, has_moved: bool) -> Iterator[str]:
+def _stranded(work: Sequence[StoredWorkView]) -> Iterator[str]:
     for each in work:
-        if not each.stranded:
-            continue
-        subject = (
-            f"The task {each.task} has unfinished jobs with a unique key and with saved steps or a "
-            f"mailbox ({each.stranded:,})."
-        )
-        if has_moved:
-            yield (
-                f"{subject} Messages and repeated submissions would no longer find them, so this "
-                "cannot be accepted. Let these jobs end, or leave the task in home."
-            )
-        else:
-            yield (
-                f"{subject} Their keys do not end with their {key}, so messages and repeated "
-                "submissions would be refused. Let these jobs end, or leave the task in home."
-            )
+        if each.stranded:
+            yield f"{stranded_text(each.task, each.stranded)}, or leave the task in home."
 
 
 def _unaccepted(work: Sequence[StoredWorkView], accepted: Sequence[str]) -> Iterator[str]:
@@ -250,7 +260,7 @@ async def _await_copies(services: Services) -> list[str]:
 async def _begun_meanwhile(services: Services, new: ShardMap) -> list[str]:
     """Warns of the functions that began in their old cell after the first survey."""
     try:
-        surveys = await _survey_all(services, SurveyRequest(new, "misplaced"))
+        surveys = await _survey_all(services, new)
     except ProblemError:
         return ["A cell has stopped answering. Run `quorate problems` when it is back."]
     return [
@@ -297,8 +307,8 @@ async def delete_shard_map(call: ApiRequest[None, Query]) -> None:
 )
 async def survey_for_shards(call: ApiRequest[None, Query]) -> web.Response:
     services = call.services
-    request: SurveyRequest = decode_cell_request(call, SurveyRequest)
-    if services.raft.feature_level < LEVEL_17 or not (request.map.cells and request.map.is_valid):
+    new: ShardMap = decode_cell_request(call, ShardMap)
+    if services.raft.feature_level < LEVEL_17 or not (new.cells and new.is_valid):
         raise ProblemError(
             "conflict",
             f"Shards need feature level {LEVEL_17}. Run `quorate cluster upgrade --cell all`.",
@@ -306,4 +316,4 @@ async def survey_for_shards(call: ApiRequest[None, Query]) -> web.Response:
     if isinstance(services.cells, CellRuntime) and (problem := services.cells.unready()):
         raise problem
     PRINCIPAL.set(ANYBODY)
-    return msgpack_response(await TimeSlicer(services.clock).run(survey_cell(services, request)))
+    return msgpack_response(await TimeSlicer(services.clock).run(survey_cell(services, new)))

@@ -7,7 +7,7 @@ request go straight to its shard, also while `home` is down.
 from __future__ import annotations
 
 from aiohttp import web
-from msgspec import Struct
+from msgspec import Struct, to_builtins
 
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
@@ -19,13 +19,19 @@ from cluster.api.http.request_body_decoding import BodyDecoder
 from cluster.api.jobs.many.batch_body import CompactBatch, check_batch_size, decode_batch
 from cluster.api.jobs.shard_placement import Shards
 from cluster.api.jobs.write_route_helpers import KEY_NUMBER
+from cluster.api.shard_limits import has_sharded_jobs
 from cluster.machine import cells as tables
 from cluster.machine.state import State
 from quorate.wire.jobs import JobRequest
 from quorate.wire.mailboxes import AddressedMessageRequest
+from quorate.wire.queues import QueueChange
+from quorate.wire.shard_rules import is_switch
 from quorate.wire.shards import cell_number_in
 
 MESSAGES_PATH = "/v1/messages"
+QUEUE_ROUTE = "/v1/queues/{name}"
+QUEUE_SWITCHES = (f"{QUEUE_ROUTE}/pause", f"{QUEUE_ROUTE}/resume")
+_QUEUE_CHANGE = BodyDecoder(QueueChange, False)
 _DECODERS: dict[str, BodyDecoder[Struct]] = {
     JOBS_PATH: BodyDecoder(JobRequest, False),
     MESSAGES_PATH: BodyDecoder(AddressedMessageRequest, False),
@@ -39,6 +45,25 @@ def cell_of_outbox_batch(state: State, request: web.Request) -> str:
         return ""
     number = cell_number_in(request.headers.get("Idempotency-Key", ""))
     return next((row.name for row in tables.cells(state).active() if row.number == number), "")
+
+
+async def switches_sharded_queue(
+    services: Services, request: web.Request, handler: EndpointHandler, *, is_sent_here: bool
+) -> bool:
+    """Returns whether a write only pauses or resumes a queue that has sharded jobs. If another cell
+    has sent the request here, this cell may not have the application yet."""
+    if handler.endpoint.path == QUEUE_ROUTE:
+        handler.require_body_size(request.content_length or 0)
+        raw, content_type = await request.read(), request.headers.get("Content-Type")
+        change = await _QUEUE_CHANGE.read(raw, content_type, services.clock)
+        if not is_switch(to_builtins(change)):
+            return False
+    elif handler.endpoint.path not in QUEUE_SWITCHES:
+        return False
+    queue = request.match_info["name"]
+    if is_sent_here:
+        return tables.owner_of(services.raft.state, queue) is None
+    return queue == "*" or has_sharded_jobs(services, queue)
 
 
 async def shard_of_request(

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from collections.abc import Iterator
-from typing import Literal
+from collections.abc import Collection, Iterator
+from functools import partial
 
 import msgspec
 from msgspec import Struct
@@ -17,8 +17,11 @@ from cluster.actors.services_for_api import Services
 from cluster.api.applications.shard_declarations import shard_key_of
 from cluster.api.applications.stored_manifests import readable_manifest
 from cluster.api.jobs.shard_placement import Shards
+from cluster.api.jobs.stranded_functions import count_stranded
 from cluster.api.shard_limits import declared_with_shards, sharded_subjects
 from cluster.machine import views
+from cluster.machine.access.secrets import Secrets, tasks_bound_to
+from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.cells import HOME
 from cluster.machine.event_rules import Rules
@@ -27,36 +30,32 @@ from cluster.machine.jobs.links.commands import Callback
 from cluster.machine.shards import ShardMap
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.templates import templates
+from cluster.machine.views import JobView
 from quorate.wire import shard_rules as rules
-from quorate.wire.parsing.encoded_attributes import CACHE_KEY_SUFFIX, SCOPE_SEPARATOR, given_key
+from quorate.wire.parsing.encoded_attributes import SCOPE_SEPARATOR
 from quorate.wire.shard_rules import SHARDED
 from quorate.wire.shards import StoredWorkView
 
 ITEMS_PER_STEP = 200
 
 
-class SurveyRequest(Struct):
-    """`stranded` selects among the jobs with a unique key and saved steps or a mailbox: all, those
-    whose key the map would refuse, or those whose value belongs to another cell."""
-
-    map: ShardMap
-    stranded: Literal["all", "refused", "misplaced"]
-
-
 class Survey(Struct):
     """`tasks` has the paths to the value in each sharded task's payloads. `forbidden` describes the
     definitions and workers that would cross a shard. `limited` names the sharded tasks and queues
-    with a rate or concurrency limit, and `key_limits` is a digest of the shard key's limits."""
+    with a rate or concurrency limit, and `key_limits` is a digest of the shard key's limits.
+    `needs` and `alerts` name the pauses, secrets and alerts that concern sharded tasks."""
 
     tasks: dict[str, list[list[str]]]
     forbidden: list[str]
     limited: list[str]
     key_limits: bytes
     stored_work: list[StoredWorkView]
+    needs: list[str]
+    alerts: list[str]
 
 
-def survey_cell(services: Services, request: SurveyRequest) -> Yielding[Survey]:
-    shards = Shards(services, request.map)
+def survey_cell(services: Services, new_map: ShardMap) -> Yielding[Survey]:
+    shards = Shards(services, new_map)
     state = services.raft.state
     tasks = {
         task: [[*path] for path in paths]
@@ -72,8 +71,31 @@ def survey_cell(services: Services, request: SurveyRequest) -> Yielding[Survey]:
     limits = (views.limit(state, each) for each in sorted(sharded_subjects(services, shards.key)))
     limited = [f"{each.kind} {each.name}" for each in limits if each.concurrency or each.rate.count]
     key_limits = yield from _digest_of_key_limits(services, shards.key)
-    work = yield from _stored_work(services, shards, sorted(tasks), request.stranded)
-    return Survey(tasks, forbidden, limited, key_limits, work)
+    work = yield from _stored_work(services, shards, sorted(tasks))
+    needs = [*_pauses(services, shards, tasks), *_secrets(services, tasks)]
+    return Survey(tasks, forbidden, limited, key_limits, work, needs, [*_alerts(services, shards)])
+
+
+def _pauses(services: Services, shards: Shards, tasks: Collection[str]) -> Iterator[str]:
+    for queue in sorted(services.raft.state.tables.controls.paused_queues):
+        if any(shards.placement_of(task, queue) == SHARDED for task in tasks):
+            yield f"the pause of the queue {queue}"
+
+
+def _secrets(services: Services, tasks: Collection[str]) -> Iterator[str]:
+    state = services.raft.state
+    for name in sorted(state.tables[Secrets].by_name):
+        bound = tasks_bound_to(state, name)
+        if not prefix_owner(name) and any(bound is None or task in bound for task in tasks):
+            yield f"the secret {name}"
+
+
+def _alerts(services: Services, shards: Shards) -> Iterator[str]:
+    subjects = {("", ""), ("task", "*"), ("queue", "*")}
+    subjects.update((each.kind, each.name) for each in sharded_subjects(services, shards.key))
+    for alert in services.raft.state.tables.alerts.rows():
+        if not prefix_owner(alert.name) and (alert.scope, alert.subject) in subjects:
+            yield f"the alert {alert.name}"
 
 
 def _faults_of_definitions(services: Services, shards: Shards) -> Iterator[tuple[str, str]]:
@@ -151,7 +173,7 @@ def _digest_of_key_limits(services: Services, key: str) -> Yielding[bytes]:
 
 
 def _stored_work(
-    services: Services, shards: Shards, tasks: list[str], selection: str
+    services: Services, shards: Shards, tasks: list[str]
 ) -> Yielding[list[StoredWorkView]]:
     state = services.raft.state
 
@@ -172,7 +194,7 @@ def _stored_work(
         if count % ITEMS_PER_STEP == 0:
             yield
     kept_keys = yield from _kept_keys(services, {*tasks})
-    stranded = yield from _stranded_jobs(services, shards, selection)
+    stranded = yield from count_stranded(services, partial(_is_stranded, shards))
     found = (
         StoredWorkView(task, jobs[task], dead[task], kept_keys[task], stranded[task])
         for task in tasks
@@ -195,22 +217,9 @@ def _kept_keys(services: Services, tasks: set[str]) -> Yielding[Counter[str]]:
     return counts
 
 
-def _stranded_jobs(services: Services, shards: Shards, selection: str) -> Yielding[Counter[str]]:
-    """Counts the jobs with saved steps or a mailbox that their unique key may no longer find."""
-    state = services.raft.state
-    tables = state.tables
-    counts = Counter[str]()
-    for job_id in {*tables.functions.by_job, *tables.mailboxes.by_job}:
-        yield
-        view = views.job(state, job_id) if job_id in tables.jobs else None
-        if view is None or not view.unique_key or view.unique_key.endswith(CACHE_KEY_SUFFIX):
-            continue
-        shard = shards.of_stored(view.spec, view.keys)
-        if shard.placement != SHARDED:
-            continue
-        unique_key = given_key(view.spec.queue, view.unique_key)
-        if selection == "refused":
-            counts[view.spec.name] += bool(rules.value_fault("", "", shard.value, unique_key))
-        else:
-            counts[view.spec.name] += selection == "all" or shards.cell_of(shard) != shards.own_cell
-    return counts
+def _is_stranded(shards: Shards, job: JobView, unique_key: str) -> bool:
+    shard = shards.of_stored(job.spec, job.keys)
+    if shard.placement != SHARDED:
+        return False
+    is_refused = bool(rules.value_fault(job.spec.name, shards.key, shard.value, unique_key))
+    return is_refused or shards.cell_of(shard) != shards.own_cell

@@ -42,13 +42,13 @@ def sharded_client(app: Scheduler, key: str, options: dict[str, Any]) -> Sharded
 
     def declared(name: str) -> TaskPlacementView | None:
         if name not in placements and name in app.tasks:
-            placements[name] = _placement_of(app.tasks[name], key)
+            placements[name] = placement_of(app.tasks[name], key)
         return placements.get(name)
 
     return ShardedClient(options.pop("nodes"), key, declared, options)
 
 
-def _placement_of(task: Task[Any], key: str) -> TaskPlacementView:
+def placement_of(task: Task[Any], key: str) -> TaskPlacementView:
     argument = (task.options.get("keys") or {}).get(key)
     if argument is None:
         return TaskPlacementView(IN_HOME)

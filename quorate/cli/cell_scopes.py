@@ -134,6 +134,7 @@ SCOPES = {
 }
 # These operate the cluster of the node that they call. All other commands default to `home`.
 _OF_THE_NODE = ("cluster", "backup", "debug", "drill")
+_OF_QUEUES = ("jobs", "dlq", "queues", "undo", "workers")
 _NEVER_END = ("mcp", "scaling run")
 
 
@@ -167,7 +168,7 @@ def run_with_scope(scope: Scope, command: Run, args: Namespace) -> int:
         cell
         or not _has_key()
         or scope in (Scope.OWN, Scope.SHARED, Scope.NAMED)
-        or _is_narrowed(args)
+        or (_is_narrowed(args) and not _sole_queue(args))
     ):
         return command(args) or 0
     if scope is Scope.ALL:
@@ -213,10 +214,18 @@ def _is_narrowed(args: Namespace) -> bool:
     if group in ("apps", "queues") and SCOPES.get(command_name(args)) is Scope.ALL:
         name = values.get("name") or ""  # Without a tenant's prefix, every cell can have it.
         return "." in name and "*" not in name
-    if group not in ("jobs", "dlq", "queues", "undo", "workers"):
+    if group not in _OF_QUEUES:
         return command_name(args) == "audit verify" and bool(args.file)
-    queue = values.get("name" if group == "queues" else "queue")
-    return bool(values.get("ids") or values.get("id") or (queue and "*" not in queue))
+    return bool(values.get("ids") or values.get("id") or _sole_queue(args))
+
+
+def _sole_queue(args: Namespace) -> str:
+    """Returns the queue if only its name confines the command. Shards may divide that queue."""
+    group, values = _group(args), vars(args)
+    if group not in _OF_QUEUES or SCOPES.get(command_name(args)) is Scope.ALL:
+        return ""
+    queue = values.get("name" if group == "queues" else "queue") or ""
+    return "" if values.get("ids") or values.get("id") or "*" in queue else str(queue)
 
 
 async def _look_up(client: Client, *, may_be_stale: bool = False) -> _Cells:
@@ -265,6 +274,8 @@ def _name_omitted_cells(args: Namespace, scope: Scope) -> None:
         return  # The command's own result stands.
     if len(cells.names) < 2 or _changes_shard_key(args):
         return
+    if (queue := _sole_queue(args)) and not _may_be_sharded(args, queue):
+        return
     advice = "--cell NAME or --cell all" if scope is Scope.EACH else "--cell NAME"
     subject = getattr(args, "key" if _group(args) == "limits" else "name", None) or ""
     if "." in subject and _group(args) not in ("jobs", "dlq", "tasks", "calendars"):
@@ -274,6 +285,21 @@ def _name_omitted_cells(args: Namespace, scope: Scope) -> None:
         omitted = ", ".join(each for each in cells.names if each != covered)
         text = f"only the cell {covered}, and not {omitted}"
     complain(f"this command covers {text}: choose with {advice}")
+
+
+def _may_be_sharded(args: Namespace, queue: str) -> bool:
+    from ..clients.shard_router import ShardRouter
+    from ..errors import QuorateError
+
+    async def ask(client: Client) -> bool:
+        router = ShardRouter(client.transport)
+        has_map = (await router.current_map()).key is not None
+        return has_map and not await router.is_of_tenant(queue)
+
+    try:
+        return with_client(args, ask)
+    except QuorateError:
+        return False
 
 
 def _changes_shard_key(args: Namespace) -> bool:

@@ -9,6 +9,7 @@ import asyncio
 import re
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any, TypeVar
+from urllib.parse import unquote
 
 from msgspec.structs import replace
 
@@ -32,7 +33,7 @@ from .transport import Transport
 
 T = TypeVar("T")
 
-DIVISIONS_MAX = 4  # A batch is divided again if the shard map has changed.
+DIVISIONS_MAX = 4  # A batch is divided again if the shard map or a task has changed.
 DIVISION_PAUSE_SECONDS = 0.2
 _JOB_PATH = re.compile(r"/v1/(?:jobs|dlq)/([0-9][^/]*|[0-9a-f-]{36})(?:/|\Z)")
 # Each cell answers these routes for itself alone.
@@ -40,6 +41,7 @@ _LISTS = frozenset(
     f"/v1/{name}"
     for name in ("jobs", "dlq", "queues", "workers", "questions", "stats", "messages/undelivered")
 )
+_QUEUE_PATH = re.compile(r"/v1/queues/[^/]+\Z")
 _BULK_ACTIONS = re.compile(
     r"/v1/(?:jobs/(?:cancel|retry|status|clone|erase)|dlq/(?:replay|purge)|queues/[^/]+/purge)\Z"
 )
@@ -77,16 +79,18 @@ class _HomeTransport(_CellTransport):
         client = self.client
         cell = None
         params = options.get("params") or {}
-        if found := _JOB_PATH.match(path):
+        found = _JOB_PATH.match(path)
+        if job_id := (found[1] if found else params.get("job_id")):
             await self.router.current_map()
-            cell = self.router.cell_of_id(found[1])
+            cell = self.router.cell_of_id(str(job_id))
         elif path == "/v1/jobs" and params.get("name") and params.get("unique_key"):
             by_key = ByKey(params["name"], params["unique_key"], params.get("queue"))
             cell = await client._cell_of_key(by_key)
-        elif (method == "GET" and path in _LISTS) or _is_by_filter(path, body):
+        elif _covers_one_cell(method, path, body):
             await client._refuse(
                 f"This application is sharded by {client._shard_key}, and {method} {path} covers "
-                "only one cell. Choose the cell with `app.client.in_cell(NAME)`."
+                "only one cell. Choose the cell with `app.client.in_cell(NAME)`.",
+                unquote(path.split("/")[3]) if path.startswith("/v1/queues/") else "",
             )
         elif body and _DEFINITIONS.match(path):
             await client._warn_of_definition(body)
@@ -95,7 +99,11 @@ class _HomeTransport(_CellTransport):
         return await send(method, path, body, **options)
 
 
-def _is_by_filter(path: str, body: bytes | None) -> bool:
+def _covers_one_cell(method: str, path: str, body: bytes | None) -> bool:
+    if method == "GET" and path in _LISTS:
+        return True
+    if _QUEUE_PATH.match(path):
+        return not rules.is_switch(rules.decoded_definition(body or b"{}"))
     if _BULK_ACTIONS.match(path) is None:
         return False
     return "ids" not in (rules.decoded_definition(body or b"{}") or ())
@@ -142,18 +150,23 @@ class ShardedClient(Client):
 
     # -- finding the cell ------------------------------------------------------------------------
 
-    async def _placement_of(self, task: str, queue: str | None) -> TaskPlacementView | None:
-        """Returns None if all jobs live in `home`. Only a node knows which names are tenants."""
+    async def _placement_of(
+        self, task: str, queue: str | None, *, trusts_code: bool = True
+    ) -> TaskPlacementView | None:
+        """Returns None if all jobs live in `home`. Only a node knows which names are tenants, and
+        whether the current release shards the task as this process's code does."""
         shards = await self._router.current_map()
         if shards.key != self._shard_key or (len(shards.cells) == 1 and not shards.cells[0].number):
             return None
-        declared = self._declared(task)
+        declared = self._declared(task) if trusts_code else None
         if declared is None or "." in (queue or "") or job_tenant():
             return await self._router.placement_of(task, queue or "")
         return declared
 
-    async def _cell_of_job(self, job: JobRequest) -> ShardCellView | None:
-        placement = await self._placement_of(job.name, job.queue)
+    async def _cell_of_job(
+        self, job: JobRequest, *, trusts_code: bool = True
+    ) -> ShardCellView | None:
+        placement = await self._placement_of(job.name, job.queue, trusts_code=trusts_code)
         if not self._has_map:
             self._warn(self._fault_of(job))
         return None if placement is None else self._router.cell_of_job(job, placement)
@@ -168,11 +181,7 @@ class ShardedClient(Client):
     # -- what would cross a shard ----------------------------------------------------------------
 
     def _shard_of(self, job: Any) -> Shard:
-        declared = self._declared(job.name)
-        if declared is not None and declared.placement != SHARDED:
-            return Shard(declared.placement)
-        placement = declared or TaskPlacementView()
-        return Shard(placement.placement, rules.value_of(job, self._shard_key, placement.paths))
+        return rules.declared_shard(job, self._shard_key, self._declared(job.name))
 
     def _fault_of(self, job: JobRequest) -> str:
         return rules.job_fault(job, self._shard_key, self._shard_of(job), self._shard_of)
@@ -232,8 +241,8 @@ class ShardedClient(Client):
         for division in range(DIVISIONS_MAX):
             parts: dict[Client, list[int]] = {}
             for index in remaining:
-                client = self._client_of(await self._cell_of_job(requests[index]))
-                parts.setdefault(client, []).append(index)
+                cell = await self._cell_of_job(requests[index], trusts_code=division == 0)
+                parts.setdefault(self._client_of(cell), []).append(index)
             await _each_at_once(
                 [self._submit_part(each, requests, parts[each], outcomes) for each in parts]
             )

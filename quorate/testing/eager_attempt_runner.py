@@ -310,7 +310,6 @@ class EagerStepStore(MemoryStepStore):
         super().__init__()
         self._loop: asyncio.AbstractEventLoop | None = None  # None while the function is suspended.
         self.away_seconds = 0.0  # The time from the last suspension until the first wait times out.
-        self.shard_fault: ShardFault | None = None
 
     def time(self) -> float:
         """Returns the store's monotonic time in seconds. Unlike the base method, this needs no
@@ -331,8 +330,6 @@ class EagerStepStore(MemoryStepStore):
         self._loop = asyncio.get_running_loop()
 
     async def send_move(self, move: DurableRequest) -> MoveAnswer:
-        if self.shard_fault and move.kind == "wait" and (fault := self.shard_fault(move)):
-            return MoveAnswer(SPANS_SHARDS, fault)
         if move.kind == "leave":
             first_timeout = min((self.due_of(wait) for wait in self.waiting), default=math.inf)
             is_for_event = first_timeout <= self.time() + move.seconds + CLOCK_SECONDS

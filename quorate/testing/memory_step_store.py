@@ -17,6 +17,7 @@ from ..application.durable.step_store_interface import DurableRequest, Store, Su
 from ..clients import payloads
 from ..wire.durable import UNCLAIMED_EVENT, MoveAnswer, StepsAnswer, StepView, size_fault
 from ..wire.questions import Asked
+from ..wire.shard_rules import SPANS_SHARDS
 from .memory_mailbox import MAILBOX_MOVES, MailboxBackend, MemoryMailbox
 
 IDLE = SuspendTimeouts(stay_seconds=0.001, held_seconds=0.001, away_seconds_min=0.0)
@@ -65,6 +66,7 @@ class MemoryStepStore(Store):
         self.questions: dict[int, Asked] = {}  # Open questions, by wait number.
         self.answers: dict[bytes, Raw] = {}  # Prepared answers, by question name.
         self.mailbox: MailboxBackend = MemoryMailbox()
+        self.shard_fault: Callable[[DurableRequest], str] | None = None  # Why a wait is refused.
         self._event_cursors: dict[str, int] = {}
         self._unclaimed: set[int] = set()  # The numbers of events that were given back.
         self._skipped_seconds = 0.0
@@ -176,6 +178,8 @@ class MemoryStepStore(Store):
         return replace(item, status=status, ended_at=None, due_seconds=remaining_seconds)
 
     async def send_move(self, move: DurableRequest) -> MoveAnswer:
+        if self.shard_fault and move.kind == "wait" and (fault := self.shard_fault(move)):
+            return MoveAnswer(SPANS_SHARDS, fault)
         self.moves.append(move)
         if move.value is not UNSET and (fault := size_fault(len(bytes(move.value)))):
             return MoveAnswer("payload_too_large", fault)

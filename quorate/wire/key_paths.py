@@ -28,11 +28,11 @@ def key_in(payload: bytes, paths: Iterable[Sequence[str]]) -> str | None:
             value = _decode_scalar(text)
         except (KeyError, ValueError, RecursionError):
             continue
-        return _as_label(value)
+        return as_label(value)
     return None
 
 
-def _as_label(value: str | float) -> str:
+def as_label(value: str | float) -> str:
     """A value that is no valid key gets a digest, so that it neither escapes its limit nor makes
     the job invalid."""
     if isinstance(value, float) and value.is_integer():

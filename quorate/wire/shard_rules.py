@@ -13,7 +13,7 @@ from msgspec import UNSET, DecodeError, json
 
 from .applications import ManifestRequest
 from .key_paths import key_in
-from .shards import value_in_unique_key
+from .shards import TaskPlacementView, value_in_unique_key
 
 SPANS_SHARDS = "spans_shards"
 SHARD_FINDING = "shard:"  # The prefix of the finding for a task whose sharding changes.
@@ -28,7 +28,8 @@ Paths = Sequence[Sequence[str]]
 
 class Shard(NamedTuple):
     """Where a job lives. A job of a task that nobody has declared yet is `UNAFFECTED`, but has the
-    `value` of its shard key, so that a canary's new task can work with the current release's."""
+    `value` of its shard key, so that a canary's new task can work with the current release's. A job
+    in `home` has a `value` only if another release of its application shards its task."""
 
     placement: str = UNAFFECTED
     value: str = ""
@@ -50,11 +51,19 @@ def value_of(job: Any, key: str, paths: Paths) -> str:
     return key_in(bytes(job.payload), paths) or ""
 
 
+def declared_shard(job: Any, key: str, declared: TaskPlacementView | None) -> Shard:
+    """Returns a job's shard by the application's code. `declared` is None for an unknown task."""
+    if declared is not None and declared.placement != SHARDED:
+        return Shard(declared.placement)
+    placement = declared or TaskPlacementView()
+    return Shard(placement.placement, value_of(job, key, placement.paths))
+
+
 def job_fault(job: Any, key: str, shard: Shard, shard_of: ShardOf) -> str:
     """Checks a job request, whose shard is `shard`, and its follow-up jobs."""
     if shard.placement == SHARDED and (fault := _sharded_job_fault(job, key, shard.value)):
         return fault
-    if shard.placement == IN_HOME and key in (job.keys or ()):
+    if shard.placement == IN_HOME and not shard.value and key in (job.keys or ()):
         return _undeclared_key_fault(job.name, key)
     for name in ("on_success", "on_failure"):
         follow_up = getattr(job, name, None)
@@ -145,6 +154,11 @@ def changed_value_fault(task: str, key: str) -> str:
     return (
         f"The task {task} is sharded by {key}, so a job cannot get another {key}. Submit a new job."
     )
+
+
+def is_switch(change: Any) -> bool:
+    """Returns whether a decoded change of a queue only pauses or resumes it, as all cells can."""
+    return isinstance(change, Mapping) and change.keys() - {"note"} == {"paused"}
 
 
 # -- definitions -----------------------------------------------------------------------------------

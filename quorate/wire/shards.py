@@ -12,6 +12,7 @@ from msgspec import Meta
 
 from .api_keys import TenantName
 from .base import Answer, Request, choice
+from .key_paths import as_label
 from .parsing.job_fields import PrintableLabel
 
 BUCKETS = 1_024
@@ -28,7 +29,8 @@ def bucket_of(value: str) -> int:
 
 
 def value_in_unique_key(unique_key: str) -> str:
-    return unique_key.rpartition("/")[2]
+    """Spells the key's last part as the job's value is spelled."""
+    return as_label(unique_key.rpartition("/")[2])
 
 
 def cell_number_in(batch: str) -> int | None:

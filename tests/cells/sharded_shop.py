@@ -27,7 +27,9 @@ def cell_of_job(job_id: object) -> str:
     return f"c{number + 1}" if number else "home"
 
 
-def make_shop(ledger: Ledger, *, shards_receipts: bool = False, **options: Any) -> SimpleNamespace:
+def make_shop(
+    ledger: Ledger, *, shards_receipts: bool = False, shards_accounts: bool = True, **options: Any
+) -> SimpleNamespace:
     """Returns the application and its tasks. Each effect in `ledger` ends with its cell."""
     app = Scheduler(**{"name": "shop", "shard_by": "customer"} | options)
 
@@ -43,7 +45,7 @@ def make_shop(ledger: Ledger, *, shards_receipts: bool = False, **options: Any) 
     async def receipt(ctx: Context, customer: str) -> None:
         record(ctx, "receipt", customer)
 
-    @app.task(keys=CUSTOMER)
+    @app.task(keys=CUSTOMER if shards_accounts else None)
     async def account(ctx: Context, customer: str) -> int:
         balance = 0
         for turn in count():
@@ -81,6 +83,8 @@ def make_shop(ledger: Ledger, *, shards_receipts: bool = False, **options: Any) 
             return await ctx.call("receipt", receipt, other)
         if move == "event":
             return await ctx.event("paid", timeout="5s") is not None
+        if move == "ask":
+            return await ctx.ask("ship it?", bool, timeout="1d")
         if move == "again":
             raise BeginAgain({"customer": other})
         return "done"

@@ -6,6 +6,7 @@ import asyncio
 import shlex
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
 from cell_rig import ADMIN, until
@@ -14,6 +15,7 @@ from sharded_shop import Shop, cell_of_job, running_shop
 from cluster.machine.shards import shard_map
 from quorate import ByKey, Conflict, QuorateError, Worker
 from quorate.cli.command_line import run
+from quorate.deploys.deploying import deploy
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
 
@@ -97,19 +99,99 @@ async def test_stored_work_is_named_and_finishes_in_its_old_cell(
 async def test_no_change_strands_a_waiting_function(shop: Shop) -> None:
     messages, account = shop.web.app.messages, shop.web.account
     await messages.request(account.job("ann", key="old-key"), 1)
-    with pytest.raises(Conflict, match="keys do not end with their customer"):
+    with pytest.raises(Conflict, match="cannot be accepted"):
         await shop.shard("home", accept=["account"])
     await messages.send(ByKey(account, "old-key"), 0)
-    await messages.request(account.job("ann", key="ann"), 1)
     await shop.settle()
-    await shop.shard("home")
+    await shop.shard(accept=["account"])
+    staying, moving = shop.customer_in("home"), shop.customer_in("c3")
+    await shop.shard("home", accept=["account"])
+    for customer in (staying, moving):
+        await messages.request(account.job(customer, key=customer), 1)
 
-    with pytest.raises(Conflict, match="cannot be accepted"):
+    with pytest.raises(Conflict, match=r"mailbox \(1\).*cannot be accepted"):
         await shop.shard(accept=["account"])
-    assert await messages.request(ByKey(account, "ann"), 1) == 2
-    await messages.send(ByKey(account, "ann"), 0)
+    assert await messages.request(ByKey(account, moving), 1) == 2
+    await messages.send(ByKey(account, moving), 0)
     await shop.settle()
     assert (await shop.shard(accept=["account"])).moved_buckets == 682
+    assert await messages.request(ByKey(account, staying), 1) == 2
+
+
+@pytest.mark.parametrize("was_sharded", [False, True])
+async def test_no_deploy_strands_a_waiting_function(shop: Shop, was_sharded: bool) -> None:
+    await shop.shard()
+    far, accept = shop.customer_in("c2"), ["shard:account"]
+    await shop.deploy("2", accept, shards_accounts=was_sharded)
+    for cell in shop.cells.nodes:
+        await shop.start_worker(cell, "2", shards_accounts=was_sharded)
+    web = shop.load(shards_accounts=was_sharded)
+    await web.app.messages.request(web.account.job(far, key=far), 100)
+
+    holder = shop.admin.in_cell("c2" if was_sharded else "home")
+    changed = shop.load(shards_accounts=not was_sharded).app
+    with pytest.raises(Conflict, match=r"changes how account is sharded.*cannot be accepted"):
+        await deploy(changed, holder, release="3", accept=accept, canary=True)
+    await web.app.messages.send(ByKey(web.account, far), 0)
+    await shop.settle()
+    await shop.deploy("3", accept, shards_accounts=not was_sharded)
+
+
+async def test_both_releases_can_submit_a_task_that_gains_the_key(shop: Shop) -> None:
+    await shop.shard()
+    customers = [shop.customer_in(each) for each in shop.cells.nodes]
+    old, new = shop.web, shop.load(shards_receipts=True)
+
+    async def cells_of_receipts(web: Any) -> list[str]:
+        jobs = [job for each in customers for job in (web.receipt.job(each), web.ship.job(each, 1))]
+        cells = [cell_of_job(each.id) for each in await web.app.submit_many(jobs)]
+        assert cells[1::2] == [*shop.cells.nodes]
+        assert cell_of_job((await web.receipt.submit(customers[-1])).id) == cells[-2]
+        return cells[::2]
+
+    for cell in shop.cells.nodes:
+        client = shop.admin.in_cell(cell)
+        await deploy(new.app, client, release="2", accept=["shard:receipt"], canary=True)
+    assert await cells_of_receipts(new) == await cells_of_receipts(old) == ["home"] * 3
+    await shop.deploy("2", ["shard:receipt"], shards_receipts=True)
+    assert await cells_of_receipts(new) == await cells_of_receipts(old) == [*shop.cells.nodes]
+    await shop.deploy("1", ["shard:receipt"])
+    assert await cells_of_receipts(new) == ["home"] * 3
+
+
+async def test_growing_names_the_pauses_secrets_and_alerts_that_a_cell_lacks(
+    shop: Shop, quorate: Quorate
+) -> None:
+    await shop.admin.queues.pause("default")
+    await shop.admin.secrets.set("stripe", "x" * 20)
+    await shop.admin.secrets.set("smtp", "x" * 20, tasks=["receipt"])
+    assert not (await quorate("alerts set lost failures 1 --task ship"))[0]
+    missing = "Missing in the cells c2, c3: the pause of the queue default, the secret stripe."
+    with pytest.raises(Conflict, match=missing):
+        await shop.shard()
+
+    await quorate("queues pause default")
+    for cell in ("c2", "c3"):
+        await shop.admin.in_cell(cell).secrets.set("stripe", "x" * 20)
+    (warning,) = (await shop.shard()).warnings
+    assert warning.startswith("Missing in the cells c2, c3: the alert lost.")
+
+
+async def test_a_command_for_one_queue_names_the_cells_that_it_leaves_out(
+    shop: Shop, quorate: Quorate
+) -> None:
+    await shop.cells.tenant("red", "c2")
+    notice = "covers only the cell home, and not c2, c3"
+    commands = (
+        "jobs cancel --queue default",
+        "dlq list --queue default",
+        "queues show default",
+    )
+    assert notice not in (await quorate(commands[1]))[1]
+    await shop.shard()
+    for command in commands:
+        assert notice in (await quorate(command))[1], command
+    assert "covers only" not in (await quorate("dlq list --queue red.default"))[1]
 
 
 async def test_a_function_from_before_the_map_still_gets_its_event(shop: Shop) -> None:

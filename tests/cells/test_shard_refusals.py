@@ -20,7 +20,7 @@ from quorate import (
     TaskDefinitionError,
 )
 from quorate.clients import strict_mode
-from quorate.testing import eager
+from quorate.testing import eager, run_task, survives_interruptions
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
 
@@ -207,6 +207,17 @@ async def test_the_test_kit_runs_sharded_jobs_and_reaches_no_cluster() -> None:
     with eager(web.app):
         await web.app.submit_many([web.ship.job(each, 1, key=each) for each in ("ann", "bob")])
     assert ledger == {("shipped", "ann", 1, "home"): 1, ("shipped", "bob", 1, "home"): 1}
+
+
+@pytest.mark.parametrize("run", [run_task, survives_interruptions])
+async def test_a_task_that_runs_without_a_node_is_refused_too(run: Any) -> None:
+    web = make_shop(Ledger())
+    for task, values, remedy in REFUSED_MOVES:
+        if "again" not in values:
+            names = ("customer", "move", "other")[task == "audit" :]
+            with pytest.raises(Exception, match=remedy):
+                await run(getattr(web, task), dict(zip(names, values, strict=False)))
+    assert await run(web.audit, {"move": "event", "other": ""}) is False
 
 
 async def test_the_test_kit_refuses_a_schedule_of_a_sharded_task() -> None:

@@ -168,6 +168,40 @@ async def test_jobs_of_several_cells_are_read_by_id_but_not_listed(shop: Shop) -
     assert [each.id for each in (await client.in_cell("c2").jobs.list()).items] == [ids[1]]
 
 
+async def test_a_pause_of_a_queue_with_sharded_jobs_reaches_all_cells(shop: Shop) -> None:
+    await shop.cells.add("c4")  # It lacks the application.
+
+    def paused() -> list[set[str]]:
+        return [each.raft.state.tables.controls.paused_queues for each in shop.cells.nodes.values()]
+
+    queues = shop.web.app.client.queues
+    await queues.pause("default")
+    await queues.pause("of-another-application")
+    assert paused() == [{"default", "of-another-application"}, *[{"default"}] * 3]
+    await shop.cells.must("c2", "POST", "/v1/queues/default/resume")
+    assert paused() == [{"of-another-application"}, *[set()] * 3]
+    with pytest.raises(Conflict, match="in_cell"):
+        await queues.get("default")
+
+
+async def test_the_questions_of_a_job_are_listed_by_its_id(shop: Shop) -> None:
+    handle = await shop.web.checkout.submit(shop.customer_in("c2"), "ask")
+    await shop.settle()
+    assert len(await shop.admin.questions.list(job_id=handle.id)) == 1
+    (question,) = await shop.web.app.client.questions.list(job_id=handle.id)
+    await shop.web.app.client.questions.answer(question.id, True)
+    assert (await handle.result())["value"] is True
+
+
+@pytest.mark.parametrize("customer", ["Acme Inc ", "x" * 150])
+async def test_a_value_that_is_no_valid_limit_key_can_end_a_unique_key(
+    shop: Shop, customer: str
+) -> None:
+    messages, account = shop.web.app.messages, shop.web.account
+    await messages.request(account.job(customer, key=f"account/{customer}"), 1)
+    assert await messages.request(ByKey(account, f"account/{customer}"), 1) == 2
+
+
 async def test_other_applications_and_tenants_notice_nothing(shop: Shop) -> None:
     other = Scheduler(shop.cells.url("home"), name="mail", key=ADMIN)
 

@@ -119,7 +119,7 @@ async def plan_deploy(
     before = await read_declared(services, wire.ManifestRequest(rules=current_manifest.rules))
     warnings = [
         *schedule_warnings(state, row, changes),
-        *shard_findings(services, row, request.manifest),
+        *await shard_findings(services, row, request.manifest),
     ]
     strict: list[wire.FindingView] = []
     record = CallerRecord(state, row.name)

@@ -62,7 +62,7 @@ async def promote(
         version = version_without_outline(without_tenant(row.name), wire.VersionRequest(manifest))
         declared = await read_declared(services, manifest)
         outline, _ = await outline_of(services, version, manifest, declared)
-        require_accepted_shards(services, row, manifest, accepted)
+        await require_accepted_shards(services, row, manifest, accepted)
         version = replace(version, served=reduce(widened, ready.pools).served)
         outlined = replace(version, outline=outline)
         trial = Switch(services, row, outlined)

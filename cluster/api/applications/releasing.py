@@ -42,7 +42,7 @@ async def deploy(services: Services, name: str, request: wire.DeployRequest) -> 
     await deploying.store(services, version, request.manifest)
     if row is not None and not request.canary:
         shard_warnings(services, version, request.manifest)  # The map may be newer than it.
-        require_accepted_shards(services, row, request.manifest, request.accept)
+        await require_accepted_shards(services, row, request.manifest, request.accept)
     if request.canary:
         if row is None or row.state_of(version.release_name) != "canary":
             await propose(services, AdmitCanary(version.application, version.release_name))

@@ -3,18 +3,26 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from functools import lru_cache
 
+from cluster.actors.payloads.tenant_key_cache import NO_TENANT, DataKeyMissing
 from cluster.actors.services_for_api import Services
-from cluster.api.applications.stored_manifests import readable_manifest
+from cluster.actors.time_slicing import TimeSlicer
+from cluster.api.access.response_decryption import decrypt_payload
+from cluster.api.applications.stored_manifests import manifest_text, readable_manifest
 from cluster.api.errors import ProblemError
+from cluster.api.jobs.stranded_functions import count_stranded, stranded_text
 from cluster.machine.applications.tables import Application, Version
 from cluster.machine.base.feature_levels import LEVEL_17
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.cells import HOME, own_cell
-from cluster.machine.shards import shard_map
+from cluster.machine.shards import ShardMap, shard_map
+from cluster.machine.views import JobView
 from quorate.wire import decoders
 from quorate.wire.applications import FindingView, ManifestRequest
+from quorate.wire.key_paths import key_in
 from quorate.wire.parsing.job_fields import TaskOptions
 from quorate.wire.shard_rules import (
     SHARD_FINDING,
@@ -23,6 +31,7 @@ from quorate.wire.shard_rules import (
     manifest_faults,
     sharded_paths,
 )
+from quorate.wire.shards import value_in_unique_key
 
 _decode_options = decoders.decoder(TaskOptions).decode
 
@@ -41,6 +50,24 @@ def shard_key_of(manifest: ManifestRequest) -> str:
 def sharded_tasks(manifest: ManifestRequest, key: str) -> dict[str, Paths]:
     tasks = _options_with_shards(manifest).items()
     return {name: paths for name, options in tasks if (paths := sharded_paths(options, key))}
+
+
+def is_sharded_in_some_version(services: Services, task: str, key: str) -> bool:
+    """Looks at all stored versions of the applications without a tenant."""
+    for version in services.raft.state.tables.versions.rows():
+        if task not in version.outline.tasks or prefix_owner(version.name):
+            continue
+        with suppress(DataKeyMissing):
+            if task in _sharded_in_text(manifest_text(services, version), key):
+                return True
+    return False
+
+
+@lru_cache(maxsize=32)
+def _sharded_in_text(manifest: bytes, key: str) -> frozenset[str]:
+    if not manifest.startswith(b"{"):
+        return frozenset()
+    return frozenset(sharded_tasks(decoders.decode(manifest, type=ManifestRequest), key))
 
 
 def shard_warnings(services: Services, version: Version, manifest: ManifestRequest) -> list[str]:
@@ -84,7 +111,8 @@ def require_shard_by(services: Services, version: Version, manifest: ManifestReq
             SPANS_SHARDS,
             f"The application {application.name} is sharded by {row.key}, and this worker's code "
             f"lacks shard_by, so the work that its jobs create would stay in the cell {cell}. Add "
-            f'shard_by="{row.key}" to its Scheduler, or run this worker in home.',
+            f'shard_by="{row.key}" to its Scheduler, or run this worker in home. To roll back to '
+            f"such code, run `quorate cells shard {shlex.quote(row.key)} home` first.",
         )
 
 
@@ -93,17 +121,20 @@ def _current_manifest(services: Services, row: Application) -> ManifestRequest:
     return ManifestRequest() if current is None else readable_manifest(services, current)
 
 
-def shard_findings(
+async def shard_findings(
     services: Services, row: Application, manifest: ManifestRequest
-) -> Iterator[FindingView]:
-    """Yields the tasks whose new jobs would go to other cells than their stored jobs."""
+) -> list[FindingView]:
+    """Returns the tasks whose new jobs would go to other cells than their stored jobs. Raises
+    ProblemError if that would strand a durable function."""
     shards = shard_map(services.raft.state)
     if shards is None or prefix_owner(row.name):
-        return
+        return []
     key = shards.key
     current = _current_manifest(services, row)
     before = sharded_tasks(current, key)
     after = sharded_tasks(manifest, key)
+    findings = []
+    new_paths: dict[str, Paths] = {}
     for task in sorted(current.tasks.keys() & manifest.tasks.keys()):
         if task not in before and task in after:
             change = f"becomes sharded by {key}"
@@ -115,10 +146,38 @@ def shard_findings(
             continue
         text = (
             f"the task {task} {change}. Its stored jobs finish in their old cell. Unique keys, "
-            "order and limits do not hold between them and new jobs, and a message by key no "
-            "longer finds them"
+            "order and limits do not hold between them and new jobs"
         )
-        yield FindingView(SHARD_FINDING + task, "warning", text)
+        findings.append(FindingView(SHARD_FINDING + task, "warning", text))
+        new_paths[task] = after.get(task, ())
+    if new_paths:
+        await _require_none_stranded(services, shards, new_paths)
+    return findings
+
+
+async def _require_none_stranded(
+    services: Services, shards: ShardMap, new_paths: Mapping[str, Paths]
+) -> None:
+    """A task without paths is no longer sharded."""
+    cell = own_cell(services.raft.state)
+
+    def is_stranded(job: JobView, unique_key: str) -> bool:
+        paths = new_paths.get(job.spec.name)
+        if paths is None or services.data_keys.owner_of(job.spec.queue) != NO_TENANT:
+            return False
+        if not paths:
+            return cell != HOME
+        value = value_in_unique_key(unique_key)
+        payload = decrypt_payload(services, bytes(job.payload))
+        return shards.cell_of(value) != cell or key_in(payload, paths) != value
+
+    counts = await TimeSlicer(services.clock).run(count_stranded(services, is_stranded))
+    for task, count in sorted(counts.items()):
+        raise ProblemError(
+            "conflict",
+            f"This code changes how {task} is sharded. {stranded_text(task, count)}, or keep the "
+            "task's limit keys as they are.",
+        )
 
 
 def _argument_of(paths: Paths) -> Collection[str]:
@@ -126,11 +185,12 @@ def _argument_of(paths: Paths) -> Collection[str]:
     return max(paths, key=len)
 
 
-def require_accepted_shards(
+async def require_accepted_shards(
     services: Services, row: Application, manifest: ManifestRequest, accepted: Collection[str]
 ) -> None:
     """Raises ProblemError for such a finding, unless the operator has accepted it."""
-    findings = [each for each in shard_findings(services, row, manifest) if each.id not in accepted]
+    found = await shard_findings(services, row, manifest)
+    findings = [each for each in found if each.id not in accepted]
     if findings:
         flags = " ".join(f"--accept {shlex.quote(each.id)}" for each in findings)
         text = f"Nothing was changed, because {findings[0].text}. To go ahead, add {flags}"

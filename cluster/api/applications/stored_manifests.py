@@ -12,12 +12,17 @@ from quorate.wire import applications as wire
 from quorate.wire import decoders
 
 
+def manifest_text(services: Services, version: Version) -> bytes:
+    """Returns JSON, unless the version's key was deleted. Raises KeyMissing."""
+    keys = services.data_keys
+    if not keys.is_on:
+        return version.manifest
+    return keys.decrypt(version.manifest, keys.owner_of(version.name))
+
+
 def stored_manifest(services: Services, version: Version) -> wire.ManifestRequest:
     """Returns a version's manifest. Raises KeyMissing, or ProblemError if its key was deleted."""
-    keys = services.data_keys
-    text = version.manifest
-    if keys.is_on:
-        text = keys.decrypt(text, keys.owner_of(version.name))
+    text = manifest_text(services, version)
     if not text.startswith(b"{"):
         detail = f"version {version.id} was encrypted with a key that has been deleted"
         raise ProblemError("conflict", detail)

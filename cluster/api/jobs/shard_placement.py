@@ -15,6 +15,7 @@ from msgspec import UNSET
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
+from cluster.api.applications.shard_declarations import is_sharded_in_some_version
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.declared_task_defaults import (
     DEFAULT_QUEUE,
@@ -94,9 +95,15 @@ class Shards:
         if job.name is UNSET or job.command is not None:
             return Shard()
         placement, paths, is_declared = self.of_task(job.name, job.queue or "")
-        if paths or not is_declared:
+        if paths or not is_declared or (placement == IN_HOME and self._is_in_transition(job)):
             return Shard(placement, rules.value_of(job, self.key, paths))
         return Shard(placement)
+
+    def _is_in_transition(self, job: Any) -> bool:
+        """Returns whether the job has the shard key from a canary, or from a release that was
+        rolled back."""
+        has_key = self.key in (job.keys or ())
+        return has_key and is_sharded_in_some_version(self._services, job.name, self.key)
 
     def of_stored(self, spec: JobSpec, keys: Iterable[JobKey]) -> Shard:
         placement, paths, is_declared = self.of_task(spec.name, spec.queue)

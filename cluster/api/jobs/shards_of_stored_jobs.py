@@ -22,7 +22,7 @@ from cluster.machine import views
 from cluster.machine.cells import HOME
 from cluster.machine.jobs.keys.limit_key_table import JobKey
 from cluster.machine.shards import ShardMap
-from cluster.machine.tables import Job
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.views import JobView
 from quorate.wire import durable as wire
 from quorate.wire import shard_rules as rules
@@ -56,8 +56,9 @@ def require_same_shard(
     is_placed_anew = is_copy or after != before
     if not is_placed_anew and values.keys() <= {each.name for each in old.keys}:
         return
-    shard = Shard(after, value)
-    _refuse(shards.fault_of(JobRequest(name=task, keys=values, locks=[*old.locks]), shard))
+    job = JobRequest(name=task, queue=queue or old.spec.queue, keys=values, locks=[*old.locks])
+    shard = shards.of_request(job)
+    _refuse(shards.fault_of(job, shard))
     cell = shards.cell_of(shard)
     if is_placed_anew and cell not in ("", shards.own_cell):
         raise ProblemError(
@@ -89,9 +90,9 @@ def _move_fault(services: Services, shards: Shards, job_id: int, move: wire.Move
     job = services.raft.state.tables.jobs.get(job_id)
     if job is None or services.data_keys.owner_of(job.spec_row.spec.queue) != NO_TENANT:
         return ""
-    if (shard := _shard_of_function(services, shards, job)) is None:
-        return ""
     spec = job.spec_row.spec
+    if (shard := _shard_of_function(services, shards, job_id, spec)) is None:
+        return ""
     text = b"" if move.value is UNSET else bytes(move.value)
     if move.kind == "call":
         return _call_fault(services, shards, spec.name, shard, _decode_call(text, None))
@@ -121,13 +122,15 @@ def _call_fault(
     return ""
 
 
-def _shard_of_function(services: Services, shards: Shards, job: Job) -> Shard | None:
+def _shard_of_function(
+    services: Services, shards: Shards, job_id: int, spec: JobSpec
+) -> Shard | None:
     """Returns None for a function that was stored before the map, or before its task gained or
     lost the key. It finishes under the rules with which it began."""
-    if job.id < shards.map.first_job_id:
+    if job_id < shards.map.first_job_id:
         return None
-    keys = services.raft.state.tables.job_keys.of(job.id)
-    shard = shards.of_stored(job.spec_row.spec, keys)
+    keys = services.raft.state.tables.job_keys.of(job_id)
+    shard = shards.of_stored(spec, keys)
     has_gained_key = shard.placement == SHARDED and not shard.value
     has_lost_key = shard.placement == IN_HOME and shards.value_in(keys)
     return None if has_gained_key or has_lost_key else shard
