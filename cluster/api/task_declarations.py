@@ -165,6 +165,8 @@ def validated_options(
     try:
         for key in options.key_paths or ():
             check_label(key, "/key_paths")
+        if options.shard_by is not None:
+            check_label(options.shard_by, "/shard_by")
         if options.queue is not None:
             check_label(options.queue, "/queue")
             if not PRINCIPAL.get().sees(with_tenant(options.queue)):

@@ -56,6 +56,7 @@ SHOWN: dict[str, str] = {
     "POST /v1/steps /moves/0/name": "Operators see which step a function has reached.",
     "PUT /v1/jobs/{job_id}/progress /message": "It is a status line for operators, like a note.",
     "POST /v1/tasks /tasks/key_paths/0/0": "It is the name of a parameter.",
+    "POST /v1/tasks /tasks/shard_by": "It is the name of a limit key.",
     **{
         f"POST /v1/apps/{{name}}/{route} /manifest/tasks/{field}": "Callers need this type."
         for route in ("deploy", "versions")
