@@ -162,11 +162,10 @@ def validated_options(
         require_level(services.raft.feature_level, LEVEL_15, "limit keys from arguments need")
     if options.shard_by is not None:
         require_level(services.raft.feature_level, LEVEL_17, "`shard_by` needs")
+        check_label(options.shard_by, "/tasks")
     try:
         for key in options.key_paths or ():
             check_label(key, "/key_paths")
-        if options.shard_by is not None:
-            check_label(options.shard_by, "/shard_by")
         if options.queue is not None:
             check_label(options.queue, "/queue")
             if not PRINCIPAL.get().sees(with_tenant(options.queue)):

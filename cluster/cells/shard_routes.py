@@ -17,7 +17,6 @@ from cluster.api.access.role_permissions import ADMIN, NODE
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.jobs.name_validation import check_label, validation_error
-from cluster.api.jobs.stranded_functions import stranded_text
 from cluster.api.jobs.write_route_helpers import BULK_TIMEOUT_S, propose
 from cluster.api.shards import map_view
 from cluster.cells.node_integration import CellRuntime
@@ -235,7 +234,12 @@ def _common_limits(surveys: Surveys, new: ShardMap, *, is_first: bool) -> Iterat
 def _stranded(work: Sequence[StoredWorkView]) -> Iterator[str]:
     for each in work:
         if each.stranded:
-            yield f"{stranded_text(each.task, each.stranded)}, or leave the task in home."
+            yield (
+                f"The task {each.task} has unfinished jobs with a unique key and with saved steps "
+                f"or a mailbox ({each.stranded:,}). Messages and repeated submissions with those "
+                "keys would go to another cell or be refused, so this cannot be accepted. Let "
+                "these jobs end first, or leave the task in home."
+            )
 
 
 def _unaccepted(work: Sequence[StoredWorkView], accepted: Sequence[str]) -> Iterator[str]:

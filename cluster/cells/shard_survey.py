@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 from collections import Counter
 from collections.abc import Collection, Iterator
-from functools import partial
 
 import msgspec
 from msgspec import Struct
@@ -14,10 +13,9 @@ from cluster.actors.applications.live_versions import active_workers
 from cluster.actors.applications.stored_work import Kind, jobs_by_lane, stored_work
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.services_for_api import Services
-from cluster.api.applications.shard_declarations import shard_key_of
+from cluster.api.applications.shard_declarations import is_sharded_in_some_version, shard_key_of
 from cluster.api.applications.stored_manifests import readable_manifest
 from cluster.api.jobs.shard_placement import Shards
-from cluster.api.jobs.stranded_functions import count_stranded
 from cluster.api.shard_limits import declared_with_shards, sharded_subjects
 from cluster.machine import views
 from cluster.machine.access.secrets import Secrets, tasks_bound_to
@@ -30,9 +28,8 @@ from cluster.machine.jobs.links.commands import Callback
 from cluster.machine.shards import ShardMap
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.templates import templates
-from cluster.machine.views import JobView
 from quorate.wire import shard_rules as rules
-from quorate.wire.parsing.encoded_attributes import SCOPE_SEPARATOR
+from quorate.wire.parsing.encoded_attributes import CACHE_KEY_SUFFIX, SCOPE_SEPARATOR, given_key
 from quorate.wire.shard_rules import SHARDED
 from quorate.wire.shards import StoredWorkView
 
@@ -194,10 +191,10 @@ def _stored_work(
         if count % ITEMS_PER_STEP == 0:
             yield
     kept_keys = yield from _kept_keys(services, {*tasks})
-    stranded = yield from count_stranded(services, partial(_is_stranded, shards))
+    stranded = yield from _stranded_jobs(services, shards)
     found = (
         StoredWorkView(task, jobs[task], dead[task], kept_keys[task], stranded[task])
-        for task in tasks
+        for task in sorted({*tasks, *stranded})
     )
     return [each for each in found if each != StoredWorkView(each.task)]
 
@@ -217,9 +214,26 @@ def _kept_keys(services: Services, tasks: set[str]) -> Yielding[Counter[str]]:
     return counts
 
 
-def _is_stranded(shards: Shards, job: JobView, unique_key: str) -> bool:
-    shard = shards.of_stored(job.spec, job.keys)
-    if shard.placement != SHARDED:
-        return False
-    is_refused = bool(rules.value_fault(job.spec.name, shards.key, shard.value, unique_key))
-    return is_refused or shards.cell_of(shard) != shards.own_cell
+def _stranded_jobs(services: Services, shards: Shards) -> Yielding[Counter[str]]:
+    """Counts the jobs with saved steps or a mailbox that their unique key would no longer find. A
+    task that a rollback has removed counts too, because its release may return."""
+    state = services.raft.state
+    tables = state.tables
+    counts = Counter[str]()
+    for job_id in {*tables.functions.by_job, *tables.mailboxes.by_job}:
+        yield
+        view = views.job(state, job_id) if job_id in tables.jobs else None
+        if view is None or not view.unique_key or view.unique_key.endswith(CACHE_KEY_SUFFIX):
+            continue
+        task = view.spec.name
+        placement, value = shards.of_stored(view.spec, view.keys)
+        is_sharded = placement == SHARDED or (
+            bool(value) and is_sharded_in_some_version(services, task, shards.key)
+        )
+        if not is_sharded:
+            continue
+        unique_key = given_key(view.spec.queue, view.unique_key)
+        is_refused = bool(rules.value_fault(task, shards.key, value, unique_key))
+        if is_refused or shards.map.cell_of(value) != shards.own_cell:
+            counts[task] += 1
+    return counts

@@ -308,6 +308,12 @@ class Task(Undoable, MaybeAsync, Generic[R]):
         self._finishes_calls = True
 
     def _declare(self, function: Callable[..., Any], options: Mapping[str, Any]) -> Task[Any]:
+        if (key := self.app._shard_by) in (self.options.get("keys") or ()):
+            raise TaskDefinitionError(
+                f"task {self.name} is sharded by {key}, so it cannot have an undo task, whose job "
+                f"would lack the {key}. Do its work in a step of the caller, with "
+                "ctx.with_options(undo=...).run(...)"
+            )
         task: Task[Any] = self.app.task(**options)(function)
         return task
 

@@ -33,7 +33,7 @@ from .transport import Transport
 
 T = TypeVar("T")
 
-DIVISIONS_MAX = 4  # A batch is divided again if the shard map or a task has changed.
+DIVISIONS_MAX = 4  # A batch is divided again if the shard map has changed.
 DIVISION_PAUSE_SECONDS = 0.2
 _JOB_PATH = re.compile(r"/v1/(?:jobs|dlq)/([0-9][^/]*|[0-9a-f-]{36})(?:/|\Z)")
 # Each cell answers these routes for itself alone.
@@ -150,23 +150,18 @@ class ShardedClient(Client):
 
     # -- finding the cell ------------------------------------------------------------------------
 
-    async def _placement_of(
-        self, task: str, queue: str | None, *, trusts_code: bool = True
-    ) -> TaskPlacementView | None:
-        """Returns None if all jobs live in `home`. Only a node knows which names are tenants, and
-        whether the current release shards the task as this process's code does."""
+    async def _placement_of(self, task: str, queue: str | None) -> TaskPlacementView | None:
+        """Returns None if all jobs live in `home`. Only a node knows which names are tenants."""
         shards = await self._router.current_map()
         if shards.key != self._shard_key or (len(shards.cells) == 1 and not shards.cells[0].number):
             return None
-        declared = self._declared(task) if trusts_code else None
+        declared = self._declared(task)
         if declared is None or "." in (queue or "") or job_tenant():
             return await self._router.placement_of(task, queue or "")
         return declared
 
-    async def _cell_of_job(
-        self, job: JobRequest, *, trusts_code: bool = True
-    ) -> ShardCellView | None:
-        placement = await self._placement_of(job.name, job.queue, trusts_code=trusts_code)
+    async def _cell_of_job(self, job: JobRequest) -> ShardCellView | None:
+        placement = await self._placement_of(job.name, job.queue)
         if not self._has_map:
             self._warn(self._fault_of(job))
         return None if placement is None else self._router.cell_of_job(job, placement)
@@ -241,7 +236,7 @@ class ShardedClient(Client):
         for division in range(DIVISIONS_MAX):
             parts: dict[Client, list[int]] = {}
             for index in remaining:
-                cell = await self._cell_of_job(requests[index], trusts_code=division == 0)
+                cell = await self._cell_of_job(requests[index])
                 parts.setdefault(self._client_of(cell), []).append(index)
             await _each_at_once(
                 [self._submit_part(each, requests, parts[each], outcomes) for each in parts]

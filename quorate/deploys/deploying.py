@@ -10,7 +10,6 @@ from msgspec.structs import replace
 from ..application.manifest import manifest_of
 from ..errors import Conflict
 from ..wire.applications import AppView, DeployPlanView, DeployRequest
-from ..wire.shard_rules import SHARD_FINDING
 from .plan import plan_deploy
 
 if TYPE_CHECKING:
@@ -67,16 +66,13 @@ async def stopping_findings(
     """Returns the ids of the findings that stop a deploy. `let_wait` is not recorded, because
     unfit work waits unless its finding is accepted.
 
-    Without `strict`, only a change of sharding stops a rollback. The work that does not fit stays
-    with the retired release, or waits. Accepting the findings would give up that protection during
-    an incident."""
+    Without `strict`, none stops a rollback. The work that does not fit stays with the retired
+    release, or waits. Accepting the findings would give up that protection during an incident."""
     stopping = (each for each in plan.findings if each.stops_deploy)
     ids = {each.id for each in stopping if not (let_wait and each.can_wait)}.difference(accepted)
     if strict or not ids or not plan.current:
         return sorted(ids)
-    if _is_rollback(await client.apps.get(plan.application), plan):
-        return sorted(each for each in ids if each.startswith(SHARD_FINDING))
-    return sorted(ids)
+    return [] if _is_rollback(await client.apps.get(plan.application), plan) else sorted(ids)
 
 
 def _is_rollback(app: AppView, plan: DeployPlanView) -> bool:

@@ -30,6 +30,7 @@ from .incident_replay import check_incident
 from .mocked_steps import StepScript
 from .replay_check import Replay, replay_jobs
 from .run_single_attempt import run_attempt
+from .shard_checks import check_shards
 from .simulation import (
     Stuck,
     bypass_aiohttp_mocks,  # noqa: F401  (it sees aiohttp before a test mocks it)
@@ -98,7 +99,9 @@ async def run_task(
     for event in _event_pairs(events):
         stub.store.send(*event)
     try:
-        value = await run_attempt(task, _encode_payload(task, payload), stub)
+        raw = _encode_payload(task, payload)
+        check_shards(task, raw, stub)
+        value = await run_attempt(task, raw, stub)
     except Exception as error:
         _report_unused(script, stub, error)
         raise

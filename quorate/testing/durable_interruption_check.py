@@ -26,6 +26,7 @@ from .memory_mailbox import MemoryMailbox
 from .memory_step_store import MemoryStepStore
 from .mocked_steps import Diverged, ReplayScript, StepScript
 from .run_single_attempt import run_attempt
+from .shard_checks import check_shards
 from .stub_context import ContextStub, HasLeft, NotDurable
 from .user_code_locations import NondeterminismDetector, track_coroutine_origins
 
@@ -97,12 +98,14 @@ class InterruptionCheck:
         """Runs the function, replays it with interruptions, and returns the outcome of the first
         run. Raises NotDurable if an interruption changes the outcome."""
         self._task.signature()
+        given_payload = self._payload
         fixer = self._task._fixer
         if fixer is not None and fixer.is_enabled and fixer.is_valid(self._payload):
             self._payload = encode_fixed(fixer.fix(self._payload, Past(), is_valid=True))
         mailbox = self._stub.mailbox
         store = self._stub.recorder.store = SnapshottingStore()
         store.mailbox = mailbox
+        check_shards(self._task, given_payload, self._stub)
         self._stub.recorder.script = self._reference_script
         for event in events:
             store.send(*event)

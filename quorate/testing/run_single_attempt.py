@@ -31,10 +31,6 @@ async def run_attempt(task: Task[Any], raw: bytes, stub: ContextStub) -> Any:
     stub.recorder.event_loop = asyncio.get_running_loop()
     stub.recorder.running_task = task
     stub.recorder.non_retryable = task.non_retryable
-    if task.app._shard_by is not None:
-        from .shard_checks import check_shards
-
-        check_shards(task, raw, task.app._shard_by, stub.store)
     return await run_in_own_task(_run(task, raw, stub), stub)
 
 

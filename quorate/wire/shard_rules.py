@@ -16,7 +16,6 @@ from .key_paths import key_in
 from .shards import TaskPlacementView, value_in_unique_key
 
 SPANS_SHARDS = "spans_shards"
-SHARD_FINDING = "shard:"  # The prefix of the finding for a task whose sharding changes.
 SHARDED = "sharded"
 IN_HOME = "home"  # The task belongs to a sharded application, and lacks the shard key.
 UNAFFECTED = "unaffected"
@@ -29,7 +28,8 @@ Paths = Sequence[Sequence[str]]
 class Shard(NamedTuple):
     """Where a job lives. A job of a task that nobody has declared yet is `UNAFFECTED`, but has the
     `value` of its shard key, so that a canary's new task can work with the current release's. A job
-    in `home` has a `value` only if another release of its application shards its task."""
+    in `home` has a `value` only if another release shards its task and the map lists only `home`.
+    """
 
     placement: str = UNAFFECTED
     value: str = ""

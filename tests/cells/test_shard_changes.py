@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import shlex
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import Any
 
 import pytest
-from cell_rig import ADMIN, until
-from sharded_shop import Shop, cell_of_job, running_shop
+from cell_rig import ADMIN, running_cells, until
+from sharded_shop import CUSTOMER, Shop, cell_of_job, running_shop
 
 from cluster.machine.shards import shard_map
 from quorate import ByKey, Conflict, QuorateError, Worker
@@ -118,45 +118,44 @@ async def test_no_change_strands_a_waiting_function(shop: Shop) -> None:
     assert await messages.request(ByKey(account, staying), 1) == 2
 
 
-@pytest.mark.parametrize("was_sharded", [False, True])
-async def test_no_deploy_strands_a_waiting_function(shop: Shop, was_sharded: bool) -> None:
+async def test_a_rollback_does_not_hide_a_waiting_function_from_the_map(shop: Shop) -> None:
     await shop.shard()
-    far, accept = shop.customer_in("c2"), ["shard:account"]
-    await shop.deploy("2", accept, shards_accounts=was_sharded)
+    far, account = shop.customer_in("c2"), shop.web.account
+    await shop.web.app.messages.request(account.job(far, key=far), 100)
+    earlier = shop.load().app
+    del earlier.tasks["account"]
     for cell in shop.cells.nodes:
-        await shop.start_worker(cell, "2", shards_accounts=was_sharded)
-    web = shop.load(shards_accounts=was_sharded)
-    await web.app.messages.request(web.account.job(far, key=far), 100)
-
-    holder = shop.admin.in_cell("c2" if was_sharded else "home")
-    changed = shop.load(shards_accounts=not was_sharded).app
-    with pytest.raises(Conflict, match=r"changes how account is sharded.*cannot be accepted"):
-        await deploy(changed, holder, release="3", accept=accept, canary=True)
-    await web.app.messages.send(ByKey(web.account, far), 0)
-    await shop.settle()
-    await shop.deploy("3", accept, shards_accounts=not was_sharded)
+        await deploy(earlier, shop.admin.in_cell(cell), release="0", let_wait=True)
+    with pytest.raises(Conflict, match=r"The task account .* cannot be accepted"):
+        await shop.shard("home", accept=["account"])
 
 
-async def test_both_releases_can_submit_a_task_that_gains_the_key(shop: Shop) -> None:
-    await shop.shard()
-    customers = [shop.customer_in(each) for each in shop.cells.nodes]
+async def test_both_releases_can_submit_a_task_that_gains_the_key_in_home(shop: Shop) -> None:
+    await shop.shard("home")
     old, new = shop.web, shop.load(shards_receipts=True)
+    with pytest.raises(Conflict, match="does not declare the shard key"):
+        await new.receipt.submit("ann")
+    for release, app, canary in (
+        ("2", new.app, True),
+        ("2", new.app, False),
+        ("1", old.app, False),
+    ):
+        await deploy(app, shop.admin, release=release, canary=canary)
+        for web in (old, new):
+            assert (await web.receipt.submit("ann")).id
 
-    async def cells_of_receipts(web: Any) -> list[str]:
-        jobs = [job for each in customers for job in (web.receipt.job(each), web.ship.job(each, 1))]
-        cells = [cell_of_job(each.id) for each in await web.app.submit_many(jobs)]
-        assert cells[1::2] == [*shop.cells.nodes]
-        assert cell_of_job((await web.receipt.submit(customers[-1])).id) == cells[-2]
-        return cells[::2]
 
-    for cell in shop.cells.nodes:
-        client = shop.admin.in_cell(cell)
-        await deploy(new.app, client, release="2", accept=["shard:receipt"], canary=True)
-    assert await cells_of_receipts(new) == await cells_of_receipts(old) == ["home"] * 3
-    await shop.deploy("2", ["shard:receipt"], shards_receipts=True)
-    assert await cells_of_receipts(new) == await cells_of_receipts(old) == [*shop.cells.nodes]
-    await shop.deploy("1", ["shard:receipt"])
-    assert await cells_of_receipts(new) == ["home"] * 3
+async def test_the_plan_names_a_limit_that_a_new_sharded_task_would_escape(shop: Shop) -> None:
+    await shop.shard()
+    await shop.admin.queues.change("mail", concurrency=20)
+    app = shop.load().app
+
+    @app.task(keys=CUSTOMER, queue="mail")
+    async def remind(customer: str) -> None: ...
+
+    with pytest.raises(Conflict, match="shard:remind"):
+        await deploy(app, shop.admin, release="2", canary=True)
+    await deploy(app, shop.admin, release="2", canary=True, accept=["shard:remind"])
 
 
 async def test_growing_names_the_pauses_secrets_and_alerts_that_a_cell_lacks(
@@ -246,18 +245,34 @@ async def test_a_running_client_follows_a_new_cell_after_one_forwarded_job(shop:
     assert shop.forwarded() == before + 1
 
 
-async def test_a_change_of_a_tasks_key_stops_a_deploy_and_a_rollback(shop: Shop) -> None:
+async def test_a_task_gains_or_loses_the_key_only_while_the_map_lists_home(shop: Shop) -> None:
     await shop.shard()
     far = shop.customer_in("c2")
-    with pytest.raises(Conflict, match="shard:receipt"):
+    with pytest.raises(Conflict, match="receipt would become sharded"):
         await shop.deploy("2", shards_receipts=True)
-    await shop.deploy("2", accept=["shard:receipt"], shards_receipts=True)
+    await shop.shard("home")
+    await shop.deploy("2", shards_receipts=True)
+    await shop.shard()
     body = {"name": "receipt", "payload": {"customer": far}}
     assert cell_of_job((await shop.cells.must("home", "POST", "/v1/jobs", body))["id"]) == "c2"
-    with pytest.raises(Conflict, match="shard:receipt"):
-        await shop.deploy("1")
-    with pytest.raises(Conflict, match="shard:ship"):
+    with pytest.raises(Conflict, match="receipt would no longer be sharded"):
+        await shop.admin.apps.promote("shop", "1")
+    with pytest.raises(Conflict, match="would no longer be sharded"):
         await shop.deploy("3", shard_by=None, shards_receipts=True)
+
+
+async def test_workers_alone_cannot_change_the_sharding_of_a_task(tmp_path: Path) -> None:
+    async with running_cells(tmp_path, "c2", has_tls=False) as cells, AsyncExitStack() as stack:
+        shop = Shop(cells, stack)
+        await shop.start_workers()
+        await shop.shard()
+        for cell in cells.nodes:
+            await shop.start_worker(cell, "2", shards_accounts=False)
+        for worker in shop.workers[:2]:
+            worker.stop()
+        await asyncio.sleep(60)
+        body = {"name": "account", "payload": {"customer": shop.customer_in("c2")}}
+        assert cell_of_job((await cells.must("home", "POST", "/v1/jobs", body))["id"]) == "c2"
 
 
 async def test_a_worker_without_shard_by_may_run_only_in_home(shop: Shop) -> None:

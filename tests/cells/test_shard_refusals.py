@@ -14,6 +14,8 @@ from quorate import (
     Argument,
     BatchRefused,
     Conflict,
+    Context,
+    EndedJob,
     JobFailed,
     QuorateError,
     Scheduler,
@@ -219,6 +221,17 @@ async def test_a_task_that_runs_without_a_node_is_refused_too(run: Any) -> None:
                 await run(getattr(web, task), dict(zip(names, values, strict=False)))
     assert await run(web.audit, {"move": "event", "other": ""}) is False
 
+    @web.app.task(keys=CUSTOMER)
+    async def double(customer: str, number: int) -> int:
+        return 2 * number
+
+    @web.app.task(keys=CUSTOMER)
+    async def total(ctx: Context, number: int, customer: str = "ann") -> int:
+        return await ctx.call("double", double, customer, number)
+
+    assert await run(total, {"number": 1}) == 2
+    assert await run(total, {"number": 2, "customer": "bob"}) == 4
+
 
 async def test_the_test_kit_refuses_a_schedule_of_a_sharded_task() -> None:
     app = Scheduler(name="shop", shard_by="customer")
@@ -241,3 +254,10 @@ def test_the_shard_key_is_checked_at_import() -> None:
 
         @app.task(keys={"customer": "ann"})
         async def ship(customer: str) -> None: ...
+
+
+def test_an_undo_task_of_a_sharded_task_is_refused_at_import() -> None:
+    with pytest.raises(TaskDefinitionError, match="in a step of the caller"):
+
+        @make_shop(Ledger()).ship.undo
+        async def take_back(job: EndedJob) -> None: ...

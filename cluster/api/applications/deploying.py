@@ -15,7 +15,7 @@ from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.applications.canary_defaults import sync_canary_defaults
 from cluster.api.applications.manifest import outline_of, read_declared, version_without_outline
 from cluster.api.applications.other_pools import Pool, read_pools
-from cluster.api.applications.shard_declarations import require_shard_by
+from cluster.api.applications.shard_declarations import require_same_sharding, require_shard_by
 from cluster.api.applications.stored_manifests import stored_manifest
 from cluster.api.applications.switch import Switch, runs_in_this_cell
 from cluster.api.applications.task_defaults import queues_to_record
@@ -223,7 +223,9 @@ async def _built(
     services: Services, row: Application, version: Version, *, is_deploy: bool
 ) -> Switch:
     switch = Switch(services, row, version)
-    declared = await read_declared(services, stored_manifest(services, version))
+    manifest = stored_manifest(services, version)
+    require_same_sharding(services, row, manifest)
+    declared = await read_declared(services, manifest)
     if is_deploy:
         await switch.build(declared)
         return switch

@@ -38,7 +38,7 @@ from cluster.api.applications.plan_warnings import (
     schedule_warnings,
     workflow_warnings,
 )
-from cluster.api.applications.shard_declarations import shard_findings
+from cluster.api.applications.shard_declarations import require_same_sharding, shard_findings
 from cluster.api.applications.stored_manifests import stored_manifest
 from cluster.api.applications.switch import Switch
 from cluster.api.applications.unstarted_runs import Graphs
@@ -117,9 +117,10 @@ async def plan_deploy(
     await slicer.run(survey.run())
     worker_ids = _worker_ids(state, row, current_versions(state, row.name))
     before = await read_declared(services, wire.ManifestRequest(rules=current_manifest.rules))
+    require_same_sharding(services, row, request.manifest)
     warnings = [
         *schedule_warnings(state, row, changes),
-        *await shard_findings(services, row, request.manifest),
+        *shard_findings(services, row, request.manifest),
     ]
     strict: list[wire.FindingView] = []
     record = CallerRecord(state, row.name)

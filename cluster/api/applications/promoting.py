@@ -34,7 +34,7 @@ from cluster.api.applications.manifest import (
     version_without_outline,
 )
 from cluster.api.applications.release_readiness import ReadyRelease, ready_release
-from cluster.api.applications.shard_declarations import require_accepted_shards
+from cluster.api.applications.shard_declarations import require_same_sharding
 from cluster.api.applications.stored_manifests import stored_manifest
 from cluster.api.applications.switch import Switch
 from cluster.api.applications.unfit_after_promotion import unfit_work
@@ -62,7 +62,7 @@ async def promote(
         version = version_without_outline(without_tenant(row.name), wire.VersionRequest(manifest))
         declared = await read_declared(services, manifest)
         outline, _ = await outline_of(services, version, manifest, declared)
-        await require_accepted_shards(services, row, manifest, accepted)
+        require_same_sharding(services, row, manifest)
         version = replace(version, served=reduce(widened, ready.pools).served)
         outlined = replace(version, outline=outline)
         trial = Switch(services, row, outlined)

@@ -15,7 +15,7 @@ from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.applications import deploying
 from cluster.api.applications.canary_defaults import sync_canary_defaults
 from cluster.api.applications.manifest import version_without_outline
-from cluster.api.applications.shard_declarations import require_accepted_shards, shard_warnings
+from cluster.api.applications.shard_declarations import require_same_sharding, shard_warnings
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.machine.applications.resource_type import AdmitCanary, RetireReleases
@@ -40,9 +40,9 @@ async def deploy(services: Services, name: str, request: wire.DeployRequest) -> 
     if current is not None and not request.queues:
         version = replace(version, served=_inherited_queues(state, current, request.manifest))
     await deploying.store(services, version, request.manifest)
-    if row is not None and not request.canary:
-        shard_warnings(services, version, request.manifest)  # The map may be newer than it.
-        await require_accepted_shards(services, row, request.manifest, request.accept)
+    shard_warnings(services, version, request.manifest)  # The map may be newer than the version.
+    if row is not None and request.canary:
+        require_same_sharding(services, row, request.manifest)
     if request.canary:
         if row is None or row.state_of(version.release_name) != "canary":
             await propose(services, AdmitCanary(version.application, version.release_name))

@@ -3,35 +3,31 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from functools import lru_cache
 
-from cluster.actors.payloads.tenant_key_cache import NO_TENANT, DataKeyMissing
+from cluster.actors.payloads.tenant_key_cache import DataKeyMissing
 from cluster.actors.services_for_api import Services
-from cluster.actors.time_slicing import TimeSlicer
-from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.applications.stored_manifests import manifest_text, readable_manifest
 from cluster.api.errors import ProblemError
-from cluster.api.jobs.stranded_functions import count_stranded, stranded_text
+from cluster.api.jobs.declared_task_defaults import DEFAULT_QUEUE
+from cluster.machine import views
 from cluster.machine.applications.tables import Application, Version
 from cluster.machine.base.feature_levels import LEVEL_17
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.cells import HOME, own_cell
+from cluster.machine.limits.table import LimitSubject
 from cluster.machine.shards import ShardMap, shard_map
-from cluster.machine.views import JobView
 from quorate.wire import decoders
 from quorate.wire.applications import FindingView, ManifestRequest
-from quorate.wire.key_paths import key_in
 from quorate.wire.parsing.job_fields import TaskOptions
 from quorate.wire.shard_rules import (
-    SHARD_FINDING,
     SPANS_SHARDS,
     Paths,
     manifest_faults,
     sharded_paths,
 )
-from quorate.wire.shards import value_in_unique_key
 
 _decode_options = decoders.decoder(TaskOptions).decode
 
@@ -121,62 +117,34 @@ def _current_manifest(services: Services, row: Application) -> ManifestRequest:
     return ManifestRequest() if current is None else readable_manifest(services, current)
 
 
-async def shard_findings(
-    services: Services, row: Application, manifest: ManifestRequest
-) -> list[FindingView]:
-    """Returns the tasks whose new jobs would go to other cells than their stored jobs. Raises
-    ProblemError if that would strand a durable function."""
+def _divided_map(services: Services, row: Application) -> ShardMap | None:
+    """Returns the map if it covers the application, and lists other cells than `home`."""
     shards = shard_map(services.raft.state)
-    if shards is None or prefix_owner(row.name):
-        return []
+    return None if shards is None or shards.cells == (HOME,) or prefix_owner(row.name) else shards
+
+
+def require_same_sharding(services: Services, row: Application, manifest: ManifestRequest) -> None:
+    """Raises ProblemError if a task's new jobs would go to other cells than its stored jobs. Only a
+    change of the map may cause that, because it checks the stored work of all cells."""
+    if (shards := _divided_map(services, row)) is None:
+        return
     key = shards.key
     current = _current_manifest(services, row)
     before = sharded_tasks(current, key)
     after = sharded_tasks(manifest, key)
-    findings = []
-    new_paths: dict[str, Paths] = {}
     for task in sorted(current.tasks.keys() & manifest.tasks.keys()):
         if task not in before and task in after:
-            change = f"becomes sharded by {key}"
+            change = f"would become sharded by {key}"
         elif task in before and task not in after:
-            change = f"is no longer sharded by {key}"
+            change = f"would no longer be sharded by {key}"
         elif task in before and _argument_of(before[task]) != _argument_of(after[task]):
-            change = f"takes its {key} from another argument"
+            change = f"would take its {key} from another argument"
         else:
             continue
-        text = (
-            f"the task {task} {change}. Its stored jobs finish in their old cell. Unique keys, "
-            "order and limits do not hold between them and new jobs"
-        )
-        findings.append(FindingView(SHARD_FINDING + task, "warning", text))
-        new_paths[task] = after.get(task, ())
-    if new_paths:
-        await _require_none_stranded(services, shards, new_paths)
-    return findings
-
-
-async def _require_none_stranded(
-    services: Services, shards: ShardMap, new_paths: Mapping[str, Paths]
-) -> None:
-    """A task without paths is no longer sharded."""
-    cell = own_cell(services.raft.state)
-
-    def is_stranded(job: JobView, unique_key: str) -> bool:
-        paths = new_paths.get(job.spec.name)
-        if paths is None or services.data_keys.owner_of(job.spec.queue) != NO_TENANT:
-            return False
-        if not paths:
-            return cell != HOME
-        value = value_in_unique_key(unique_key)
-        payload = decrypt_payload(services, bytes(job.payload))
-        return shards.cell_of(value) != cell or key_in(payload, paths) != value
-
-    counts = await TimeSlicer(services.clock).run(count_stranded(services, is_stranded))
-    for task, count in sorted(counts.items()):
         raise ProblemError(
-            "conflict",
-            f"This code changes how {task} is sharded. {stranded_text(task, count)}, or keep the "
-            "task's limit keys as they are.",
+            SPANS_SHARDS,
+            f"The task {task} {change}, so its new jobs would not meet its stored ones. Give the "
+            f"changed task a new name, or run `quorate cells shard {shlex.quote(key)} home` first.",
         )
 
 
@@ -185,13 +153,29 @@ def _argument_of(paths: Paths) -> Collection[str]:
     return max(paths, key=len)
 
 
-async def require_accepted_shards(
-    services: Services, row: Application, manifest: ManifestRequest, accepted: Collection[str]
-) -> None:
-    """Raises ProblemError for such a finding, unless the operator has accepted it."""
-    found = await shard_findings(services, row, manifest)
-    findings = [each for each in found if each.id not in accepted]
-    if findings:
-        flags = " ".join(f"--accept {shlex.quote(each.id)}" for each in findings)
-        text = f"Nothing was changed, because {findings[0].text}. To go ahead, add {flags}"
-        raise ProblemError("conflict", text)
+def shard_findings(
+    services: Services, row: Application, manifest: ManifestRequest
+) -> Iterator[FindingView]:
+    """Yields the new sharded tasks that would escape a limit from before they were sharded."""
+    if (shards := _divided_map(services, row)) is None:
+        return
+    before = _subjects_by_task(_current_manifest(services, row), shards.key)
+    known = {subject for subjects in before.values() for subject in subjects}
+    for task, subjects in _subjects_by_task(manifest, shards.key).items():
+        for subject in subjects:
+            limit = views.limit(services.raft.state, subject)
+            if subject not in known and (limit.concurrency or limit.rate.count):
+                text = (
+                    f"the new task {task} is sharded, so each cell applies the limit of the "
+                    f"{subject.kind} {subject.name} by itself. Give each cell its share with "
+                    "`--cell all`"
+                )
+                yield FindingView(f"shard:{task}", "warning", text)
+
+
+def _subjects_by_task(manifest: ManifestRequest, key: str) -> dict[str, list[LimitSubject]]:
+    return {
+        task: [LimitSubject("task", task), LimitSubject("queue", options.queue or DEFAULT_QUEUE)]
+        for task, options in _options_with_shards(manifest).items()
+        if sharded_paths(options, key)
+    }

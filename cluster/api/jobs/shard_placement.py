@@ -101,9 +101,10 @@ class Shards:
 
     def _is_in_transition(self, job: Any) -> bool:
         """Returns whether the job has the shard key from a canary, or from a release that was
-        rolled back."""
-        has_key = self.key in (job.keys or ())
-        return has_key and is_sharded_in_some_version(self._services, job.name, self.key)
+        rolled back. A task can gain or lose the key only while all jobs live in `home`."""
+        if self.key not in (job.keys or ()) or self.map.cells != (HOME,):
+            return False
+        return is_sharded_in_some_version(self._services, job.name, self.key)
 
     def of_stored(self, spec: JobSpec, keys: Iterable[JobKey]) -> Shard:
         placement, paths, is_declared = self.of_task(spec.name, spec.queue)
