@@ -113,12 +113,11 @@ class TaskHealth:
             del self.completions[next(iter(self.completions))]
         if (streak := self.streaks.get(worker_id)) is None:
             return
-        # A worker that has just broken still completes the jobs that it had started. Unless the
-        # task is known to be flaky, such a success is no recovery, and does not end a rest.
-        has_recovered = self.is_flaky(now_ms) or run.started_ms > streak.first_started_ms
-        if has_recovered:
-            failures = min(streak.failures, slots + RECOVERY_ABOVE_SLOTS_MAX)
-            self.recovered = max(failures, self._recovered_at(now_ms))
+        # A worker that has just broken still completes the jobs that it had started. Such a
+        # success is no recovery, and does not end a rest.
+        has_recovered = run.started_ms > streak.first_started_ms
+        if has_recovered and streak.failures <= slots + RECOVERY_ABOVE_SLOTS_MAX:
+            self.recovered = max(streak.failures, self._recovered_at(now_ms))
             self.recovered_ms = now_ms
         if has_recovered or streak.failures < REST_AFTER_FAILURES:
             del self.streaks[worker_id]

@@ -103,6 +103,34 @@ async def test_a_worker_breaks_while_it_runs_jobs(seed: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("seed", first(1, range(10)))
+@pytest.mark.parametrize("trouble", first(1, ["outage", "bad_inputs", "recovery"]))
+async def test_a_worker_breaks_after_earlier_failures(seed: int, trouble: str) -> None:
+    app, rng = Scheduler(name="shop"), Random(seed)
+    bad_inputs = range(100, 112) if trouble == "bad_inputs" else range(0)
+    broken = set[str]()
+
+    @app.task()
+    async def export(number: int) -> None:
+        if number in bad_inputs or PROCESS.get().name in broken:
+            await asyncio.sleep(0.01)
+            raise OSError
+        await asyncio.sleep(rng.uniform(7, 13))
+
+    async with simulated(app, seed=seed, nodes=1, workers=4, slots=8) as world:
+        await export.submit_many(range(400))
+        await world.run(10)
+        if trouble != "bad_inputs":
+            broken.update(f"worker{n + 1}" for n in range(4 if trouble == "outage" else 1))
+        await world.run(2)
+        broken.clear()
+        await world.run(43)
+        broken.add("worker1")
+        await world.settle()
+    assert statuses(world)["completed"] == 400 - len(bad_inputs)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_a_steady_load(seed: int) -> None:
     app, rng = shop(seed), Random(seed)
