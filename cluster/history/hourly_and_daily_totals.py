@@ -166,6 +166,7 @@ class JobTotals(msgspec.Struct, array_like=True, gc=False):
     tries: RetryTotals | None = None  # None if no job was retried
     # jobs by the 10-minute bucket in which they first became due; hourly task totals only
     due: dict[int, int] | None = None
+    resumed: int = 0  # jobs with earlier attempts that are not recorded, as after a suspension
 
     def add(self, other: JobTotals) -> None:
         self.jobs += other.jobs
@@ -176,6 +177,7 @@ class JobTotals(msgspec.Struct, array_like=True, gc=False):
         if other.spread:
             merged = int.from_bytes(self.spread, "little") + int.from_bytes(other.spread, "little")
             self.spread = _bytes_of(merged)
+        self.resumed += other.resumed
         self.cpu_us += other.cpu_us
         self.memory_bytes = max(self.memory_bytes, other.memory_bytes)
         if other.spent is not None:
@@ -328,6 +330,12 @@ def _total(
         *(_cost_of(rows, positions) if rows.has("paid") else ()),
     )  # fmt: skip
     total.tries, total.due = retries, first_due_histogram(rows, positions)
+    last_attempts = rows.column("attempt")
+    total.resumed = sum([
+        rows.weights[each]
+        for each in positions
+        if last_attempts[each] > 1 and last_attempts[each] > len(rows.column("attempts")[each]) + 1
+    ])  # fmt: skip
     if rows.has("uses"):
         column = rows.column("uses")
         for _, cpu_us, memory_bytes, *_ in chain.from_iterable(column[each] for each in positions):
@@ -552,7 +560,8 @@ def sum_by_key(
         running = sums.get((queue, name, status))
         if running is None:
             sums[queue, name, status] = [
-                part.jobs, part.ran, part.busy_ms, part.waited_ms, part.longest_ms, spread
+                part.jobs, part.ran, part.busy_ms, part.waited_ms, part.longest_ms, spread,
+                part.resumed,
             ]  # fmt: skip
             continue
         running[0] += part.jobs
@@ -561,6 +570,7 @@ def sum_by_key(
         running[3] += part.waited_ms
         running[4] = max(running[4], part.longest_ms)
         running[5] += spread
+        running[6] += part.resumed
     totals = {TotalsKey(kind, *key): _total_of(*running) for key, running in sums.items()}
     for names, (cpu_us, memory_bytes, priced, *amounts) in usage_by_key.items():
         total = totals[TotalsKey(kind, *names)]
@@ -570,11 +580,13 @@ def sum_by_key(
 
 
 def _total_of(
-    jobs: int, ran: int, busy_ms: int, waited_ms: int, longest_ms: int, spread: int
+    jobs: int, ran: int, busy_ms: int, waited_ms: int, longest_ms: int, spread: int, resumed: int
 ) -> JobTotals:
     # The count can be negative if this node has an undo but has not yet fetched the outcome that it
     # reverses.
-    return JobTotals(max(jobs, 0), ran, busy_ms, waited_ms, longest_ms, _bytes_of(spread))
+    return JobTotals(
+        max(jobs, 0), ran, busy_ms, waited_ms, longest_ms, _bytes_of(spread), resumed=resumed
+    )
 
 
 # -- totals writer ---------------------------------------------------------------------------------

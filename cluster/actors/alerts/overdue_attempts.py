@@ -37,6 +37,7 @@ RUNS_MIN = 20
 HISTORY_DAYS = 14
 REFRESH_MS = 60_000
 READ_WAIT_S = 2.0
+WAIT_REPORTS_MS = 70_000  # A waiting job repeats its report at least once a minute.
 NAMED_MAX = 5
 JOBS_PER_STEP = 500
 
@@ -100,10 +101,15 @@ class OverdueAttempts:
         self._p99_ms: Mapping[LaneKey, float] | None = None
         self._refresh_ms = 0
         self._reading: asyncio.Task[None] | None = None
+        self._led_since_ms = 0
+        raft.on_leadership(self._note_leadership)
+
+    def _note_leadership(self, leads: bool) -> None:
+        self._led_since_ms = self._clock.monotonic_ms()
 
     async def find(self) -> list[OverdueTask] | None:
         """Return None if the answer is unknown, because the history could never be read, or because
-        this node is a follower and so does not know which jobs wait."""
+        this node is a follower or a new leader, and so does not know which jobs wait."""
         if not self._raft.is_leader:
             return None
         now_ms = self._raft.now_ms
@@ -111,6 +117,8 @@ class OverdueAttempts:
         jobs = await slicer.run(self._long_attempts(now_ms))
         if not jobs:
             return []
+        if self._clock.monotonic_ms() < self._led_since_ms + WAIT_REPORTS_MS:
+            return None
         p99_ms = await self._usual_run_times()
         if p99_ms is None:
             return None
@@ -172,8 +180,9 @@ class OverdueAttempts:
 
 
 def _p99_by_lane(totals: Mapping[TotalsKey, JobTotals]) -> dict[LaneKey, float]:
+    """Leave out the tasks that suspend, because the totals have only a job's last attempt."""
     return {
         (key.queue, key.name): total.quantile_ms(0.99) or 0.0
         for key, total in totals.items()
-        if key.status == "completed" and total.ran >= RUNS_MIN
+        if key.status == "completed" and total.ran >= RUNS_MIN and not total.resumed
     }

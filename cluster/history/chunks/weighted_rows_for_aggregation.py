@@ -16,7 +16,9 @@ from cluster.history.chunks.chunk_codec import Chunk
 from cluster.machine.effects import UNDONE_ERROR_TYPE
 
 GROUPING_FIELDS = ("status", "queue", "name", "tags")
-AGGREGATED_FIELDS = (*GROUPING_FIELDS, "finished_ms", "run_at_ms", "started_ms", "error_type")
+AGGREGATED_FIELDS = (
+    *GROUPING_FIELDS, "finished_ms", "run_at_ms", "started_ms", "error_type", "attempt",
+)  # fmt: skip
 RARE_FIELDS = ("attempts", "paid", "uses", "repeats")  # chunks with these fields are not collapsed
 
 OutcomeKeys = Sequence[tuple[int, int]]

@@ -10,10 +10,11 @@ from typing import Any
 
 import pytest
 
+from cluster.actors.alerts.overdue_attempts import OverdueAttempts
 from cluster.history.record_types import HistoryError
 from quorate import Context, Scheduler, Worker
 from quorate.node import Node, Settings
-from quorate.testing import free_port
+from quorate.testing import free_port, simulated
 from quorate.wire.problems import ProblemView
 
 pytestmark = pytest.mark.slow
@@ -38,6 +39,12 @@ class Shop:
             elif waits == "event":
                 await ctx.event("paid", timeout="1d")
             await asyncio.sleep(seconds)
+
+        @app.task()
+        async def render(ctx: Context, seconds: float, suspends: bool) -> None:
+            await ctx.run("encode", asyncio.sleep, seconds)
+            if suspends:
+                await ctx.sleep("cool", "10m")
 
     async def submit(self, **payload: Any) -> str:
         return (await self.client.submit("export", payload)).id
@@ -105,6 +112,53 @@ async def test_a_waiting_job_is_not_overdue(shop: Shop, waits: str) -> None:
     assert (await shop.client.jobs.get(job_id)).status in ("running", "pending")
 
 
+@pytest.mark.parametrize("suspends", [True, False])
+async def test_a_function_is_overdue_only_if_its_task_never_suspends(
+    shop: Shop, suspends: bool
+) -> None:
+    usual = {"seconds": 80 if suspends else 2, "suspends": suspends}
+    for _ in range(20):
+        await shop.client.submit("render", usual)
+    await shop.run_as_usual(count=0, seconds=700 if suspends else 2)
+    await shop.client.submit("render", usual | {"seconds": 80})
+    assert len(await shop.notices_after(70)) == (0 if suspends else 1)
+
+
+async def test_a_new_leader_waits_for_the_reports_of_waits(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def usual_run_times(_: object) -> dict[tuple[str, str], float]:
+        return {("default", "parent"): 1_000, ("default", "child"): 1_000}
+
+    # A simulated history has no totals.
+    monkeypatch.setattr(OverdueAttempts, "_usual_run_times", usual_run_times)
+    app = Scheduler(name="shop")
+
+    @app.task()
+    async def child(seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    @app.task()
+    async def parent(seconds: float) -> None:
+        await (await child.submit(seconds)).result()
+
+    async def overdue_tasks() -> set[str]:
+        return {each.task for each in await world.cluster.leader().overdue.find() or ()}
+
+    async with simulated(app, nodes=3) as world:
+        # The monotonic clock of a node does not count skipped time.
+        world.cluster.loop.clock.is_steady = lambda: False
+        await parent.submit(HANGING_S)
+        await world.run(130)
+        assert await overdue_tasks() == {"child"}
+        world.kill_leader()
+        await world.run(5)
+        for _ in range(20):
+            assert "parent" not in await overdue_tasks()
+            await world.run(5)
+        assert await overdue_tasks() == {"child"}
+
+
 async def test_alerts_fire_on_request_and_resolve(shop: Shop) -> None:
     alerts = shop.client.alerts
     await shop.run_as_usual()
@@ -135,5 +189,5 @@ async def test_an_unreadable_history_gives_no_answer(
 
     monkeypatch.setattr(shop.node.history, "totals", refuse)
     await shop.submit(seconds=HANGING_S)
-    assert await shop.notices_after(70) == []
+    assert await shop.notices_after(100) == []
     assert await shop.node.overdue.find() is None
