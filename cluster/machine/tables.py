@@ -375,6 +375,7 @@ class Tables:
         tables = (
             *(self.locks, self.events, self.workflows, self[BrokerRecords]),
             *(self[PastEvents], self[Backlogs], self.undo_log, self.mailboxes),
+            self.lowered_limits,
         )
         return chain.from_iterable(table.expiries() for table in tables)
 

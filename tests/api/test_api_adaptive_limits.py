@@ -58,14 +58,14 @@ async def test_the_list_of_keys_has_each_lowered_value_once(api: Api) -> None:
         page = await api.get(f"/v1/limits?limit=1{cursor}")
         found += [(each["value"], each["current_concurrency"]) for each in page["items"]]
         cursor = f"&cursor={page['next_cursor']}"
-    assert found == [(None, None), ("a", 2), ("b", 2), ("c", 1)]
+    assert found == [(None, None), ("a", 1), ("b", 1), ("c", 7)]
     assert page["next_cursor"] is None
     await api("DELETE", "/v1/limits/host")
     assert [each["value"] for each in (await api.get("/v1/limits"))["items"]] == ["b"]
 
 
 async def test_a_free_retry_waits_as_long_as_the_error_asks(api: Api) -> None:
-    await api("PATCH", "/v1/tasks/t", {"concurrency": 10, "adaptive": True})
+    await api("PATCH", "/v1/tasks/t", {"concurrency": 2, "adaptive": True})
     worker = await api.worker()
     patient = await api.submit()
     hurried = await api.submit(total_timeout_seconds=30)
@@ -84,7 +84,7 @@ async def test_a_tenant_lowers_only_its_own_limit(api: Api, tenants: Tenants) ->
     for _ in range(3):
         await tenants("red", "POST", "/v1/jobs", {"name": "t"})
     await refuse(api, worker, 1)
-    assert (await tenants.get("red", "/v1/tasks/t"))["current_concurrency"] == 2
+    assert (await tenants.get("red", "/v1/tasks/t"))["current_concurrency"] == 7
     assert (await tenants.get("blue", "/v1/tasks/t"))["current_concurrency"] == 10
 
 

@@ -285,6 +285,9 @@ def adapt_limit(run: Run) -> None:
         run.complete(job_id)
     assert run.state.tables.jobs[refused].failures == 0
     assert run.state.tables.limits.tasks["adaptive"].concurrency == 4
+    for _ in range(60):
+        run.tell(c.SetLimit("task", "adaptive"))  # Each entry takes a second.
+    assert run.state.tables.limits.tasks["adaptive"].concurrency == 5
 
 
 def use_and_revoke_key(run: Run) -> None:

@@ -67,7 +67,7 @@ class Scene:
 
 
 def test_one_overload_lowers_the_limit_once_and_uses_no_retries() -> None:
-    scene = Scene()
+    scene = Scene(concurrency=20)
     ids = scene.start(20)
     scene.refuse(*ids[:5])
     scene.refuse(*ids[5:10])
@@ -79,8 +79,35 @@ def test_one_overload_lowers_the_limit_once_and_uses_no_retries() -> None:
     assert scene.current == 9
 
 
-def test_the_limit_stays_at_one_and_errors_then_use_retries() -> None:
+def test_only_a_second_error_lowers_the_limit_to_the_running_jobs() -> None:
     scene = Scene()
+    first, second, *_ = scene.start(11)
+    scene.refuse(first)
+    assert scene.current == 70
+    scene.refuse(second)
+    assert scene.current == 7
+    assert [scene.state.tables.jobs[each].failures for each in (first, second)] == [1, 0]
+
+
+@pytest.mark.parametrize("event", ["none", "snapshot", "clock"])
+def test_each_minute_without_an_error_undoes_one_decrease(event: str) -> None:
+    scene = Scene(concurrency=10)
+    tell(scene.state, after_ms=3_600_000)
+    for _ in range(3):
+        scene.refuse(*scene.start(1))
+        tell(scene.state, after_ms=40_000)
+    if event == "clock":
+        scene.tell(c.SetTimeBack(scene.state.now_ms - 1_800_000, 0))
+    for expected in (1, 2, 3, 4, 6, 8, 10):
+        assert scene.current == expected
+        if event == "snapshot":
+            scene.state = reloaded(scene.state)
+        tell(scene.state, after_ms=61_000)
+    assert len(scene.state.tables.lowered_limits) == 0
+
+
+def test_the_limit_stays_at_one_and_errors_then_use_retries() -> None:
+    scene = Scene(concurrency=2)
     (job_id,) = scene.start(1)
     for failures in (1, 2, 3):
         scene.refuse(job_id)
@@ -101,18 +128,18 @@ def test_a_job_has_twenty_free_retries() -> None:
 
 @pytest.mark.parametrize("uses_fast_paths", [True, False])
 def test_each_round_of_successes_adds_one_up_to_the_declared_number(uses_fast_paths: bool) -> None:
-    scene = Scene(concurrency=103)
+    scene = Scene()
     scene.state.uses_fast_paths = uses_fast_paths
     ids = scene.start(100)
     scene.refuse(*ids)
-    for expected in range(70, 106):
-        assert scene.current == min(expected, 103)
+    for expected in range(70, 103):
+        assert scene.current == min(expected, 100)
         scene.complete(scene.start(scene.current))
     assert len(scene.state.tables.lowered_limits) == 0
 
 
 def test_successes_far_below_the_limit_do_not_raise_it() -> None:
-    scene = Scene()
+    scene = Scene(concurrency=10)
     scene.refuse(*scene.start(10))
     for _ in range(20):
         scene.complete(scene.start(2))
@@ -120,8 +147,8 @@ def test_successes_far_below_the_limit_do_not_raise_it() -> None:
 
 
 def test_a_snapshot_keeps_the_lowered_limit() -> None:
-    scene = Scene()
-    scene.tell(c.SetLimit("key", "host", concurrency=50, is_adaptive=True))
+    scene = Scene(concurrency=10)
+    scene.tell(c.SetLimit("key", "host", concurrency=10, is_adaptive=True))
     scene.refuse(*scene.start(10, host="a"))
     scene.state = reloaded(scene.state)
     assert len(scene.start(10, replace(CALL, name="other"), host="a")) == 7
@@ -136,12 +163,12 @@ def test_a_snapshot_keeps_the_lowered_limit() -> None:
         ({"concurrency": 200}, 7),
         ({"breaker": 5}, 7),
         ({"concurrency": 5}, 5),
-        ({"is_adaptive": False}, 100),
+        ({"is_adaptive": False}, 10),
         ({"concurrency": 0, "breaker": 5}, 0),
     ],
 )
 def test_a_changed_limit_keeps_what_it_has_learned(change: dict[str, int], expected: int) -> None:
-    scene = Scene()
+    scene = Scene(concurrency=10)
     scene.refuse(*scene.start(10))
     scene.tell(c.SetLimit("task", "call", **change))
     assert scene.current == expected
@@ -149,7 +176,7 @@ def test_a_changed_limit_keeps_what_it_has_learned(change: dict[str, int], expec
 
 def test_a_value_with_a_fixed_limit_of_its_own_does_not_adapt() -> None:
     scene, other = Scene(), replace(CALL, name="other")
-    scene.tell(c.SetLimit("key", "host", concurrency=50, is_adaptive=True))
+    scene.tell(c.SetLimit("key", "host", concurrency=10, is_adaptive=True))
     scene.tell(c.SetLimit("key", "host", "fixed", concurrency=20))
     scene.tell(c.SetLimit("key", "host", "weighted", weight=2))
     for host in ("fixed", "weighted"):
@@ -174,7 +201,7 @@ def test_a_full_table_drops_the_limit_with_the_oldest_error(
 def test_deleting_a_tenant_drops_its_lowered_limits() -> None:
     scene = Scene()
     scene.tell(c.SetLimit("key", "red.host", concurrency=50, is_adaptive=True))
-    row = lowered_limits.LoweredLimit("key", "red.host", "a", lowered_limits.ONE_JOB, 1, 1)
+    row = lowered_limits.LoweredLimit("key", "red.host", "a", lowered_limits.ONE_JOB, 1, 1, 1)
     scene.state.tables.lowered_limits.put(row)
     scene.tell(DropTenant("red"))
     assert len(scene.state.tables.lowered_limits) == 0

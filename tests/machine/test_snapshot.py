@@ -103,7 +103,7 @@ def busy() -> bytes:
     state.tables[ShardMaps].load([ShardMap(1, "customer", ("home",), bytes(BUCKETS))])
     state.tables[ChosenGraphs].put(ChosenGraph(max(state.tables.workflows.by_id)))
     state.tables.limits.put(Limit("task", "lowered", concurrency=5, is_adaptive=True))
-    state.tables.lowered_limits.put(LoweredLimit("task", "lowered", "", ONE_JOB, 2, 1))
+    state.tables.lowered_limits.put(LoweredLimit("task", "lowered", "", ONE_JOB, 2, 1, 1))
     handled = PublishEvent("handled:1", b"1", 10**12, job_ids=[1])
     book(state, encode_batch(c.Batch(state.epoch, state.now_ms, [handled], state.setbacks)))
     state.tables[DroppedTopics].add("handled:0", "", 1)

@@ -528,12 +528,13 @@ class WorkerRegistry:
     async def fail(self, worker_id: int, errors: Sequence[AttemptError]) -> list[int]:
         """Commit failures with their retry times. Return the ids of the jobs that were rejected."""
         refused: list[int] = []
+        probe_ids = {error.job_id for error in errors if self.rests.is_probe(error.job_id)}
         self.rests.note_failures(worker_id, errors)
         if (session := self.sessions.get(worker_id)) is not None:
             self._deprioritiser.failed(session, errors)
             # Only the watchdog can report for a blocked worker.
             session.has_culprit |= session.blocked_seconds > 0
-        commands = self._failure_policy.commands(worker_id, errors)
+        commands = self._failure_policy.commands(worker_id, errors, probe_ids)
         moves = [each for each in commands if isinstance(each, ChangeJob)]
         for command in commands[: len(commands) - len(moves)]:
             followers = moves if isinstance(command, FailJobs) else ()

@@ -171,6 +171,11 @@ class WorkerRests:
         health = self._tasks.get(lane)
         return None if health is None else health.streaks.get(worker_id)
 
+    def is_probe(self, job_id: int) -> bool:
+        job = self._raft.state.tables.jobs.row(job_id)
+        streak = None if job is None else self.streak_of(job.spec_row.lane, job.worker_id)
+        return streak is not None and streak.probe_id == job_id
+
     def failing_workers(self) -> Iterator[list[FailingWorker]]:
         """Yield for each task the workers that keep failing it, although a peer has completed it.
         The caller may let other code run between two tasks."""

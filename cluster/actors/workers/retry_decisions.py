@@ -72,9 +72,12 @@ class FailurePolicy:
         self._now_ms = now_ms
         self._rng = rng
 
-    def commands(self, worker_id: int, errors: Sequence[AttemptError]) -> list[Command]:
+    def commands(
+        self, worker_id: int, errors: Sequence[AttemptError], probe_ids: Collection[int] = ()
+    ) -> list[Command]:
         """Build the commands for a worker's failure reports. At a feature level without
-        `PostponeJobs`, a postponement counts as a failure."""
+        `PostponeJobs`, a postponement counts as a failure. `probe_ids` are the probes of a resting
+        worker."""
         may_postpone = self._raft.feature_level >= COMMAND_LEVELS[PostponeJobs]
         counts_outages = self._has_breakers() or self._raft.state.tables.limits.adaptive > 0
         failures: list[JobFailure] = []
@@ -111,14 +114,17 @@ class FailurePolicy:
             else:
                 failures.append(self._failure(error, now_ms))
         commands: list[Command] = [PostponeJobs(worker_id, postponements)] if postponements else []
-        if outages:
-            commands += self._outage_commands(worker_id, outages, now_ms)
+        # A failed probe shows that its worker is still broken, so it lowers no adaptive limit.
+        probes = [error for error in outages if error.job_id in probe_ids]
+        others = [error for error in outages if error.job_id not in probe_ids]
+        commands += self._outage_commands(worker_id, probes, now_ms, adapts=False)
+        commands += self._outage_commands(worker_id, others, now_ms, adapts=True)
         if failures or not commands:
             commands.append(FailJobs(worker_id, failures))
         return commands + moves
 
     def _outage_commands(
-        self, worker_id: int, errors: Sequence[AttemptError], now_ms: int
+        self, worker_id: int, errors: Sequence[AttemptError], now_ms: int, *, adapts: bool
     ) -> list[Command]:
         """Build the commands for failures that circuit breakers count. Below level 16, a breaker
         cannot count a failure without repeating the job, so a final failure is an ordinary one."""
@@ -129,10 +135,10 @@ class FailurePolicy:
             failures.append(self._failure(error, now_ms))
         commands: list[Command] = []
         if deferrable:
-            free_ms = self._free_retries_ms(deferrable, errors, now_ms)
+            free_ms = self._free_retries_ms(deferrable, errors, now_ms) if adapts else ()
             commands.append(FailByOutage(worker_id, deferrable, free_retries_ms=free_ms))
         if final and self._raft.feature_level >= LEVEL_16:
-            free_ms = self._free_retries_ms(final, errors, now_ms)
+            free_ms = self._free_retries_ms(final, errors, now_ms) if adapts else ()
             commands.append(FailByOutage(worker_id, final, is_final=True, free_retries_ms=free_ms))
         elif final:
             commands.append(FailJobs(worker_id, final))

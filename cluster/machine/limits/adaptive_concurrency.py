@@ -1,8 +1,11 @@
 """The rules of adaptive concurrency limits: additive increase and multiplicative decrease (AIMD).
 
-An outage error lowers a limit to 70 % of the running jobs. The other attempts that ran at that time
-suffer from the same overload, so their errors lower it no further. Each success at the limit adds
-1/limit, until the declared number is reached. The leader decides which errors indicate an outage.
+The first outage error lowers a limit to 70 % of its declared number, because one stray error says
+little about the service's capacity. A further error lowers it to 70 % of the running jobs. Attempts
+that ran above the lowered limit suffer from the same overload, so their errors lower it no further.
+
+Each success at the limit adds 1/limit, and each minute without an outage error undoes one decrease,
+until the declared number is reached. The leader decides which errors indicate an outage.
 
 Replay depends on the constants here, so changing one needs a new feature level.
 """
@@ -14,9 +17,11 @@ from collections.abc import Iterable
 from itertools import takewhile
 from typing import TYPE_CHECKING
 
+from msgspec import json
 from msgspec.structs import replace
 
 from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.schedule_timing_types import key_bucket
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.durable import step_journal
 from cluster.machine.jobs import lifecycle
@@ -64,8 +69,9 @@ def record_outage(state: State, job: Job) -> None:
     """Lower the adaptive limits of a running job that has met an outage error."""
     table = state.tables.lowered_limits
     for limit, subject, running, _ in limits_to_lower(state.tables, job):
-        millionths = max(min(running, limit.concurrency) * ONE_JOB * KEPT_PERCENT // 100, ONE_JOB)
+        jobs = limit.concurrency
         if table.find(subject) is not None:
+            jobs = min(running, jobs)
             table.drop(subject)  # The rows stay in the order of their last outage errors.
         elif limit.concurrency == 1 or not table.make_room(state, subject):
             continue
@@ -73,11 +79,28 @@ def record_outage(state: State, job: Job) -> None:
             kind="key" if subject.kind == "key" else "task",
             name=subject.name,
             value=subject.value,
-            millionths=millionths,
+            millionths=max(jobs * ONE_JOB * KEPT_PERCENT // 100, ONE_JOB),
             running=running,
             lowered_ms=state.now_ms,
+            quiet_since_ms=state.now_ms,
         )
         table.put(row)
+        state.timers.expire_key(*row.timer)
+
+
+def recover(state: State, key: str, due_ms: int, effects: Effects) -> None:
+    """Raise a limit that has had no outage error for a while. Successes alone may never raise it,
+    because the task may be idle, or long jobs may hold all its places."""
+    subject = json.decode(key, type=LimitSubject)
+    row = state.tables.lowered_limits.find(subject)
+    if row is None or key_bucket(row.timer[1]) != due_ms:
+        return
+    millionths = max(row.millionths * 100 // KEPT_PERCENT, row.millionths + ONE_JOB)
+    row = replace(row, quiet_since_ms=state.now_ms)
+    _store_raised(state.tables, row, millionths)
+    if subject in state.tables.limits.lowered:
+        state.timers.expire_key(*row.timer)
+    state.tables.job_keys.freed.append(subject)
 
 
 @reduces(LowerLimits)
@@ -140,8 +163,12 @@ def _raise_limit(tables: Tables, subject: LimitSubject, *, successes: int, runni
     for _ in range(successes):
         concurrency = millionths // ONE_JOB
         millionths += -(-ONE_JOB // concurrency)  # Rounded up, so that a full round adds one.
-    if millionths >= tables.limits.declared(subject).concurrency * ONE_JOB:
-        tables.lowered_limits.drop(subject)
+    _store_raised(tables, row, millionths)
+
+
+def _store_raised(tables: Tables, row: LoweredLimit, millionths: int) -> None:
+    if millionths >= tables.limits.declared(row.subject).concurrency * ONE_JOB:
+        tables.lowered_limits.drop(row.subject)
     else:
         tables.lowered_limits.put(replace(row, millionths=millionths))
 

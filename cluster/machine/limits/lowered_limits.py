@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated, Literal
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, json
 
 from cluster.machine.base.feature_levels import LEVEL_17
 from cluster.machine.base.reducer_registry import KeyedTable
@@ -24,11 +24,14 @@ if TYPE_CHECKING:
 LOWERED_MAX = 10_000
 LOWERED_SHARE = 1_000
 ONE_JOB = 1_000_000  # A limit has a fraction, which is stored in millionths of a job.
+RECOVERY_MS = 60_000  # A limit grows each time that this passes without an outage error.
+TIMER_PREFIX = "a:"  # prefix of this table's timers
 
 
 class LoweredLimit(Struct, array_like=True, frozen=True, gc=False):
     """The current value of the adaptive limit of a task, or of one value of the key `name`.
-    `running` jobs counted against the limit when it was last lowered, at `lowered_ms`."""
+    `running` jobs counted against the limit when it was last lowered, at `lowered_ms`. Its next
+    recovery counts from `quiet_since_ms`."""
 
     kind: Literal["task", "key"]
     name: Name
@@ -36,6 +39,7 @@ class LoweredLimit(Struct, array_like=True, frozen=True, gc=False):
     millionths: Annotated[int, Meta(ge=ONE_JOB, le=COUNT_MAX * ONE_JOB)]
     running: Count
     lowered_ms: Ms
+    quiet_since_ms: Ms
 
     @property
     def subject(self) -> LimitSubject:
@@ -44,6 +48,11 @@ class LoweredLimit(Struct, array_like=True, frozen=True, gc=False):
     @property
     def concurrency(self) -> int:
         return self.millionths // ONE_JOB
+
+    @property
+    def timer(self) -> tuple[str, int]:
+        """The prefixed key and the time of the next recovery."""
+        return TIMER_PREFIX + json.encode(self.subject).decode(), self.quiet_since_ms + RECOVERY_MS
 
 
 class LowerLimits(Struct, array_like=True, frozen=True, gc=False, tag=470):
@@ -58,7 +67,7 @@ class LoweredLimits(KeyedTable[LimitSubject, LoweredLimit]):
 
     section = "lowered_limits"
     row = LoweredLimit
-    timestamp_fields = ("lowered_ms",)
+    timestamp_fields = ("lowered_ms", "quiet_since_ms")
 
     def __init__(self) -> None:
         super().__init__()
@@ -78,6 +87,9 @@ class LoweredLimits(KeyedTable[LimitSubject, LoweredLimit]):
         if self._rows.pop(subject, None) is not None:
             self.usage.add(subject.owner, -1)
             self.limits.set_current(subject, None)
+
+    def expiries(self) -> Iterator[tuple[str, int]]:
+        return (row.timer for row in self._rows.values())
 
     def make_room(self, state: State, subject: LimitSubject) -> bool:
         """Return whether there is room for a new row. If the table is full, the owner's limit with

@@ -34,10 +34,10 @@ async def test_the_lists_show_the_current_value(
         await run("limits set host --concurrency 6 --adaptive")
         async with Worker(app):
             await (await fetch.submit()).wait(60)
-        assert "1 of 8 (adaptive)" in await run("tasks list")
+        assert "5 of 8 (adaptive)" in await run("tasks list")
         printed = await run("limits list")
         assert "up to 6 (adaptive)" in printed
-        assert "1 (adaptive)" in printed
+        assert "4 (adaptive)" in printed
         assert '"concurrency":6' in (await run("limits list --json")).replace(" ", "")
         await run("tasks limit fetch --no-adaptive")
         assert "adaptive" not in await run("tasks list")

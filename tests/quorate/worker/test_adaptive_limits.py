@@ -10,6 +10,7 @@ import pytest
 
 from quorate import Context, Handle, Scheduler
 from quorate.testing import simulated
+from quorate.testing.simulation.process_task_tracking import PROCESS
 from tests.nightly import first
 from tests.quorate.observed_nodes import ObservedCluster, simulation
 from tests.quorate.overloaded_service import OverloadedService, too_many_requests
@@ -123,6 +124,54 @@ async def test_the_limit_returns_to_the_declared_number(cluster: ObservedCluster
     assert service.refused == refused
 
 
+@pytest.mark.parametrize("limit", ["task", "key"])
+@pytest.mark.parametrize(("errors", "wait_max_s"), [(1, 5), (2, 70)])
+@simulation()
+async def test_a_long_job_does_not_hold_up_the_others_after_stray_errors(
+    cluster: ObservedCluster, errors: int, wait_max_s: float, limit: str
+) -> None:
+    @cluster.app.task(name="call")
+    async def call(ctx: Context, seconds: float, errors: int) -> None:
+        if ctx.attempt <= errors:
+            raise ConnectionResetError
+        await asyncio.sleep(seconds)
+
+    if limit == "task":
+        await cluster.app.client.task_names.change("call", concurrency=64, adaptive=True)
+    else:
+        await cluster.app.client.limits.set("host", concurrency=64, adaptive=True)
+    keys = {"host": "a"} if limit == "key" else None
+    await cluster.start_worker(slots=8)
+    await cluster.until_running(await call.submit(3_000, 0, keys=keys))
+    await call.submit(1, errors, keys=keys)
+    await asyncio.sleep(5)
+    job = await (await call.submit(1, 0, keys=keys)).wait(wait_max_s)
+    assert job.status == "completed"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", first(1, range(10)))
+async def test_the_probes_of_a_broken_worker_do_not_lower_the_limit(seed: int) -> None:
+    app = Scheduler(name="shop")
+
+    @app.task(name="call")
+    async def call(number: int) -> None:
+        if PROCESS.get().name == "worker1":
+            raise ConnectionError
+        await asyncio.sleep(10)
+
+    async with simulated(app, seed=seed, nodes=1, workers=4, slots=8) as world:
+        await app.client.task_names.change("call", concurrency=32, adaptive=True)
+        await call.submit_many(range(400))
+        await world.run(5)
+        values = []
+        for _ in range(25):
+            values.append((await app.client.task_names.get("call")).current_concurrency)
+            await world.run(5)
+        assert values == sorted(values)
+        assert values[-1] >= 24
+
+
 @pytest.mark.parametrize("is_durable", [False, True])
 @pytest.mark.parametrize(
     ("options", "error", "is_lowered"),
@@ -219,10 +268,11 @@ async def test_a_function_that_sleeps_after_its_step_raises_the_limit(
         await ctx.run("request", fail_once)
         await ctx.sleep("rest", "1d")
 
-    await cluster.app.client.task_names.change("call", concurrency=5, adaptive=True)
+    await cluster.app.client.task_names.change("call", concurrency=2, adaptive=True)
     await cluster.start_worker()
     await call.submit()
     await asyncio.sleep(10)
+    assert not errors
     assert await current(cluster) == 2
 
 
