@@ -13,7 +13,11 @@ from cluster.actors.applications.live_versions import active_workers
 from cluster.actors.applications.stored_work import Kind, jobs_by_lane, stored_work
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.services_for_api import Services
-from cluster.api.applications.shard_declarations import is_sharded_in_some_version, shard_key_of
+from cluster.api.applications.shard_declarations import (
+    is_sharded_in_some_version,
+    shard_key_of,
+    sharding_change,
+)
 from cluster.api.applications.stored_manifests import readable_manifest
 from cluster.api.jobs.shard_placement import Shards
 from cluster.api.shard_limits import declared_with_shards, sharded_subjects
@@ -65,6 +69,7 @@ def survey_cell(services: Services, new_map: ShardMap) -> Yielding[Survey]:
             forbidden.append(f"{subject}: {fault}")
         yield
     forbidden += _workers_without_shards(services, shards)
+    forbidden += _releases_that_disagree(services, shards)
     limits = (views.limit(state, each) for each in sorted(sharded_subjects(services, shards.key)))
     limited = [f"{each.kind} {each.name}" for each in limits if each.concurrency or each.rate.count]
     key_limits = yield from _digest_of_key_limits(services, shards.key)
@@ -155,6 +160,24 @@ def _workers_without_shards(services: Services, shards: Shards) -> Iterator[str]
                 yield (
                     f"the workers of {application}, release {version.release_name}: Their code "
                     "lacks shard_by. Stop them."
+                )
+
+
+def _releases_that_disagree(services: Services, shards: Shards) -> Iterator[str]:
+    if shards.map.cells == (HOME,):
+        return
+    state = services.raft.state
+    for row in state.tables.applications.rows():
+        for version in () if prefix_owner(row.name) else state.tables.versions.of(row.name):
+            is_canary = row.state_of(version.release_name) == "canary"
+            if not (is_canary or any(active_workers(state, version))):
+                continue
+            manifest = readable_manifest(services, version)
+            is_sharded = shard_key_of(manifest) == shards.key
+            if is_sharded and (change := sharding_change(services, row, manifest, shards.key)):
+                yield (
+                    f"the release {version.release_name} of {row.name}: {change}. Promote that "
+                    "release, or retire it and stop its workers."
                 )
 
 

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from msgspec import Raw
+
 from ..application.durable.child_calls import PreparedCall, _run_in_process
 from ..application.durable.step_result_encoding import StepRefused
 from ..application.shard_key import placement_of
 from ..wire import shard_rules as rules
+from ..wire.jobs import JobRequest
 from ..wire.shard_rules import SHARDED, Shard
 
 if TYPE_CHECKING:
@@ -30,7 +33,9 @@ def check_shards(task: Task[Any], payload: bytes, stub: ContextStub) -> None:
         return rules.event_fault(task.name, key) if is_refused else ""
 
     async def run_call(call: PreparedCall) -> Any:
-        own = shard_of(task.job(**task.signature().bind(payload)))  # It may be a default.
+        own = shard_of(JobRequest(name=task.name, payload=Raw(payload)))
+        if own.placement == SHARDED and not own.value:  # It is a default, so trust the call.
+            own = Shard(SHARDED, shard_of(call.request).value)
         if fault := rules.link_fault(task.name, own, "call", call.request, key, shard_of):
             raise StepRefused(f"the cluster refused the call: {fault}")
         return await _run_in_process(call)

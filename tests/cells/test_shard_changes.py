@@ -261,18 +261,54 @@ async def test_a_task_gains_or_loses_the_key_only_while_the_map_lists_home(shop:
         await shop.deploy("3", shard_by=None, shards_receipts=True)
 
 
-async def test_workers_alone_cannot_change_the_sharding_of_a_task(tmp_path: Path) -> None:
+@pytest.mark.parametrize("was_sharded", [False, True])
+@pytest.mark.parametrize("order", ["one pool", "accounts first", "accounts last"])
+async def test_workers_alone_cannot_change_the_sharding_of_a_task(
+    tmp_path: Path, order: str, was_sharded: bool
+) -> None:
+    async def start_pool(pool: str, release: str, is_sharded: bool) -> list[Worker]:
+        workers = []
+        for cell in cells.nodes:
+            app = shop.load(key=f"{ADMIN}@{cell}", shards_accounts=is_sharded).app
+            for task in {"accounts": ["ship"], "orders": ["account"]}.get(pool, ()):
+                del app.tasks[task]
+            workers.append(await stack.enter_async_context(Worker(app, release=release)))
+            await workers[-1].registered.wait()
+        return workers
+
+    pools = ["all"] if order == "one pool" else ["accounts", "orders"]
     async with running_cells(tmp_path, "c2", has_tls=False) as cells, AsyncExitStack() as stack:
         shop = Shop(cells, stack)
-        await shop.start_workers()
-        await shop.shard()
-        for cell in cells.nodes:
-            await shop.start_worker(cell, "2", shards_accounts=False)
-        for worker in shop.workers[:2]:
-            worker.stop()
+        old = {pool: await start_pool(pool, "1", was_sharded) for pool in pools}
         await asyncio.sleep(60)
+        await shop.shard()
+        for pool in reversed(pools) if order == "accounts last" else pools:
+            await start_pool(pool, "2", not was_sharded)
+            for worker in old[pool]:
+                worker.stop()
+            await asyncio.sleep(120)
         body = {"name": "account", "payload": {"customer": shop.customer_in("c2")}}
-        assert cell_of_job((await cells.must("home", "POST", "/v1/jobs", body))["id"]) == "c2"
+        job = await cells.must("home", "POST", "/v1/jobs", body)
+        assert cell_of_job(job["id"]) == ("c2" if was_sharded else "home")
+
+
+async def test_a_removed_task_cannot_return_with_another_sharding(shop: Shop) -> None:
+    await shop.shard()
+    without = shop.load().app
+    del without.tasks["receipt"]
+    await deploy(without, shop.admin, release="2", accept=["callers:receipt"])
+    with pytest.raises(Conflict, match="receipt would become sharded"):
+        await deploy(shop.load(shards_receipts=True).app, shop.admin, release="3", canary=True)
+    await deploy(shop.web.app, shop.admin, release="1")
+
+
+async def test_the_map_does_not_grow_under_a_canary_that_shards_another_task(shop: Shop) -> None:
+    await shop.shard("home")
+    await deploy(shop.load(shards_receipts=True).app, shop.admin, release="2", canary=True)
+    with pytest.raises(Conflict, match="release 2 of shop: The task receipt would become sharded"):
+        await shop.shard()
+    await shop.admin.apps.retire("shop", "2")
+    await shop.shard()
 
 
 async def test_a_worker_without_shard_by_may_run_only_in_home(shop: Shop) -> None:

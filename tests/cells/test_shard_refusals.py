@@ -226,11 +226,11 @@ async def test_a_task_that_runs_without_a_node_is_refused_too(run: Any) -> None:
         return 2 * number
 
     @web.app.task(keys=CUSTOMER)
-    async def total(ctx: Context, number: int, customer: str = "ann") -> int:
-        return await ctx.call("double", double, customer, number)
+    async def total(ctx: Context, priority: int, customer: str = "ann") -> int:
+        return await ctx.call("double", double, customer, priority)
 
-    assert await run(total, {"number": 1}) == 2
-    assert await run(total, {"number": 2, "customer": "bob"}) == 4
+    assert await run(total, {"priority": 1}) == 2
+    assert await run(total, {"priority": 2, "customer": "bob"}) == 4
 
 
 async def test_the_test_kit_refuses_a_schedule_of_a_sharded_task() -> None:

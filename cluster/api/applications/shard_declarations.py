@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Set
 from contextlib import suppress
 from functools import lru_cache
 
@@ -11,7 +11,7 @@ from cluster.actors.payloads.tenant_key_cache import DataKeyMissing
 from cluster.actors.services_for_api import Services
 from cluster.api.applications.stored_manifests import manifest_text, readable_manifest
 from cluster.api.errors import ProblemError
-from cluster.api.jobs.declared_task_defaults import DEFAULT_QUEUE
+from cluster.api.jobs.declared_task_defaults import DEFAULT_QUEUE, stored_variants
 from cluster.machine import views
 from cluster.machine.applications.tables import Application, Version
 from cluster.machine.base.feature_levels import LEVEL_17
@@ -128,24 +128,48 @@ def require_same_sharding(services: Services, row: Application, manifest: Manife
     change of the map may cause that, because it checks the stored work of all cells."""
     if (shards := _divided_map(services, row)) is None:
         return
-    key = shards.key
-    current = _current_manifest(services, row)
-    before = sharded_tasks(current, key)
-    after = sharded_tasks(manifest, key)
-    for task in sorted(current.tasks.keys() & manifest.tasks.keys()):
-        if task not in before and task in after:
-            change = f"would become sharded by {key}"
-        elif task in before and task not in after:
-            change = f"would no longer be sharded by {key}"
-        elif task in before and _argument_of(before[task]) != _argument_of(after[task]):
-            change = f"would take its {key} from another argument"
-        else:
-            continue
+    if change := sharding_change(services, row, manifest, shards.key):
         raise ProblemError(
             SPANS_SHARDS,
-            f"The task {task} {change}, so its new jobs would not meet its stored ones. Give the "
-            f"changed task a new name, or run `quorate cells shard {shlex.quote(key)} home` first.",
+            f"{change}, so its new jobs would not meet its stored ones. Give the changed task a "
+            f"new name, or run `quorate cells shard {shlex.quote(shards.key)} home` first.",
         )
+
+
+def sharding_change(
+    services: Services, row: Application, manifest: ManifestRequest, key: str
+) -> str:
+    """Describes the first task that this code would shard differently, or returns ""."""
+    sharded = sharded_tasks(manifest, key)
+    for task, before in sorted(_paths_so_far(services, row, manifest.tasks.keys(), key).items()):
+        after = sharded.get(task, ())
+        if after and not before:
+            return f"The task {task} would become sharded by {key}"
+        if before and not after:
+            return f"The task {task} would no longer be sharded by {key}"
+        if before and _argument_of(before) != _argument_of(after):
+            return f"The task {task} would take its {key} from another argument"
+    return ""
+
+
+def _paths_so_far(
+    services: Services, row: Application, tasks: Set[str], key: str
+) -> dict[str, Paths]:
+    """Returns the paths by which these tasks were last sharded, which are empty for an unsharded
+    task. It includes the tasks of other pools, and those that a deploy has removed."""
+    found = {
+        task: sharded_paths(variant.options, key)
+        for task in tasks
+        for variant in stored_variants(services, "", task)
+        if variant.application == row.name
+    }
+    earlier = (f"{row.name}@{each.version_id}" for each in reversed(row.deploys))
+    names = (row.current, *row.pools, *earlier)
+    for version in filter(None, map(services.raft.state.tables.versions.find, names)):
+        if missing := (tasks - found.keys()) & version.outline.tasks.keys():
+            sharded = sharded_tasks(readable_manifest(services, version), key)
+            found |= {task: sharded.get(task, ()) for task in missing}
+    return found
 
 
 def _argument_of(paths: Paths) -> Collection[str]:
@@ -168,7 +192,7 @@ def shard_findings(
                 text = (
                     f"the new task {task} is sharded, so each cell applies the limit of the "
                     f"{subject.kind} {subject.name} by itself. Give each cell its share with "
-                    "`--cell all`"
+                    "`--cell all`, and accept this finding"
                 )
                 yield FindingView(f"shard:{task}", "warning", text)
 

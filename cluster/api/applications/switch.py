@@ -29,6 +29,8 @@ from cluster.api.access.sending_job import stating
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.applications.manifest import Declared, acting_for, problems_of
 from cluster.api.applications.other_pools import Pool
+from cluster.api.applications.shard_declarations import require_same_sharding
+from cluster.api.applications.stored_manifests import readable_manifest
 from cluster.api.applications.task_defaults import default_changes, private_queues
 from cluster.api.errors import ProblemError, problem_from_rejection
 from cluster.api.hooks.event_rules import changed_rule, require_own_rule
@@ -173,6 +175,8 @@ class Switch:
         before = {**self._owned}, [*self._read], [*self._changes]
         self._source = pool.version
         try:
+            manifest = readable_manifest(self._services, pool.version)
+            require_same_sharding(self._services, self._row, manifest)
             with acting_for(pool.version):
                 await self._definitions(pool.declared)
                 await self._defaults(pool.declared, set(), None)
