@@ -448,6 +448,11 @@ ROWS: Rows = {
     "PUT /v1/cells/{name}/reservation": _bodies(Body("of nobody", {"parent": "c2", "urls": []})),
     "POST /v1/cells/confirm": _bodies(Body("a field that is none", {"now": True})),
     "PUT /v1/placements/{name}": _bodies(Body("in no cell", {"cell": "x" * 40})),
+    **dict.fromkeys(("GET /v1/shards", "DELETE /v1/shards", "POST /v1/cells/shard-survey"), PLAIN),
+    "GET /v1/shards/placement": _gets(f"task={text(0)}&queue=wide"),
+    "PUT /v1/shards": _bodies(Body("of unknown cells", {
+        "key": text(0), "cells": [f"c{n}" for n in range(64)],
+        "accept": [text(n) for n in range(1_000)]})),
     "GET /v1/sign-on": PLAIN,
     "PUT /v1/sign-on/{name}": _bodies(Body("many grants, refused", {
         "issuer": "http://far.example", "client_id": "q",

@@ -88,7 +88,7 @@ UNLISTED = (
     "uniques", "callers", "item_results", "job_keys", "job_notes", "spending", "turns", "questions",
     "function_declarations", "schedule_links", "schedule_omissions", "schedule_workflows",
     "schedule_runs", "schedule_ledgers", "incidents", "incident_responses", "alert_escalations",
-    "outdated_runs", "application_versions", "chosen_graphs", "lowered_limits",
+    "outdated_runs", "application_versions", "chosen_graphs", "lowered_limits", "own_calls",
     # These describe workers or past activity.
     "worker_versions",
     "workers", "past_pools", "past_events", "handled_events", "starts", "asked_topics",

@@ -121,6 +121,7 @@ BODIES: dict[str, Any] = {
     "PUT /v1/cells/{name}/reservation": {"parent": "home", "urls": []},
     "PUT /v1/cells/{name}": {"nodes": ["https://127.0.0.1:7009"]},  # refused for its scheme
     "PUT /v1/placements/{name}": {"cell": "home"},
+    "PUT /v1/shards": {"key": "unused", "cells": ["home"]},
     "POST /v1/keys": {"name": "k", "role": "viewer"},
     "POST /jobs": {"job_type": "t"},
 }

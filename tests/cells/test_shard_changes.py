@@ -252,11 +252,16 @@ async def test_a_task_gains_or_loses_the_key_only_while_the_map_lists_home(shop:
         await shop.deploy("2", shards_receipts=True)
     await shop.shard("home")
     await shop.deploy("2", shards_receipts=True)
+    with pytest.raises(Conflict, match="release 1 of shop"):
+        await shop.shard()
+    for worker in shop.workers:
+        worker.stop()
+    await asyncio.sleep(5)
     await shop.shard()
     body = {"name": "receipt", "payload": {"customer": far}}
     assert cell_of_job((await shop.cells.must("home", "POST", "/v1/jobs", body))["id"]) == "c2"
     with pytest.raises(Conflict, match="receipt would no longer be sharded"):
-        await shop.admin.apps.promote("shop", "1")
+        await shop.deploy("1")
     with pytest.raises(Conflict, match="would no longer be sharded"):
         await shop.deploy("3", shard_by=None, shards_receipts=True)
 
