@@ -1,8 +1,8 @@
 """Stores the options that a canary's workers announce for tasks that no declaration covers.
 
 Without them, a new task would get the general defaults between the admission and the promotion.
-These variants yield to every other declaration, and are deleted when their release is no longer a
-canary. Callers hold `Deployments.lock`.
+These variants yield to every other declaration, and are deleted when their release is promoted, or
+is no longer a canary and has no worker left. Callers hold `Deployments.lock`.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from cluster.api.jobs.declared_task_defaults import (
     declared_variants,
     find_declaration,
 )
+from cluster.machine.applications.reducers import workers_of
 from cluster.machine.applications.tables import Application, Version, WorkerVersions
 from cluster.machine.base.feature_levels import LEVEL_17
 from cluster.machine.base.tenant_row_quotas import prefix_owner
@@ -67,13 +68,17 @@ async def sync_canary_defaults(services: Services, name: str) -> None:
 
 def _canary_versions(services: Services, row: Application) -> list[Version]:
     """Returns the versions that workers have announced, newest first. A CI runner's version may
-    have other settings."""
-    order = [each.name for each in row.releases if each.state == "canary"]
+    have other settings. Former canaries come last, and count while their workers take jobs."""
     tables = services.raft.state.tables
+    stored = tables.versions.of(row.name)
+    live = {each.release_name for each in stored if workers_of(services.raft.state, each.name)}
+    live -= {each.release or each.version_id for each in row.deploys}
+    order = [each.name for each in row.releases if each.name in live and each.state != "canary"]
+    order += [each.name for each in row.releases if each.state == "canary"]
     now_ms = services.clock.monotonic_ms()
     versions = [
         each
-        for each in (tables.versions.of(row.name) if order else ())
+        for each in stored
         if each.release_name in order
         if tables[WorkerVersions].last_worker_id(each.name)
         or services.registry.deployments.expects_worker(each, now_ms)

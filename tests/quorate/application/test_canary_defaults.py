@@ -71,6 +71,9 @@ async def test_the_options_last_until_the_canary_is_withdrawn_or_promoted(site: 
     await site.client.apps.retire("shop", "3")
     assert await options_of(site) == ("default", 0)
     await site.client.apps.retire("shop", "2")
+    for worker in site.workers[1:]:
+        await site.stop(worker)
+    await asyncio.sleep(5)
     assert await options_of(site) == GENERAL
     await start_canary(site, "4", with_payout(site, max_retries=2))
     await site.client.apps.promote("shop", "4")
@@ -81,10 +84,21 @@ async def test_the_options_last_until_the_canary_is_withdrawn_or_promoted(site: 
     ]
 
 
-async def test_an_overtaken_canary_leaves_no_options(site: Site) -> None:
+@pytest.mark.parametrize("end", ["withdrawn", "overtaken"])
+async def test_a_former_canary_keeps_its_options_while_it_has_workers(site: Site, end: str) -> None:
     await roll_out(site, "1", old := site.with_tasks("ship"))
     await start_canary(site, "2", with_payout(site, max_retries=0))
-    await roll_out(site, "3", old)
+    canary = site.workers[-1]
+    if end == "withdrawn":
+        await site.client.apps.retire("shop", "2")
+    else:
+        await start_canary(site, "3", old)
+        await site.client.apps.promote("shop", "3")
+    await site.client.transport.json("POST", "/v1/jobs", {"name": "payout"})
+    await asyncio.sleep(120)
+    assert site.ran == ["paid"]
+    await site.stop(canary)
+    await asyncio.sleep(5)
     assert await options_of(site) == GENERAL
 
 
