@@ -99,8 +99,6 @@ def _retries_from_steps(
     starts: dict[str, str] = {}  # the first step for each reason
     compensated: list[str] = []
     for work in own:
-        if "key_stays" in work.marks:
-            continue  # No retry gives it a new key.
         if work.status == "undone" and "after_undo" in risks:
             starts.setdefault(
                 "repeats the undone work and all later steps, with new keys", work.name

@@ -18,9 +18,7 @@ from cluster.machine.durable.retry_obstacles import (
     obstacle_of_child,
 )
 from cluster.machine.durable.step_journal import (
-    COMPLETED,
     JOB_UNSUCCESSFUL,
-    KEYLESS_MARK,
     TRIED,
     Function,
     Record,
@@ -33,7 +31,6 @@ from cluster.machine.durable.steps_kept_on_retry import (
     REPEAT,
     calls_of,
     has_unfinished_undo,
-    is_key_use,
     is_keyless,
     is_lasting,
     plan_trim,
@@ -118,6 +115,7 @@ class JournalComparison:
         first_redone = min(redone, default=len(self._row.records))
         last_redone = max(redone, default=-1)
         handler_at = self._handler_index()
+        keeps_public_id = self._trim is not None and self._has_read_public_id()
         for name, work in sorted(recorded.items(), key=lambda each: each[1].index):
             action = actions[name]
             key_use = self._key_use(name, work)
@@ -131,12 +129,9 @@ class JournalComparison:
                 "maybe_compensated": has_no_new_effect and work.index < handler_at,
                 "after_undo": has_no_new_effect and work.record.began > first_redone,
                 "outlasts_undo": is_value and action == KEPT and work.index < last_redone,
+                "key_stays": keeps_public_id and action == NEW_KEY and not is_value,
             }
-            shown = action
-            if action == NEW_KEY and self._keeps_public_id(work):
-                shown = OLD_KEY
-                marks["key_stays"] = work.status in ("completed", "undone") or bool(key_use)
-            yield self._row_of(work, shown, [mark for mark, applies in marks.items() if applies])
+            yield self._row_of(work, action, [mark for mark, applies in marks.items() if applies])
             if work.kind == "call" and action != KEPT:
                 yield from self._rows_of_failed_call(name, action, may_change_path)
 
@@ -165,17 +160,12 @@ class JournalComparison:
             return None
         return last_error(self._services, job)
 
-    def _keeps_public_id(self, work: Work) -> bool:
-        """Returns whether a step's only known key is the public id, and the job stays the same."""
-        if self._trim is None or work.kind != "step" or work.has_step_key:
-            return False
-        if work.follows_public_id:
-            return True
-        # The records of failed steps, and of steps after a random value, do not say it themselves.
-        has_failed = work.record.kind != COMPLETED and not is_key_use(work.record)
-        is_silent = has_failed or work.record.event_number == KEYLESS_MARK
+    def _has_read_public_id(self) -> bool:
+        """The cluster cannot know which steps and calls have used the id as their key."""
         uses = () if self._job is None else self._job.uses
-        return is_silent and any(each.read_public_id for each in uses)
+        return any(each.read_public_id for each in uses) or any(
+            each.follows_public_id for each in self._before.by_name.values()
+        )
 
     def _handler_index(self) -> int:
         """Returns the place of the last step that may have compensated for earlier work, or 0.

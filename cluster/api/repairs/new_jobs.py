@@ -61,12 +61,10 @@ def _has_begun_again(function: Function) -> bool:
 def _with_public_id(
     steps: list[RepairedWork], job: RepairedWork, marks: list[str]
 ) -> list[RepairedWork]:
-    """Adds the marks of a function's attempts, for which its completed steps cannot answer."""
+    """Adds the marks of a function's attempts, which may have had effects outside the steps."""
     repeated = [each for each in steps if each.action == NEW_KEY and each.job_id == job.job_id]
     is_covered = any(each.marks for each in repeated)
-    is_open = any(each.status in ("failed", "unfinished") for each in repeated)
-    # Without an open step, only a lost attempt may have begun work that left no record.
-    if steps and (not marks or is_covered or not (is_open or marks == ["key_unknown"])):
+    if steps and (not marks or is_covered):
         return steps
     return [*steps, replace(job, marks=marks)]
 
@@ -187,7 +185,7 @@ class NewJobs:
                 name = f"{row.name} (earlier rounds)"
                 self.add_unknown(replace(row, name=name, status="completed"))
             work = describe_copy(self._services, function, copied)
-            work = _with_public_id(work, row, public_id_marks(view))
+            work = _with_public_id(work, row, public_id_marks(self._services.raft.state, view))
             self._add(replace(each, workflow_id=row.workflow_id) for each in work)
         elif self._has_lost_journal(view):
             self.add_unknown(row)
@@ -198,7 +196,7 @@ class NewJobs:
         """Marks a job that may have used its public id, or whose id is the key of a later
         workflow, which a new job submits again."""
         job_id = view.id
-        marks = public_id_marks(view)
+        marks = public_id_marks(self._services.raft.state, view)
         principal = PRINCIPAL.get()
         scope = namespace(principal.tenant, principal.queues) or SCOPE_SEPARATOR
         forms = (with_tenant(str(job_id)), f"{scope}{job_id}")

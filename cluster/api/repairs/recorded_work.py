@@ -63,7 +63,6 @@ class Work:
     key_use: str = ""  # "key_read", "key_unknown", or empty if it has used no key
     own_round: int | None = None  # The round of its key, if that is not the job's.
     undone_at: int | None = None
-    has_step_key: bool = False  # It is known to have read its `step_key`.
     follows_public_id: bool = False  # The job had read its public id when the step completed.
     is_renewed: bool = False  # An earlier repair has given it a key that it has not used yet.
 
@@ -162,7 +161,6 @@ class RecordedWork:
             work = self._work(index, record, subject)
             work.status = "unfinished"
             work.key_use = "key_read"
-            work.has_step_key = True
             if isinstance(note.key, list) and note.key:
                 work.own_round = note.key[0]
         elif name[-1] == HAS_UNDO:
@@ -189,7 +187,6 @@ class RecordedWork:
         elif record.event_number in journal.KEY_READ_MARKS:
             work.key_use = "key_read"
             work.follows_public_id = record.event_number == journal.PUBLIC_ID_MARK
-            work.has_step_key |= not work.follows_public_id
         elif record.kind == journal.COMPLETED and record.event_number not in KEYLESS_MARKS:
             work.key_use = work.key_use or "key_unknown"  # Its worker did not say.
         elif work.key_use == "key_unknown" and work.own_round is None:

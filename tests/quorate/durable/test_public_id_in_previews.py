@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import Any
 
 import pytest
 from shop_releases import Shop, check, open_shop
 
-from quorate import Context, NonRetryable, current
+from quorate import Context, EndedJob, NonRetryable, current
 from quorate.errors import Conflict
 from quorate.wire.repairs import RepairPreview
 
@@ -54,8 +55,8 @@ async def test_a_refunded_charge_keeps_the_public_id(shop: Shop, options: dict[s
         await shop.retry(confirm="if_unmarked", **options)
     preview = refusal.value.preview
     assert rows(preview) == [
-        ("charge", "undone", "old_key", "key_stays"),
-        ("ship", "failed", "old_key"),
+        ("charge", "undone", "new_key", "key_stays"),
+        ("ship", "failed", *(["new_key", "key_stays"] if "from_step" in options else ["old_key"])),
     ]
     await shop.retry(confirm=preview.digest, **options)
     assert shop.done == [shop.done[0], "refund", shop.done[0]]
@@ -64,14 +65,69 @@ async def test_a_refunded_charge_keeps_the_public_id(shop: Shop, options: dict[s
 async def test_a_random_value_does_not_hide_the_public_id(shop: Shop) -> None:
     await begin_refunded_order(shop, "public_id", "random")
     preview = await preview_of(shop, failed_steps="force")
-    assert ("charge", "undone", "old_key", "key_stays") in rows(preview)
+    assert ("charge", "undone", "new_key", "key_stays") in rows(preview)
 
 
-async def test_a_step_key_is_new_although_the_job_has_read_its_public_id(shop: Shop) -> None:
-    await begin_refunded_order(shop, "step_key", "link")
-    assert rows(await preview_of(shop, failed_steps="repeat"))[0] == ("charge", "undone", "new_key")
-    await shop.retry(failed_steps="repeat", confirm="if_unmarked")
+@pytest.mark.parametrize(("before", "marks"), [("link", ["key_stays"]), ("", [])])
+async def test_a_step_key_is_new_and_a_read_of_the_id_is_marked(
+    shop: Shop, before: str, marks: list[str]
+) -> None:
+    await begin_refunded_order(shop, "step_key", before)
+    preview = await preview_of(shop, failed_steps="repeat")
+    assert rows(preview)[0] == ("charge", "undone", "new_key", *marks)
+    await shop.retry(failed_steps="repeat", confirm=preview.digest)
     assert len({*shop.done}) == 3
+
+
+async def test_a_new_random_key_is_not_shown_as_old(shop: Shop) -> None:
+    async def charge(key: str) -> None:
+        shop.done.append(key)
+        raise NonRetryable("the gateway timed out")
+
+    async def order(ctx: Context) -> None:
+        ctx.log(f"order {ctx.public_id}")
+        await ctx.run("charge", charge, str(await ctx.uuid("key")))
+
+    await shop.begin(order)
+    preview = await preview_of(shop, from_step="key")
+    assert rows(preview)[1] == ("charge", "failed", "new_key", "key_stays")
+    await shop.retry(from_step="key")
+    assert len({*shop.done}) == 2
+
+
+async def test_a_refunded_call_may_have_the_public_id_as_its_key(shop: Shop) -> None:
+    app = shop.app(check)
+
+    @app.task()
+    async def charge(key: str) -> None:
+        shop.done.append(key)
+
+    @charge.undo
+    async def refund(job: EndedJob) -> None:
+        shop.done.append("refund")
+
+    @app.task(max_retries=0)
+    async def checkout(ctx: Context) -> None:
+        await ctx.call("charge", charge, ctx.public_id)
+        await ctx.run("ship", check, "bad")
+
+    await shop.site.start(app, release="1")
+    job = await checkout.submit()
+    await asyncio.sleep(30)
+    with pytest.raises(Conflict, match="old public_id") as refusal:
+        await shop.jobs.retry(job.id, failed_steps="repeat", confirm="if_unmarked")
+    assert rows(refusal.value.preview)[0] == ("charge", "undone", "new_key", "key_stays")
+    assert shop.done[1:] == ["refund"]
+
+
+async def test_a_read_outside_the_steps_is_marked(shop: Shop) -> None:
+    async def order(ctx: Context) -> None:
+        await ctx.run("look", check, "home")
+        raise NonRetryable(f"the charge of {ctx.public_id} timed out")
+
+    await shop.begin(order)
+    preview = (await shop.jobs.clone(shop.job.id, dry_run=True)).preview
+    assert (preview.needs_confirmation, preview.work[-1].marks) == (True, ["key_read"])
 
 
 @pytest.mark.parametrize("key", ["public_id", "step_key"])
@@ -88,7 +144,8 @@ async def test_a_declined_charge_gets_a_new_key_only_with_step_key(shop: Shop, k
     assert work.error == "NonRetryable: declined"
     assert (await shop.jobs.clone(shop.job.id, dry_run=True)).preview.needs_confirmation
     await shop.retry(from_step="charge")
-    assert work.action == ("old_key" if shop.done[0] == shop.done[1] else "new_key")
+    assert work.action == "new_key"
+    assert ("key_stays" in work.marks) == (shop.done[0] == shop.done[1])
 
 
 async def start_fan_out(shop: Shop, charge: Any, items: int = 2, **options: Any) -> Any:
@@ -131,15 +188,25 @@ async def test_every_item_of_a_large_fan_out_is_marked(shop: Shop) -> None:
     assert (await run.retry(dry_run=True)).preview.warnings[0].endswith("and 497 more.")
 
 
-async def test_a_cancelled_item_is_marked(shop: Shop) -> None:
+@pytest.mark.parametrize(
+    ("protocol", "reads", "marks"),
+    [("stream", True, ["key_read"]), ("stream", False, []), ("poll", True, ["key_unknown"])],
+)
+@pytest.mark.parametrize("work", ["item", "job"])
+async def test_a_cancelled_attempt(
+    shop: Shop, protocol: str, reads: bool, marks: list[str], work: str
+) -> None:
     async def charge(item: int) -> None:
-        shop.done.append(current().public_id)
-        await asyncio.sleep(60)
+        shop.done.append(reads and current().public_id)
+        await asyncio.sleep(600)
 
-    run = await start_fan_out(shop, charge, 1)
+    run = await start_fan_out(shop, charge, 1, protocol=protocol)
+    (job,) = (await shop.jobs.list(status="running")).items
     await run.cancel()
-    await run.wait(30)
-    assert (await run.retry(dry_run=True)).preview.needs_confirmation
+    await asyncio.sleep(60)
+    repair = run.retry if work == "item" else partial(shop.jobs.clone, job.job_id)
+    preview = (await repair(dry_run=True)).preview
+    assert (preview.needs_confirmation, preview.work[0].marks) == (bool(marks), marks)
 
 
 @pytest.mark.parametrize(("task", "marks"), [("pay", ["key_unknown"]), ("command", [])])
