@@ -391,7 +391,7 @@ class Scheduler:
 
         Args:
             continue_runs: Once this release of a named application is current, it may run the
-                unchanged steps of earlier runs. Those runs keep their graph, and skip new steps.
+                rest of earlier runs, if unchanged. Those runs keep their graph, and skip new steps.
         """
         from .workflow_functions import Flow
 

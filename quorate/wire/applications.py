@@ -68,7 +68,7 @@ class DeclaredTaskRequest(Request):
 class DeclaredWorkflowRequest(Request):
     """A workflow. `definition` is a body for `POST /v1/workflows`. `fixed` lists the steps whose
     payload or wait is written in the code, and so is the same in every run. With `continue_runs`,
-    the current release may run the unchanged steps of runs that have an earlier graph."""
+    the current release may finish runs of an earlier graph whose remaining steps are unchanged."""
 
     definition: Raw
     fixed: Annotated[list[str], Meta(max_length=10_000)] = []

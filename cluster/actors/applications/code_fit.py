@@ -2,7 +2,7 @@
 
 * A scheduled job goes to a version that calls its task as the current version does.
 * A workflow's step goes to a version in which the rest of the run's graph is unchanged. With
-  `continue_runs`, the current release also takes each unchanged step of an earlier run.
+  `continue_runs`, the current release may also have added steps: see `continued_runs`.
 * A spare release writes no input for a step with other parameters: see `mixed_inputs`.
 * The workers of a deployed release run the payloads of its deploy, even if they declare others.
 * The job of a schedule, rule or workflow stays with its application, even if another one has a task
@@ -20,13 +20,13 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
-from msgspec.structs import replace
-
+from cluster.actors.applications import continued_runs
 from cluster.actors.applications.graph_differences import (
     Differences,
     Graph,
     compare,
     expects_other_inputs,
+    without_payloads,
 )
 from cluster.actors.applications.mixed_inputs import changed_reader, is_spare
 from cluster.actors.applications.outdated_graphs import awaits_current_graph, outdated_graph
@@ -34,7 +34,7 @@ from cluster.actors.applications.unfit_arguments import UNFIT, ArgumentChecks
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, DataKeys
 from cluster.machine.applications.assigned_contracts import lane_owner
 from cluster.machine.applications.standing import Standing, declaring_version, standing_of
-from cluster.machine.applications.tables import Application, ChosenGraphs, Owned, StepCode, Version
+from cluster.machine.applications.tables import ChosenGraphs, Owned, Version
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.schedules.following_runs import has_no_results, has_progress
 from cluster.machine.state import State
@@ -282,12 +282,22 @@ class CodeFit:
         if plan.teardown_of is None and not is_chosen:
             continued = self.continued_differences(version, flow)
             if continued is not None and not self._may_take_graph(flow):
-                return continued.changed.get(index, "")
+                return continued.changed.get(index) or self.rest_problem(continued, flow, index)
+            newer = continued_runs.overtaking_version(self._state(), self, version, flow, index)
+            if newer is not None:
+                return f"release {newer.release_name} has continued the run without this step"
             return self._whole_run_problem(version, flow)
         graph = version.outline.graphs.get(flow.name)  # A teardown is owed, whatever else changes.
         if graph is None or (is_chosen and not expects_other_inputs(graph, flow.plans, plan)):
             return ""
-        return self._release_differences(version, flow, graph).changed.get(index, "")
+        return self.release_differences(version, flow).changed.get(index, "")
+
+    def rest_problem(self, differences: Differences, flow: Workflow, index: int) -> str:
+        """Return why continuing code must not run a step that it has not changed."""
+        problem = differences.in_unfinished_steps(flow)
+        if problem and continued_runs.may_finish_fan_out(self._state(), self, flow, index):
+            return ""
+        return problem
 
     def run_problem(self, version: Version, flow: Workflow) -> str:
         """Compare the rest of a run with the graph in a version of its own application."""
@@ -298,35 +308,23 @@ class CodeFit:
         return self._whole_run_problem(version, flow)
 
     def continued_differences(self, version: Version, flow: Workflow) -> Differences | None:
-        """Return how a run differs from a version, if that version may run its unchanged steps."""
+        """Return how a run differs from a version, if that version may continue the run."""
         state = self._state()
         declaring = version
         if flow.name not in version.outline.graphs:  # Another pool may declare the workflow.
             current = self.current_version(version.application)
             if current is not None and current.release_name == version.release_name:
                 declaring = current
-        graph = declaring.outline.graphs.get(flow.name)
-        if graph is None or flow.name not in declaring.outline.continuing:
+        outline = declaring.outline
+        if flow.name not in outline.graphs or flow.name not in outline.continuing:
             return None
         is_current = standing_of(state, {VERSION_LABEL: version.name}) is Standing.CURRENT
         if not (is_current or self._as_current):
             return None
-        found = self._release_differences(declaring, flow, graph)
-        return found if not found or self._is_earlier_run(declaring, flow) else None
-
-    def _is_earlier_run(self, version: Version, flow: Workflow) -> bool:
-        """The run of a canary, or of code that is not announced yet, needs that newer code."""
-        if flow.schedule_id or flow.created_ms <= version.created_ms:
-            return True
-        tables = self._state().tables
-        row = tables.applications.find(version.application) or Application(version.application)
-        earlier = {each.release or each.version_id for each in row.deploys}
-        earlier.update(each.name for each in row.releases if each.state != "canary")
-        return any(
-            not self.differences(each, flow, each.outline.graphs[flow.name])
-            for each in tables.versions.of(row.name)
-            if each.release_name in earlier and flow.name in each.outline.graphs
-        )
+        found = self.release_differences(declaring, flow)
+        if found and not continued_runs.is_inherited(state, self, declaring, flow):
+            return None
+        return found
 
     def _may_take_graph(self, flow: Workflow) -> bool:
         """A run that has not started gets the new steps, instead of skipping them."""
@@ -340,16 +338,22 @@ class CodeFit:
             # A later run may come from another program, to which the workflow has moved.
             is_removed = flow.schedule_id or flow.created_ms <= version.created_ms
             return f"the code has no workflow {flow.name}" if is_removed else ""
-        return self._release_differences(version, flow, graph).in_rest_of(flow, graph)
+        return self.release_differences(version, flow).in_rest_of(flow, graph)
 
-    def _release_differences(self, version: Version, flow: Workflow, graph: Graph) -> Differences:
+    def declares(self, version: Version, flow: Workflow) -> bool:
+        """Return whether a version has exactly the graph of a run."""
+        graph = version.outline.graphs.get(flow.name)
+        return graph is not None and not self.differences(version, flow, graph)
+
+    def release_differences(self, version: Version, flow: Workflow) -> Differences:
         """Like `differences`, but a step may also have the payload of the release's deploy."""
+        graph = version.outline.graphs.get(flow.name, {})
         own = self.differences(version, flow, graph)
         deployed = self._deployed_instead_of(version) if own else None
         if deployed is None:
             return own
         deployed_graph = deployed.outline.graphs.get(flow.name, {})
-        if _without_payloads(deployed_graph) != _without_payloads(graph):
+        if without_payloads(deployed_graph) != without_payloads(graph):
             return own
         changed = self.differences(deployed, flow, deployed_graph).changed
         return own._replace(changed={i: text for i, text in own.changed.items() if i in changed})
@@ -374,10 +378,6 @@ class CodeFit:
 def _has_same_parameters(one: Version, other: Version, task: str) -> bool:
     first, second = one.outline.tasks.get(task), other.outline.tasks.get(task)
     return first is not None and second is not None and first.parameters == second.parameters
-
-
-def _without_payloads(graph: Graph) -> dict[str, StepCode]:
-    return {step_id: replace(code, payload="") for step_id, code in graph.items()}
 
 
 def _shown(application: str) -> str:

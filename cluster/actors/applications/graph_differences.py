@@ -97,6 +97,10 @@ def _with_ancestors(graph: Graph, step_ids: list[str]) -> Container[str]:
     return found
 
 
+def without_payloads(graph: Graph) -> dict[str, StepCode]:
+    return {step_id: replace(code, payload="") for step_id, code in graph.items()}
+
+
 def compare(plans: Sequence[StepPlan], graph: Graph, decrypt: Decrypt) -> Differences:
     ids = {plan.id for plan in plans}
     changed = dict(_changed_steps(plans, graph, decrypt))

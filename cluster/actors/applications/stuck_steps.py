@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from cluster.actors.applications.code_fit import CodeFit
+from cluster.actors.applications.continued_runs import is_inherited
 from cluster.actors.applications.footprint import Footprint
 from cluster.actors.applications.live_versions import has_workers
 from cluster.actors.applications.outdated_graphs import outdated_graph
@@ -19,6 +20,8 @@ from cluster.machine.workflows.commands import StepPlan
 from cluster.machine.workflows.table import Step, Workflow
 from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 from quorate.wire.workers import BUILT_IN_TASKS
+
+STEPS_NAMED_MAX = 50
 
 
 class Mismatch(NamedTuple):
@@ -35,7 +38,9 @@ def advice_for_step(
         return f"`quorate workflows cancel {flow.id}` ends the run"
     differences, plan = fit.differences(version, flow, graph), flow.plans[index]
     has_code = plan.spec.name in BUILT_IN_TASKS or version.has_lane(plan.spec.queue, plan.spec.name)
-    if has_code and not _has_moved(state, version, plan) and index not in differences.changed:
+    is_same = has_code and not _has_moved(state, version, plan) and index not in differences.changed
+    could_continue = is_same and not fit.rest_problem(differences, flow, index)
+    if could_continue and is_inherited(state, fit, version, flow):
         return f'a current release with `workflow("{flow.name}", continue_runs=True)` can run it'
     pairs = zip(flow.plans, flow.steps, strict=True)
     unfinished = (each.id for each, step in pairs if not step.is_over)
@@ -56,11 +61,14 @@ def _has_moved(state: State, version: Version, plan: StepPlan) -> bool:
 
 def retry_warning(state: State, fit: CodeFit, flow: Workflow, repeated: Collection[int]) -> str:
     """Warn if a retry of these steps would wait, because the code of no live worker can run one of
-    the steps that are then unfinished. Otherwise return ""."""
+    the steps that are then unfinished, or if the run would skip new steps. Otherwise return ""."""
     versions = [*filter(None, map(fit.current_version, fit.owners_of(flow)))]
     if not versions:
         return ""
-    steps = [Step() if index in repeated else step for index, step in enumerate(flow.steps)]
+    steps = [
+        Step(completed=step.completed, writers=step.writers) if index in repeated else step
+        for index, step in enumerate(flow.steps)
+    ]
     has_results = any(each.is_over for each in steps) or any(
         each.completed or each.bad for each in flow.steps
     )
@@ -68,6 +76,9 @@ def retry_warning(state: State, fit: CodeFit, flow: Workflow, repeated: Collecti
         flow.name in each.outline.graphs for each in versions
     )
     flow = replace(flow, steps=steps)
+    continued = fit.continued_differences(versions[0], flow)
+    unfit_rest = continued and continued.in_unfinished_steps(flow)
+    continues_earlier_step = False  # Then the run cannot return to its own release.
     for index, (plan, step) in enumerate(zip(flow.plans, steps, strict=True)):
         if step.is_over or not plan.has_job:
             continue
@@ -84,12 +95,25 @@ def retry_warning(state: State, fit: CodeFit, flow: Workflow, repeated: Collecti
             problems = [f"the task {plan.spec.name} has moved to another queue"]
         if all(problems) and not has_fitting_worker(state, fit, flow, index):
             advice = advice_for_step(state, fit, versions[0], flow, index)
+            if not continues_earlier_step:
+                advice = (
+                    f"The step runs when a worker of the run's own release is started, or {advice}"
+                )
             return (
                 f"Run {flow.id} will wait at step {plan.id}, which no live worker can run: "
-                f"{problems[0]}. The step runs when a worker of the run's own release is started, "
-                f"or {advice}."
+                f"{problems[0]}. {advice}."
             )
+        continues_earlier_step |= bool(step.completed and unfit_rest and not all(problems))
+    if continued and continued.added and not unfit_rest and not may_take_graph:
+        return (
+            f"Run {flow.id} continues with its own graph, and skips: {step_names(continued.added)}."
+        )
     return ""
+
+
+def step_names(step_ids: Sequence[str]) -> str:
+    more = len(step_ids) - STEPS_NAMED_MAX
+    return ", ".join(step_ids[:STEPS_NAMED_MAX]) + (f" and {more:,} more" if more > 0 else "")
 
 
 def _code_problem(state: State, fit: CodeFit, current: Version, flow: Workflow, index: int) -> str:
@@ -128,7 +152,7 @@ def _mismatch(
     if not (problem := _code_problem(state, fit, current, flow, index)):
         return None
     message = f"version {current.id} cannot continue this run: {problem}"
-    was_deployed = any(_declares(fit, each, flow) for each in state.tables.versions.of(owner))
+    was_deployed = any(fit.declares(each, flow) for each in state.tables.versions.of(owner))
     is_replaced = was_deployed or flow.created_ms <= current.created_ms
     advice = (
         f"`quorate workflows rerun {flow.id} --failed` continues the run with the current graph"
@@ -151,8 +175,3 @@ def has_fitting_worker(state: State, fit: CodeFit, flow: Workflow, index: int) -
             return True
         tried.add(version.name)
     return False
-
-
-def _declares(fit: CodeFit, version: Version, flow: Workflow) -> bool:
-    graph = version.outline.graphs.get(flow.name)
-    return graph is not None and not fit.differences(version, flow, graph)

@@ -44,6 +44,7 @@ from cluster.machine.base.feature_levels import LEVEL_15
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.event_rules import Rule, event_rule_table
 from cluster.machine.incoming_webhooks import Hook, hooks
+from cluster.machine.jobs import lifecycle
 from cluster.machine.schedules.following_runs import (
     has_no_results,
     has_progress,
@@ -157,6 +158,7 @@ class Survey:
             if work is not None:
                 yield from self._look_at(work)
             yield
+        yield from self._retryable_runs()
         yield from self._schedules()
         yield from self._rules()
         yield from self._bound_jobs()
@@ -268,12 +270,25 @@ class Survey:
             return
         is_own = self._row.name in owners or is_kept
         is_own |= not owners and not flow.schedule_id and flow.name in version.outline.graphs
-        if is_own and (continued := self._fit.continued_differences(version, flow)):
-            self.skipped_steps.setdefault(flow.name, set()).update(continued.added)
+        if is_own:
+            self._note_skipped_steps(flow)
         if is_own and self._problem(work):
             self._check(work, AffectedWorkView("run", flow.name, ids=[str(flow.id)]))
         else:
             self._open_runs[flow.id] = is_own
+
+    def _note_skipped_steps(self, flow: Workflow) -> None:
+        if continued := self._fit.continued_differences(self._version, flow):
+            self.skipped_steps.setdefault(flow.name, set()).update(continued.added)
+
+    def _retryable_runs(self) -> Yielding[None]:
+        continuing = self._version.outline.continuing
+        for flow in [*self._state.tables.workflows.by_id.values()] if continuing else ():
+            if flow.name in continuing and flow.ended_ms and flow.state != lifecycle.COMPLETED:
+                is_visible = PRINCIPAL.get().sees(flow.plans[0].spec.queue)
+                if is_visible and self._row.name in self._fit.owners_of(flow):
+                    self._note_skipped_steps(flow)
+            yield
 
     def _check_step(self, work: Work, flow: Workflow) -> None:
         plan = flow.plans[work.step_index]

@@ -14,9 +14,10 @@ from cluster.actors.applications.call_comparison import (
     has_same_parameters,
 )
 from cluster.actors.applications.fit_verdicts import Tasks
-from cluster.actors.applications.graph_differences import describe_change
+from cluster.actors.applications.graph_differences import describe_change, without_payloads
 from cluster.actors.applications.live_versions import active_workers
 from cluster.actors.applications.replaced_releases import other_running_versions
+from cluster.actors.applications.stuck_steps import step_names
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
@@ -61,7 +62,6 @@ from quorate.wire.applications import PlannedChangeView
 NEXT_RUNS = 3
 DETAILS_MAX = 5  # for each changed declaration
 TENANTS_NAMED_MAX = 50
-STEPS_NAMED_MAX = 50
 OTHER_SDK = (
     "only one of the two versions has contracts, so their parameters were not compared, and only "
     "readable payloads were checked"
@@ -189,10 +189,14 @@ def _skipped_step_notes(
         before = graph if current is None else current.outline.graphs.get(name, graph)
         skipped = [e for e in graph if e not in before or e in in_stored_runs.get(name, ())]
         if skipped:
-            names = ", ".join(skipped[:STEPS_NAMED_MAX])
-            if more := skipped[STEPS_NAMED_MAX:]:
-                names += f" and {len(more):,} more"
-            yield f"earlier runs of {name} continue with their own graph, and skip: {names}"
+            names = step_names(skipped)
+            note = f"earlier runs of {name} continue with their own graph, and skip: {names}"
+            same = without_payloads(graph)
+            if changed := [
+                e for e, code in without_payloads(before).items() if same.get(e) != code
+            ]:
+                note += f". A run that has not finished step {changed[0]} needs its own release"
+            yield note
 
 
 def _tenants_with_application(state: State, name: str) -> list[str]:

@@ -90,7 +90,7 @@ class Preview:
                     examples.append(each)
 
     def warn_of_wait(self, text: str) -> None:
-        """Adds a warning that the repaired work will not run. It needs no confirmation."""
+        """Adds a warning that a run will wait, or skip steps. It needs no confirmation."""
         if text and len(self._waits) < EXAMPLES_MAX:
             self._waits.append(text)
 

@@ -121,3 +121,21 @@ async def test_the_retry_of_a_workflow_asks_before_an_item_gets_another_public_i
             await at.closes_dialog()
             assert ((await run.view()).status, len(charges)) == ("failed", 1)
         await app.close()
+
+
+async def test_the_retry_of_a_workflow_shows_that_the_run_will_wait() -> None:
+    async with local_node() as url, browsing(url) as at:
+        app = Scheduler(url, name="shop")
+        flow = app.workflow("billing")
+
+        @flow.task(max_retries=0, release="1")
+        async def charge() -> None:
+            raise NonRetryable("declined")
+
+        async with Worker(app, release="1"):
+            run = await flow.submit()
+            await run.wait(30)
+        await at.open(f"#workflows?workflow={run.id}")
+        await at.click("Retry failed steps")
+        await at.sees(f"Run {run.id} will wait at step charge")
+        await app.close()

@@ -72,7 +72,9 @@ async def test_a_failed_item_continues_on_code_with_a_new_step(site: Site, repai
         "earlier runs of billing continue with their own graph, and skip: archive"
     ]
     await roll_out(site, "2", new)
-    assert not await retry(site, run, repair)
+    assert await retry(site, run, repair) == [
+        f"Run {run.id} continues with its own graph, and skips: archive."
+    ]
     assert (await run.wait(30)).status == "completed"
     assert site.ran == [("2", 2), "report on 2"]
 
@@ -171,17 +173,135 @@ async def test_a_removed_last_step_can_be_skipped_as_advised(site: Site) -> None
     assert (await run.wait(30)).status == "completed"
 
 
-async def test_a_step_with_another_predecessor_needs_its_own_release(site: Site) -> None:
+async def test_a_fan_out_that_newer_code_has_finished_does_not_go_back(
+    site: Site,
+) -> None:
     run = await failed_run(site)
-    await roll_out(site, "2", billing(site, "2", "audit", "report", continues=True)[0])
+    new, _ = billing(site, "2", "audit", "report", continues=True)
+    assert (await plan_deploy(new, site.client, release="2")).notes == [
+        "earlier runs of billing continue with their own graph, and skip: audit. A run that has "
+        "not finished step report needs its own release"
+    ]
+    await roll_out(site, "2", new)
     await run.retry()
     assert "step report follows charge in the run, and audit in" in await why_it_waits(site)
     await site.start(billing(site, "1", "report")[0], release="1")
+    assert f"rerun {run.id} --from report" in await why_it_waits(site)
+    assert site.ran == [("2", 2)]
+    await run.rerun("report")
     assert (await run.wait(30)).status == "completed"
-    assert site.ran == [("2", 2), "report on 1"]
+    assert site.ran == [("2", 2), "audit on 2", "report on 2"]
 
 
-async def test_a_changed_step_gets_its_promised_input_from_the_new_code(site: Site) -> None:
+async def test_a_fan_out_before_a_removed_step_prefers_its_own_release(site: Site) -> None:
+    old, flow = billing(site, "0", "report")
+    await roll_out(site, "1", billing(site, "1", "report")[0])
+    run = await flow.submit()
+    await run.wait(30)
+    await roll_out(site, "2", billing(site, "2", continues=True)[0])
+    await site.start(old, release="1", slots=1)
+    site.ran.clear()
+    assert not await retry(site, run, "workflow")
+    assert (await run.wait(30)).status == "completed"
+    assert site.ran == [("0", 2), "report on 0"]
+
+
+def orders(site: Site, release: str, *, is_split: bool, continues: bool) -> tuple[Scheduler, Flow]:
+    """The payout is a step of its own, or a part of `ship`, which fails during an outage."""
+    app = site.app()
+    flow = app.workflow("billing", continue_runs=continues)
+
+    @flow.task()
+    async def fetch() -> None: ...
+
+    @flow.task(after=fetch, max_retries=0)
+    async def ship() -> None:
+        if "outage" in site.ran:
+            raise ValueError("the carrier is down")
+        site.ran.extend([f"ship on {release}"] + [f"paid on {release}"] * (not is_split))
+
+    if is_split:
+
+        @flow.task(after=ship)
+        async def payout() -> None:
+            site.ran.append(f"paid on {release}")
+
+    app.cron("0 2 1 1 *")(flow)
+    return app, flow
+
+
+async def failed_order(site: Site, flow: Flow, start: str = "schedule") -> Run:
+    site.ran.append("outage")
+    await (site.client.schedules.trigger("billing") if start == "schedule" else flow.submit())
+    await asyncio.sleep(5)
+    (failed,) = (await site.client.workflows.list(status="failed")).items
+    site.ran.clear()
+    return Run(site.client.workflows, failed.id)
+
+
+@pytest.mark.parametrize("start", ["schedule", "submission"])
+@pytest.mark.parametrize("is_split", [True, False])
+@pytest.mark.parametrize("rollback", ["promotion", "pipeline"])
+async def test_a_rollback_continues_no_run_of_the_later_release(
+    site: Site, start: str, is_split: bool, rollback: str
+) -> None:
+    first, _ = orders(site, "1", is_split=not is_split, continues=True)
+    second, flow = orders(site, "2", is_split=is_split, continues=False)
+    await roll_out(site, "1", first)
+    await roll_out(site, "2", second)
+    run = await failed_order(site, flow, start)
+    if rollback == "pipeline":
+        await admit(site.client, first, "1")
+    await replace_workers(site, "1", first)
+    await site.client.apps.promote("shop", "1")
+    (warning,) = await retry(site, run, "workflow")
+    assert "will wait at step ship" in warning
+    assert OPTION not in warning
+    assert not await site.during(10)
+    await site.start(second, release="2")
+    assert (await run.wait(30)).status == "completed"
+    assert site.ran == ["ship on 2", "paid on 2"]
+
+
+async def test_a_run_that_needs_a_merged_step_stays_on_its_own_release(site: Site) -> None:
+    first, flow = orders(site, "1", is_split=True, continues=True)
+    await roll_out(site, "1", first)
+    run = await failed_order(site, flow)
+    await roll_out(site, "2", orders(site, "2", is_split=False, continues=True)[0])
+    (warning,) = await retry(site, run, "workflow")
+    assert OPTION not in warning
+    assert not await site.during(10)
+    await site.start(first, release="1")
+    assert (await run.wait(30)).status == "completed"
+    assert site.ran == ["ship on 1", "paid on 1"]
+
+
+async def test_a_release_that_drops_the_option_holds_earlier_runs_for_good(site: Site) -> None:
+    first, flow = orders(site, "1", is_split=False, continues=True)
+    await roll_out(site, "1", first)
+    run = await failed_order(site, flow)
+    await roll_out(site, "2", orders(site, "2", is_split=True, continues=False)[0])
+    (before,) = (await run.retry(dry_run=True)).preview.warnings
+    await roll_out(site, "3", orders(site, "3", is_split=True, continues=True)[0])
+    (after,) = await retry(site, run, "workflow")
+    for text in (before, after, await why_it_waits(site)):
+        assert f"rerun {run.id} --from ship" in text
+    assert not site.ran
+    await run.rerun("ship")
+    assert (await run.wait(30)).status == "completed"
+    assert site.ran == ["ship on 3", "paid on 3"]
+
+
+async def test_the_plan_names_the_steps_that_a_failed_run_would_skip(site: Site) -> None:
+    await failed_run(site)
+    await roll_out(site, "2", billing(site, "2", "report", "archive")[0])
+    third, _ = billing(site, "3", "report", "archive", continues=True)
+    assert (await plan_deploy(third, site.client, release="3")).notes == [
+        "earlier runs of billing continue with their own graph, and skip: archive"
+    ]
+
+
+async def test_a_step_with_another_input_keeps_the_run_on_its_own_release(site: Site) -> None:
     def sales(release: str) -> tuple[Scheduler, Flow]:
         app = site.app()
         flow = app.workflow("sales", continue_runs=True)
@@ -191,7 +311,7 @@ async def test_a_changed_step_gets_its_promised_input_from_the_new_code(site: Si
 
         @flow.task(max_retries=0, after=connect)
         async def extract() -> int:
-            return 1 // (release == "2")
+            return 1 // bool(site.ran)
 
         if release == "2":
 
@@ -214,6 +334,7 @@ async def test_a_changed_step_gets_its_promised_input_from_the_new_code(site: Si
     run = await flow.submit()
     await run.wait(30)
     await roll_out(site, "2", sales("2")[0])
+    site.ran.append("the outage has ended")
     await run.retry()
     assert "step load follows extract in the run" in await why_it_waits(site)
     await site.start(old, release="1")

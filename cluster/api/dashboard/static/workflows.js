@@ -186,7 +186,10 @@ export function Workflow({ fields }) {
   const step = workflow.steps.find((each) => each.id === fields.step);
   const choose = (stepId) => go({ step: stepId }, false);
   const post = (verb, send = (...request) => change("POST", ...request)) => () =>
-    send(`${workflowPath(id)}/${verb}`, {}).then(() => document.dispatchEvent(new Event("look")), setError);
+    send(`${workflowPath(id)}/${verb}`, {}).then((answer) => {
+      if (answer?.preview?.warnings.length && !answer.preview.needs_confirmation) setError(new Error(answer.preview.warnings.join(" ")));
+      document.dispatchEvent(new Event("look"));
+    }, setError);
   const awaited = workflow.steps.filter((each) => each.reason?.startsWith(AWAITED)).map((each) => each.reason.slice(AWAITED.length));
   return html`<${Drawer} title=${workflow.name} close=${close}>
     <h2>${workflow.name} <span class="soft">${workflow.run_date}</span></h2>

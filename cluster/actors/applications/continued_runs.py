@@ -1,0 +1,98 @@
+"""Decides which runs a release with `continue_runs` may take over from other releases.
+
+Two graphs may divide the same work differently, so a run that used both could repeat an effect or
+leave one out. Releases are ordered by their first announcement, which a rollback does not change.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from cluster.actors.applications.graph_differences import without_payloads
+from cluster.machine.applications.tables import Version
+from cluster.machine.state import State
+from cluster.machine.workflows.table import Workflow
+from quorate.wire.applications import VERSION_LABEL
+
+if TYPE_CHECKING:
+    from cluster.actors.applications.code_fit import CodeFit
+
+
+def is_inherited(state: State, fit: CodeFit, version: Version, flow: Workflow) -> bool:
+    """Return whether a run began on an earlier release, and no release since then has dropped the
+    option in order to change the graph."""
+    stored = state.tables.versions.of(version.application)
+    ranks = _release_ranks(stored)
+    own_rank = ranks.get(version.release_name, math.inf)  # A plan's release may not be stored.
+    earlier = list[Version]()
+    for each in sorted(stored, key=lambda each: (ranks[each.release_name], each.rank)):
+        if flow.name not in each.outline.graphs:
+            continue
+        if ranks[each.release_name] < own_rank:
+            earlier.append(each)
+        elif ranks[each.release_name] > own_rank and _may_have_begun(fit, each, flow):
+            return False
+    origins = [each for each in earlier if fit.declares(each, flow)]
+    if origins:
+        since = earlier[earlier.index(origins[-1]) + 1 :]
+    elif all(flow.created_ms <= each.created_ms for each in stored if each.rank >= own_rank):
+        since = [each for each in earlier if flow.created_ms <= each.created_ms]
+    else:  # The run may come from newer code that is not announced yet.
+        return False
+    holding = _holding_versions([*earlier, version], flow.name)
+    return not any(each.name in holding for each in (*since, version))
+
+
+def _release_ranks(newest_first: Iterable[Version]) -> dict[str, int]:
+    return {each.release_name: each.rank for each in newest_first}
+
+
+def _may_have_begun(fit: CodeFit, version: Version, flow: Workflow) -> bool:
+    return version.created_ms <= flow.created_ms and fit.declares(version, flow)
+
+
+def _holding_versions(oldest_first: list[Version], workflow: str) -> set[str]:
+    """Return the versions that changed the graph without the option, after an earlier one had the
+    option. Code that has never had the option says nothing by leaving it out."""
+    found, had_option, before = set[str](), False, None
+    for each in oldest_first:
+        graph = without_payloads(each.outline.graphs[workflow])
+        if workflow in each.outline.continuing:
+            had_option = True
+        elif had_option and graph != before:
+            found.add(each.name)
+        before = graph
+    return found
+
+
+def may_finish_fan_out(state: State, fit: CodeFit, flow: Workflow, index: int) -> bool:
+    """Return whether newer code may run a step although it cannot run the rest of the run. A rerun
+    would repeat a fan-out's completed items, so only this lets such a run reach the new graph."""
+    if not flow.plans[index].is_group or not flow.steps[index].completed:
+        return False
+    live = map(state.tables.versions.find, state.tables.workers.labels.values(VERSION_LABEL))
+    owners = fit.owners_of(flow)
+    return not any(
+        each.application in owners and fit.declares(each, flow) for each in filter(None, live)
+    )
+
+
+def overtaking_version(
+    state: State, fit: CodeFit, version: Version, flow: Workflow, index: int
+) -> Version | None:
+    """Return the newer code that has finished a fan-out of the run, and has changed this step or
+    lacks it. Those items may already have done the step's work."""
+    versions = state.tables.versions
+    later_writers = (name for step in flow.steps for name in step.writers[1:])
+    releases = {each.release_name for each in filter(None, map(versions.find, later_writers))}
+    stored = versions.of(version.application) if releases else []
+    ranks = _release_ranks(stored)
+    for each in stored:
+        if each.release_name not in releases or flow.name not in each.outline.continuing:
+            continue
+        is_newer = ranks[each.release_name] > ranks.get(version.release_name, math.inf)
+        if is_newer and index in fit.release_differences(each, flow).changed:
+            return each
+    return None
