@@ -350,7 +350,6 @@ EXAMPLES: dict[str, Example] = {
     "POST /v1/apps/{name}/deploy": Example(new_application, VERSION, OTHER_VERSIONS),
     "POST /v1/apps/{name}/promote": Example(admitted_application, {"release": "1"}),
     "POST /v1/apps/{name}/retire": Example(deployed_application, {"release": "1"}),
-    "PUT /v1/shards": Example(body={"key": "unused", "cells": ["home"]}),
     "PUT /v1/apps/{name}/pin": Example(application, {"version": "{version}"}),
     "DELETE /v1/apps/{name}/pin": Example(pinned_application),
     "DELETE /v1/apps/{name}": Example(application),

@@ -65,6 +65,7 @@ EXAMPLES: dict[str, list[Any]] = {
     ],
     "CellRequest": [{"nodes": ["https://example.invalid"]}],
     "TenantCellRequest": [{"cell": "home"}],
+    "ShardMapRequest": [{"key": "unused", "cells": ["home"]}],
     "JobPatchRequest": [{"priority": 1}],
     "CallbackRequest": [TASK, {**TASK, **KEYS}, {**TASK, **COSTS}],
     "UndoRequest": [TASK, {**TASK, **KEYS}, {**TASK, **COSTS}],
