@@ -94,6 +94,8 @@ async def put_shard_map(call: ApiRequest[ShardMapRequest, Query]) -> ShardChange
 
 def _require_valid(services: Services, request: ShardMapRequest, old: ShardMap | None) -> None:
     check_label(request.key, "/key")
+    for task in request.accept:
+        check_label(task, "/accept")
     if len({*request.cells}) < len(request.cells):
         raise validation_error("/cells", "Name each cell once.")
     known = {HOME, *(row.name for row in tables.cells(services.raft.state).active())}
