@@ -5,7 +5,9 @@ little about the service's capacity. A further error lowers it to 70 % of the ru
 that ran above the lowered limit suffer from the same overload, so their errors lower it no further.
 
 Each success at the limit adds 1/limit, and each minute without an outage error undoes one decrease,
-until the declared number is reached. The leader decides which errors indicate an outage.
+until the declared number is reached. An error during that recovery doubles the pause before the
+next one, because each refused try costs a waiting job a free retry. The leader decides which errors
+indicate an outage.
 
 Replay depends on the constants here, so changing one needs a new feature level.
 """
@@ -26,7 +28,7 @@ from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.durable import step_journal
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.assignment_limit_checks import LimitCheck, key_limit_checks, limit_checks
-from cluster.machine.limits.lowered_limits import ONE_JOB, LoweredLimit, LowerLimits
+from cluster.machine.limits.lowered_limits import ONE_JOB, RECOVERY_MS, LoweredLimit, LowerLimits
 from cluster.machine.limits.table import LimitSubject
 
 if TYPE_CHECKING:
@@ -35,6 +37,7 @@ if TYPE_CHECKING:
     from cluster.machine.tables import Job, Tables
 
 KEPT_PERCENT = 70
+PAUSE_MAX_MS = 3_600_000
 FREE_RETRIES_MAX = 20  # for one job, including the tries of its steps
 
 Lane = tuple[str, str]
@@ -70,8 +73,10 @@ def record_outage(state: State, job: Job) -> None:
     table = state.tables.lowered_limits
     for limit, subject, running, _ in limits_to_lower(state.tables, job):
         jobs = limit.concurrency
-        if table.find(subject) is not None:
+        pause_ms = RECOVERY_MS
+        if (old := table.find(subject)) is not None:
             jobs = min(running, jobs)
+            pause_ms = min(old.first_pause_ms * (2 if old.is_recovering else 1), PAUSE_MAX_MS)
             table.drop(subject)  # The rows stay in the order of their last outage errors.
         elif limit.concurrency == 1 or not table.make_room(state, subject):
             continue
@@ -83,6 +88,7 @@ def record_outage(state: State, job: Job) -> None:
             running=running,
             lowered_ms=state.now_ms,
             quiet_since_ms=state.now_ms,
+            first_pause_ms=pause_ms,
         )
         table.put(row)
         state.timers.expire_key(*row.timer)

@@ -31,7 +31,7 @@ TIMER_PREFIX = "a:"  # prefix of this table's timers
 class LoweredLimit(Struct, array_like=True, frozen=True, gc=False):
     """The current value of the adaptive limit of a task, or of one value of the key `name`.
     `running` jobs counted against the limit when it was last lowered, at `lowered_ms`. Its next
-    recovery counts from `quiet_since_ms`."""
+    recovery counts from `quiet_since_ms`. The first one after an error takes `first_pause_ms`."""
 
     kind: Literal["task", "key"]
     name: Name
@@ -40,6 +40,7 @@ class LoweredLimit(Struct, array_like=True, frozen=True, gc=False):
     running: Count
     lowered_ms: Ms
     quiet_since_ms: Ms
+    first_pause_ms: Ms = RECOVERY_MS
 
     @property
     def subject(self) -> LimitSubject:
@@ -50,9 +51,15 @@ class LoweredLimit(Struct, array_like=True, frozen=True, gc=False):
         return self.millionths // ONE_JOB
 
     @property
+    def is_recovering(self) -> bool:
+        """Whether time has raised the limit since its last outage error."""
+        return self.quiet_since_ms > self.lowered_ms
+
+    @property
     def timer(self) -> tuple[str, int]:
         """The prefixed key and the time of the next recovery."""
-        return TIMER_PREFIX + json.encode(self.subject).decode(), self.quiet_since_ms + RECOVERY_MS
+        pause_ms = RECOVERY_MS if self.is_recovering else self.first_pause_ms
+        return TIMER_PREFIX + json.encode(self.subject).decode(), self.quiet_since_ms + pause_ms
 
 
 class LowerLimits(Struct, array_like=True, frozen=True, gc=False, tag=470):

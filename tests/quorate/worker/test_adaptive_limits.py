@@ -72,6 +72,26 @@ async def test_durable_functions_survive_the_overload_too(seed: int) -> None:
     assert outcome.refused < JOBS
 
 
+@pytest.mark.slow
+async def test_long_jobs_that_keep_the_service_full_cost_the_waiting_jobs_no_retries() -> None:
+    app = Scheduler(name="shop", http_outages=True)
+    running = set[int]()
+
+    @app.task(name="call", timeout="2h")
+    async def call(number: int) -> None:
+        if len(running) == 3:
+            raise too_many_requests()
+        running.add(number)
+        await asyncio.sleep(3_600)
+        running.remove(number)
+
+    async with simulated(app, nodes=1, workers=1) as world:
+        await app.client.task_names.change("call", concurrency=SLOTS, adaptive=True)
+        await call.submit_many(range(4))
+        await world.settle(3 * 3_600)
+        assert [job.status for job in world.jobs] == ["completed"] * 4
+
+
 @pytest.mark.nightly
 async def test_most_jobs_die_under_a_fixed_limit_that_is_too_high() -> None:
     assert (await overload(0, concurrency=SLOTS)).dead > JOBS / 2
