@@ -372,7 +372,7 @@ async def an_adaptive_limit_that_is_lowered(caller: Caller) -> AsyncIterator[Non
     await caller.must("PUT", f"/v1/jobs/{job['job_id']}/fail", outage)
     await caller.must("DELETE", job["worker"])
     yield
-    assert (await caller.must("GET", "/v1/tasks/call"))["current_concurrency"] == 1
+    assert (await caller.must("GET", "/v1/tasks/call"))["current_concurrency"] == 5
     assert (await polled(caller, "call", "calls"))["job_id"] == job["job_id"]
 
 

@@ -6,8 +6,8 @@ that ran above the lowered limit suffer from the same overload, so their errors 
 
 Each success at the limit adds 1/limit, and each minute without an outage error undoes one decrease,
 until the declared number is reached. An error during that recovery doubles the pause before the
-next one, because each refused try costs a waiting job a free retry. The leader decides which errors
-indicate an outage.
+next one, because each refused try costs a waiting job a free retry. A success during a recovery
+resets that pause. The leader decides which errors indicate an outage.
 
 Replay depends on the constants here, so changing one needs a new feature level.
 """
@@ -102,11 +102,24 @@ def recover(state: State, key: str, due_ms: int, effects: Effects) -> None:
     if row is None or key_bucket(row.timer[1]) != due_ms:
         return
     millionths = max(row.millionths * 100 // KEPT_PERCENT, row.millionths + ONE_JOB)
+    if _running(state.tables, subject) >= row.concurrency:
+        # The service may be full too, so keep the row, which remembers the pause.
+        declared = state.tables.limits.declared(subject).concurrency
+        millionths = min(millionths, declared * ONE_JOB - 1)
     row = replace(row, quiet_since_ms=state.now_ms)
     _store_raised(state.tables, row, millionths)
     if subject in state.tables.limits.lowered:
         state.timers.expire_key(*row.timer)
     state.tables.job_keys.freed.append(subject)
+
+
+def _running(tables: Tables, subject: LimitSubject) -> int:
+    if subject.kind == "key":
+        return tables.job_keys.runs(subject)
+    if subject.owner:
+        return tables.tenants_running[subject.name]
+    task = tables.task_names.get(subject.name)
+    return 0 if task is None else task.running
 
 
 @reduces(LowerLimits)
@@ -162,6 +175,9 @@ def record_successes(
 def _raise_limit(tables: Tables, subject: LimitSubject, *, successes: int, running: int) -> None:
     row = tables.lowered_limits.find(subject)
     assert row is not None
+    if row.is_recovering and row.first_pause_ms > RECOVERY_MS:
+        row = replace(row, first_pause_ms=RECOVERY_MS)
+        tables.lowered_limits.put(row)
     # Jobs end before others take their places, so more than half counts as "at the limit".
     if 2 * running <= row.concurrency:
         return

@@ -73,7 +73,8 @@ async def test_durable_functions_survive_the_overload_too(seed: int) -> None:
 
 
 @pytest.mark.slow
-async def test_long_jobs_that_keep_the_service_full_cost_the_waiting_jobs_no_retries() -> None:
+@pytest.mark.parametrize("limit", [4, 5, SLOTS])
+async def test_long_jobs_that_keep_the_service_full_let_no_waiting_job_fail(limit: int) -> None:
     app = Scheduler(name="shop", http_outages=True)
     running = set[int]()
 
@@ -86,10 +87,29 @@ async def test_long_jobs_that_keep_the_service_full_cost_the_waiting_jobs_no_ret
         running.remove(number)
 
     async with simulated(app, nodes=1, workers=1) as world:
-        await app.client.task_names.change("call", concurrency=SLOTS, adaptive=True)
+        await app.client.task_names.change("call", concurrency=limit, adaptive=True)
         await call.submit_many(range(4))
         await world.settle(3 * 3_600)
         assert [job.status for job in world.jobs] == ["completed"] * 4
+
+
+@pytest.mark.slow
+async def test_repeated_stray_errors_do_not_lengthen_the_wait_behind_a_long_job() -> None:
+    app = Scheduler(name="shop")
+
+    @app.task(name="call", timeout="3h")
+    async def call(ctx: Context, seconds: float, errors: int) -> None:
+        if ctx.attempt <= errors:
+            raise ConnectionResetError
+        await asyncio.sleep(seconds)
+
+    async with simulated(app, nodes=1, workers=1) as world:
+        await app.client.task_names.change("call", concurrency=SLOTS, adaptive=True)
+        await call.submit(10_000, 0)
+        await world.run(5)
+        for _ in range(8):
+            for errors in (2, 0):
+                assert (await (await call.submit(1, errors)).wait(400)).status == "completed"
 
 
 @pytest.mark.nightly
