@@ -7,6 +7,7 @@ import shlex
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
+from typing import Any
 
 import pytest
 from cell_rig import ADMIN, running_cells, until
@@ -305,6 +306,24 @@ async def test_a_removed_task_cannot_return_with_another_sharding(shop: Shop) ->
     with pytest.raises(Conflict, match="receipt would become sharded"):
         await deploy(shop.load(shards_receipts=True).app, shop.admin, release="3", canary=True)
     await deploy(shop.web.app, shop.admin, release="1")
+
+
+async def test_the_jobs_of_a_withdrawn_canary_keep_their_task_sharded(shop: Shop) -> None:
+    def with_cart(**options: Any) -> Any:
+        app = shop.load().app
+
+        @app.task(name="cart", **options)
+        async def cart(customer: str) -> None: ...
+
+        return app
+
+    await shop.shard()
+    canary, holder = with_cart(keys=CUSTOMER), shop.admin.in_cell("c2")
+    await deploy(canary, holder, release="2", canary=True)
+    await canary.tasks["cart"].submit(shop.customer_in("c2"), delay="1h")
+    await holder.apps.retire("shop", "2")
+    with pytest.raises(Conflict, match="cart would no longer be sharded"):
+        await deploy(with_cart(), holder, release="3", canary=True)
 
 
 async def test_the_map_does_not_grow_under_a_canary_that_shards_another_task(shop: Shop) -> None:

@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Collection, Iterator, Set
 from contextlib import suppress
 from functools import lru_cache
+from operator import attrgetter
 
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing
 from cluster.actors.services_for_api import Services
@@ -30,6 +31,7 @@ from quorate.wire.shard_rules import (
 )
 
 _decode_options = decoders.decoder(TaskOptions).decode
+_rank_of = attrgetter("rank")
 
 
 def _options_with_shards(manifest: ManifestRequest) -> dict[str, TaskOptions]:
@@ -156,7 +158,8 @@ def _paths_so_far(
     services: Services, row: Application, tasks: Set[str], key: str
 ) -> dict[str, Paths]:
     """Returns the paths by which these tasks were last sharded, which are empty for an unsharded
-    task. It includes the tasks of other pools, and those that a deploy has removed."""
+    task. It includes the tasks of other pools, those that a deploy has removed, and those of
+    which a canary has left jobs."""
     found = {
         task: sharded_paths(variant.options, key)
         for task in tasks
@@ -165,8 +168,12 @@ def _paths_so_far(
     }
     earlier = (f"{row.name}@{each.version_id}" for each in reversed(row.deploys))
     names = (row.current, *row.pools, *earlier)
-    for version in filter(None, map(services.raft.state.tables.versions.find, names)):
-        if missing := (tasks - found.keys()) & version.outline.tasks.keys():
+    tables = services.raft.state.tables
+    sources = [(each, tasks) for each in map(tables.versions.find, names) if each is not None]
+    with_jobs = {task for task in tasks if task in tables.task_names}
+    sources += [(each, with_jobs) for each in sorted(tables.versions.of(row.name), key=_rank_of)]
+    for version, wanted in sources:
+        if missing := (wanted - found.keys()) & version.outline.tasks.keys():
             sharded = sharded_tasks(readable_manifest(services, version), key)
             found |= {task: sharded.get(task, ()) for task in missing}
     return found
