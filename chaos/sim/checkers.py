@@ -98,15 +98,20 @@ class Attempts(Checker):
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._attempt: dict[int, int] = {}
+        self._started_ms: dict[int, int] = {}
 
     def on_entry(self, node: SimNode, effects: Effects, index: int) -> None:
         for job in effects.jobs_assigned:
             # A row shows its last attempt; one entry assigns a job once.
             before = self._attempt.get(job.id, 0)
-            is_reclaimed = job.attempt == before and job.started_ms < node.raft.state.now_ms
+            # After a clock has jumped, the replicated time may have stood still since the start.
+            now_ms = node.raft.state.now_ms
+            has_started = job.started_ms < now_ms or self._started_ms.get(job.id) == now_ms
+            is_reclaimed = job.attempt == before and has_started
             if job.attempt != before + 1 and not is_reclaimed:
                 self._world.fail(f"job {job.id}: attempt {job.attempt} after {before}")
             self._attempt[job.id] = job.attempt
+            self._started_ms[job.id] = job.started_ms
         for finished in effects.jobs_finished:
             job = finished.job
             if job.state != lifecycle.COMPLETED:
