@@ -22,6 +22,7 @@ NOT_CHECKED = "The leader runs a release that does not check stored work after a
 UNFIT_ADVICE = (
     "The release was promoted, but the work marked with ! waits for code that fits. Keep or start "
     "a worker of the previous release until that work has ended, and run this command again. "
+    "If a run still waits, `quorate why` names the `workflows rerun --from` that continues it. "
     "To leave the work waiting, add --let-wait."
 )
 

@@ -280,12 +280,12 @@ class CodeFit:
             return "its run is about to get the current graph"
         is_chosen = flow.id in self._state().tables[ChosenGraphs].by_id
         if plan.teardown_of is None and not is_chosen:
+            other = continued_runs.overtaking_version(self._state(), self, version, flow, index)
+            if other is not None:
+                return f"release {other.release_name} has continued the run without this step"
             continued = self.continued_differences(version, flow)
             if continued is not None and not self._may_take_graph(flow):
                 return continued.changed.get(index) or self.rest_problem(continued, flow, index)
-            newer = continued_runs.overtaking_version(self._state(), self, version, flow, index)
-            if newer is not None:
-                return f"release {newer.release_name} has continued the run without this step"
             return self._whole_run_problem(version, flow)
         graph = version.outline.graphs.get(flow.name)  # A teardown is owed, whatever else changes.
         if graph is None or (is_chosen and not expects_other_inputs(graph, flow.plans, plan)):

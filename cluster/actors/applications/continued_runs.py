@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from cluster.actors.applications.graph_differences import without_payloads
 from cluster.machine.applications.tables import Version
 from cluster.machine.state import State
-from cluster.machine.workflows.table import Workflow
+from cluster.machine.workflows.table import Step, Workflow
 from quorate.wire.applications import VERSION_LABEL
 
 if TYPE_CHECKING:
@@ -21,22 +21,33 @@ if TYPE_CHECKING:
 
 
 def is_inherited(state: State, fit: CodeFit, version: Version, flow: Workflow) -> bool:
-    """Return whether a run began on an earlier release, and no release since then has dropped the
-    option in order to change the graph."""
+    """Return whether a run began on an earlier release, the version is no revert to a graph from
+    before that release, and no current release since then has dropped the option in order to
+    change the graph."""
     stored = state.tables.versions.of(version.application)
     ranks = _release_ranks(stored)
     own_rank = ranks.get(version.release_name, math.inf)  # A plan's release may not be stored.
+    row = state.tables.applications.find(version.application)
+    once_current = {each.release or each.version_id for each in row.deploys} if row else set()
     earlier = list[Version]()
     for each in sorted(stored, key=lambda each: (ranks[each.release_name], each.rank)):
         if flow.name not in each.outline.graphs:
             continue
         if ranks[each.release_name] < own_rank:
-            earlier.append(each)
+            if each.release_name in once_current or fit.declares(each, flow):
+                earlier.append(each)
         elif ranks[each.release_name] > own_rank and _may_have_begun(fit, each, flow):
             return False
     origins = [each for each in earlier if fit.declares(each, flow)]
     if origins:
-        since = earlier[earlier.index(origins[-1]) + 1 :]
+        origin = earlier.index(origins[-1])
+        since = earlier[origin + 1 :]
+        *older, own, new = (
+            without_payloads(each.outline.graphs[flow.name])
+            for each in (*earlier[: origin + 1], version)
+        )
+        if new != own and new in older:
+            return False
     elif all(flow.created_ms <= each.created_ms for each in stored if each.rank >= own_rank):
         since = [each for each in earlier if flow.created_ms <= each.created_ms]
     else:  # The run may come from newer code that is not announced yet.
@@ -69,8 +80,9 @@ def _holding_versions(oldest_first: list[Version], workflow: str) -> set[str]:
 
 def may_finish_fan_out(state: State, fit: CodeFit, flow: Workflow, index: int) -> bool:
     """Return whether newer code may run a step although it cannot run the rest of the run. A rerun
-    would repeat a fan-out's completed items, so only this lets such a run reach the new graph."""
-    if not flow.plans[index].is_group or not flow.steps[index].completed:
+    would repeat the completed items, so only this gets a retried run to the new graph."""
+    step = flow.steps[index]
+    if not flow.plans[index].is_group or not step.completed or not _has_retried_items(step):
         return False
     live = map(state.tables.versions.find, state.tables.workers.labels.values(VERSION_LABEL))
     owners = fit.owners_of(flow)
@@ -79,20 +91,29 @@ def may_finish_fan_out(state: State, fit: CodeFit, flow: Workflow, index: int) -
     )
 
 
+def _has_retried_items(step: Step) -> bool:
+    """A workflow's retry gives an item a second job. A retried dead letter is open and bad."""
+    jobs = max(step.created_jobs, step.completed + step.open + len(step.bad))
+    return jobs > step.total - step.unstarted_items
+
+
 def overtaking_version(
     state: State, fit: CodeFit, version: Version, flow: Workflow, index: int
 ) -> Version | None:
-    """Return the newer code that has finished a fan-out of the run, and has changed this step or
+    """Return another release that has finished a fan-out of the run, and has changed this step or
     lacks it. Those items may already have done the step's work."""
     versions = state.tables.versions
     later_writers = (name for step in flow.steps for name in step.writers[1:])
     releases = {each.release_name for each in filter(None, map(versions.find, later_writers))}
+    releases.discard(version.release_name)
     stored = versions.of(version.application) if releases else []
     ranks = _release_ranks(stored)
     for each in stored:
         if each.release_name not in releases or flow.name not in each.outline.continuing:
             continue
         is_newer = ranks[each.release_name] > ranks.get(version.release_name, math.inf)
-        if is_newer and index in fit.release_differences(each, flow).changed:
+        if flow.replaced_graphs and not is_newer:  # A rerun has left that release behind.
+            continue
+        if index in fit.release_differences(each, flow).changed:
             return each
     return None

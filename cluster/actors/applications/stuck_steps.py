@@ -8,7 +8,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from cluster.actors.applications.code_fit import CodeFit
-from cluster.actors.applications.continued_runs import is_inherited
+from cluster.actors.applications.continued_runs import is_inherited, overtaking_version
 from cluster.actors.applications.footprint import Footprint
 from cluster.actors.applications.live_versions import has_workers
 from cluster.actors.applications.outdated_graphs import outdated_graph
@@ -39,7 +39,8 @@ def advice_for_step(
     differences, plan = fit.differences(version, flow, graph), flow.plans[index]
     has_code = plan.spec.name in BUILT_IN_TASKS or version.has_lane(plan.spec.queue, plan.spec.name)
     is_same = has_code and not _has_moved(state, version, plan) and index not in differences.changed
-    could_continue = is_same and not fit.rest_problem(differences, flow, index)
+    is_overtaken = overtaking_version(state, fit, version, flow, index) is not None
+    could_continue = is_same and not is_overtaken and not fit.rest_problem(differences, flow, index)
     if could_continue and is_inherited(state, fit, version, flow):
         return f'a current release with `workflow("{flow.name}", continue_runs=True)` can run it'
     pairs = zip(flow.plans, flow.steps, strict=True)
@@ -48,6 +49,8 @@ def advice_for_step(
     if not start:
         return f"`quorate workflows mark {flow.id} {plan.id} skipped` skips the step"
     command = f"quorate workflows rerun {flow.id} --from {start}"
+    if is_overtaken and not differences:  # A plain rerun would change nothing.
+        return f"`{command} --original-graph` runs the step, which may repeat work of the fan-out"
     return f"`{command}` continues the run from there with the current graph"
 
 
@@ -65,7 +68,7 @@ def retry_warning(state: State, fit: CodeFit, flow: Workflow, repeated: Collecti
     versions = [*filter(None, map(fit.current_version, fit.owners_of(flow)))]
     if not versions:
         return ""
-    steps = [
+    steps = [  # Without a `total`, a fan-out with completed items counts as retried.
         Step(completed=step.completed, writers=step.writers) if index in repeated else step
         for index, step in enumerate(flow.steps)
     ]

@@ -139,10 +139,13 @@ async def test_a_run_without_results_takes_the_new_graph(site: Site, repair: str
     assert (warnings, (await run.view()).status) == ([], "completed")
 
 
-async def test_a_renamed_step_waits_and_the_advised_rerun_charges_nobody_again(site: Site) -> None:
+@pytest.mark.parametrize("repair", ["workflow", "job"])
+async def test_a_renamed_step_waits_and_the_advised_rerun_charges_nobody_again(
+    site: Site, repair: str
+) -> None:
     run = await failed_run(site)
     await roll_out(site, "2", billing(site, "2", "summary", continues=True)[0])
-    (warning,) = await retry(site, run, "workflow")
+    (warning,) = await retry(site, run, repair)
     assert "will wait at step report" in warning
     for text in (warning, await why_it_waits(site)):
         assert f"`quorate workflows rerun {run.id} --from summary`" in text
@@ -290,6 +293,87 @@ async def test_a_release_that_drops_the_option_holds_earlier_runs_for_good(site:
     await run.rerun("ship")
     assert (await run.wait(30)).status == "completed"
     assert site.ran == ["ship on 3", "paid on 3"]
+
+
+@pytest.mark.parametrize("start", ["schedule", "submission"])
+async def test_a_revert_continues_no_run_of_the_reverted_release(site: Site, start: str) -> None:
+    await roll_out(site, "1", orders(site, "1", is_split=True, continues=True)[0])
+    second, flow = orders(site, "2", is_split=False, continues=False)
+    await roll_out(site, "2", second)
+    run = await failed_order(site, flow, start)
+    await roll_out(site, "3", orders(site, "3", is_split=True, continues=True)[0])
+    (warning,) = await retry(site, run, "workflow")
+    assert f"rerun {run.id} --from ship" in warning
+    assert not await site.during(10)
+    await site.start(second, release="2")
+    assert (await run.wait(30)).status == "completed"
+    assert site.ran == ["ship on 2", "paid on 2"]
+
+
+async def test_a_withdrawn_canary_holds_no_run(site: Site) -> None:
+    run = await failed_run(site, continues=True)
+    await admit(site.client, billing(site, "2", "summary")[0], "2")
+    await site.client.apps.retire("shop", "2")
+    await roll_out(site, "3", billing(site, "3", "report", "archive", continues=True)[0])
+    await run.retry()
+    assert (await run.wait(30)).status == "completed"
+    assert site.ran == [("3", 2), "report on 3"]
+
+
+@pytest.mark.parametrize("release", ["1", "3"], ids=["rollback", "revert"])
+async def test_restored_code_runs_no_step_that_a_continued_fan_out_has_replaced(
+    site: Site, release: str
+) -> None:
+    run = await failed_run(site, continues=True)
+    await roll_out(site, "2", billing(site, "2", continues=True)[0])
+    await run.retry()
+    await asyncio.sleep(5)
+    await roll_out(site, release, billing(site, release, "report", continues=True)[0])
+    assert f"rerun {run.id} --from report --original-graph`" in await why_it_waits(site)
+    assert site.ran == [("2", 2)]
+    await run.rerun("report", graph="original")
+    assert (await run.wait(30)).status == "completed"
+    assert site.ran == [("2", 2), f"report on {release}"]
+
+
+async def test_a_continued_fan_out_can_take_the_graph_of_a_third_release(site: Site) -> None:
+    run = await failed_run(site)
+    await roll_out(site, "2", billing(site, "2", continues=True)[0])
+    await run.retry()
+    await asyncio.sleep(5)
+    await roll_out(site, "3", billing(site, "3", "summary", continues=True)[0])
+    await run.rerun("summary")
+    assert (await run.wait(30)).status == "completed"
+    assert site.ran == [("2", 2), "summary on 3"]
+
+
+async def test_a_rollout_alone_moves_no_fan_out_to_code_that_cannot_end_the_run(site: Site) -> None:
+    def slow(release: str, last: str) -> tuple[Scheduler, Flow]:
+        app = site.app()
+        flow = app.workflow("billing", continue_runs=True)
+
+        @flow.task(each=[1, 2], max_parallel=1)
+        async def charge(item: int) -> None:
+            site.ran.append((release, item))
+            if item == 1:
+                await site.client.workflows.pause(run.id)
+
+        flow.add(plain_task(site, app, last, release), last, after=charge)
+        return app, flow
+
+    old, flow = slow("1", "report")
+    await roll_out(site, "1", old)
+    await site.stop(site.workers[0])
+    run = await flow.submit()
+    await site.start(old, release="1")
+    await asyncio.sleep(5)
+    await roll_out(site, "2", slow("2", "summary")[0])
+    await site.client.workflows.resume(run.id)
+    await asyncio.sleep(10)
+    assert site.ran == [("1", 1)]
+    await site.start(old, release="1")
+    assert (await run.wait(30)).status == "completed"
+    assert site.ran == [("1", 1), ("1", 2), "report on 1"]
 
 
 async def test_the_plan_names_the_steps_that_a_failed_run_would_skip(site: Site) -> None:
