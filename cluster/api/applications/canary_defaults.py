@@ -68,12 +68,12 @@ async def sync_canary_defaults(services: Services, name: str) -> None:
 
 def _canary_versions(services: Services, row: Application) -> list[Version]:
     """Returns the versions that workers have announced, newest first. A CI runner's version may
-    have other settings. Former canaries come last, and count while their workers take jobs."""
+    have other settings. Former releases come last, and count while their workers take jobs."""
     tables = services.raft.state.tables
     stored = tables.versions.of(row.name)
     live = {each.release_name for each in stored if workers_of(services.raft.state, each.name)}
-    live -= {each.release or each.version_id for each in row.deploys}
-    order = [each.name for each in row.releases if each.name in live and each.state != "canary"]
+    former = (each.name for each in row.releases if each.state in ("earlier", "retired"))
+    order = [name for name in former if name in live]
     order += [each.name for each in row.releases if each.state == "canary"]
     now_ms = services.clock.monotonic_ms()
     versions = [

@@ -84,13 +84,16 @@ async def test_the_options_last_until_the_canary_is_withdrawn_or_promoted(site: 
     ]
 
 
-@pytest.mark.parametrize("end", ["withdrawn", "overtaken"])
+@pytest.mark.parametrize("end", ["withdrawn", "overtaken", "rolled back"])
 async def test_a_former_canary_keeps_its_options_while_it_has_workers(site: Site, end: str) -> None:
     await roll_out(site, "1", old := site.with_tasks("ship"))
     await start_canary(site, "2", with_payout(site, max_retries=0))
     canary = site.workers[-1]
     if end == "withdrawn":
         await site.client.apps.retire("shop", "2")
+    elif end == "rolled back":
+        await site.client.apps.promote("shop", "2")
+        await site.client.apps.promote("shop", "1")
     else:
         await start_canary(site, "3", old)
         await site.client.apps.promote("shop", "3")
