@@ -183,8 +183,8 @@ async def measure_many_cells(cells: int, seconds: float, rate: float) -> None:
         load = Load(WARM_UP_S + seconds, 4, rate)
         submitting = asyncio.create_task(submit_jobs(deployment.nodes, load))
         await asyncio.sleep(WARM_UP_S)
+        early_jobs = sum(await deployment.jobs("submitted"))  # These reads are forwarded too.
         after_warm_up = await forwarded()
-        early_jobs = sum(await deployment.jobs("submitted"))
         jobs = await submitting
         later = await forwarded() - after_warm_up
         await deployment.wait_until_idle()
