@@ -67,13 +67,16 @@ async def balancer(cluster: LocalCluster, trusted: ssl.SSLContext) -> AsyncItera
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         running = [node for node in cluster.nodes if node.is_running]
-        host, port = running[next(turns) % len(running)].http.split(":")
-        try:
-            far_reader, far_writer = await asyncio.open_connection(host, int(port), ssl=trusted)
-        except OSError:
-            writer.close()
+        first = next(turns) % len(running)
+        for node in running[first:] + running[:first]:
+            host, port = node.http.split(":")
+            try:
+                far_reader, far_writer = await asyncio.open_connection(host, int(port), ssl=trusted)
+            except OSError:  # The node has started, but does not listen yet.
+                continue
+            await asyncio.gather(pipe(reader, far_writer), pipe(far_reader, writer))
             return
-        await asyncio.gather(pipe(reader, far_writer), pipe(far_reader, writer))
+        writer.close()
 
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
         yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
