@@ -141,6 +141,7 @@ nav:
       - Deploy:
           - run/tls.md
           - run/single-node.md
+          - run/compose.md
           - run/helm.md
           - run/embedding.md
       - Secure:

@@ -19,7 +19,7 @@ ARG STORE_PACKAGES=s3fs
 RUN pip install --no-cache-dir "/src[secrets,oidc,stores]" $STORE_PACKAGES \
  && rm -r /src \
  && useradd --create-home --uid 10001 quorate \
- && install -d -o quorate /data
+ && install -d -o quorate /data /backups
 
 USER 10001
 WORKDIR /home/quorate

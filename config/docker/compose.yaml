@@ -3,14 +3,14 @@
 #
 #     openssl rand -base64 32 > config/docker/cluster_secret
 #     echo "qrt_0_$(openssl rand -hex 32)" > config/docker/admin_key
-#     docker compose -f config/docker/compose.yaml -f config/docker/recommended.yaml up --build
+#     chmod a+r config/docker/cluster_secret config/docker/admin_key     # the containers run as another user
+#     docker compose -f config/docker/compose.yaml -f config/docker/recommended.yaml up --build --detach
 #     quorate submit simulate --wait --nodes http://127.0.0.1:8001 --key-file config/docker/admin_key
+#
+# docs/run/compose.md has exercises, backups and the profile `monitoring`.
 
 x-node: &node
   image: quorate
-  build:
-    context: ../..
-    dockerfile: config/docker/Dockerfile
   command: ["node"]
   restart: always
   stop_grace_period: 10s
@@ -30,6 +30,10 @@ x-settings: &settings
 services:
   n1:
     <<: *node
+    # All services run this image. Docker can fail if several of them build the same tag.
+    build:
+      context: ../..
+      dockerfile: config/docker/Dockerfile
     environment: {<<: *settings, QUORATE_ADVERTISE: "n1:7001", QUORATE_ADVERTISE_HTTP: "n1:8000"}
     ports: ["127.0.0.1:8001:8000"]
     volumes: ["n1:/data"]
@@ -55,8 +59,31 @@ services:
     stop_grace_period: 10s
     deploy: {replicas: 2}
 
+  prometheus:
+    profiles: [monitoring]
+    image: prom/prometheus:v2.53.5
+    restart: always
+    secrets: [viewer_key]
+    ports: ["127.0.0.1:9090:9090"]
+    volumes:
+      - ./monitoring/prometheus.yml:/etc/prometheus/prometheus.yml:ro
+      - ../prometheus/quorate.rules.yml:/etc/prometheus/quorate.rules.yml:ro
+      - prometheus:/prometheus
+
+  grafana:
+    profiles: [monitoring]
+    image: grafana/grafana:11.6.0
+    restart: always
+    ports: ["127.0.0.1:3000:3000"]
+    volumes:
+      - ./monitoring/datasource.yaml:/etc/grafana/provisioning/datasources/quorate.yaml:ro
+      - ./monitoring/dashboards.yaml:/etc/grafana/provisioning/dashboards/quorate.yaml:ro
+      - ../grafana:/etc/grafana/dashboards:ro
+      - grafana:/var/lib/grafana
+
 secrets:
   cluster_secret: {file: cluster_secret}
   admin_key: {file: admin_key}
+  viewer_key: {file: viewer_key}  # only for the profile `monitoring`
 
-volumes: {n1: {}, n2: {}, n3: {}}
+volumes: {n1: {}, n2: {}, n3: {}, prometheus: {}, grafana: {}}

@@ -7,8 +7,13 @@ x-node: &node
   environment:
     # Text from your users cannot refer to a stored secret. See docs/run/secrets.md.
     QUORATE_TEXT_REFERENCES: "false"
+    QUORATE_BACKUP_FOLDER: /backups
+    QUORATE_BACKUP_HISTORY: "true"
+  volumes: ["backups:/backups"]
 
 services:
   n1: *node
   n2: *node
   n3: *node
+
+volumes: {backups: {}}

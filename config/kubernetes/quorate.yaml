@@ -112,7 +112,8 @@ spec:
         - name: worker
           # To run your own tasks, use an image that contains them and the command `worker tasks:app --no-command`.
           image: quorate
-          args: ["worker", "--grace-seconds", "25"]
+          # Keep the label: keda.yaml and scale.sh find these workers by their pool's name.
+          args: ["worker", "--grace-seconds", "25", "--label", "pool=default"]
           env:
             - {name: QUORATE_WORKER_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: QUORATE_NODES, value: "http://quorate-0.quorate:8000,http://quorate-1.quorate:8000,http://quorate-2.quorate:8000"}

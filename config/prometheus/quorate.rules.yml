@@ -79,6 +79,14 @@ groups:
           summary: "The event loop of {{ $labels.instance }} is {{ $value | humanizePercentage }} busy"
           description: Requests and jobs wait for this node. Give it a faster core of its own, submit jobs in batches, or add a cell.
 
+      - alert: QuorateDiskSlow
+        expr: rate(quorate_raft_fsync_seconds[2m]) / (rate(quorate_raft_fsyncs[2m]) > 0) > 0.25
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "A sync of the journal of {{ $labels.instance }} takes {{ $value | humanizeDuration }}"
+          description: Every write waits for the syncs of a majority. Check the disk's load, and its limit on operations per second.
+
       - alert: QuorateStandbyBehind
         expr: quorate_standby_lag_seconds > 60
         for: 1m

@@ -448,3 +448,21 @@ tests:
             exp_annotations:
               summary: Prometheus does not find 1 of the cluster's voting nodes
               description: "The next failure may stop the cluster. Run `quorate cluster status`, and start or replace the missing node."
+
+  # Each sync of a takes 1.5 s. The disk of b is busy but fast, and that of the idle c had one slow sync.
+  - interval: 1m
+    input_series:
+      - {series: 'quorate_raft_fsync_seconds{job="quorate",instance="a"}', values: "0+15x10"}
+      - {series: 'quorate_raft_fsyncs{job="quorate",instance="a"}', values: "0+10x10"}
+      - {series: 'quorate_raft_fsync_seconds{job="quorate",instance="b"}', values: "0+55x10"}
+      - {series: 'quorate_raft_fsyncs{job="quorate",instance="b"}', values: "0+20000x10"}
+      - {series: 'quorate_raft_fsync_seconds{job="quorate",instance="c"}', values: "0 2x9"}
+      - {series: 'quorate_raft_fsyncs{job="quorate",instance="c"}', values: "0 1x9"}
+    alert_rule_test:
+      - alertname: QuorateDiskSlow
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: quorate, instance: a}
+            exp_annotations:
+              summary: A sync of the journal of a takes 1.5s
+              description: Every write waits for the syncs of a majority. Check the disk's load, and its limit on operations per second.

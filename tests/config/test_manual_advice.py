@@ -53,7 +53,7 @@ def test_production_toml_advises_the_disk_of_the_sizing_formula() -> None:
 def test_the_instructions_of_compose_give_the_advised_settings() -> None:
     files = re.findall(r" -f config/(\S+)", shipped("docker/compose.yaml"))
     base, added = (yaml.safe_load(shipped(name))["services"] for name in files)
-    nodes = [name for name, service in base.items() if service["command"] == ["node"]]
+    nodes = [name for name, service in base.items() if service.get("command") == ["node"]]
     assert nodes == list(added)
     for name in nodes:
         assert_advised(base[name]["environment"] | added[name]["environment"])
@@ -89,3 +89,22 @@ def test_the_pages_that_shipped_files_name_exist() -> None:
     for path in filter(Path.is_file, CONFIG.rglob("*")):
         for page in re.findall(r"docs/[\w/-]+\.md", path.read_text()):
             assert (ROOT / page).exists(), path
+
+
+def test_the_workers_of_the_manifest_have_the_pool_that_keda_asks_for() -> None:
+    (pool,) = re.findall(r"/v1/scaling\?pool=(\w+)", shipped("kubernetes/keda.yaml"))
+    by_kind = {
+        each["kind"]: each for each in yaml.safe_load_all(shipped("kubernetes/quorate.yaml"))
+    }
+    (container,) = by_kind["Deployment"]["spec"]["template"]["spec"]["containers"]
+    assert f"--label pool={pool}" in " ".join(container["args"])
+
+
+def test_the_key_for_keda_ends_with_no_newline() -> None:
+    page = (ROOT / "docs/run/helm.md").read_text()
+    assert re.search(r'generic quorate-viewer \\\s+--from-literal=key="\$\(', page)
+
+
+def test_compose_builds_its_image_once() -> None:
+    services = yaml.safe_load(shipped("docker/compose.yaml"))["services"]
+    assert [name for name, service in services.items() if "build" in service] == ["n1"]

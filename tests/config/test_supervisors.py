@@ -122,6 +122,8 @@ def test_units_are_valid(unit: Path, tmp_path: Path) -> None:
 def test_the_containers_of_compose_form_one_cluster(tmp_path: Path) -> None:
     nodes = {}
     for name, service in COMPOSE["services"].items():
+        if "profiles" in service:
+            continue
         patience_seconds = float(service["stop_grace_period"].rstrip("s"))
         if service["command"][0] == "node":
             settings = nodes[name] = settings_from(service["environment"], tmp_path)

@@ -77,6 +77,7 @@ def refused_flags(page: str) -> list[str]:
         if not CONCERNS_NODES.search(line) or "kubectl " in line:
             continue
         command = line.partition(" & ")[0].replace(CONFIG, EXAMPLE)
+        command = command.removeprefix("runuser -u quorate -- /opt/quorate/bin/")
         words = shlex.split(command, comments=True)
         start = 2 if words[:2] in SERVERS else 0
         if words[:1] == ["export"]:
