@@ -18,6 +18,7 @@ from typing import Self
 
 from cluster.actors.actor import Actor
 from cluster.actors.alerts.actor_setup import build_alert_actors
+from cluster.actors.alerts.lasting_problems import CriticalProblem
 from cluster.actors.alerts.overdue_attempts import OverdueAttempts
 from cluster.actors.dispatch.deployed_graphs import MissingStepMonitor
 from cluster.actors.dispatch.dispatcher import Dispatcher
@@ -411,7 +412,7 @@ class Node:
             self._on_give_up,
         )
 
-    async def _critical_problems(self) -> dict[str, str]:
+    async def _critical_problems(self) -> dict[str, CriticalProblem]:
         """Only a node with an alert on problems loads their sources, and does so off its loop."""
         survey = await asyncio.to_thread(import_module, "cluster.api.problems.survey")
         return dict(await survey.critical_problems(self.services))
@@ -558,9 +559,7 @@ class Node:
         )
         observe_timer(self.raft.consensus, self.vitals.loop.on_timer)
         self.history_recorder.resume_after_snapshot()
-        self.leader_watch.start()
-        self.services.health.start()
-        self.watches.start()
+        self._start_watches()
         try:
             await self.serving.start()
         except NodeStartError:
@@ -580,6 +579,12 @@ class Node:
         self._once_serving()
         self.vitals.watch()  # Start last, so that slow start-up work is not reported as a stall.
         self._restart_if_split_off()
+
+    def _start_watches(self) -> None:
+        self.clocks.divergence_check.recall(self.settings.data)
+        self.leader_watch.start()
+        self.services.health.start()
+        self.watches.start()
 
     async def _abort_start(self) -> None:
         if hasattr(self, "history"):

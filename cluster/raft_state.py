@@ -142,6 +142,7 @@ class RaftState:
         self._leader_listeners: list[Callable[[str | None], None]] = []
         self._truncate_gates: list[Callable[[int], Awaitable[None]]] = []
         self.saved_projections: list[SavedProjection] = []
+        self.alert_counts: SavedProjection | None = None  # Regular snapshots keep these too.
         self.history_complete_to: Callable[[], int] | None = None
         # The backup scheduler replaces it, if it archives the log.
         self.until_archived: Callable[[], Awaitable[None]] = partial(asyncio.sleep, 0)
@@ -454,6 +455,15 @@ class RaftState:
             return dispose
 
         return install
+
+    def lasting_data(self) -> bytes:
+        if self.alert_counts is None or not len(self.state.tables.alerts):
+            return b""
+        return self.alert_counts.encode()
+
+    def restore_lasting_data(self, data: bytes) -> None:
+        if self.alert_counts is not None:
+            self.alert_counts.load(data)()
 
     async def before_truncate(self, index: int) -> None:
         for gate in self._truncate_gates:

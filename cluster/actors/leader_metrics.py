@@ -2,13 +2,17 @@
 
 A finished job is counted only by the node that was the leader at that time. Counters start at zero
 with the process, and entries that are replayed at startup are not counted.
+
+Prometheus cannot see the increase with which a series begins. So every node exports zeros for the
+tasks that have jobs or workers, before their first job ends there.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from heapq import nsmallest
+from itertools import chain, islice, product
 from typing import TYPE_CHECKING
 
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
@@ -24,6 +28,8 @@ if TYPE_CHECKING:
 
 TASKS_MAX = 1_000  # Distinct (queue, task) pairs. Further pairs are counted with empty labels.
 LABELS_MAX = 1_000  # Queues and schedules exported. Those that have waited longest come first.
+OUTCOMES = (lifecycle.COMPLETED, lifecycle.FAILED, lifecycle.CANCELLED, lifecycle.SKIPPED)
+SPECS_READ_MAX = 10_000
 
 MetricsBuilder = Callable[[], Iterable["Metric"]]
 
@@ -65,12 +71,13 @@ class LeaderMetrics:
 
     def take(self) -> MetricsBuilder:
         ended, now_ms = dict(self._ended_counts), self._now_ms()
+        expected = _expected_tasks(self._state())
         if not self._leads():
-            return lambda: [_ended_metric(ended), self._disk_free_metric()]
+            return lambda: [_ended_metric(ended, expected), self._disk_free_metric()]
         due, succeeded = self._ready.oldest(), views.last_successes(self._state())
         stopped = stopped_schedules(self._state())
         return lambda: [
-            _ended_metric(ended),
+            _ended_metric(ended, expected),
             self._disk_free_metric(),
             _oldest_ready_metric(due(), now_ms),
             *_success_metrics(succeeded(), stopped()),
@@ -85,14 +92,38 @@ class LeaderMetrics:
         )
 
 
-def _ended_metric(counts: dict[tuple[str, str, int], int]) -> Metric:
+def _expected_tasks(state: State) -> Iterator[tuple[str, str]]:
+    """Return the queue and task of the live jobs, and then what the workers offer. Another thread
+    may consume the iterator."""
+    specs = [*islice(state.tables.specs, SPECS_READ_MAX)]
+    workers = [row.spec for row in state.tables.workers.values()]
+
+    def offered() -> Iterator[tuple[str, str]]:
+        for queues, tasks in dict.fromkeys((spec.queues, spec.tasks) for spec in workers):
+            yield from product([queue.replace("*", "default") for queue in queues], tasks)
+
+    return chain(((spec.queue, spec.name) for spec in specs), offered())
+
+
+def _ended_metric(
+    counts: dict[tuple[str, str, int], int], expected: Iterable[tuple[str, str]]
+) -> Metric:
+    tasks = {(queue, name) for queue, name, _ in counts}
+    for task in expected:
+        if len(tasks) >= TASKS_MAX:
+            break
+        tasks.add(task)
+    if len(tasks) >= TASKS_MAX:
+        tasks.add(("", ""))
     family = counter(
         "quorate_jobs_ended",
         "Jobs that reached a final state while this node was the leader",
         labels=["queue", "name", "outcome"],
     )
-    for (queue, name, state), count in sorted(counts.items()):
-        family.add_metric([queue, name, lifecycle.STATUS[state]], count)
+    for (queue, name), state in product(sorted(tasks), OUTCOMES):
+        family.add_metric(
+            [queue, name, lifecycle.STATUS[state]], counts.get((queue, name, state), 0)
+        )
     return family
 
 

@@ -134,7 +134,7 @@ class Services:
             self.storage.has_memory_for_steps,
         )
         probes = Probes(self.raft, self.clock, self.vitals, self.storage, self.history)
-        self.health = NodeHealth(probes, lambda: self.draining)
+        self.health = NodeHealth(probes, lambda: self.draining, self.clocks.api_errors.copy)
         self.room.expects_handover = self.health.expects_handover
         text = "1 while this node fails the health check"
         self.metrics.add_gauge("quorate_health_check_failing", text, "check", self.health.gauge)

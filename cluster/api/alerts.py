@@ -44,6 +44,7 @@ from cluster.machine.alerts.table import (
     incident_responses,
     incidents,
 )
+from cluster.machine.base.feature_levels import LEVEL_17
 from cluster.machine.checkins import RESOURCE_TYPE as CHECKIN
 from cluster.machine.checkins import checkins
 from cluster.machine.feature_level_support import LEVEL_9, LEVEL_12
@@ -122,7 +123,7 @@ def _answer(services: Services, row: Alert, open_incidents: Sequence[Incident]) 
             escalation_row.after_ms / 1000, list(map(without_tenant, escalation_row.notify))
         )
     subject = without_tenant(row.subject) or None
-    queue, task, schedule, checkin = (
+    queue, task, schedule, checkin, problem = (
         subject if describe_scope(row.scope) == each else None for each in SCOPES
     )
     return AlertView(
@@ -131,7 +132,7 @@ def _answer(services: Services, row: Alert, open_incidents: Sequence[Incident]) 
         list(map(without_tenant, row.notify)), row.note,
         time_field(row.changed_ms), len(open_incidents),
         [_incident_view(services, each) for each in open_incidents[:OPEN_SHOWN]], checkin,
-        escalation,
+        escalation, problem,
     )  # fmt: skip
 
 
@@ -310,7 +311,7 @@ def _subject(services: Services, watch: AlertMetric, request: AlertRequest) -> t
     ]
     if not given and watch.is_subject_optional and not PRINCIPAL.get().tenant:
         return "", ""
-    if not watch.scopes and PRINCIPAL.get().tenant:
+    if watch.scopes in ((), ("problem",)) and PRINCIPAL.get().tenant:
         raise validation_error(
             "", "this kind of alert applies only to the whole cluster: use a key without a tenant"
         )
@@ -341,6 +342,8 @@ def _subject(services: Services, watch: AlertMetric, request: AlertRequest) -> t
         raise validation_error("/schedule", f"there is no schedule {subject!r}")
     elif scope == "checkin" and checkins(services.raft.state).find(with_tenant(subject)) is None:
         raise validation_error("/checkin", f"there is no check-in {subject!r}")
+    if scope == "problem":
+        require_level(services.raft.feature_level, LEVEL_17, "alerts on each problem need")
     if scope == "task" and PRINCIPAL.get().tenant:
         if request.watch in ("workers", "workers_lost"):
             raise validation_error(

@@ -57,6 +57,7 @@ class RaftCounters:
     reads_failed: int = 0
     read_rounds: int = 0
     fsyncs: int = 0
+    fsync_seconds: float = 0.0
     journal_bytes_written: int = 0
     snapshots_taken: int = 0
     interim_snapshots_taken: int = 0

@@ -8,6 +8,7 @@ from __future__ import annotations
 import enum
 import logging
 import os
+import threading
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -117,6 +118,12 @@ class DerivesFromLog(Protocol):
 
     def load_interim(self, chunks: Iterator[bytes], index: int) -> InstallState:
         """Like `load`. Also raises ValueError if the entries up to `index` must be replayed."""
+
+    def lasting_data(self) -> bytes:
+        """Return the derived data to keep beside a regular snapshot, or b"" if there is none."""
+
+    def restore_lasting_data(self, data: bytes) -> None:
+        """Called at a start, after that snapshot is loaded. Raises ValueError."""
 
 
 class PauseRisk(enum.IntEnum):
@@ -233,6 +240,9 @@ class LogDivergedError(FatalError):
     """This node's committed log has diverged from the leader's, so one of them has lost data."""
 
 
+LAST_WORDS_S = 1.0
+
+
 def exit_process(reason: str) -> None:
     """Report the reason once and end the process with code 70, without cleanup. This is the default
     handler of fatal errors.
@@ -240,8 +250,14 @@ def exit_process(reason: str) -> None:
     A failed fsync must never be retried (the kernel may have dropped the pages), so there is
     nothing useful left to do here: https://wiki.postgresql.org/wiki/Fsync_Errors
     """
-    logger.critical("fatal: %s; stopping this node", reason)
-    os._exit(70)
+    try:
+        # Logging blocks for good if nobody reads the node's output.
+        arguments = ("fatal: %s; stopping this node", reason)
+        reporter = threading.Thread(target=logger.critical, args=arguments, daemon=True)
+        reporter.start()
+        reporter.join(LAST_WORDS_S)
+    finally:
+        os._exit(70)
 
 
 @dataclass(frozen=True)

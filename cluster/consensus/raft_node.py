@@ -62,6 +62,7 @@ from .raft_protocol import RaftCore
 from .regions.emptied_node_fencing import EmptiedNodeFencing
 from .replication.leadership_transfer import transfer_leadership, transfer_or_step_down
 from .replication.replicator import call_after_delay
+from .snapshots.derived_data import restore_derived_data
 from .snapshots.file import SnapshotFile
 from .snapshots.interim import restore_interim
 from .snapshots.receive_and_install import (
@@ -299,6 +300,7 @@ class Consensus:
                     f"{error}; if another release wrote this snapshot, use the release that "
                     "wrote it"
                 ) from error
+            await restore_derived_data(self._machine, store, self._host, snapshot)
         loaded = interim or snapshot
         applied_index = loaded.index if loaded is not None else 1
         snapshot_index = snapshot.index if snapshot is not None else 1
@@ -746,6 +748,7 @@ class Consensus:
 
     def _on_durable(self, batch: JournalBatch, seconds: float, fsyncs: int, written: int) -> None:
         self._counters.fsync.add(seconds)
+        self._counters.fsync_seconds += seconds
         self._counters.fsyncs, self._counters.journal_bytes_written = fsyncs, written
         if self._core is not None and not self._stopped:
             self._core.on_durable(batch)

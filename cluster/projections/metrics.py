@@ -31,7 +31,24 @@ if TYPE_CHECKING:
     from prometheus_client.core import Metric
 
 
-BUCKETS_MS = (1, 2, 5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 60_000, 600_000)
+LAG_BUCKETS_MS = (1, 2, 5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 60_000, 600_000)
+LONG_BUCKETS_S = (15, 20, 30, 45, 90, 120, 180, 300, 450, 900, 1_200, 1_800, 2_700)
+LONG_BUCKETS_H = (1, 2, 4, 8, 24)
+BUCKETS_MS = sorted(
+    [
+        *LAG_BUCKETS_MS,
+        *(1_000 * each for each in LONG_BUCKETS_S),
+        *(3_600_000 * each for each in LONG_BUCKETS_H),
+    ]
+)
+# Prometheus cannot see the increase with which a series begins, so these series begin at zero.
+MISSED_REASONS = (
+    *("already_running", "already_succeeded", "backlog_full", "blackout", "bound", "buffer_full"),
+    *("catchup_skip", "changed", "deleted", "excluded", "gap", "holiday", "max_executions"),
+    *("merged", "other", "overlap", "paused", "quota", "ran_ahead", "replaced", "too_old"),
+    *("too_many_workflows", "uncounted", "window"),
+)
+READ_LEVELS = ("stale", "leader", "linearizable")
 
 # further queues share one unnamed series; there may be a queue per customer
 QUEUES_SHOWN_MAX = 1_000
@@ -43,14 +60,15 @@ MetricCollector = Callable[[], Iterable["Metric"]]
 class HistogramMs:
     """Fixed buckets over milliseconds, exported in seconds."""
 
-    __slots__ = ("counts", "sum_ms")
+    __slots__ = ("bounds_ms", "counts", "sum_ms")
 
-    def __init__(self) -> None:
-        self.counts = [0] * (len(BUCKETS_MS) + 1)
+    def __init__(self, bounds_ms: Sequence[int] = BUCKETS_MS) -> None:
+        self.bounds_ms = bounds_ms
+        self.counts = [0] * (len(bounds_ms) + 1)
         self.sum_ms = 0
 
     def observe(self, value_ms: int, times: int = 1) -> None:
-        self.counts[bisect_left(BUCKETS_MS, value_ms)] += times
+        self.counts[bisect_left(self.bounds_ms, value_ms)] += times
         self.sum_ms += value_ms * times
 
     def observe_all(self, values_ms: list[int], times: int = 1) -> None:
@@ -64,7 +82,7 @@ class HistogramMs:
 
     def family(self, name: str, help_text: str) -> Metric:
         buckets, cumulative = [], 0
-        for bound_ms, count in zip(BUCKETS_MS, self.counts, strict=False):
+        for bound_ms, count in zip(self.bounds_ms, self.counts, strict=False):
             cumulative += count
             buckets.append((str(bound_ms / 1000), float(cumulative)))
         buckets.append(("+Inf", float(cumulative + self.counts[-1])))
@@ -88,11 +106,11 @@ class Metrics:
         self._duration = HistogramMs()
         self._wait = HistogramMs()
         self._schedule_lag = HistogramMs()
-        self._reads: Counter[str] = Counter()
+        self._reads = Counter(dict.fromkeys(READ_LEVELS, 0))
         self._unlabelled: list[Samples] = []
         self._labelled: list[tuple[str, str, str, Samples]] = []
         self._sources: list[Callable[[], MetricCollector]] = []
-        self._loop_lag = HistogramMs()
+        self._loop_lag = HistogramMs(LAG_BUCKETS_MS)
         self.observe_lag_ms = self._loop_lag.observe
         self._render_lock = (
             asyncio.Lock()
@@ -216,7 +234,9 @@ def _missed_metric(state: State) -> Metric:
     family = counter(
         "schedule_missed", "Occurrences of schedules that were not run", labels=["reason"]
     )
-    for reason, count in sorted(views.missed_counts(state).items()):
+    for reason, count in sorted(
+        (dict.fromkeys(MISSED_REASONS, 0) | views.missed_counts(state)).items()
+    ):
         family.add_metric([reason], count)
     return family
 
@@ -390,6 +410,7 @@ GAUGE_HELP = {
     "quorate_raft_frames_out": "Messages sent to other nodes",
     "quorate_raft_fsync_p50_ms": "Median duration of recent journal syncs",
     "quorate_raft_fsync_p99_ms": "99th percentile of the duration of recent journal syncs",
+    "quorate_raft_fsync_seconds": "Total time that syncs of the journal have taken",
     "quorate_raft_fsyncs": "Syncs of the journal to disk",
     "quorate_raft_is_leader": "1 if this node is the leader",
     "quorate_raft_is_leader_ready": "1 if this node is the leader and accepts writes",

@@ -42,7 +42,7 @@ class SavedStats(msgspec.Struct, array_like=True):
 
 
 class SavedOutcomes(msgspec.Struct):
-    """The form of `OutcomeTracker` in an interim snapshot."""
+    """The form of `OutcomeTracker` in an interim snapshot, and beside a regular one."""
 
     records: list[SavedStats]
     departures: list[tuple[int, WorkerDeparture]]

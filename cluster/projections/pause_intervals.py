@@ -37,8 +37,11 @@ class Replica(Protocol):
 
 
 class PauseIntervals:
+    """Intervals that ended up to `known_from_ms` may be missing."""
+
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
+        self.known_from_ms = 0
         self._active: dict[LimitSubject, tuple[int, str]] = {}
         self._ended: deque[PauseInterval] = deque(maxlen=PAUSE_INTERVALS_MAX)
         replica.on_effects(self._on_effects, "controls_changed", "limits_changed", "places_freed")
@@ -48,6 +51,7 @@ class PauseIntervals:
         """Reloads the current pauses after a snapshot. Intervals that ended in between are
         unknown."""
         tables = state.tables
+        self.known_from_ms = state.now_ms
         self._active.clear()
         self._observe_rows(tables.controls.rows(), tables.limits.rows())
         for breaker in tables.breakers.open.values():
@@ -74,6 +78,8 @@ class PauseIntervals:
         if since_ms:
             self._active[subject] = since_ms, note
         elif (pause := self._active.pop(subject, None)) is not None:
+            if len(self._ended) == PAUSE_INTERVALS_MAX:
+                self.known_from_ms = max(self.known_from_ms, self._ended[0].until_ms)
             self._ended.append(
                 PauseInterval(subject, pause[0], self._replica.state.now_ms, pause[1])
             )

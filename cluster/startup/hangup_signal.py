@@ -13,7 +13,8 @@ DETACHED_CHECK_S = 5.0
 
 
 def handle_hangup(reload: Callable[[], Awaitable[object]], stop: Callable[[], None]) -> None:
-    """Install the handler on the running loop. Under `nohup`, SIGHUP stays ignored."""
+    """Install the handler on the running loop. Under `nohup`, SIGHUP stays ignored. The command
+    line has blocked the signal until now, so one that came during the start arrives next."""
     if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
         return
     detached = asyncio.create_task(_wait_until_detached())
@@ -31,6 +32,7 @@ def handle_hangup(reload: Callable[[], Awaitable[object]], stop: Callable[[], No
         task.add_done_callback(tasks.discard)
 
     asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, on_signal)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGHUP])
 
 
 async def _wait_until_detached() -> None:

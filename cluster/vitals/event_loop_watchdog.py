@@ -3,6 +3,9 @@
 On the loop, it observes a timer that fires anyway. A watchdog thread sleeps until the loop would
 have been silent for too long, so it wakes about twice a second. Only another thread can capture the
 stack of a blocked loop, and even that fails while a call holds the GIL.
+
+That thread logs and measures the disk, so it can block together with the loop. A second thread,
+which does neither, therefore decides that the loop is stuck for good.
 """
 
 from __future__ import annotations
@@ -29,14 +32,15 @@ LOAD_WINDOW_S = 0.5  # The load is averaged over about this period.
 # This share of a core counts as full load, as nodes often share cores with workers.
 FULL_LOAD_SHARE = 0.3
 OVERSLEPT_SHARE = 0.5  # If the thread wakes late by this share of `warn_ms`, it was paused too.
+EXIT_CHECKS = 10  # The loop is stuck once this many checks in a row have found it silent.
 
 
 class LoopWatchdog:
     """Detects and reports stalls of the event loop.
 
     `observe_ms` receives the lag of every timer. A stall of `warn_ms` is logged. After a stall of
-    `exit_s`, the watchdog thread calls `on_stuck(why)` once. A value of 0 disables either check.
-    The thread also calls `chores()` about once a second.
+    `exit_s`, a thread calls `on_stuck(why)` once. A value of 0 disables either check.
+    The watchdog thread also calls `chores()` about once a second.
     """
 
     def __init__(
@@ -59,6 +63,7 @@ class LoopWatchdog:
         self._periodic_check_at = 0.0
         self._clock = clock
         self._thread: threading.Thread | None = None
+        self._exit_thread: threading.Thread | None = None
         self._ended = threading.Event()
         self._loop_thread = 0
         self._loop_native_id = 0
@@ -98,12 +103,17 @@ class LoopWatchdog:
         self._started_s = self._beat_s
         self._thread = threading.Thread(target=self._run, name="loopwatch", daemon=True)
         self._thread.start()
+        if self._exit_s and self._warn_s:
+            self._exit_thread = threading.Thread(
+                target=self._exit_if_stuck, name="loopexit", daemon=True
+            )
+            self._exit_thread.start()
 
     def stop(self) -> None:
         """Stop the watchdog. Call this before the loop's timers stop."""
         self._ended.set()
-        if self._thread is not None:
-            self._thread.join()
+        for thread in filter(None, (self._thread, self._exit_thread)):
+            thread.join()
 
     # -- on the loop -----------------------------------------------------------------------------
 
@@ -177,8 +187,6 @@ class LoopWatchdog:
             self._reported_beat_s = beat_s
             self.stalls_total += 1
             log.warning("%s", self._describe_stall(now_s - beat_s))
-        if self._exit_s and stall_s >= self._exit_s:
-            self._give_up(now_s - beat_s)
         return min(self._warn_s, PERIODIC_CHECK_S)
 
     def _stall_start_s(self, beat_s: float) -> float:
@@ -197,10 +205,16 @@ class LoopWatchdog:
         cpu_s = time.clock_gettime(self._cpu_clock) - self._beat_cpu_s
         return f" ({cpu_s:.2f} s of it on the CPU)"
 
-    def _give_up(self, stall_s: float) -> None:
-        self._exit_s = 0.0
+    def _exit_if_stuck(self) -> None:
+        """Count checks instead of time, so that a pause of the whole process counts only once."""
         assert self._on_stuck is not None
-        self._on_stuck(self._describe_stall(stall_s))
+        silent_checks = 0
+        while silent_checks < EXIT_CHECKS:
+            beat_s = self._beat_s
+            if self._ended.wait(self._exit_s / EXIT_CHECKS):
+                return
+            silent_checks = silent_checks + 1 if self._beat_s == beat_s else 0
+        self._on_stuck(self._describe_stall(self._clock() - self._beat_s))
 
 
 # -- stack dumps -----------------------------------------------------------------------------------

@@ -107,6 +107,8 @@ class Scheduler:
         http_outages: The default of the task option of that name.
         shard_by: A limit key. Once the cluster has a shard map, each job of a task with that key
             lives in the cell of its value, and the application's other work lives in `home`.
+        follow_members: If False, the application and its workers connect only to `nodes`, and not
+            to the addresses that the cluster's members advertise.
     """
 
     def __init__(
@@ -125,6 +127,7 @@ class Scheduler:
         save_defaults: bool = True,
         http_outages: bool = False,
         shard_by: str | None = None,
+        follow_members: bool = True,
     ) -> None:
         if children_must_finish not in (True, False):
             raise TypeError(
@@ -153,6 +156,7 @@ class Scheduler:
             absolute_path, (tls_ca, tls_cert, tls_key)
         )
         self._retry_seconds = retry_seconds
+        self._follow_members = follow_members
         self._large_outputs = large_outputs
         self.client = self._new_client()
         self.tasks: dict[str, Task[Any]] = {}
@@ -203,6 +207,7 @@ class Scheduler:
         )
 
     def _client_with(self, **options: Any) -> Client:
+        options.setdefault("follow_members", self._follow_members)
         if self._shard_by is None:
             client = Client(**options)
         else:

@@ -11,6 +11,8 @@ is printed as one line on stderr, without a traceback.
 
 from __future__ import annotations
 
+import signal
+import sys
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -21,6 +23,9 @@ __all__ = ["main"]
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs one command line and returns its exit code."""
+    if [*(sys.argv[1:] if argv is None else argv)][:1] == ["node"] and hasattr(signal, "SIGHUP"):
+        # A request to reload must not end a node that is starting. The mask outlasts exec.
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])
     try:
         # This import takes most of the startup time, so Ctrl-C must be caught here too.
         from .command_line import run

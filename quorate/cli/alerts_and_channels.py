@@ -50,6 +50,13 @@ def add(verbs: Subparsers) -> None:
         )
     option(
         set_parser,
+        "--problem",
+        scope="alert",
+        choices=["*"],
+        help="for problems: * opens a separate incident for each problem, such as a missing node",
+    )
+    option(
+        set_parser,
         "--notify",
         scope="alert",
         action="append",
@@ -167,6 +174,7 @@ async def run_set(client: Client, args: Namespace) -> Printer:
         schedule=args.schedule, notify=args.notify or (), window=args.window,
         lasting=getattr(args, "for"), quiet=args.quiet, note=args.note, checkin=args.checkin,
         escalate_to=args.escalate_to or (), escalate_after=args.escalate_after,
+        problem=args.problem,
     )  # fmt: skip
     recipients = ", ".join(view.notify) or "nobody, because no --notify was given"
     if view.escalation is not None:

@@ -327,7 +327,7 @@ class SyncAlerts:
     def list(self, *, consistency: Consistency | None=None) -> Sequence[AlertView]:
         """Returns all items, ordered by name."""
         ...
-    def set(self, name: str, watch: str, limit: float | str, *, queue: str | None=None, task: str | None=None, schedule: str | None=None, notify: Sequence[str]=..., window: Duration | None=None, lasting: Duration=0, quiet: Duration=300, note: str='', checkin: str | None=None, escalate_to: Sequence[str]=..., escalate_after: Duration | None=None) -> AlertView:
+    def set(self, name: str, watch: str, limit: float | str, *, queue: str | None=None, task: str | None=None, schedule: str | None=None, notify: Sequence[str]=..., window: Duration | None=None, lasting: Duration=0, quiet: Duration=300, note: str='', checkin: str | None=None, escalate_to: Sequence[str]=..., escalate_after: Duration | None=None, problem: Literal['*'] | None=None) -> AlertView:
         """Creates or replaces an alert. It fires after the value `watch` has reached `limit` for `lasting`, and resolves after it has not for `quiet`. `notify` lists channel names."""
         ...
     def incidents(self) -> Iterator[IncidentView]:

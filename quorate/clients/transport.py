@@ -188,6 +188,14 @@ class Transport:
         self.hides_payloads = False
         self._poll_limit: tuple[float, float] | None = None  # Its seconds, and when it expires.
 
+    @property
+    def follows_members(self) -> bool:
+        return self._follow_members
+
+    def _keep_to_own_nodes(self) -> None:
+        """Has the effect of `follow_members=False`. Call it before the first request."""
+        self._follow_members = self._compares = False
+
     def session(self) -> aiohttp.ClientSession:
         """Returns the aiohttp session of the running loop. Raises ClientClosed after `close`,
         because a new session would leak."""

@@ -106,6 +106,7 @@ class Tools:
         self._log_capture = True
         self.measures = False  # whether to measure the resource usage of jobs
         self.nodes: list[str] = []  # the nodes to which jobs in pool processes submit
+        self.follow_members = True  # whether they also submit to the other members
         self.limits = JobLimits()
         self.sandbox: SandboxSetup | None = None
         self.recycling = RecycleLimits()  # when pool processes are replaced

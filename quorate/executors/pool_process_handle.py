@@ -72,6 +72,7 @@ class PoolProcess:
         begin = wire.Initialize(
             modules, main_path, sys.path, *settings, tools.nodes, tools.measures
         )
+        begin.follow_members = tools.follow_members
         begin.is_forked, begin.mark = forked is not None, tools.mark
         begin.sandbox = None if self._sandbox_resources is None else self._sandbox_resources.policy
         begin.log_capture = tools._log_capture

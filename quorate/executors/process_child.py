@@ -202,7 +202,9 @@ class Process:
             track_processes()
             wait_listeners.append(self._report_wait)
             for app in apps:
-                if begin.nodes and begin.nodes != app.nodes:
+                stops_following = app._follow_members and not begin.follow_members
+                if begin.nodes and (begin.nodes != app.nodes or stops_following):
+                    app._follow_members &= begin.follow_members
                     app.use_nodes(begin.nodes)
                 self._variables[app].run(app.hooks.start_process)
             apply_resource_limits(begin.limits)

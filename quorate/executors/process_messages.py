@@ -36,6 +36,7 @@ class Initialize(msgspec.Struct, array_like=True, tag="begin"):
     mark: str = ""  # NAME=VALUE, by which the watchdog finds the programs that tasks start
     sandbox: Any = None  # the `Policy` of the sandbox, if there is one
     log_capture: bool = True
+    follow_members: bool = True  # that option of the worker's application
 
 
 class Run(msgspec.Struct, array_like=True, tag="run"):

@@ -83,8 +83,8 @@ class EscalationView(Answer):
 
 
 class AlertRequest(Request):
-    """The complete definition of an alert. Give at most one of `queue`, `task`, `schedule` and
-    `checkin`. The value `*` watches each one separately."""
+    """The complete definition of an alert. Give at most one of `queue`, `task`, `schedule`,
+    `checkin` and `problem`. The value `*` watches each one separately."""
 
     watch: Annotated[
         Watch, Meta(description=" ".join(f"{name}: {text}." for name, text in WATCHED.items()))
@@ -119,12 +119,13 @@ class AlertRequest(Request):
     ] = ""
     checkin: Of | None = None
     escalation: EscalationRequest | None = None
+    problem: Literal["*"] | None = None
 
 
 class IncidentView(Answer):
-    """A period in which an alert's condition held. `subject` is the queue, task, schedule or
-    check-in, or null for the cluster. `fired_at` is null until the condition has lasted long
-    enough, and `over_at` is null while the incident is open."""
+    """A period in which an alert's condition held. `subject` is the queue, task, schedule,
+    check-in or problem, or null for the cluster. `fired_at` is null until the condition has
+    lasted long enough, and `over_at` is null while the incident is open."""
 
     id: str
     alert: str
@@ -159,3 +160,4 @@ class AlertView(Answer):
     incidents: list[IncidentView] = []
     checkin: str | None = None
     escalation: EscalationView | None = None
+    problem: str | None = None

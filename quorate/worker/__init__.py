@@ -174,6 +174,8 @@ class Worker:
         tls_key: The private key of `tls_cert`.
         large_outputs: The fsspec URL of the store for large outputs. Defaults to that of the
             application, then to QUORATE_LARGE_OUTPUTS.
+        follow_members: If False, it connects only to `nodes`, which relay its connection to the
+            leader. Defaults to the application's option, then to True.
 
     Raises:
         ValueError: An argument is invalid, or this system cannot enforce it.
@@ -225,6 +227,7 @@ class Worker:
         tls_ca: TlsPath = None,
         tls_cert: TlsPath = None,
         tls_key: TlsPath = None,
+        follow_members: bool | None = None,
     ) -> None:
         app = application_of(app)
         slots = slots if slots is not None else processes or DEFAULT_SLOTS
@@ -255,6 +258,9 @@ class Worker:
         self.app = app
         self._mode = plain_mode()  # The application's mode replaces it, also in companions.
         self.nodes = parse_node_urls(app.nodes if nodes is None and app is not None else nodes)
+        if follow_members is None:
+            follow_members = app is None or app._follow_members
+        self._follow_members = follow_members
         self._credentials = _credentials_of(app, key, tls_ca, tls_cert, tls_key)
         self._sandbox = require_limits(
             self.limits, sandbox, self._credentials.file, self._credentials.tls.key
@@ -315,6 +321,7 @@ class Worker:
             labels=labels,
             protocol=self.protocol,
             grace=self.grace_seconds,
+            follow_members=self._follow_members,
         )
         companion._credentials, companion._http_to = self._credentials, self._http_to
         companion._command_env = self._command_env
@@ -376,6 +383,12 @@ class Worker:
     def _plain_kind(self) -> Kind:
         return "process" if self.processes else "thread"
 
+    def _use_transports(self, *transports: Transport) -> None:
+        self._transports = transports
+        if not self._follow_members:
+            for transport in transports:
+                transport._keep_to_own_nodes()
+
     async def _serve(self, handle_signals: bool) -> None:
         watchdog = self.make_watchdog()
         tools = self._tools(watchdog)
@@ -389,7 +402,7 @@ class Worker:
         runner.resolve_references, runner.store_large_output = outputs.fill, outputs.keep
         runner.costs = costs = CostReporter(self.nodes, self._credentials)
         runner.steps = steps = StepLink(self.nodes, self._credentials, outbox.steps, outputs.keep)
-        self._transports = (secrets.transport, costs._transport, steps._transport)
+        self._use_transports(secrets.transport, costs._transport, steps._transport)
         labels = self.labels | worker_labels.once_labels(tasks)
         steps.release = self.labels.get(RELEASE_LABEL) or steps.release
         self._prepare_runner(runner, watchdog)
@@ -404,6 +417,7 @@ class Worker:
             self._credentials,
             UsageMeter() if self._reports_usage else None,
             self._on_key_checked,
+            follow_members=self._follow_members,
         )
         link = LINKS[self.protocol](self._parts)
         remove_signal_handlers = (
@@ -497,6 +511,7 @@ class Worker:
         tools._command_env = self._command_env
         tools.limits, tools.sandbox = self.limits, self._sandbox
         tools.fork_server = self.fork_server
+        tools.follow_members = self.app is None or self.app._follow_members
         tools.nodes = self.app.nodes if self.app is not None else []
         tools.containers, tools.engines = self.containers, self.engines
         tools.on_groups, tools.mark = watchdog.groups, watchdog.mark
@@ -582,6 +597,7 @@ class Worker:
             self.nodes,
             key=self._credentials.key(),
             retry_seconds=RETRY_SECONDS,
+            follow_members=self._follow_members,
             **self._credentials.tls.options(),
         )
 

@@ -209,7 +209,7 @@ class JobFeed:
         parts = LinkParts(
             [*self._transport.nodes], self._identity, self._receiver, self._reports,
             self._listener.on_drain, lambda: None, self._watchdog, self._transport.credentials,
-            UsageMeter(),
+            UsageMeter(), follow_members=self._transport._follow_members,
         )  # fmt: skip
         link = WebSocketLink(parts, [*CAPABILITIES, frames.BROKER])
         self._link = link, self._loop.create_task(link.run())

@@ -111,6 +111,7 @@ class PollLink:
             retry_seconds=30.0,
             on_trouble=self._outage_log.record_failure,
             credentials=parts.credentials,
+            follow_members=parts.follow_members,
         )
         self._chunk_poster = ChunkPoster(
             parts.reports.stream_chunks, parts.reports.mask.json, self._put_chunks

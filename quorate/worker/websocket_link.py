@@ -66,7 +66,11 @@ class WebSocketLink:
         self._capabilities = capabilities
         self._parts = parts
         self._cluster: ClusterIdentity | None = None  # The cluster that issued the worker id.
-        self._finder = LeaderFinder(parts.nodes, has_tls_files=parts.credentials.tls.is_configured)
+        self._finder = LeaderFinder(
+            parts.nodes,
+            has_tls_files=parts.credentials.tls.is_configured,
+            follow_members=parts.follow_members,
+        )
         self._session: aiohttp.ClientSession | None = None
         self._ttl_seconds = 10.0
         self._received_at = 0.0
@@ -346,7 +350,7 @@ class WebSocketLink:
             elif isinstance(frame, from_node.Woken):
                 wake_durable_functions(runner.running, frame.keys)
             elif isinstance(frame, from_node.Members):
-                self._finder.addresses.learn(frame.addresses, url)
+                self._finder.learn(frame, url)
             elif isinstance(frame, from_node.Drain):
                 if frame.why:
                     logger.warning("this worker gets no more jobs: %s", frame.why)
@@ -506,7 +510,10 @@ class LeaderFinder:
     try of a member's own address would cost seconds of the worker's TTL.
     """
 
-    def __init__(self, nodes: list[str], *, has_tls_files: bool = False) -> None:
+    def __init__(
+        self, nodes: list[str], *, has_tls_files: bool = False, follow_members: bool = True
+    ) -> None:
+        self._follow_members = follow_members
         self._requires_tls = has_tls_files and all(node.startswith("https:") for node in nodes)
         self.addresses = NodeAddresses(nodes)
         self.hint: str | None = None
@@ -568,6 +575,10 @@ class LeaderFinder:
         self._relay = route.url if route.is_relayed else None
         self._relay_failures = 0
 
+    def learn(self, members: from_node.Members, url: str) -> None:
+        if self._follow_members:
+            self.addresses.learn(members.addresses, url)
+
     def missed(self, leader: str) -> None:
         """Marks the leader's advertised address as unreachable for a while."""
         self._unreachable_until[leader] = time.monotonic() + OUT_OF_REACH_SECONDS
@@ -575,6 +586,8 @@ class LeaderFinder:
     def _is_unreachable(self, leader: str) -> bool:
         if self._requires_tls and not leader.startswith("https:"):
             return True  # A proxy ends TLS, and the worker must not go around it.
+        if not self._follow_members and leader not in self.addresses.nodes:
+            return True
         return time.monotonic() < self._unreachable_until.get(leader, 0.0)
 
     async def is_within_reach(self, leader: str) -> bool:
@@ -627,7 +640,7 @@ class LeaderFinder:
             leader = leader.get("http")
         if not isinstance(leader, str) or not leader:
             return None
-        if not await self._update_members(view, node):
+        if self._follow_members and not await self._update_members(view, node):
             raise ValueError(
                 f"the worker does not connect through {node}, because that node belongs to a "
                 "former primary region that a failover has replaced"

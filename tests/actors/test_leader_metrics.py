@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -43,6 +44,9 @@ class Node:
         text = self.metrics.render().decode()
         return [line for line in text.splitlines() if line.startswith(metric)]
 
+    def endings(self) -> list[str]:
+        return [line for line in self.lines("quorate_jobs_ended_total") if line[-4:] != " 0.0"]
+
 
 def submit(name: str, queue: str = "default", count: int = 1) -> c.SubmitJobs:
     return c.SubmitJobs([c.JobGroup(JobSpec(name, queue), [b"{}"] * count)])
@@ -58,8 +62,37 @@ def test_a_job_is_counted_by_the_node_that_leads_when_it_ends(tmp_path: Path) ->
     for node in (old, new):
         node.tell(*second)
     name = 'quorate_jobs_ended_total{name="mail",outcome="%s",queue="default"} 1.0'
-    assert old.lines("quorate_jobs_ended_total") == [name % "completed"]
-    assert new.lines("quorate_jobs_ended_total") == [name % "failed", name % "cancelled"]
+    assert old.endings() == [name % "completed"]
+    assert new.endings() == [name % "failed", name % "cancelled"]
+
+
+@pytest.mark.parametrize("leads", [True, False])
+def test_counters_exist_before_their_first_event(tmp_path: Path, leads: bool) -> None:
+    node = Node(tmp_path, leads=leads)
+    node.tell(submit("report", "nightly"))
+    assert {
+        'quorate_jobs_ended_total{name="report",outcome="failed",queue="nightly"} 0.0',
+        'quorate_jobs_ended_total{name="sms",outcome="failed",queue="default"} 0.0',
+        'quorate_reads_total{level="stale"} 0.0',
+        'schedule_missed_total{reason="overlap"} 0.0',
+    } <= {*node.lines("")}
+
+
+def test_zeros_stay_within_the_limit_and_displace_no_count(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(leader_metrics, "TASKS_MAX", 2)
+    node = Node(tmp_path)
+    assert len(node.lines("quorate_jobs_ended_total")) == 3 * len(leader_metrics.OUTCOMES)
+    node.tell(submit("a"), submit("b"), c.CancelJobs([1, 2]))
+    assert len(node.lines("quorate_jobs_ended_total")) == 3 * len(leader_metrics.OUTCOMES)
+    assert [line.split('"')[1] for line in node.endings()] == ["a", "b"]
+
+
+def test_durations_have_buckets_up_to_a_day_beside_the_released_ones(tmp_path: Path) -> None:
+    bounds = [float(line.split('"')[1]) for line in Node(tmp_path).lines("job_duration_seconds_b")]
+    assert {0.001, 0.25, 2.5, 10, 60, 600, 86_400} <= {*bounds}
+    assert all(upper <= 1.5 * lower for lower, upper in pairwise(bounds) if 10 <= lower < 180)
 
 
 def test_series_beyond_the_cardinality_limit_are_counted_together(
@@ -68,7 +101,7 @@ def test_series_beyond_the_cardinality_limit_are_counted_together(
     monkeypatch.setattr(leader_metrics, "TASKS_MAX", 1)
     node = Node(tmp_path)
     node.tell(submit("mail"), submit("mail", "a"), submit("mail", "b"), c.CancelJobs([1, 2, 3]))
-    assert node.lines("quorate_jobs_ended_total") == [
+    assert node.endings() == [
         'quorate_jobs_ended_total{name="",outcome="cancelled",queue=""} 2.0',
         'quorate_jobs_ended_total{name="mail",outcome="cancelled",queue="default"} 1.0',
     ]

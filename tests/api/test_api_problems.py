@@ -307,6 +307,8 @@ async def test_a_quota_that_refuses_a_deploy_is_listed(api: Api, tenants: Tenant
     answer = await tenants("red", "POST", "/v1/apps/shop/versions", {"manifest": manifest})
     assert answer.code == "quota_exceeded", answer
     assert await kinds(api, **tenants.keys["red"]) == ["quota_exceeded"]
+    (found,) = (await tenants("cluster", "GET", PATH)).json["items"]
+    assert found["severity"] == "warning", "one tenant's refusals page the cluster's operator"
 
 
 @pytest.mark.parametrize("command", ["problems", "workers list"])

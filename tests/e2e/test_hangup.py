@@ -69,6 +69,36 @@ async def test_the_signal_reloads_and_the_log_has_the_outcome(tmp_path: Path) ->
         await logged(process, 'log_level is now "error"; restart the node to change heartbeat_ms')
 
 
+@pytest.mark.parametrize("command", [["node.py"], ["-m", "quorate", "node"]])
+async def test_the_signal_does_not_end_a_node_that_is_starting(
+    tmp_path: Path, command: list[str]
+) -> None:
+    config = tmp_path / "node.toml"
+    os.mkfifo(config)  # The node waits here, before it has a handler.
+    http, listen = (f"127.0.0.1:{port}" for port in free_ports(2))
+    flags = [f"--config={config}", f"--http={http}", f"--listen={listen}", f"--data={config}.data"]
+    process = await asyncio.create_subprocess_exec(
+        sys.executable,
+        *command,
+        *flags,
+        cwd=ROOT,
+        stderr=asyncio.subprocess.PIPE,
+        start_new_session=True,
+    )
+    try:
+        with await asyncio.to_thread(config.open, "w"):
+            process.send_signal(signal.SIGHUP)
+            config.unlink()
+            config.touch()
+        await logged(process, "nothing has changed")
+        async with Client(http) as client:
+            await client.submit("report")
+    finally:
+        if process.returncode is None:
+            process.terminate()
+        await process.communicate()
+
+
 async def test_a_node_in_a_terminal_reloads_and_stops_with_that_terminal(tmp_path: Path) -> None:
     window, terminal = os.openpty()
     async with running_node(tmp_path / "node.toml", terminal=terminal) as (process, _):

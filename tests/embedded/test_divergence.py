@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from region_site import until
 
+from cluster.actors.maintenance.divergence_check import VERDICT_FILE
 from cluster.api.nodes.health import failing_checks, node_warnings
 from cluster.consensus import ConsensusConfig, Role
 from cluster.consensus.public_types import ReadError
@@ -205,3 +206,28 @@ async def test_the_problems_name_only_the_diverged_follower(trio: Trio) -> None:
     (found,) = await trio.client.problems.list()
     assert (found.severity, found.kind) == ("critical", "node_diverged")
     assert found.subject == node.raft.node_id
+
+
+@pytest.mark.parametrize("verdict", ["intact", "empty"])
+async def test_a_diverged_node_is_unready_from_the_moment_of_its_restart(
+    trio: Trio, verdict: str
+) -> None:
+    node = trio.followers[0]
+    await trio.diverge(node)
+    await node.raft.consensus.snapshot_now()  # The wrong state outlasts the restart.
+    if verdict == "empty":
+        (node.settings.data / VERDICT_FILE).write_text("")
+    node = await trio.restart(node)
+    assert "not_diverged" in failing_checks(node.services)
+    await trio.client.submit("probe")
+    await asyncio.sleep(15)
+    assert "not_diverged" in failing_checks(node.services)
+
+
+async def test_a_restarted_node_that_compares_equal_is_ready_for_good(trio: Trio) -> None:
+    node = trio.followers[0]
+    await trio.diverge(node)
+    node = await trio.restart(node)  # The replay of the log does not meet the fault again.
+    assert node.raft.has_diverged
+    await until(lambda: not failing_checks(node.services))
+    assert not (await trio.restart(node)).raft.has_diverged

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
@@ -14,6 +15,7 @@ import pytest
 from region_site import Site, until
 
 from cluster.actors.health.checks import CHECKS
+from cluster.actors.time.clock_skew_monitor import PeerUnreachableError
 from cluster.consensus.members.member_health import REPORTS_HEALTH
 from cluster.consensus.network.peer_connection import PeerLink
 from cluster.consensus.public_types import SnapshotError
@@ -59,6 +61,16 @@ def sick(node: Node, check: str) -> Iterator[None]:
         elif check == "history":
             node.history._requeue_failed_write(False, HistoryError("disk I/O error"))
             cure.callback(node.history._write, 0, 0, False, durable=False)
+        elif check == "api_reach":
+            connect = aiohttp.TCPConnector._create_connection
+
+            async def refuse(connector: Any, request: Any, *more: Any) -> Any:
+                if node.raft.own_url.endswith(f":{request.port}"):
+                    cause = ConnectionRefusedError(errno.ECONNREFUSED, "")
+                    raise aiohttp.ClientConnectorError(request.connection_key, cause)
+                return await connect(connector, request, *more)
+
+            patch.setattr(aiohttp.TCPConnector, "_create_connection", refuse)
         elif check == "lag":
             cured = asyncio.get_running_loop().create_future()
             consensus.pause_applying(cured)
@@ -91,7 +103,7 @@ async def proxy_readiness(node: Node) -> int:
     return await readiness(node, **{"Quorate-Probe": "proxy"})
 
 
-@pytest.mark.parametrize("check", sorted(CHECKS.keys() - {"digest", "leader_contact"}))
+@pytest.mark.parametrize("check", sorted(CHECKS.keys() - {"api_reach", "digest", "leader_contact"}))
 async def test_a_sick_leader_hands_over_and_is_reported(site: Site, check: str) -> None:
     node, other, _ = await three(site)
     term = node.raft.consensus.term
@@ -166,6 +178,106 @@ async def test_a_full_cluster_keeps_its_leader_and_stays_ready(site: Site, free_
         assert [await readiness(node) for node in site.nodes] == [200] * 3
         with pytest.raises(QuorateError, match="only 0 of the volume's 4,000 MiB are free"):
             await site.client.submit("report")
+
+
+@pytest.mark.parametrize("check", ["disk_room", "memory_room"])
+async def test_one_follower_with_room_does_not_relieve_a_full_cluster(
+    site: Site, check: str
+) -> None:
+    leader, enlarged, other = await three(site)
+    term = leader.raft.consensus.term
+    job = await site.client.submit("report", delay=86_400)
+    with sick(leader, check), sick(leader, "snapshots"):
+        with sick(other, check):
+            with sick(enlarged, check):
+                await asyncio.sleep(3)
+                assert not leader.services.health.expects_handover(check)
+                await asyncio.sleep(5)
+            await asyncio.sleep(25)
+            await site.client.jobs.cancel(job.id)
+            await other.stop()  # Its volume is being enlarged.
+            await asyncio.sleep(20)
+            assert leader.raft.consensus.term == term
+        await site.run(other.settings)
+        await until(lambda: not leader.raft.is_leader)
+
+
+async def test_a_leader_expects_no_handover_if_a_majority_is_full(site: Site) -> None:
+    leader, _, other = await three(site)
+    with sick(other, "disk_room"):
+        await asyncio.sleep(2)
+        with sick(leader, "disk_room"), pytest.raises(QuorateError, match="MiB are free"):
+            await site.client.submit("report")
+
+
+async def test_a_leader_whose_api_takes_no_connections_hands_over(site: Site) -> None:
+    node, other, _ = await three(site)
+    term = node.raft.consensus.term
+    with sick(node, "api_reach"):
+        async with Client(other.settings.http, follow_members=False, retry_seconds=0) as client:
+            with pytest.raises(
+                QuorateError, match=f"API at {node.raft.own_url}: connection refused"
+            ):
+                await client.submit("report")
+            await until(lambda: not node.raft.is_leader)
+            await asyncio.sleep(40)
+            (problem,) = await client.problems.list(consistency="leader")
+        assert (problem.kind, problem.subject) == ("api_unreachable", node.raft.node_id)
+        assert f"{node.raft.own_url}, and " in problem.text
+        assert "connection refused" in problem.text
+    await until(lambda: not node.services.health.failing)
+    assert node.raft.consensus.term == term + 1
+
+
+@pytest.mark.parametrize("reachable", [0, 1])
+async def test_the_leadership_goes_only_to_a_voter_that_can_be_reached(
+    site: Site, reachable: int
+) -> None:
+    nodes = await three(site)
+    term = nodes[0].raft.consensus.term
+    with ExitStack() as firewalls:
+        for node in nodes[: 3 - reachable]:
+            firewalls.enter_context(sick(node, "api_reach"))
+        await asyncio.sleep(60)
+        assert "api_reach" in nodes[0].services.health.failing
+        assert nodes[0].raft.consensus.term == term + reachable
+        assert nodes[2 * reachable].raft.is_leader
+
+
+@pytest.mark.parametrize("fault", ["slow answers", "one follower", "a standby"])
+async def test_an_api_that_a_voter_can_connect_to_is_healthy(
+    site: Site, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    leader, follower, _ = await three(site)
+    with ExitStack() as faults:
+        if fault == "slow answers":
+            monkeypatch.setattr(aiohttp.ClientResponse, "read", lambda _: asyncio.sleep(5))
+        elif fault == "one follower":
+            follower.clocks._read_peer_clock = Mock(side_effect=PeerUnreachableError("refused"))
+        else:
+            faults.enter_context(sick(await site.start(""), "api_reach"))
+        await asyncio.sleep(40)
+        assert leader.raft.is_leader
+        assert not any(node.services.health.failing for node in site.nodes)
+
+
+async def test_each_problem_of_a_node_can_be_its_own_incident(site: Site) -> None:
+    leader, second, third = await three(site)
+    await site.client.upgrade()
+    alert = await site.client.alerts.set("critical", "problems", 1, quiet=0, problem="*")
+    assert alert.problem == "*"
+    incidents = leader.raft.state.tables.incidents
+    with sick(second, "memory_room"):
+        await until(lambda: incidents.open)
+        with sick(third, "memory_room"):
+            await until(lambda: len(incidents.open) == 2)
+        await until(lambda: len(incidents.open) == 1)
+    first, later = incidents.rows()
+    assert first.subject == f"memory_full {second.raft.node_id}"
+    assert later.subject == f"memory_full {third.raft.node_id}"
+    assert first.key != later.key
+    assert first.notified_ms == first.fired_ms, "the second problem has sent a reminder"
+    assert later.over_ms and not first.over_ms
 
 
 @pytest.mark.extended

@@ -21,7 +21,7 @@ def row(state: int, run_at_ms: int, started_ms: int) -> Job:
 
 def test_equal_values_count_as_often_as_they_come() -> None:
     one_by_one, together = HistogramMs(), HistogramMs()
-    values = [0, 1, 2, 2, 2, 3, 600_000, 600_001, 600_001]
+    values = [0, 1, 2, 2, 2, 3, 86_400_000, 86_400_001, 86_400_001]
     for value_ms in values:
         one_by_one.observe(value_ms)
     together.observe_all(values)

@@ -7,6 +7,7 @@ import logging
 import threading
 from itertools import count
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 
@@ -30,6 +31,7 @@ class Watched:
             self.late_ms.append, WARN_MS, exit_s, self.stuck.append, self._chore, self._clock
         )
         self.watch._run = lambda: None  # type: ignore[method-assign]
+        self.watch._exit_if_stuck = lambda: None  # type: ignore[method-assign]
         self.watch.start()
         self._pause_s = WARN_S
         self.watch._expected_wake_s = self.now_s + WARN_S
@@ -115,23 +117,31 @@ def test_a_loop_that_is_stuck_after_a_pause_is_detected(
     assert "has stood still for 61." in caplog.records[0].getMessage()
 
 
+def check_for_exit(watched: Watched, *events: str) -> None:
+    """Runs the thread that decides on the exit. One event happens before each of its checks."""
+    remaining = iter(events)
+
+    def wait(seconds: float) -> bool:
+        event = next(remaining, "stop")
+        watched.now_s += 60.0 if event == "pause" else seconds
+        if event == "turn":
+            watched.turn()
+        return event == "stop"
+
+    with patch.object(watched.watch._ended, "wait", wait):
+        LoopWatchdog._exit_if_stuck(watched.watch)
+
+
 def test_a_loop_that_is_stuck_for_good_is_given_up_once() -> None:
     watched = Watched(exit_s=3.0)
-    for _ in range(5):
-        watched.wake()
-    assert watched.stuck == []
-    for _ in range(5):
-        watched.wake()
+    check_for_exit(watched, *["silence"] * 9, "turn", *["silence"] * 30)
     (why,) = watched.stuck
     assert "has stood still for 3.00 s" in why and "event_loop_watchdog.py" in why
 
 
 def test_pauses_of_the_whole_process_do_not_count_towards_giving_up() -> None:
     watched = Watched(exit_s=3.0)
-    watched.wake()
-    for _ in range(4):
-        watched.wake(late_s=10.0)
-    assert watched.now_s > 140.0
+    check_for_exit(watched, *["pause"] * 4, "turn")
     assert watched.stuck == []
 
 

@@ -31,6 +31,7 @@ from chaos.live.testbed import ext4_volume
 # Each sickness has the name of its check, and causes this kind of problem on the leader.
 SICKNESSES = {
     "leader_contact": "node_missing",
+    "api_reach": "api_unreachable",
     "lag": "node_lagging",
     "disk_room": "disk_full",
     "memory_room": "memory_full",
@@ -178,6 +179,10 @@ class Ward(Rig):
                 cure.callback(filler.unlink)
                 with filler.open("wb") as file, suppress(OSError):  # It gets all that is left.
                     os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(node.data).total)
+            elif sickness == "api_reach":
+                firewall = self.folder / f"{node.http}.closed"
+                cure.callback(firewall.unlink)
+                firewall.touch()
             elif sickness == "snapshots":
                 await asyncio.sleep(self.poll_s)
                 await self.request("POST", "/v1/cluster/backup?consistency=stale", node)

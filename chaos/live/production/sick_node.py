@@ -1,6 +1,7 @@
 """Runs `cloud_node.py` with sicknesses that are injected into its process.
 
-The file `NAME.sickness` in SHOP_FOLDER names the current sickness of the node NAME.
+The file `NAME.sickness` in SHOP_FOLDER names the current sickness of the node NAME. While the
+file `HOST:PORT.closed` exists there, no node can connect to that API.
 """
 
 from __future__ import annotations
@@ -15,6 +16,8 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+
+import aiohttp
 
 from cluster.actors.maintenance.divergence_check import DivergenceCheck
 from cluster.consensus.network.peer_connection import PeerLink
@@ -43,6 +46,7 @@ class Patient:
         self._during("snapshots", os, "fork", _refuse_fork)
         self._during("history", HistoryDatabase, "write", _fail_write)
         self._during("digest", DivergenceCheck, "_record_digest", _flip_bit)
+        _obey_firewall(self._file.parent)
         start = Node.start
 
         async def start_and_follow(node: Node) -> None:
@@ -79,6 +83,18 @@ class Patient:
                 await asyncio.sleep(POLL_S)
             leaked.clear()
             cured.set_result(None)
+
+
+def _obey_firewall(folder: Path) -> None:
+    connect = aiohttp.TCPConnector._create_connection
+
+    async def connect_if_open(connector: Any, request: Any, *arguments: Any) -> Any:
+        if (folder / f"{request.host}:{request.port}.closed").exists():
+            refusal = OSError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
+            raise aiohttp.ClientConnectorError(request.connection_key, refusal)
+        return await connect(connector, request, *arguments)
+
+    aiohttp.TCPConnector._create_connection = connect_if_open  # type: ignore[method-assign,assignment]
 
 
 async def _leak(memory: ResourceUsage) -> list[mmap.mmap]:

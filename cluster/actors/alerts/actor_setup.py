@@ -51,6 +51,7 @@ def build_alert_actors(
     outcomes = OutcomeTracker(lambda: raft.state)
     raft.on_effects(lambda effects, _: outcomes.feed(effects), *outcomes.feeds_on)
     raft.saved_projections.append(outcomes)
+    raft.alert_counts = outcomes
     sender = build_sender(settings, raft, clock, proposer.sealer.data_keys)
     return [
         AlertEvaluator(raft, proposer, clock, ready, outcomes, history, find_problems, overdue),

@@ -13,7 +13,7 @@ from cluster.projections.outcome_counts_for_alerts import TENANT_TASK
 
 REMINDER_MS = 86_400_000
 WILDCARD = "*"
-SCOPES = ("queue", "task", "schedule", "checkin")
+SCOPES = ("queue", "task", "schedule", "checkin", "problem")
 
 
 def describe_scope(scope: str) -> str:
@@ -68,7 +68,7 @@ WATCHES: dict[str, AlertMetric] = {
     ),
     "deadline": AlertMetric(("schedule",), 1, 86_400, is_subject_optional=False, level=LEVEL_13),
     "stranded": AlertMetric(("queue",), 1, level=LEVEL_14),
-    "problems": AlertMetric((), 1, level=LEVEL_16),
+    "problems": AlertMetric(("problem",), 1, level=LEVEL_16),
     "overdue": AlertMetric(("task", "queue"), 1, level=LEVEL_17),
 }  # fmt: skip
 

@@ -201,7 +201,7 @@ class AlertEvaluator(Actor):
         fit = CodeFit(lambda: state, self._proposer.sealer.data_keys)
         return await TimeSlicer(self._clock).run(stranded_jobs(state, self._ready, fit, *names))
 
-    async def _watched_problems(self) -> MetricReading | None:
+    async def _watched_problems(self) -> dict[str, MetricReading] | None:
         alerts = self._raft.state.tables.alerts.rows()
         if self._find_problems is None or all(alert.watch != "problems" for alert in alerts):
             return None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
+from typing import NamedTuple
 
 from cluster.actors.alerts.conditions_and_transitions import MetricReading
 from cluster.machine.alerts.table import Cause
@@ -10,8 +11,16 @@ from cluster.machine.alerts.table import Cause
 LASTING_MS = 30_000  # The restart of a node is no reason to notify anybody.
 DESCRIBED_MAX = 3
 
-# Returns a description of each critical problem by its id, the most urgent first.
-FindProblems = Callable[[], Awaitable[Mapping[str, str]]]
+
+class CriticalProblem(NamedTuple):
+    """With `--problem '*'`, the problems that have the same `subject` share an incident."""
+
+    subject: str
+    text: str
+
+
+# Returns each critical problem by its id, the most urgent first.
+FindProblems = Callable[[], Awaitable[Mapping[str, CriticalProblem]]]
 
 
 class LastingProblems:
@@ -21,21 +30,26 @@ class LastingProblems:
         self._since_ms: dict[str, int] = {}
         self._began_ms: int | None = None
 
-    def read(self, problems: Mapping[str, str], now_ms: int) -> MetricReading | None:
-        """Return None while a new leader cannot know how old the problems are."""
+    def read(
+        self, problems: Mapping[str, CriticalProblem], now_ms: int
+    ) -> dict[str, MetricReading] | None:
+        """Return a reading for each subject that has problems, and one for them all under "".
+        Return None while a new leader cannot know how old the problems are."""
         if self._began_ms is None:
             self._began_ms = now_ms
         self._since_ms = {key: self._since_ms.get(key, now_ms) for key in problems}
         if problems and now_ms - self._began_ms < LASTING_MS:
             return None
-        causes = {
-            Cause(key): text
-            for key, text in problems.items()
-            if now_ms - self._since_ms[key] >= LASTING_MS
-        }
-        if not causes:
-            return MetricReading(0, "no critical problem is left")
-        texts = [*causes.values()][:DESCRIBED_MAX]
-        if len(causes) > DESCRIBED_MAX:
-            texts.append(f"`quorate problems` lists {len(causes) - DESCRIBED_MAX:,} more")
-        return MetricReading(len(causes), "; ".join(texts), causes, announces_causes=True)
+        causes: dict[str, dict[Cause, str]] = {}
+        for key, problem in problems.items():
+            if now_ms - self._since_ms[key] >= LASTING_MS:
+                for subject in ("", problem.subject):
+                    causes.setdefault(subject, {})[Cause(key)] = problem.text
+        return {subject: _reading(each) for subject, each in causes.items()}
+
+
+def _reading(causes: dict[Cause, str]) -> MetricReading:
+    texts = [*causes.values()][:DESCRIBED_MAX]
+    if len(causes) > DESCRIBED_MAX:
+        texts.append(f"`quorate problems` lists {len(causes) - DESCRIBED_MAX:,} more")
+    return MetricReading(len(causes), "; ".join(texts), causes, announces_causes=True)

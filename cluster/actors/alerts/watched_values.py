@@ -59,7 +59,7 @@ class AlertMeasurements:
         self._previous_round_ms = previous_round_ms
         self.led_since_ms = -REPORT_GRACE_MS
         self.stranded_jobs: list[Stranded] = []  # Set only if an alert watches them.
-        self.problems: MetricReading | None = None  # The same.
+        self.problems: dict[str, MetricReading] | None = None  # The same.
         self.overdue_tasks: list[OverdueTask] | None = None  # The same.
         self.baselines: Mapping[AlertSubject, Baseline] | None = (
             None  # None while they are unknown.
@@ -71,6 +71,8 @@ class AlertMeasurements:
             return list(self._state.tables.schedules)
         if alert.scope == "checkin":
             return list(checkins(self._state).by_name)
+        if alert.scope == "problem":
+            return [subject for subject in self.problems or () if subject]
         if alert.watch == "stranded":
             return [*dict.fromkeys(each.queue for each in self.stranded_jobs)]
         if alert.watch == "overdue":
@@ -273,7 +275,10 @@ class AlertMeasurements:
         return sum(row.spec.slots for row in rows if row.spec.tasks == (NOTIFY,))
 
     def _problems(self, alert: Alert, subject: str) -> MetricReading | None:
-        return self.problems
+        if self.problems is None:
+            return None
+        text = "the problem has ended" if subject else "no critical problem is left"
+        return self.problems.get(subject, MetricReading(0, text))
 
     def _stranded(self, alert: Alert, subject: str) -> MetricReading:
         found = [each for each in self.stranded_jobs if subject in ("", each.queue)]

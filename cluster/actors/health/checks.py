@@ -9,15 +9,24 @@ from typing import NamedTuple
 from cluster.actors.maintenance.missing_leader_logging import describe_connected_voters
 from cluster.actors.storage.account import StorageAccount
 from cluster.clock import Clock
-from cluster.consensus.members.member_health import LAG
-from cluster.consensus.read_only_views import has_current_commit_index, has_leader_contact
+from cluster.consensus.members.member_health import (
+    API_REACH,
+    DISK_ROOM,
+    HISTORY,
+    LAG,
+    MEMORY_ROOM,
+    SNAPSHOTS,
+)
+from cluster.consensus.read_only_views import (
+    has_current_commit_index,
+    has_leader_contact,
+    member_health_of,
+)
 from cluster.history import History
 from cluster.raft_state import RaftState
 from cluster.vitals import Vitals
 from cluster.vitals.vitals import WARN_SHARE
 
-DISK_ROOM = "disk_room"
-MEMORY_ROOM = "memory_room"
 DIGEST = "digest"
 LEADER_CONTACT = "leader_contact"
 DISK_FULL_SHARE = 0.99  # A full file system often reports a few free blocks.
@@ -44,6 +53,20 @@ class Probes:
         if has_leader_contact(self.raft.consensus) or not self.raft.voters():
             return ""  # Without voters, the node waits to be added.
         return f"this node has no contact with a leader: {describe_connected_voters(self.raft)}"
+
+    def api_reach(self) -> str:
+        raft = self.raft
+        members = member_health_of(raft.consensus)
+        if members is None or raft.node_id not in raft.voters():
+            return ""
+        errors = members.api_errors_of(raft.node_id)
+        if not errors or not all(errors.values()):
+            return ""
+        voter = min(errors)
+        return (
+            f"no other voter can connect to this node's API at {raft.own_url}, "
+            f"and {voter} reports: {errors[voter]}"
+        )
 
     def lag(self) -> str:
         """Lag is measured in time, because a busy node is always some entries behind."""
@@ -121,13 +144,14 @@ class Check(NamedTuple):
 
 CHECKS = {
     LEADER_CONTACT: Check(Probes.leader_contact, 10_000, "node_cut_off", "leader_contact"),
+    API_REACH: Check(Probes.api_reach, 10_000, "api_unreachable", "api_reach"),
     LAG: Check(Probes.lag, 15_000, "node_lagging", "lag"),
     DISK_ROOM: Check(Probes.disk_room, 5_000, "disk_full", "disk.fill", Probes.is_disk_marginal),
     MEMORY_ROOM: Check(
         Probes.memory_room, 5_000, "memory_full", "memory.fill", Probes.is_memory_marginal
     ),
     "disk_answers": Check(Probes.disk_answers, 5_000, "disk_hanging", "disk.stall"),
-    "snapshots": Check(Probes.snapshots, 5_000, "snapshots_failing", "snapshots"),
-    "history": Check(Probes.history_writes, 10_000, "history_failing", "history.writes"),
+    SNAPSHOTS: Check(Probes.snapshots, 5_000, "snapshots_failing", "snapshots"),
+    HISTORY: Check(Probes.history_writes, 10_000, "history_failing", "history.writes"),
     DIGEST: Check(Probes.digest, 0, "node_diverged", "divergence"),
 }

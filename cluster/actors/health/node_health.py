@@ -38,12 +38,18 @@ class NodeHealth:
     """`failing` maps each check that this node fails to the reason. `errors` describes each check
     whose probe raises an exception. Such a check keeps its last result."""
 
-    def __init__(self, probes: Probes, is_draining: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        probes: Probes,
+        is_draining: Callable[[], bool],
+        api_errors: Callable[[], dict[str, str]],
+    ) -> None:
         self.failing: dict[str, str] = {}
         self.errors: dict[str, str] = {}
         self._probes = probes
         self._raft = probes.raft
         self._is_draining = is_draining
+        self._api_errors = api_errors
         self._courses = {name: Course() for name in CHECKS}
 
     def start(self) -> None:
@@ -82,6 +88,7 @@ class NodeHealth:
             suspect=tuple(suspect),
             marginal=tuple(marginal),
             is_unsettled=not probes.has_caught_up or self._is_draining() or is_pausing,
+            api_errors=self._api_errors(),
         )
 
     def _note_symptom(self, name: str, symptom: str, now_ms: int) -> None:

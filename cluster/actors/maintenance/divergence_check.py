@@ -6,7 +6,7 @@ has *diverged* if a majority of the voters has one digest for an entry, and this
 
 A diverged node still stores the log and votes, because its log is correct. It may even win an
 election, which the cluster needs if only this node has the latest entries. It then opens no epoch,
-and transfers its leadership.
+and transfers its leadership. A file in its data folder keeps the verdict through a restart.
 """
 
 from __future__ import annotations
@@ -14,11 +14,16 @@ from __future__ import annotations
 import logging
 from collections import OrderedDict, defaultdict
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING
+
+import msgspec
 
 from cluster.consensus import Role, TransferError
 from cluster.consensus.read_only_views import member_health_of
 from cluster.utils.node_warning import NodeWarning
+from quorate.wire.disk_sync import sync_file
 
 if TYPE_CHECKING:
     from cluster.raft_state import RaftState
@@ -28,6 +33,14 @@ log = logging.getLogger("quorate.agreement")
 DIGEST_INTERVAL = 64  # entries
 DIGESTS_REPORTED = 16  # The number of latest digests that are sent to other members.
 DIGESTS_KEPT = 1_024  # Digests kept, because members are at different indexes when they compare.
+VERDICT_FILE = "diverged.json"
+
+
+class Verdict(msgspec.Struct):
+    """The content of VERDICT_FILE."""
+
+    index: int
+    majority: set[str]
 
 
 class DivergenceCheck:
@@ -45,9 +58,46 @@ class DivergenceCheck:
         # By member, the digests of its latest report that differ from this node's.
         self._mismatches: dict[str, dict[int, int]] = {}
         self._majority: set[str] = set()  # the voters that have shown that this node has diverged
+        self._file: Path | None = None
         raft.on_entry(self._record_digest)
         raft.on_restored(lambda state: self._forget_own_state())
         raft.epoch_opener.hold(lambda: not raft.has_diverged)
+
+    def recall(self, data_folder: Path) -> None:
+        """Adopt the verdict from before a restart. Call this after loading the own snapshot."""
+        self._file = data_folder / VERDICT_FILE
+        try:
+            verdict = msgspec.json.decode(self._file.read_bytes(), type=Verdict)
+        except FileNotFoundError:
+            return
+        except (OSError, msgspec.DecodeError):  # A crash or a full disk has cut the file short.
+            verdict = Verdict(
+                self._raft.commit_index, {*self._raft.voters()} - {self._raft.node_id}
+            )
+        self._adopt(verdict)
+
+    def _adopt(self, verdict: Verdict) -> None:
+        self._majority = verdict.majority
+        self._diverged_index = verdict.index
+        self._agreeing.clear()
+        log.critical("%s", self._divergence_warning())
+        self._raft.mark_diverged()
+
+    def _store(self, verdict: Verdict) -> None:
+        if self._file is None:
+            return
+        try:
+            with self._file.open("wb", buffering=0) as file:
+                file.write(msgspec.json.encode(verdict))
+                sync_file(file.fileno())
+        except OSError as error:
+            log.error("a restart may make this node forget that it has diverged: %s", error)
+
+    def _acquit(self) -> None:
+        if self._raft.has_diverged and self._file is not None:
+            with suppress(OSError):  # The next start then waits for a comparison.
+                self._file.unlink()
+        self._raft.has_diverged = False
 
     def _record_digest(self, index: int, digest: int, entry: bytes) -> None:
         if self._raft.state.is_split_off:
@@ -64,7 +114,7 @@ class DivergenceCheck:
         self._digests.clear()
         self._last_index = 0
         self.keep(())
-        self._raft.has_diverged = False
+        self._acquit()
 
     def _own_digest(self, index: int) -> int | None:
         return self._last_digest if 0 < index == self._last_index else self._digests.get(index)
@@ -99,11 +149,9 @@ class DivergenceCheck:
             self._differing[member] = min(mismatches)
             log.error("%s", self._difference_warning())
         if not self._raft.has_diverged and (majority := self._opposing_majority()):
-            self._majority = majority
-            self._diverged_index = max(mismatches)
-            self._agreeing.clear()
-            log.critical("%s", self._divergence_warning())
-            self._raft.mark_diverged()
+            verdict = Verdict(max(mismatches), majority)
+            self._adopt(verdict)
+            self._store(verdict)
 
     def _note_agreement(self, member: str, index: int) -> None:
         if index >= self._diverged_index:
@@ -139,7 +187,7 @@ class DivergenceCheck:
         if not raft.has_diverged:
             return
         if self._is_majority({raft.node_id, *self._agreeing}):
-            raft.has_diverged = False
+            self._acquit()
             log.warning("a majority of the voters has this node's state again, so it may lead")
         elif raft.consensus.role is Role.LEADER:
             try:

@@ -15,9 +15,9 @@ from contextvars import ContextVar
 from itertools import accumulate
 
 from cluster.actors.errors import NoRoom, Overloaded
-from cluster.actors.health.checks import DISK_ROOM, MEMORY_ROOM
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.clock import Clock
+from cluster.consensus.members.member_health import DISK_ROOM, MEMORY_ROOM
 from cluster.machine import views
 from cluster.machine.base.feature_levels import LEVEL_14
 from cluster.machine.commands import Command, RetryJobs

@@ -1,7 +1,8 @@
 """Compares this node's clock with the other members' clocks, and reports problems.
 
 The guarded clock rejects a jump by itself. This actor asks the other members which time is right.
-It runs on every node, so that a new leader knows at once.
+It runs on every node, so that a new leader knows at once. The requests also show whose API cannot
+be reached.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from cluster.actors.actor import Actor
 from cluster.actors.maintenance.divergence_check import DivergenceCheck
 from cluster.clock import ClockEvent, ClockReading, ClockTrust, ClockVotes, GuardedClock
 from cluster.consensus import PeerStatus
+from cluster.consensus.read_only_views import member_health_of
 from cluster.raft_state import RaftState
 from cluster.startup.consensus_settings import api_url
 from cluster.utils.node_warning import NodeWarning
@@ -184,6 +186,10 @@ class PeerClockError(Exception):
     """Another node's clock could not be read."""
 
 
+class PeerUnreachableError(PeerClockError):
+    """No connection to another node's API could be made, or its certificate was refused."""
+
+
 class ClockSkewMonitor(Actor):
     """The actor that samples other members' clocks. `ask(base_url)` returns a node's reading or
     raises PeerClockError. This node reports `releases`, `version` and `host` to the others."""
@@ -207,6 +213,7 @@ class ClockSkewMonitor(Actor):
         self._held_since_ms: int | None = None
         self._is_ahead = False
         self._differing: dict[str, str] = {}
+        self.api_errors: dict[str, str] = {}  # as in `HealthReport`
         self.divergence_check = DivergenceCheck(raft)
         self.peers = PeerClocks(clock.guard.bound_ms, host)
         self.releases = releases
@@ -254,6 +261,8 @@ class ClockSkewMonitor(Actor):
             await asyncio.gather(*(self._sample(peer) for peer in due))
         self.peers.keep(peer.id for peer in peers)
         self.divergence_check.keep(peer.id for peer in peers)
+        for gone in self.api_errors.keys() - {peer.id for peer in peers if peer.connected}:
+            del self.api_errors[gone]
         voters = self._raft.voters()
         guard = self._clock.guard
         since_ms = guard.refused_at_ms if guard.is_refusing else 0
@@ -267,11 +276,20 @@ class ClockSkewMonitor(Actor):
     def _sample_interval_ms(self) -> int:
         """Return the interval between two requests to the same peer."""
         guard = self._clock.guard
-        if self.divergence_check.diverged_count:
+        if self.divergence_check.diverged_count or self._raft.has_diverged:
             return 0  # Only digests that are requested together are for the same entries.
         if self._is_fast_period():
             return round(FAST_CHECK_INTERVAL_S * 1000)
-        return RETRY_MS if guard.is_refusing or not guard.has_majority_agreed else SAMPLE_MS
+        if guard.is_refusing or not guard.has_majority_agreed or self._is_an_api_in_doubt():
+            return RETRY_MS
+        return SAMPLE_MS
+
+    def _is_an_api_in_doubt(self) -> bool:
+        """A transfer of the leadership may follow, which needs recent readings of all voters."""
+        health = member_health_of(self._raft.consensus)
+        if health is None:
+            return False
+        return any(any(health.api_errors_of(voter).values()) for voter in self._raft.voters())
 
     async def _sample(self, peer: PeerStatus) -> None:
         sent_ms = self._clock.elapsed_ms()
@@ -279,12 +297,19 @@ class ClockSkewMonitor(Actor):
         try:
             async with asyncio.timeout(REQUEST_TIMEOUT_S):
                 answer = await self._read_peer_clock(api_url(peer.meta))
+        except PeerUnreachableError as error:
+            self.api_errors[peer.id] = str(error)
+            return
         except (PeerClockError, TimeoutError) as error:
+            self.api_errors.pop(peer.id, None)
             log.debug("the clock of %s could not be read: %s", peer.id, error)
             return
         self.peers.record_sample(peer.id, answer, sent_ms, self._clock.elapsed_ms())
         if answer.node_id == peer.id:
+            self.api_errors[peer.id] = ""
             self.divergence_check.compare(peer.id, answer.marks)
+        else:
+            self.api_errors.pop(peer.id, None)
 
     # -- what is wrong ---------------------------------------------------------------------------
 

@@ -26,6 +26,7 @@ from cluster.actors.history.cluster_reads import (
 )
 from cluster.actors.services_for_api import Services
 from cluster.api.access.caller_address import add_caller_address
+from cluster.api.access.principals import PRINCIPAL, UNAUTHENTICATED
 from cluster.api.endpoint_framework import (
     DROPPED_BYTES_HEADER,
     SERVICES,
@@ -36,6 +37,7 @@ from cluster.api.endpoint_framework import (
 from cluster.api.errors import ProblemError, no_leader, outcome_unknown
 from cluster.api.http.client_disconnect import ClientDisconnectedError, while_connected
 from cluster.api.http.cluster_identity import ExpectedCluster, own_generation, own_id
+from cluster.api.http.connection_errors import describe_connection_error
 from cluster.api.http.consistency import LEVELS, read_barrier
 from cluster.api.http.tls import peer_ssl_context
 from cluster.api.jobs.finished_job_peer_lookup import (
@@ -87,6 +89,16 @@ async def disable_retry(request: ClientRequest, handler: ClientHandlerType) -> C
         raise
     except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
         raise ResponseLostError(str(error)) from error
+
+
+def unreachable_leader(url: str, error: BaseException) -> ProblemError:
+    """A caller without a key does not learn the leader's address."""
+    where = "" if PRINCIPAL.get() == UNAUTHENTICATED else f" at {url}"
+    return ProblemError(
+        "no_quorum",
+        f"this node cannot connect to the leader's API{where}: {describe_connection_error(error)}; "
+        "nothing was applied, try again",
+    )
 
 
 async def session_context(app: web.Application) -> AsyncIterator[None]:
@@ -233,7 +245,10 @@ class ForwardingMiddleware:
                 return await forward_to(request, endpoint, leader, headers, self._in_flight)
             except ClientDisconnectedError:
                 raise
-            except (*NEVER_SENT, LeaderTransferredError):
+            except NEVER_SENT as error:
+                if is_last_try:
+                    raise unreachable_leader(leader, error) from None
+            except LeaderTransferredError:
                 pass
             except (aiohttp.ClientError, TimeoutError, ConnectionError):
                 if not repeatable:

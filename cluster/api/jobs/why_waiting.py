@@ -481,6 +481,11 @@ def _explain_late_start(services: Services, view: JobView, worker: table.WorkerV
         causes.append(f"{_worker_label(worker)} joined only at {time_text(worker.registered_ms)}")
     if causes:
         return ", ".join(causes)
+    if view.run_at_ms < (known_from_ms := services.pause_intervals.known_from_ms):
+        return (
+            "the cause of the wait is unknown, because this node has no record of the pauses "
+            f"before {time_text(known_from_ms)}"
+        )
     limits = [*filter(None, map(_limit_text, wait_reasons.limits_of(state, view)))]
     limits_text = f", or for room under a limit: {', '.join(limits)}" if limits else ""
     what = "resources" if view.wants is not None and view.wants.resources else "a free slot"

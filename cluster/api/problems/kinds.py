@@ -48,6 +48,11 @@ KINDS = {
         "`quorate cluster replace {subject} NEW`. For a successor at the same address, use "
         "`cluster remove` and `cluster add` instead.",
     ),
+    "api_unreachable": Kind(
+        "critical", READ, "cluster", "unreachable-api",
+        "node {subject}: {detail}",
+        "Check that node's firewall, its https certificate and its setting `advertise_http`.",
+    ),
     "disk_full": Kind(
         "critical", READ, "cluster", "full-disk",
         "node {subject}: {detail}",
@@ -124,12 +129,6 @@ KINDS = {
         "application {subject}: {detail}",
         "Correct the declaration, and check the code with `quorate apps plan MODULE:APP`.",
     ),
-    "quota_exceeded": Kind(
-        "critical", READ_TENANT, "queues", "refused-submissions",
-        "the quota {quota} of tenant {subject} is {maximum}, and refuses new work",
-        "Submit less, or have the cluster's admin run "
-        "`quorate access quotas {subject} --{flag} N`.",
-    ),
     "queue_full": Kind(
         "critical", READ_QUEUE, "queues", "refused-submissions",
         "queue {subject} has a limit of {jobs}, and refuses {refused}",
@@ -156,6 +155,12 @@ KINDS = {
         "warning", READ, "cluster", "other-symptoms",
         "node {subject}: {detail}",
         "For details, read that node's log, or run `quorate debug bundle`.",
+    ),
+    "quota_exceeded": Kind(
+        "warning", READ_TENANT, "queues", "refused-submissions",
+        "the quota {quota} of tenant {subject} is {maximum}, and refuses new work",
+        "Submit less, or have the cluster's admin run "
+        "`quorate access quotas {subject} --{flag} N`.",
     ),
     "schedule_stopped": Kind(
         "warning", READ_TENANT, "schedules", "incomplete-deploy",

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from cluster.actors.health.checks import CHECKS, DIGEST, DISK_ROOM
+from cluster.actors.health.checks import CHECKS, DIGEST
 from cluster.actors.services_for_api import Services
 from cluster.api.nodes.health import warnings_by_id
 from cluster.api.problems.finding import Finding, Findings
+from cluster.consensus.members.member_health import DISK_ROOM
 from cluster.consensus.public_types import PeerStatus
 from cluster.vitals.busy_share import SATURATED
 
+NODE_KINDS = {"node_missing", *(check.problem for check in CHECKS.values())}
 SILENT_MS = 10_000  # A frozen node keeps its connections open.
 FULL_JOURNAL_FIX = "Free some space on that disk, or enlarge it. The node then continues by itself."
 

@@ -7,6 +7,7 @@ from itertools import chain
 
 from aiohttp import ClientSession
 
+from cluster.actors.alerts.lasting_problems import CriticalProblem
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import ANYBODY, PRINCIPAL
@@ -18,7 +19,7 @@ from cluster.api.problems.follower_warnings import follower_warnings
 from cluster.api.problems.keys import expiring_keys, presented_ended_keys
 from cluster.api.problems.kinds import KINDS
 from cluster.api.problems.limits import open_breakers, refusing_limits
-from cluster.api.problems.nodes import all_warnings, node_problems
+from cluster.api.problems.nodes import NODE_KINDS, all_warnings, node_problems
 from cluster.api.problems.overdue_jobs import overdue_jobs
 from cluster.api.problems.shards import misplaced_jobs
 from cluster.api.problems.waiting_jobs import WaitingJobs
@@ -77,7 +78,7 @@ class Survey:
             await asyncio.wait([self._task])
 
 
-async def critical_problems(services: Services) -> dict[str, str]:
+async def critical_problems(services: Services) -> dict[str, CriticalProblem]:
     """Describes the critical problems by id, for the alert condition `problems`. Other alerts are
     left out, because they have their own channels."""
     slicer = TimeSlicer(services.clock)
@@ -87,7 +88,8 @@ async def critical_problems(services: Services) -> dict[str, str]:
         for finding in await _find_all(services):
             if KINDS[finding.kind].severity == "critical":
                 view = finding.view()
-                found[view.id] = f"{view.text} (see {view.runbook})"
+                subject = f"{view.kind} {view.subject}" if view.kind in NODE_KINDS else view.kind
+                found[view.id] = CriticalProblem(subject, f"{view.text} (see {view.runbook})")
             await slicer.step()
     finally:
         PRINCIPAL.reset(token)

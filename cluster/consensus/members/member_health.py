@@ -4,6 +4,9 @@ The node defines the checks (see `cluster.actors.health`). This module only comp
 A sick leader hands over to a voter whose troubles are a strict subset of its own, and no optional
 transfer goes the other way. So leadership does not bounce, and equally sick nodes keep their
 leader. Safety depends on none of this, and elections ignore it.
+
+Two checks also depend on the other voters. A successor with room would admit work that a majority
+must store, and a successor is of no use unless a majority reaches its API.
 """
 
 from __future__ import annotations
@@ -19,6 +22,13 @@ logger = logging.getLogger("quorate.consensus.health")
 
 REPORTS_HEALTH = "health_reports"  # The key in `meta` of a release that knows `HealthReport`.
 LAG = "lag"  # The check of a node that does not apply its log.
+API_REACH = "api_reach"
+DISK_ROOM = "disk_room"
+MEMORY_ROOM = "memory_room"
+SNAPSHOTS = "snapshots"
+HISTORY = "history"
+# For each check of room, the further checks that a lack of this room makes fail.
+ROOM_CHECKS = {DISK_ROOM: (SNAPSHOTS, HISTORY), MEMORY_ROOM: (SNAPSHOTS,)}
 CHECK_INTERVAL_S = 1.0
 TRANSFER_INTERVAL_S = 15.0  # A transfer that fails can pause writes for an election timeout.
 HEALTHY = HealthReport()
@@ -82,17 +92,48 @@ class MemberHealth(RaftComponent):
         if not self._engine.is_leader or (layout is not None and layout.moving_to):
             return None  # A switchover places the leader itself.
         own = set(failing)
+        reasons = set(own)
+        for check, consequences in ROOM_CHECKS.items():
+            if check in own and not self._has_majority_with_room(check):
+                reasons -= {check, *consequences}
         contact_cutoff = now() - self._config.election_min_ms / 1000
         candidates = [
             peer
             for peer in self._member_tracker.voters
             if (report := self.report_of(peer)) is not None
-            and own.difference(report.suspect, report.marginal)
+            and self._relieves(peer, reasons.difference(report.suspect, report.marginal))
             and {*report.suspect} <= own
             and not report.is_unsettled
             and self._engine.last_response_at(peer) > contact_cutoff
         ]
         return max(candidates, key=self.rank, default=None)
+
+    def _has_majority_with_room(self, check: str) -> bool:
+        """A voter that is away or has just started may be full, so it does not count."""
+
+        def has_room(peer: str) -> bool:
+            if (report := self.report_of(peer)) is not None:
+                return check not in report.suspect and not report.is_unsettled
+            return bool(self._network.epoch(peer)) and REPORTS_HEALTH not in self.meta_of(peer)
+
+        return self._member_tracker.is_majority({*filter(has_room, self._member_tracker.voters)})
+
+    def _relieves(self, peer: str, passed_checks: set[str]) -> bool:
+        if passed_checks != {API_REACH}:
+            return bool(passed_checks)
+        reaching = {voter for voter, error in self.api_errors_of(peer).items() if error == ""}
+        return self._member_tracker.is_majority({peer, *reaching})
+
+    def api_errors_of(self, member: str) -> dict[str, str | None]:
+        """Return what each other connected voter, this node included, reports about the member's
+        API: an error, "" if the API has answered, or None if the voter does not know."""
+        reports = {self._config.node_id: self.own}
+        for peer in self._member_tracker.voters:
+            if self._network.epoch(peer):
+                reports[peer] = self.report_of(peer) or HEALTHY
+        return {
+            voter: each.api_errors.get(member) for voter, each in reports.items() if voter != member
+        }
 
     def transfer_target(self) -> str | None:
         """Return the voter to which this leader should hand over because it is sick."""

@@ -174,6 +174,8 @@ class HealthReport(msgspec.Struct, tag=34, array_like=True, frozen=True):
     suspect: tuple[str, ...] = ()  # They fail, are about to fail, or have failed lately.
     marginal: tuple[str, ...] = ()  # They pass narrowly at best.
     is_unsettled: bool = False  # The sender starts, stops, or pauses for a snapshot.
+    # By member, why the sender cannot connect to its API, or "" if the API has answered.
+    api_errors: dict[str, str] = {}
 
 
 class ScrubQuery(msgspec.Struct, tag=35, array_like=True, frozen=True):

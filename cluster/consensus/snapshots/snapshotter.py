@@ -30,6 +30,7 @@ from cluster.consensus.public_types import (
 from cluster.consensus.pysyncobj_patches import now
 from cluster.consensus.raft_protocol import RaftCore
 
+from .derived_data import remove_derived_data, write_with_derived_data
 from .file import SnapshotFile
 from .forked_child import BackgroundWork
 from .interim import SPARE_SEGMENTS, InterimSnapshots
@@ -302,7 +303,7 @@ class Snapshotter:
         try:
             members = core.member_tracker.at(index)
             target = SnapshotFile(temporary, index, term)
-            write = partial(self._store.write, target, members, self._machine.snapshot)
+            write = partial(write_with_derived_data, self._machine, self._store, target, members)
             await self._run_child(temporary, write)
             self._interim.note_written(began_at)
             # Wait before renaming, because a restart never replays entries before the newest
@@ -314,7 +315,9 @@ class Snapshotter:
             core.journal.grown_bytes += growth_bytes
             with contextlib.suppress(OSError):
                 self._store.storage.remove(temporary)  # The journal may need this space.
+            remove_derived_data(self._store, but=self.newest)
             raise
+        remove_derived_data(self._store, but=snapshot)
         core.counters.snapshots_taken += 1
         self._interim.note_covered(spent_s)
         self.record_newest(snapshot)

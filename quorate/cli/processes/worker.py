@@ -114,6 +114,12 @@ def add_options(parser: argparse.ArgumentParser) -> None:
             "0: never (default: 0)"
         ),
     )
+    option(
+        parser,
+        "--no-follow-members",
+        action="store_true",
+        help="connect only to --nodes, and not to the addresses that the members advertise",
+    )
     option(parser, "--no-command", action="store_true", help="do not run the task `command`")
     option(parser, "--no-http", action="store_true", help="do not run the task `http`")
     option(
@@ -370,6 +376,7 @@ def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
                 if settings.grace_seconds is None
                 else settings.grace_seconds,
                 large_outputs=args.large_outputs,
+                follow_members=False if args.no_follow_members else None,
             )
         except ValueError as error:
             raise UsageError(str(error)) from error
@@ -416,8 +423,10 @@ def _application(args: argparse.Namespace, nodes: str | None) -> Scheduler | Non
         if value := getattr(args, name):
             os.environ[f"QUORATE_{name.upper()}"] = value
     app = load_app(args.app) if args.app else None
-    if app is not None and nodes:
-        app.use_nodes(nodes)
+    if app is not None and args.no_follow_members:
+        app._follow_members = False
+    if app is not None and (nodes or args.no_follow_members):
+        app.use_nodes(nodes or app.nodes)
     return app
 
 

@@ -104,6 +104,8 @@ class _Supervisor:
                 )
             # Killing the supervisor, whose pid is the visible one, must also kill the worker.
             signal_on_parent_exit(parent, signal.SIGKILL)
+        if self._child_pid:
+            old_mask.discard(signal.SIGHUP)  # Only a node itself defers it, while it starts.
         signal.pthread_sigmask(signal.SIG_SETMASK, old_mask)
         return self._child_pid
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
+from typing import Literal
 
 from ...wire.alerts import AlertRequest, AlertView, EscalationRequest, IncidentView, seconds_of_day
 from ...wire.channels import ChannelRequest, ChannelView, DeliveryView
@@ -38,6 +39,7 @@ class Alerts(Listable[AlertView], Readable[AlertView], Deletable[AlertView]):
         checkin: str | None = None,
         escalate_to: Sequence[str] = (),
         escalate_after: Duration | None = None,
+        problem: Literal["*"] | None = None,
     ) -> AlertView:
         """Creates or replaces an alert. It fires after the value `watch` has reached `limit` for
         `lasting`, and resolves after it has not for `quiet`. `notify` lists channel names.
@@ -45,7 +47,8 @@ class Alerts(Listable[AlertView], Readable[AlertView], Deletable[AlertView]):
         If nobody acknowledges an incident within `escalate_after`, the channels in `escalate_to`
         are notified too. Give both arguments or neither.
 
-        The `limit` of a `deadline` alert is a time of day, such as "07:00".
+        The `limit` of a `deadline` alert is a time of day, such as "07:00". With `problem="*"`, a
+        `problems` alert opens a separate incident for each problem.
         """
         if watch == "deadline" and isinstance(limit, str):
             limit = seconds_of_day(limit)
@@ -61,7 +64,7 @@ class Alerts(Listable[AlertView], Readable[AlertView], Deletable[AlertView]):
         body = AlertRequest(
             watch, limit, queue, task, schedule,  # type: ignore[arg-type]  # the server judges
             None if window is None else to_seconds(window), to_seconds(lasting), to_seconds(quiet),
-            [*notify], note, checkin, escalation,
+            [*notify], note, checkin, escalation, problem,
         )  # fmt: skip
         return await self._put(name, body)
 

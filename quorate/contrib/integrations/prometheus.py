@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, get_args
 
 from prometheus_client import REGISTRY, CollectorRegistry, Counter, Histogram, start_http_server
 from prometheus_client.core import GaugeMetricFamily
@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from ...worker import Worker
 
 BUCKETS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 60, 300, 1800)
+LONG_BUCKETS = (15, 20, 30, 120, 600, 3600, 7200, 14_400)
 LOOPBACK = "127.0.0.1"
 
 
@@ -57,6 +58,7 @@ def serve(address: str, worker: Worker | None = None) -> Any:
         MultiProcessCollector(registry)  # type: ignore[no-untyped-call]
     if worker is not None:
         registry.register(_SlotsCollector(worker))
+        _watchers[REGISTRY].expect(worker)
     return start_http_server(int(port), host.strip("[]") or LOOPBACK, registry)
 
 
@@ -74,8 +76,15 @@ class _Prometheus(Watcher):
             "How long the attempts at this worker took.",
             labels,
             registry=registry,
-            buckets=BUCKETS,
+            buckets=sorted(BUCKETS + LONG_BUCKETS),
         )
+
+    def expect(self, worker: Worker) -> None:
+        """Exports zeros, because Prometheus cannot see the increase with which a series begins."""
+        for task in worker.app.tasks.values() if worker.app is not None else ():
+            if (queue := task.options.get("queue", "default")) in worker.queues:
+                for outcome in get_args(Outcome):
+                    self._attempts.labels(task.name, queue, outcome)
 
     def ended(self, name: str, queue: str, seconds: float, outcome: Outcome) -> None:
         self._attempts.labels(name, queue, outcome).inc()

@@ -106,7 +106,8 @@ class Relay:
         if self._app is not None:
             nodes, key = nodes or self._app.nodes, key or self._app.key
         tls = {} if self._app is None else self._app.client.transport.credentials.tls.options()
-        client = Client(nodes, key=key, retry_seconds=RETRY_SECONDS, **tls)
+        follows = self._app is None or self._app.client.transport.follows_members
+        client = Client(nodes, key=key, retry_seconds=RETRY_SECONDS, follow_members=follows, **tls)
         client.transport.acts_for_jobs = False  # A relay in a worker runs outside of jobs.
         if self._app is not None and not (self._key or self._app.client.transport.credentials.cell):
             # A sharded application ignores its worker's cell, which may be new and would then keep

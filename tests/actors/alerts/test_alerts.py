@@ -18,7 +18,7 @@ from aiohttp.test_utils import TestServer
 
 from cluster.actors.alerts import evaluator as watch
 from cluster.actors.alerts import lasting_problems
-from cluster.actors.alerts.lasting_problems import LastingProblems
+from cluster.actors.alerts.lasting_problems import CriticalProblem, LastingProblems
 from quorate import Client, Scheduler, Worker
 from quorate.errors import Conflict, ValidationError
 from quorate.testing import local_node
@@ -350,5 +350,6 @@ async def test_each_critical_problem_reaches_the_channel(
 
 def test_the_problems_of_a_rolling_restart_do_not_add_up() -> None:
     lasting = LastingProblems()
-    readings = [lasting.read({f"n{at_s // 25}": ""}, at_s * 1000) for at_s in range(0, 75, 5)]
-    assert {each.value for each in readings if each is not None} == {0}
+    problem = CriticalProblem("node_missing", "")
+    readings = [lasting.read({f"n{at_s // 25}": problem}, at_s * 1000) for at_s in range(0, 75, 5)]
+    assert readings == [None] * 6 + [{}] * 9

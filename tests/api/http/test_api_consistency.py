@@ -236,5 +236,5 @@ async def test_reads_are_counted_by_level(pair):
     own = (await follower("GET", "/metrics")).raw
     assert b'quorate_reads_total{level="stale"} 1.0' in own
     assert b'quorate_reads_total{level="linearizable"} 1.0' in own
-    assert b'level="leader"' not in own
+    assert b'quorate_reads_total{level="leader"} 0.0' in own
     assert b'quorate_reads_total{level="leader"} 1.0' in (await leader("GET", "/metrics")).raw

@@ -22,7 +22,7 @@ const WATCHES = {
   overdue: ["jobs run far longer than usual", ["task", "queue", ""], (limit) => `${jobs(limit)} running far longer than usual`],
   workers: ["workers are required, and fewer are connected", ["", "queue", "task"], (limit) => `fewer than ${limit} ${limit === 1 ? "worker" : "workers"}`],
   utilisation: ["of all slots are taken (0.9: 90 %)", [""], (limit) => `${percent(limit)} of all slots are taken`],
-  problems: ["critical problems need attention", [""], (limit) => `${limit} critical ${limit === 1 ? "problem" : "problems"}`],
+  problems: ["critical problems need attention", ["", "problem"], (limit) => `${limit} critical ${limit === 1 ? "problem" : "problems"}`],
   undos: ["failed workflows are not completely undone", [""], (limit) => `${limit} failed workflows are not completely undone`],
   checkins: ["check-ins are late or have failed", ["checkin", ""], (limit) => `${limit} late or failed ${limit === 1 ? "check-in" : "check-ins"}`],
   deadline: ["a date is not done by a time of day", ["schedule"], (limit) => `not done by ${clockOf(limit)}`],
@@ -46,7 +46,7 @@ function Test({ channel }) {
     <button onClick=${send}>Test</button>`;
 }
 
-const scopeOf = (alert) => [...SCOPES, "checkin"].find((name) => alert[name]) || "";
+const scopeOf = (alert) => [...SCOPES, "checkin", "problem"].find((name) => alert[name]) || "";
 
 function EditAlert({ close, channels, alert }) {
   const [fields, set] = useState(alert
@@ -61,7 +61,7 @@ function EditAlert({ close, channels, alert }) {
       window_seconds: fields.watch === alert.watch ? alert.window_seconds : null };
     return change("PUT", `/v1/alerts/${encodeURIComponent(fields.name)}`, {
       ...kept, watch: fields.watch, limit: isDeadline ? secondsOf(fields.by) : Number(fields.limit), note: fields.note,
-      ...(fields.scope && { [fields.scope]: fields.subject }),
+      ...(fields.scope && { [fields.scope]: fields.scope === "problem" ? "*" : fields.subject }),
       notify: [...new Set([fields.notify, ...others].filter(Boolean))],
     });
   };
@@ -73,8 +73,8 @@ function EditAlert({ close, channels, alert }) {
     ${isDeadline ? html`<${Line} title="Time in the schedule's zone" name="by" type="time" fields=${fields} set=${set} />`
       : html`<${Line} title="Threshold" name="limit" type="number" min="0" step="any" fields=${fields} set=${set} />`}
     <${Choice} title="Scope" name="scope" value=${fields.scope} onChoose=${(scope) => set({ ...fields, scope })}
-      options=${scopes.map((each) => [each, each || "the cluster"])} />
-    ${fields.scope && html`<${Line} title=${`Name of the ${fields.scope}`} name="subject" placeholder="* checks each one separately" fields=${fields} set=${set} />`}
+      options=${scopes.map((each) => [each, each === "problem" ? "each problem" : each || "the cluster"])} />
+    ${fields.scope && fields.scope !== "problem" && html`<${Line} title=${`Name of the ${fields.scope}`} name="subject" placeholder="* checks each one separately" fields=${fields} set=${set} />`}
     <${Choice} title="Notify" name="notify" value=${fields.notify} onChoose=${(notify) => set({ ...fields, notify })}
       options=${[...channels.map((each) => [each.name, each.name]), ["", "nobody"]]} />
     <${Line} title="What to do" name="note" maxlength="2000" fields=${fields} set=${set} /><//>`;
